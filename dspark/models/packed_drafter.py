@@ -8,22 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
 
 import gguf
 import numpy as np
 
-from dspark.models import packed_network
+from dspark.models import packed_network, step_library
 from dspark.models.drafter_config import DrafterConfig
 from dspark.models.packed_network import Names, PackedCache, PackedNetwork
+from dspark.models.packed_weights import Buffer
 from dspark.models.segments import Segment
 from dspark.models.shapes import EMBED, check_drafter
-from dspark.models.step_library import BLOCK
+from dspark.models.step_library import BLOCK, padded
 from dspark.models.stored_tensor import StoredTensor, as_floats
 
 _MARKOV_IN, _MARKOV_OUT = "markov_head.markov_w1.weight", "markov_head.markov_w2.weight"
 _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
-_LOOKED_UP = (_MARKOV_IN, *_CONFIDENCE)
-"""Of these, rows are read one at a time: they are no matrices of a pass."""
+_NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
 
 
 def is_supported(config: DrafterConfig) -> bool:
@@ -47,8 +48,7 @@ class PackedDrafter:
     ) -> None:
         check_drafter(config, stored, embedding=True)
         self.config = config
-        lookups = {name: stored[name] for name in _LOOKED_UP if name in stored}
-        packed = {name: _in_bytes(name, tensor) for name, tensor in stored.items() if name not in lookups}
+        packed = {name: _in_bytes(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
         self._network = PackedNetwork(
             config,
             packed,
@@ -56,14 +56,13 @@ class PackedDrafter:
             positions=min(config.max_context, max_positions or config.max_context) + config.block_size,
             vocabulary=config.draft_vocab_size,
             whole_block=True,
+            narrow=_NARROW,
             instructions=instructions,
         )
-        self._taps_to_hidden = self._network.matrix("fc.weight")
+        self._taps_to_hidden = self._network.panels.matrix("fc.weight")
         self._hidden_norm = self._network.vector("hidden_norm.weight")
-        self._markov_out = self._network.matrix(_MARKOV_OUT)
-        self._markov_in = lookups[_MARKOV_IN]
-        weight, bias = (as_floats(lookups[name]).reshape(-1) if name in lookups else None for name in _CONFIDENCE)
-        self._confidence = None if weight is None or bias is None else (weight, float(bias[0]))
+        self._markov = _MarkovHead(self._network)
+        self._confidence = _confidence_parts(config, stored)
         self._network.forget_file()
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
@@ -85,30 +84,52 @@ class PackedDrafter:
         segments = [Segment(slot, end, [anchor] + [mask] * (size - 1)) for slot, end, anchor in places]
         wanted = [index * size + row for index, depth in enumerate(depths) for row in range(depth)]
         found = self._network.run(cache, segments, logit_rows=wanted)
-        ends = np.cumsum(depths)
-        parts = [slice(end - depth, end) for end, depth in zip(ends, depths, strict=True)]
+        parts = [slice(end - depth, end) for end, depth in zip(accumulate(depths), depths, strict=True)]
         return [(found.logits[part], found.hidden[part]) for part in parts]
 
     def step_logits(self, base: np.ndarray, previous: int) -> np.ndarray:
         """Logits of the draft after the token `previous`: a row of base logits with the Markov head's bias."""
-        return np.asarray(base + self._network.product(self._markov_out, self._markov_row(previous)))
+        return self._markov.logits(base, previous)
 
     def confidence_logit(self, hidden: np.ndarray, previous: int) -> float | None:
         """Logit of the confidence that the draft at this hidden row is accepted; None without a confidence head."""
         if self._confidence is None:
             return None
-        weight, bias = self._confidence
-        logit = bias + float(hidden @ weight[: len(hidden)])
-        return logit + float(self._markov_row(previous) @ weight[len(hidden) :]) if len(weight) > len(hidden) else logit
+        weight, by_token = self._confidence
+        return float(hidden.dot(weight) + by_token[previous])
 
-    def _markov_row(self, previous: int) -> np.ndarray:
-        """Row of W1 in fp32."""
-        row = self._markov_in.data[previous]
-        if self._markov_in.kind == gguf.GGMLQuantizationType.BF16:  # one row a draft: quicker than the general way
-            row = (row.view(np.uint16).astype(np.uint32) << 16).view(np.float32)
-        else:
-            row = as_floats(replace(self._markov_in, data=row[None])).reshape(-1)
-        return np.asarray(row)
+
+class _MarkovHead:
+    """base + W2 . W1[previous] in one native call, in memory that stays."""
+
+    def __init__(self, network: PackedNetwork) -> None:
+        self._panels = network.panels
+        self._table, weight = self._panels.matrix(_MARKOV_IN), self._panels.matrix(_MARKOV_OUT, narrow=True)
+        self._row, self._scratch, out = Buffer(np.float32), Buffer(np.uint8), Buffer(np.float32)
+        self._row.take(weight.inputs)
+        self._logits = out.take(padded(weight.outputs))[: weight.outputs]
+        self._work = step_library.Product(weight, self._row.address, out.address, out.address, rows=1)
+
+    def logits(self, base: np.ndarray, previous: int) -> np.ndarray:
+        if not 0 <= previous < self._table.outputs:
+            raise ValueError("a token id is outside the vocabulary")
+        self._logits[:] = base
+        # On this thread alone: waking another takes longer than half the product.
+        while needed := self._panels.native.dspark_step_markov(self._panels.code, self._table, previous, self._work, 1):
+            self._scratch.lend(self._work, needed)
+        return self._logits
+
+
+def _confidence_parts(
+    config: DrafterConfig, stored: Mapping[str, StoredTensor]
+) -> tuple[np.ndarray, np.ndarray] | None:
+    """The confidence head's weights for a hidden row, and what it adds to that for each previous token."""
+    if not all(name in stored for name in _CONFIDENCE):
+        return None
+    weight, bias = (as_floats(stored[name]).reshape(-1) for name in _CONFIDENCE)
+    of_hidden, of_markov = np.split(weight, [config.hidden_size])
+    by_token = as_floats(stored[_MARKOV_IN]) @ of_markov if len(of_markov) else np.zeros(config.vocab_size, np.float32)
+    return of_hidden, by_token + bias[0]
 
 
 @dataclass(frozen=True, slots=True)

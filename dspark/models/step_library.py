@@ -15,11 +15,10 @@ from pathlib import Path
 import dspark
 
 FOLDER = Path(dspark.__file__).resolve().parent / "native"
-INTERFACE = 2
+INTERFACE = 3
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
-COLUMNS = 8
 BLOCK = 32
-INSTRUCTIONS = ("plain", "avx2", "avx512")
+INSTRUCTIONS = ("plain", "avx2", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 
 _SIZE, _POINTER, _INT, _LONG = ctypes.c_size_t, ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
 
@@ -27,7 +26,7 @@ _SIZE, _POINTER, _INT, _LONG = ctypes.c_size_t, ctypes.c_void_p, ctypes.c_int, c
 class Matrix(ctypes.Structure):
     _fields_ = [
         *((name, _POINTER) for name in ("panels", "bias")),
-        *((name, _LONG) for name in ("format", "narrow", "outputs", "inputs")),
+        *((name, _LONG) for name in ("format", "narrow", "outputs", "inputs", "column_bytes")),
     ]
 
 
@@ -56,11 +55,7 @@ class Network(ctypes.Structure):
 
 
 class KeyValues(ctypes.Structure):
-    _fields_ = [("keys", _POINTER), ("values", _POINTER), ("slots", _LONG), ("length", _LONG)]
-
-
-class SegmentRows(ctypes.Structure):
-    _fields_ = [("slot", _LONG), ("start", _LONG), ("first_row", _LONG), ("count", _LONG)]
+    _fields_ = [("keys", _POINTER), ("values", _POINTER), ("scales", _POINTER), ("slots", _LONG), ("length", _LONG)]
 
 
 class Pass(ctypes.Structure):
@@ -69,30 +64,30 @@ class Pass(ctypes.Structure):
             (name, _POINTER)
             for name in ("tokens", "segments", "tap_layers", "taps", "logit_rows", "logits", "hidden", "scratch")
         ),
-        *((name, _LONG) for name in ("rows", "segment_count", "tap_count", "logit_count")),
+        *((name, _LONG) for name in ("scratch_bytes", "rows", "segment_count", "tap_count", "logit_count")),
     ]
 
 
 class Tapped(ctypes.Structure):
+    _fields_ = [("taps_to_hidden", Matrix), ("norm", _POINTER), ("taps", _POINTER)]
+
+
+class Product(ctypes.Structure):
     _fields_ = [
-        ("taps_to_hidden", Matrix),
-        *((name, _POINTER) for name in ("norm", "taps", "segments", "scratch")),
-        *((name, _LONG) for name in ("rows", "segment_count")),
+        ("weight", Matrix),
+        *((name, _POINTER) for name in ("x", "base", "y", "scratch")),
+        *((name, _LONG) for name in ("scratch_bytes", "rows")),
     ]
 
 
 _SIGNATURES: dict[str, tuple[tuple[object, ...], object]] = {
     "dspark_step_interface": ((), _INT),
     "dspark_step_instructions": ((), _INT),
-    "dspark_step_format": ((_INT,), _LONG),
-    "dspark_step_panel_bytes": ((_LONG, _LONG), _SIZE),
-    "dspark_step_pack": ((_INT, _POINTER, _SIZE, _LONG, _LONG, _POINTER, _INT), None),
-    "dspark_step_scratch_bytes": ((ctypes.POINTER(Network), _LONG, _LONG, _LONG, _INT), _SIZE),
-    "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Pass)), _INT), None),
-    "dspark_step_extend_scratch_bytes": ((ctypes.POINTER(Network), _LONG, _LONG, _INT), _SIZE),
-    "dspark_step_extend": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Tapped)), _INT), None),
-    "dspark_step_product_scratch_bytes": ((_LONG, _LONG, _INT), _SIZE),
-    "dspark_step_product": ((_INT, ctypes.POINTER(Matrix), _POINTER, _LONG, _POINTER, _POINTER, _INT), None),
+    "dspark_step_matrix_bytes": ((_INT, _LONG, _LONG), _LONG),
+    "dspark_step_pack": ((_INT, ctypes.POINTER(Matrix), _INT, _POINTER, _SIZE, _INT), None),
+    "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Pass, Tapped)), _INT), _SIZE),
+    "dspark_step_product": ((_INT, ctypes.POINTER(Product), _INT), _SIZE),
+    "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, ctypes.POINTER(Product), _INT), _SIZE),
 }
 
 
@@ -110,6 +105,11 @@ def library() -> ctypes.CDLL | None:
     except (OSError, AttributeError):
         return None
     return native if native.dspark_step_interface() == INTERFACE else None
+
+
+def padded(count: int) -> int:
+    """The next multiple of BLOCK: rows of outputs, and the positions of a cache, come in whole panels."""
+    return -(-count // BLOCK) * BLOCK
 
 
 def threads() -> int:

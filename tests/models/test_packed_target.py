@@ -70,10 +70,10 @@ def test_a_row_has_the_same_bits_in_any_company(source: TargetSource) -> None:
 
 
 def test_the_number_of_threads_changes_no_bit(source: TargetSource, monkeypatch: pytest.MonkeyPatch) -> None:
-    model = packed(source)
     results = []
     for threads in (1, 2, 5, 1):
         monkeypatch.setenv("OMP_NUM_THREADS", str(threads))
+        model = packed(source)
         results.append(model.forward(model.new_cache(1, 128), [Segment(0, 0, TOKENS)]).logits.clone())
     assert all(torch.equal(result, results[0]) for result in results)
 

@@ -8,13 +8,13 @@ import pytest
 
 from dspark.models import step_library
 from dspark.models.config import ModelConfigError
-from dspark.models.packed_weights import Panels, best_instructions, product
+from dspark.models.packed_weights import Panels, best_instructions
 from dspark.models.stored_tensor import StoredTensor
 
 Kind = gguf.GGMLQuantizationType
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 
-OUTPUTS, INPUTS, ROWS = 21, 768, 11
+OUTPUTS, INPUTS, ROWS = 53, 768, 11
 FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
 # Formats that the library can write itself; blocks of the others are made of random codes.
 WRITTEN = (Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q5_0, Kind.Q5_1)
@@ -49,9 +49,9 @@ def relative_error(found: np.ndarray, wanted: np.ndarray) -> float:
 @pytest.mark.parametrize("kind", [*FLOATS, *WRITTEN, *SCALED_TWICE], ids=lambda kind: kind.name)
 def test_products_are_those_of_the_stored_values(kind: Kind, instructions: str) -> None:
     tensor, values = stored(kind)
-    panels = Panels({"w": tensor})
+    panels = Panels({"w": tensor}, instructions)
     x = activations()
-    found = product(panels.matrix("w"), x, instructions=instructions)
+    found = panels.product(panels.matrix("w"), x)
     assert relative_error(found, x @ values.T) < (2e-6 if kind in FLOATS else 1e-4)
 
 
@@ -59,9 +59,9 @@ def test_products_are_those_of_the_stored_values(kind: Kind, instructions: str) 
 @pytest.mark.parametrize("kind", NARROW, ids=lambda kind: kind.name)
 def test_narrow_activations_cost_a_percent(kind: Kind, instructions: str) -> None:
     tensor, values = stored(kind)
-    panels = Panels({"w": tensor})
+    panels = Panels({"w": tensor}, instructions)
     x = activations()
-    found = product(panels.matrix("w", narrow=True), x, instructions=instructions)
+    found = panels.product(panels.matrix("w", narrow=True), x)
     assert 1e-4 < relative_error(found, x @ values.T) < 0.01
 
 
@@ -69,12 +69,12 @@ def test_narrow_activations_cost_a_percent(kind: Kind, instructions: str) -> Non
 @pytest.mark.parametrize("narrow", [False, True])
 @pytest.mark.parametrize("kind", [Kind.BF16, Kind.Q8_0, Kind.Q4_1, Kind.Q5_1, Kind.Q4_K, Kind.Q6_K])
 def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instructions: str) -> None:
-    panels = Panels({"w": stored(kind)[0]})
+    panels = Panels({"w": stored(kind)[0]}, instructions)
     weight, x = panels.matrix("w", narrow=narrow), activations()
-    together = product(weight, x, instructions=instructions, threads=3)
+    together = panels.product(weight, x, threads=3)
     for first in range(ROWS):
-        for count in (1, 2, 3, 5):
-            part = product(weight, x[first : first + count], instructions=instructions)
+        for count in range(1, 9):
+            part = panels.product(weight, x[first : first + count])
             assert part.tobytes() == together[first : first + count].tobytes()
 
 
@@ -84,7 +84,7 @@ def test_a_value_that_is_no_number_reaches_every_output_of_its_row_alone() -> No
         x = activations()
         x[2, 5] = bad
         for narrow in (False, True):
-            found = product(panels.matrix("w", narrow=narrow), x, instructions=best_instructions())
+            found = panels.product(panels.matrix("w", narrow=narrow), x)
             assert np.isnan(found[2]).all()
             assert np.isfinite(np.delete(found, 2, axis=0)).all()
 
@@ -93,11 +93,11 @@ def test_rotary_rows_become_neighbours_unless_they_are() -> None:
     values = np.arange(16 * 32, dtype=np.float32).reshape(16, 32)
     data = values.view(np.uint8).reshape(16, -1)
     x = np.eye(32, dtype=np.float32)
-    halves = Panels({"w": StoredTensor(0, data, (16, 32))}).matrix
+    halves = Panels({"w": StoredTensor(0, data, (16, 32))})
     pairs = Panels({"w": StoredTensor(0, data, (16, 32), paired=True)})
     order = [0, 4, 1, 5, 2, 6, 3, 7, 8, 12, 9, 13, 10, 14, 11, 15]
-    assert np.array_equal(product(halves("w", heads=2), x, instructions="plain"), values[order].T)
-    assert np.array_equal(product(pairs.matrix("w", heads=2), x, instructions="plain"), values.T)
+    assert np.array_equal(halves.product(halves.matrix("w", heads=2), x), values[order].T)
+    assert np.array_equal(pairs.product(pairs.matrix("w", heads=2), x), values.T)
 
 
 def test_formats_without_code_are_refused_by_name() -> None:
@@ -109,8 +109,8 @@ def test_formats_without_code_are_refused_by_name() -> None:
 def test_instructions_that_compute_something_else_are_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     assert best_instructions() == step_library.usable_instructions()[-1]
 
-    def wrong(weight: object, x: np.ndarray, *, instructions: str) -> np.ndarray:
-        return x * (1 if instructions == "plain" else 1.01)
+    def wrong(instructions: str) -> np.ndarray:
+        return np.full(3, 100) * (1 if instructions == "plain" else 1.01)
 
-    monkeypatch.setattr("dspark.models.packed_weights.product", wrong)
+    monkeypatch.setattr("dspark.models.packed_weights._known_products", wrong)
     assert best_instructions.__wrapped__() == "plain"

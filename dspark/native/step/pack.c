@@ -15,8 +15,7 @@ enum stored {
 /* One block of one row, whatever stored it. */
 typedef struct {
     uint16_t scale, minimum;             /* halves: of the block, or of the 256 inputs around it */
-    uint8_t block_scale, block_minimum;  /* Q4_K, Q5_K */
-    int8_t half_scale[2];                /* Q6_K */
+    uint8_t small[2];                    /* Q4_K, Q5_K: the block's scale and minimum; Q6_K: the scales of its halves */
     uint8_t codes[BLOCK];
 } unpacked;
 
@@ -60,11 +59,11 @@ static void fifth_bits(const uint8_t *from, uint8_t *codes)
 static void six_bits(const uint8_t *q, int j, unpacked *u)
 {
     if (j < 4) {
-        u->block_scale = q[j] & 63;
-        u->block_minimum = q[j + 4] & 63;
+        u->small[0] = q[j] & 63;
+        u->small[1] = q[j + 4] & 63;
     } else {
-        u->block_scale = (uint8_t)((q[j + 4] & 15) | q[j - 4] >> 6 << 4);
-        u->block_minimum = (uint8_t)(q[j + 4] >> 4 | q[j] >> 6 << 4);
+        u->small[0] = (uint8_t)((q[j + 4] & 15) | q[j - 4] >> 6 << 4);
+        u->small[1] = (uint8_t)(q[j + 4] >> 4 | q[j] >> 6 << 4);
     }
 }
 
@@ -121,83 +120,34 @@ static void unpack(int stored, const uint8_t *row, int64_t b, unpacked *u)
         const uint8_t *super = row + b / 8 * 210, *low = super + j / 4 * 64 + j % 2 * 32, *high = super + 128 + j / 4 * 32;
         u->scale = half_at(super + 208);
         for (int i = 0; i < 2; i++)
-            u->half_scale[i] = (int8_t)super[192 + j * 2 + i];
+            u->small[i] = super[192 + j * 2 + i];
         for (int i = 0; i < BLOCK; i++)
             u->codes[i] = (uint8_t)((j % 4 / 2 ? low[i] >> 4 : low[i] & 15) | (high[i] >> 2 * (j % 4) & 3) << 4);
     }
     }
 }
 
-/* The code of input 2 * pair + odd. */
-#define CODE(u, pair, odd) ((unsigned)(u).codes[2 * (pair) + (odd)])
-
-/* The low four bits of eight columns' codes, or the low eight of two pairs a lane. */
-static void pack_nibbles(uint16_t codes[4][16], const unpacked u[COLUMNS])
+/* B bits of each code, from bit `from` on, as the words of one column. Returns where the next plane begins. */
+INLINE uint32_t *pack_plane(const int N, const int B, int from, const uint8_t *codes, uint32_t *words, int columns)
 {
-    for (int g = 0; g < 4; g++)
-        for (int lane = 0; lane < 16; lane++) {
-            const unpacked *c = u + lane / 2;
-            const int odd = lane % 2, p = 4 * g;
-            codes[g][lane] = (uint16_t)((CODE(*c, p, odd) & 15) | (CODE(*c, p + 1, odd) & 15) << 4 |
-                                        (CODE(*c, p + 2, odd) & 15) << 8 | (CODE(*c, p + 3, odd) & 15) << 12);
-        }
+    const int members = group_size(N);
+    for (int w = 0; w < B; w++, words += columns) {
+        uint32_t word = 0;
+#pragma GCC unroll 32
+        for (int i = 0; i < BLOCK / B; i++)
+            word |= (uint32_t)(*codes++ >> from & ((1 << B) - 1)) << (i % members * (32 / members) + i / members * B);
+        *words = word;
+    }
+    return words;
 }
 
-static void pack_fifths(uint16_t high[16], const unpacked u[COLUMNS])
+INLINE void pack_codes(const int N, int64_t format, const uint8_t *codes, uint32_t *words, int columns)
 {
-    for (int lane = 0; lane < 16; lane++) {
-        unsigned bits = 0;
-        for (int p = 0; p < 16; p++)
-            bits |= CODE(u[lane / 2], p, lane % 2) >> 4 << p;
-        high[lane] = (uint16_t)bits;
-    }
-}
-
-static void pack_block(int64_t format, char *to, const unpacked u[COLUMNS])
-{
-    uint16_t *halves = (uint16_t *)to;
-    uint8_t *bytes = (uint8_t *)to;
-    block_q6k *six = (block_q6k *)to;
-    for (int c = 0; c < COLUMNS; c++)
-        if (format == FORMAT_Q8) {
-            halves[c] = u[c].scale;
-        } else if (format == FORMAT_Q4 || format == FORMAT_Q5) {
-            halves[c] = u[c].scale;
-            halves[COLUMNS + c] = u[c].minimum;
-        } else if (format == FORMAT_Q6K) {
-            six->scale[0][c] = u[c].half_scale[0];
-            six->scale[1][c] = u[c].half_scale[1];
-        } else {
-            bytes[c] = u[c].block_scale;
-            bytes[COLUMNS + c] = u[c].block_minimum;
-        }
-    switch (format) {
-    case FORMAT_Q8:
-        for (int i = 0; i < 8; i++)
-            for (int lane = 0; lane < 16; lane++)
-                ((block_q8 *)to)->codes[i][lane] =
-                    (uint16_t)(CODE(u[lane / 2], 2 * i, lane % 2) | CODE(u[lane / 2], 2 * i + 1, lane % 2) << 8);
-        return;
-    case FORMAT_Q4: pack_nibbles(((block_q4 *)to)->codes, u); return;
-    case FORMAT_Q4K: pack_nibbles(((block_q4k *)to)->codes, u); return;
-    case FORMAT_Q5:
-        pack_nibbles(((block_q5 *)to)->codes, u);
-        pack_fifths(((block_q5 *)to)->high, u);
-        return;
-    case FORMAT_Q5K:
-        pack_nibbles(((block_q5k *)to)->codes, u);
-        pack_fifths(((block_q5k *)to)->high, u);
-        return;
-    default:
-        pack_nibbles(six->codes, u);
-        for (int i = 0; i < 2; i++)
-            for (int lane = 0; lane < 16; lane++) {
-                unsigned bits = 0;
-                for (int p = 0; p < 8; p++)
-                    bits |= CODE(u[lane / 2], 8 * i + p, lane % 2) >> 4 << 2 * p;
-                six->high[i][lane] = (uint16_t)bits;
-            }
-    }
+    words = low_bits(format) == 8 ? pack_plane(N, 8, 0, codes, words, columns) : pack_plane(N, 4, 0, codes, words, columns);
+    if (high_bits(format) == 1)
+        pack_plane(N, 1, 4, codes, words, columns);
+    if (high_bits(format) == 2)
+        pack_plane(N, 2, 4, codes, words, columns);
 }
 
 static int64_t format_of(int stored)
@@ -218,72 +168,66 @@ static int64_t format_of(int stored)
     }
 }
 
-static void pack_floats(int stored, const char *row, char *panel, int c, int64_t inputs)
-{
-    for (int64_t k = 0; k < inputs; k++)
-        if (stored == STORED_F32)
-            memcpy(panel + (k * COLUMNS + c) * 4, row + 4 * k, 4);
-        else if (stored == STORED_F16)
-            memcpy(panel + (k * COLUMNS + c) * 2, row + 2 * k, 2);
-        else /* two neighbouring inputs share a lane of 32 bits */
-            memcpy(panel + (k / 2 * 2 * COLUMNS + 2 * c + k % 2) * 2, row + 2 * k, 2);
-}
-
 typedef struct {
-    int stored;
-    const char *rows;
+    const matrix *m;
+    const uint8_t *rows;
     size_t row_bytes;
-    int64_t count, inputs;
-    char *panels;
+    int stored, columns;
 } packing;
 
-static void pack_panel(const packing *p, int64_t format, int64_t index)
+static void pack_floats(const packing *p, const uint8_t *row, char *panel, int c)
 {
-    const int64_t first = index * COLUMNS, left = p->count - first;
-    const int columns = left < COLUMNS ? (int)left : COLUMNS;
-    const char *rows = p->rows + (size_t)first * p->row_bytes;
-    char *to = p->panels + (size_t)index * step_panel_bytes(format, p->inputs);
-    const size_t head = step_panel_bytes(format, SUPER) - 8 * step_panel_bytes(format, BLOCK);
-    unpacked u[COLUMNS] = {{0}};
-    if (format <= FORMAT_BF16) {
-        for (int c = 0; c < columns; c++)
-            pack_floats(p->stored, rows + (size_t)c * p->row_bytes, to, c, p->inputs);
-        return;
-    }
-    for (int64_t b = 0; b < p->inputs / BLOCK; b++) {
-        for (int c = 0; c < columns; c++)
-            unpack(p->stored, (const uint8_t *)rows + (size_t)c * p->row_bytes, b, u + c);
-        if (head && b % 8 == 0) {
-            for (int c = 0; c < columns; c++) {
-                ((uint16_t *)to)[c] = u[c].scale;
-                if (format != FORMAT_Q6K)
-                    ((uint16_t *)to)[COLUMNS + c] = u[c].minimum;
-            }
-            to += head;
+    if (p->stored == STORED_F16)
+        for (int64_t i = 0; i < p->m->inputs; i++)
+            memcpy(panel + (i * p->columns + c) * 2, row + 2 * i, 2);
+    else /* a word is one float, or a group of two in bf16 */
+        for (int64_t i = 0; i < p->m->column_bytes / 4; i++)
+            memcpy(panel + (i * p->columns + c) * 4, row + 4 * i, 4);
+}
+
+static void pack_blocks(const packing *p, const uint8_t *row, char *to, int c)
+{
+    const int64_t format = p->m->format;
+    for (int64_t b = 0; b < p->m->inputs / BLOCK; b++, to += block_bytes(format) * p->columns) {
+        unpacked u = {0};
+        unpack(p->stored, row, b, &u);
+        if (!super_bytes(format) || b % 8 == 0) {
+            ((uint16_t *)to)[c] = u.scale;
+            if (has_minimum(format))
+                ((uint16_t *)to)[p->columns + c] = u.minimum;
+            to += super_bytes(format) * p->columns;
         }
-        pack_block(format, to, u);
-        to += step_panel_bytes(format, BLOCK);
+        for (int i = 0; super_bytes(format) && i < 2; i++)
+            to[i * p->columns + c] = (char)u.small[i];
+        uint32_t *words = (uint32_t *)(to + scale_bytes(format) * p->columns) + c;
+        p->m->narrow ? pack_codes(1, format, u.codes, words, p->columns) : pack_codes(0, format, u.codes, words, p->columns);
     }
 }
 
-static void pack_work(void *context, int t, int T)
+static void pack_work(void *context, int number, int members)
 {
     const packing *p = context;
-    const int64_t panels = (p->count + COLUMNS - 1) / COLUMNS;
-    for (int64_t i = panels * t / T; i < panels * (t + 1) / T; i++)
-        pack_panel(p, format_of(p->stored), i);
+    const matrix *m = p->m;
+    for (int64_t i = m->outputs * number / members; i < m->outputs * (number + 1) / members; i++) {
+        const int c = (int)(i % p->columns);
+        char *panel = (char *)m->panels + (i - c) * m->column_bytes;
+        (is_float(m->format) ? pack_floats : pack_blocks)(p, p->rows + (size_t)i * p->row_bytes, panel, c);
+    }
 }
 
-/* The format of panels that hold what GGUF calls `stored`, or -1. */
-__attribute__((visibility("default"))) int64_t dspark_step_format(int stored)
+/* Bytes of the panels of a matrix in the format that GGUF calls `stored`; 0 where there is no code for it. */
+EXPORT int64_t dspark_step_matrix_bytes(int stored, int64_t outputs, int64_t inputs)
 {
-    return format_of(stored);
+    return format_of(stored) < 0 ? 0 : up(outputs, BLOCK) * column_bytes(format_of(stored), inputs);
 }
 
-/* Rows [count, inputs], `row_bytes` apart, into panels that are zero at the start. */
-__attribute__((visibility("default"))) void dspark_step_pack(int stored, const char *rows, size_t row_bytes, int64_t count,
-                                                             int64_t inputs, char *panels, int threads)
+/* Rows, `row_bytes` apart, into m's panels, which are zero at the start and serve these instructions alone. The caller
+ * gives panels, outputs, inputs and its wish for narrow; the rest of m is filled in. */
+EXPORT void dspark_step_pack(int instructions, matrix *m, int stored, const uint8_t *rows, size_t row_bytes, int threads)
 {
-    packing p = {stored, rows, row_bytes, count, inputs, panels};
-    dspark_team_run(pack_work, &p, threads);
+    const step_code *code = step_codes[instructions];
+    m->format = format_of(stored);
+    m->narrow = m->narrow && code->narrow_formats >> m->format & 1;
+    m->column_bytes = column_bytes(m->format, m->inputs);
+    dspark_team_run(pack_work, &(packing){m, rows, row_bytes, stored, code->columns}, threads);
 }

@@ -1,28 +1,36 @@
-/* How panels lie in memory. A panel has COLUMNS output columns; within it, blocks of inputs follow each other.
+/* How panels lie in memory. A panel has the output columns of two vectors; within it, blocks of inputs follow each other.
  *
- * The integer formats are made for instructions that multiply pairs of 16-bit numbers and add the two products: a
- * 32-byte vector has 16 lanes, lane l belongs to column l / 2 and to input 2 * pair + l % 2. Several pairs share a lane:
- * the nibbles of a 4-bit vector are pairs 4 * vector + 0, 1, 2, 3, the bytes of an 8-bit vector 2 * vector + 0, 1.
+ * Everything in a panel is an array over its columns, so a vector's lane belongs to one column and no sum crosses lanes.
+ * A block has its scales, then the low 4 or 8 bits of its codes, then the high 1 or 2, in words of 32 bits. K formats
+ * have scales of the scales before every eighth block.
+ *
+ * One instruction multiplies a *group* of neighbouring inputs and adds the products: four bytes in a narrow matrix, two
+ * 16-bit numbers in a wide one. Each byte or half of a word holds that member of as many groups as fit, lowest bits first,
+ * so a shift and a mask give a group. Floats lie input by input; bf16 in groups of two.
+ *
+ * Sizes are bytes per column.
  */
 #ifndef DSPARK_PANELS_H
 #define DSPARK_PANELS_H
 
 #include "step.h"
 
-typedef struct { uint16_t scale[COLUMNS]; uint16_t codes[8][16]; } block_q8;
-typedef struct { uint16_t scale[COLUMNS], minimum[COLUMNS]; uint16_t codes[4][16]; } block_q4;
-/* Bit `pair` of lane l in `high` is the fifth bit. */
-typedef struct { uint16_t scale[COLUMNS], minimum[COLUMNS]; uint16_t codes[4][16], high[16]; } block_q5;
-
-/* 256 inputs: scales and minima of the eight blocks are bytes times these halves. */
-typedef struct { uint8_t scale[COLUMNS], minimum[COLUMNS]; uint16_t codes[4][16]; } block_q4k;
-typedef struct { uint8_t scale[COLUMNS], minimum[COLUMNS]; uint16_t codes[4][16], high[16]; } block_q5k;
-/* scale[half]: of inputs 0 to 15 and 16 to 31. Bits 2 * (pair % 8) and the next of lane l in high[pair / 8]. */
-typedef struct { int8_t scale[2][COLUMNS]; uint16_t codes[4][16], high[2][16]; } block_q6k;
-typedef struct { uint16_t scale[COLUMNS], minimum[COLUMNS]; block_q4k blocks[8]; } super_q4k;
-typedef struct { uint16_t scale[COLUMNS], minimum[COLUMNS]; block_q5k blocks[8]; } super_q5k;
-typedef struct { uint16_t scale[COLUMNS]; block_q6k blocks[8]; } super_q6k;
-
 #define SUPER 256
+
+INLINE int is_float(int64_t F) { return F <= FORMAT_BF16; }
+INLINE int has_minimum(int64_t F) { return F != FORMAT_Q8 && F != FORMAT_Q6K; }
+INLINE int low_bits(int64_t F) { return F == FORMAT_Q8 ? 8 : 4; }
+INLINE int high_bits(int64_t F) { return F == FORMAT_Q5 || F == FORMAT_Q5K ? 1 : F == FORMAT_Q6K ? 2 : 0; }
+INLINE int scale_bytes(int64_t F) { return F == FORMAT_Q4 || F == FORMAT_Q5 ? 4 : 2; }
+INLINE int super_bytes(int64_t F) { return F == FORMAT_Q4K || F == FORMAT_Q5K ? 4 : F == FORMAT_Q6K ? 2 : 0; }
+INLINE int block_bytes(int64_t F) { return scale_bytes(F) + (low_bits(F) + high_bits(F)) * BLOCK / 8; }
+INLINE int group_size(int narrow) { return narrow ? 4 : 2; }
+
+INLINE int64_t column_bytes(int64_t F, int64_t inputs)
+{
+    if (is_float(F))
+        return (F == FORMAT_F32 ? 4 : 2) * inputs;
+    return inputs / BLOCK * block_bytes(F) + inputs / SUPER * super_bytes(F);
+}
 
 #endif

@@ -1,15 +1,22 @@
 /* What Python calls: passes and products by the instructions that this processor has. */
 #include "step.h"
 
-#define EXPORT __attribute__((visibility("default")))
-/* Raised whenever an argument or a structure changes its meaning; step_library.py asks for it. */
-#define INTERFACE 2
+#ifdef STEP_ARM
+#include <sys/auxv.h>
+#endif
 
-static const step_code *const codes[] = {
-    &step_plain,
-#if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__)
-    &step_avx2,
-    &step_avx512,
+/* Raised whenever an argument or a structure changes its meaning; step_library.py asks for it. */
+#define INTERFACE 3
+
+enum { PLAIN, AVX2, AVX512, VNNI, DOTPROD, I8MM };
+extern const step_code step_plain, step_avx2, step_avx512, step_vnni, step_dotprod, step_i8mm;
+
+const step_code *const step_codes[] = {
+    [PLAIN] = &step_plain,
+#if defined(STEP_X86)
+    [AVX2] = &step_avx2, [AVX512] = &step_avx512, [VNNI] = &step_vnni,
+#elif defined(STEP_ARM)
+    [DOTPROD] = &step_dotprod, [I8MM] = &step_i8mm,
 #endif
 };
 
@@ -18,53 +25,39 @@ EXPORT int dspark_step_interface(void)
     return INTERFACE;
 }
 
-/* Bit i: instruction set i (0 plain, 1 AVX2, 2 AVX-512 VNNI) can be used here. */
+/* Bit i: instruction set i can be used here. */
 EXPORT int dspark_step_instructions(void)
 {
-    int usable = 1;
-#if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__)
+    int usable = 1 << PLAIN;
+#if defined(STEP_X86)
+#define HAS __builtin_cpu_supports
     __builtin_cpu_init();
-    const int avx2 = __builtin_cpu_supports("avx2") && __builtin_cpu_supports("fma") && __builtin_cpu_supports("f16c");
-    usable |= (avx2 != 0) << 1;
-    usable |= (avx2 && __builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512dq") &&
-               __builtin_cpu_supports("avx512vl") && __builtin_cpu_supports("avx512vnni")) << 2;
+    const int avx2 = HAS("avx2") && HAS("fma") && HAS("f16c");
+    const int avx512 = avx2 && HAS("avx512bw") && HAS("avx512dq") && HAS("avx512vl");
+    usable |= avx2 << AVX2 | avx512 << AVX512 | (avx512 && HAS("avx512vnni")) << VNNI;
+#elif defined(STEP_ARM)
+    /* HWCAP_ASIMDDP and HWCAP2_I8MM, which older C libraries do not name. */
+    const int dotprod = getauxval(AT_HWCAP) >> 20 & 1, i8mm = getauxval(AT_HWCAP2) >> 13 & 1;
+    usable |= dotprod << DOTPROD | (dotprod & i8mm) << I8MM;
 #endif
     return usable;
 }
 
-EXPORT size_t dspark_step_panel_bytes(int64_t format, int64_t inputs)
+/* A pass over tokens, or with `from` one that makes context rows. */
+EXPORT size_t dspark_step_pass(int instructions, const network *n, const key_values *c, const pass *p, const tapped *from,
+                               int threads)
 {
-    return step_panel_bytes(format, inputs);
+    return step_codes[instructions]->run(n, c, p, from, threads);
 }
 
-EXPORT size_t dspark_step_scratch_bytes(const network *n, int64_t rows, int64_t logits, int64_t longest, int threads)
+EXPORT size_t dspark_step_product(int instructions, const product *p, int threads)
 {
-    return step_scratch_bytes(n, rows, logits, longest, threads);
+    return step_codes[instructions]->multiply(p, threads);
 }
 
-EXPORT void dspark_step_pass(int instructions, const network *n, const key_values *c, const pass *p, int threads)
+/* The Markov head: logits = base + the row of `table` for the token before, times p's weight. That row is left in p->x. */
+EXPORT size_t dspark_step_markov(int instructions, const matrix *table, int64_t previous, const product *p, int threads)
 {
-    codes[instructions]->run(n, c, p, threads);
-}
-
-EXPORT size_t dspark_step_extend_scratch_bytes(const network *n, int64_t rows, int64_t tap_inputs, int threads)
-{
-    return step_extend_scratch_bytes(n, rows, tap_inputs, threads);
-}
-
-EXPORT void dspark_step_extend(int instructions, const network *n, const key_values *c, const tapped *p, int threads)
-{
-    codes[instructions]->extend(n, c, p, threads);
-}
-
-EXPORT size_t dspark_step_product_scratch_bytes(int64_t inputs, int64_t rows, int threads)
-{
-    return step_product_scratch_bytes(inputs, rows, threads);
-}
-
-/* y [rows, outputs rounded up to 8] = x [rows, inputs] @ w^T. */
-EXPORT void dspark_step_product(int instructions, const matrix *m, const float *x, int64_t rows, float *y, void *scratch,
-                                int threads)
-{
-    codes[instructions]->product(m, x, rows, y, scratch, threads);
+    step_codes[instructions]->read_column(table, previous, (float *)p->x);
+    return dspark_step_product(instructions, p, threads);
 }

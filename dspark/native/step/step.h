@@ -9,11 +9,22 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* Output columns of a panel: the lanes of one vector of floats. Rows of x that share one reading of the weights. */
-#define COLUMNS 8
-#define TILE 8
-/* Inputs that share a scale, of weights and of activations alike. */
+/* Code for other instructions than the build's own needs GCC's pragmas. */
+#if defined(__x86_64__) && !defined(__clang__)
+#define STEP_X86
+#elif defined(__aarch64__) && defined(__linux__) && !defined(__clang__) && __GNUC__ >= 10
+#define STEP_ARM
+#endif
+
+#define INLINE static inline __attribute__((always_inline, unused))
+#define EXPORT __attribute__((visibility("default")))
+
+/* Inputs that share a scale, of weights and of activations alike. No panel has more columns. */
 #define BLOCK 32
+#define LARGEST_HEAD 256
+
+INLINE int64_t up(int64_t n, int64_t to) { return (n + to - 1) / to * to; }
+INLINE int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
 
 /* How the weights of a matrix are stored. The packed formats keep the file's own codes and scales. */
 enum format {
@@ -30,11 +41,11 @@ enum format {
 };
 
 /* y = x @ w^T (+ bias). `outputs` and `inputs` are the matrix's own; the panels are padded to whole ones.
- * narrow: 4- and 5-bit weights meet activations of 8 bits instead of 16, which takes half as long. */
+ * narrow: the weights meet activations of 8 bits instead of 16, which takes half as long. */
 typedef struct {
-    const void *panels;
+    void *panels;
     const float *bias;
-    int64_t format, narrow, outputs, inputs;
+    int64_t format, narrow, outputs, inputs, column_bytes;
 } matrix;
 
 typedef struct {
@@ -53,10 +64,11 @@ typedef struct {
     double epsilon;
 } network;
 
-/* Keys and values of every slot in half precision. Keys [layer, slot, kv_head, length / 8, head_dim, 8], values
- * [layer, slot, kv_head, length, head_dim]; length is a multiple of 16. */
+/* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are halves,
+ * or bytes where there are scales [slot, layer, kv_head, 2, length]. */
 typedef struct {
-    uint16_t *keys, *values;
+    char *keys, *values;
+    float *scales;
     int64_t slots, length;
 } key_values;
 
@@ -71,42 +83,45 @@ typedef struct {
     const int32_t *tap_layers; /* ascending */
     uint16_t *taps;            /* [rows, taps, hidden] in bf16 */
     const int32_t *logit_rows;
-    float *logits; /* [logit_count, vocabulary rounded up to COLUMNS] */
+    float *logits; /* [logit_count, vocabulary rounded up to BLOCK] */
     float *hidden; /* [logit_count, hidden]: what the head read */
     void *scratch;
-    int64_t rows, segment_count, tap_count, logit_count;
+    int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's hidden
- * states. `segments` say where the rows belong, as in a pass. */
+ * states. The segments of a pass say where the rows belong. */
 typedef struct {
     matrix taps_to_hidden;
     const float *norm;
     const uint16_t *taps; /* [rows, inputs of taps_to_hidden] in bf16 */
-    const segment *segments;
-    void *scratch;
-    int64_t rows, segment_count;
 } tapped;
+
+/* y [rows, outputs rounded up to BLOCK] = x [rows, inputs] @ weight^T, plus `base` of y's shape unless it is NULL. */
+typedef struct {
+    matrix weight;
+    const float *x, *base;
+    float *y;
+    void *scratch;
+    int64_t scratch_bytes, rows;
+} product;
 
 /* Runs `work(context, member, members)` in every member of the process's team, the caller being member 0. */
 void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
 /* Waits until every member of the running team has come here. */
 void dspark_team_meet(void);
 
-/* One pass, by the instructions of this machine. */
+/* The code for one set of instructions. `run` and `multiply` return 0, or do nothing and return the bytes of scratch memory
+ * that they need. */
 typedef struct {
-    void (*run)(const network *, const key_values *, const pass *, int threads);
-    void (*extend)(const network *, const key_values *, const tapped *, int threads);
-    void (*product)(const matrix *, const float *x, int64_t rows, float *y, void *scratch, int threads);
+    size_t (*run)(const network *, const key_values *, const pass *, const tapped *, int threads);
+    size_t (*multiply)(const product *, int threads);
+    void (*read_column)(const matrix *, int64_t column, float *out);
+    int columns;        /* of a panel */
+    int narrow_formats; /* a bit for each format that can be narrow */
 } step_code;
 
-extern const step_code step_plain, step_avx2, step_avx512;
-
-/* Bytes of a panel. */
-size_t step_panel_bytes(int64_t format, int64_t inputs);
-/* Bytes of `scratch` for a pass, and for a product. */
-size_t step_scratch_bytes(const network *, int64_t rows, int64_t logits, int64_t longest, int threads);
-size_t step_extend_scratch_bytes(const network *, int64_t rows, int64_t tap_inputs, int threads);
-size_t step_product_scratch_bytes(int64_t inputs, int64_t rows, int threads);
+/* By the numbers of step_library.INSTRUCTIONS. */
+extern const step_code *const step_codes[];
 
 #endif

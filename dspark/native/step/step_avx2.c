@@ -1,7 +1,11 @@
 /* A pass for x86-64 processors with AVX2, FMA and half-precision conversions. */
-#if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__)
+#include "step.h"
+
+#ifdef STEP_X86
 #pragma GCC target("avx2,fma,f16c")
-#define STEP_AVX2
+#define LANES 8
+#define TILE 6
+#define INSTRUCTIONS "simd_x86.h"
 #define CODE step_avx2
 #include "pass.h"
 #endif

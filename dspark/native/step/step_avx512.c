@@ -1,8 +1,11 @@
-/* A pass for x86-64 processors with the dot products of AVX-512: a product of pairs and its sum are one instruction. */
-#if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__)
-#pragma GCC target("avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni")
-#define STEP_AVX2
-#define STEP_AVX512
+/* A pass for x86-64 processors with AVX-512. */
+#include "step.h"
+
+#ifdef STEP_X86
+#pragma GCC target("avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl")
+#define LANES 16
+#define TILE 8
+#define INSTRUCTIONS "simd_x86.h"
 #define CODE step_avx512
 #include "pass.h"
 #endif

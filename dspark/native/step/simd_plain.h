@@ -1,0 +1,49 @@
+/* What simd.h asks for, in the compiler's own vectors of four lanes. */
+typedef int8_t bytes __attribute__((vector_size(LANES)));
+
+#define KEEP(v) (void)(v)
+
+INLINE float sum_of(floats v) { return (v[0] + v[2]) + (v[1] + v[3]); }
+#define LARGER(a, b) ((a) > (b) ? (a) : (b))
+INLINE float largest_of(floats v) { return LARGER(LARGER(v[0], v[2]), LARGER(v[1], v[3])); }
+INLINE int32_t largest_int(ints v) { return LARGER(LARGER(v[0], v[2]), LARGER(v[1], v[3])); }
+INLINE ints larger_ints(ints a, ints b) { const ints m = a > b; return (a & m) | (b & ~m); }
+INLINE floats from_bytes(const void *from) { bytes b; memcpy(&b, from, sizeof b); return __builtin_convertvector(b, floats); }
+INLINE void to_shorts(void *to, ints v) { const halves out = __builtin_convertvector(v, halves); memcpy(to, &out, sizeof out); }
+INLINE void to_bytes(void *to, ints v) { const bytes out = __builtin_convertvector(v, bytes); memcpy(to, &out, sizeof out); }
+INLINE floats fused(floats a, floats b, floats c) { return a * b + c; }
+INLINE floats larger(floats a, floats b) { const ints m = a > b; return (floats)(((ints)a & m) | ((ints)b & ~m)); }
+INLINE floats from_half(const void *from)
+{
+    const ints v = widened(from), magnitude = (v & 0x7fff) << 13;
+    /* Exponents move by 112; a product does it for subnormal halves too, and infinities get theirs back. */
+    const ints special = magnitude >= (0x7c00 << 13);
+    const ints scaled = (ints)((floats)magnitude * 0x1p112f);
+    return (floats)((scaled & ~special) | ((magnitude | 0x7f800000) & special) | (v & 0x8000) << 16);
+}
+INLINE void to_half(void *to, floats v)
+{
+    const ints sign = (ints)v & (int32_t)0x80000000;
+    const ints magnitude = (ints)v ^ sign;
+    const ints special = magnitude >= 0x7f800000, nan = magnitude > 0x7f800000;
+    /* The ulp of the half that results, times 1.5 * 2^23, rounds by addition: to nearest, ties to even. */
+    ints exponent = magnitude & 0x7f800000;
+    const ints tiny = exponent < (113 << 23);
+    exponent = (exponent & ~tiny) | ((113 << 23) & tiny);
+    const floats shift = (floats)(exponent + (13 << 23)) * 1.5f;
+    const floats rounded = ((floats)magnitude + shift) - shift;
+    ints h = (ints)(rounded * 0x1p-112f) >> 13;
+    const ints over = h > 0x7c00;
+    h = (h & ~over) | (0x7c00 & over);
+    h = (h & ~special) | (0x7c00 & special) | (0x0200 & nan);
+    to_shorts(to, h | sign >> 16);
+}
+
+#define SHORT_SUMS
+INLINE ints add_pairs(ints total, ints w, ints x) { return total + (w << 16 >> 16) * (x << 16 >> 16) + (w >> 16) * (x >> 16); }
+INLINE ints add_bytes(ints total, ints w, ints x)
+{
+    const signed_shorts a = (signed_shorts)w, b = (signed_shorts)x;
+    return (ints)((signed_shorts)total + (a & 255) * (b << 8 >> 8) + (a >> 8) * (b >> 8));
+}
+INLINE ints finish_bytes(ints total) { return (total << 16 >> 16) + (total >> 16); }

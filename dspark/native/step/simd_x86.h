@@ -1,0 +1,59 @@
+/* What simd.h asks for, in AVX2 or AVX-512. */
+#include <immintrin.h>
+
+#if LANES == 16
+#define X86(name) _mm512_##name
+typedef __m512i whole;
+typedef __m256i half_of_whole;
+INLINE float sum_of(floats v) { return _mm512_reduce_add_ps(v); }
+INLINE int32_t largest_int(ints v) { return _mm512_reduce_max_epi32((whole)v); }
+INLINE float largest_of(floats v) { return _mm512_reduce_max_ps(v); }
+INLINE __m128i load_bytes(const void *from) { return _mm_loadu_si128(from); }
+INLINE void to_shorts(void *to, ints v) { _mm256_storeu_si256(to, _mm512_cvtepi32_epi16((whole)v)); }
+INLINE void to_bytes(void *to, ints v) { _mm_storeu_si128(to, _mm512_cvtepi32_epi8((whole)v)); }
+#else
+#define X86(name) _mm256_##name
+typedef __m256i whole;
+typedef __m128i half_of_whole;
+#define FOLD(v, with) \
+    v = with(v, (__typeof__(v))_mm256_permute4x64_epi64((whole)v, 0x4e)); \
+    v = with(v, (__typeof__(v))_mm256_shuffle_epi32((whole)v, 0x4e)); \
+    v = with(v, (__typeof__(v))_mm256_shuffle_epi32((whole)v, 0xb1))
+INLINE float sum_of(floats v) { FOLD(v, _mm256_add_ps); return v[0]; }
+INLINE int32_t largest_int(ints v) { whole w = (whole)v; FOLD(w, _mm256_max_epi32); return ((ints)w)[0]; }
+INLINE float largest_of(floats v) { FOLD(v, _mm256_max_ps); return v[0]; }
+INLINE __m128i load_bytes(const void *from) { return _mm_loadl_epi64(from); }
+INLINE __m128i narrowed(ints v) { return _mm_packs_epi32(_mm256_castsi256_si128((whole)v), _mm256_extracti128_si256((whole)v, 1)); }
+INLINE void to_shorts(void *to, ints v) { _mm_storeu_si128(to, narrowed(v)); }
+INLINE void to_bytes(void *to, ints v) { _mm_storel_epi64(to, _mm_packs_epi16(narrowed(v), narrowed(v))); }
+#endif
+
+#define KEEP(v) __asm__ volatile("" : "+v"(v))
+
+INLINE floats fused(floats a, floats b, floats c) { return X86(fmadd_ps)(a, b, c); }
+INLINE floats larger(floats a, floats b) { return X86(max_ps)(a, b); }
+INLINE ints larger_ints(ints a, ints b) { return (ints)X86(max_epi32)((whole)a, (whole)b); }
+INLINE floats from_bytes(const void *from) { return as_floats((ints)X86(cvtepi8_epi32)(load_bytes(from))); }
+INLINE floats from_half(const void *from)
+{
+    half_of_whole h;
+    memcpy(&h, from, sizeof h);
+    return X86(cvtph_ps)(h);
+}
+INLINE void to_half(void *to, floats v)
+{
+    const half_of_whole h = X86(cvtps_ph)(v, _MM_FROUND_TO_NEAREST_INT);
+    memcpy(to, &h, sizeof h);
+}
+
+#ifdef BYTE_DOTS
+#define UNSIGNED_WEIGHTS
+INLINE ints add_pairs(ints total, ints w, ints x) { return (ints)X86(dpwssd_epi32)((whole)total, (whole)w, (whole)x); }
+INLINE ints add_bytes(ints total, ints w, ints x) { return (ints)X86(dpbusd_epi32)((whole)total, (whole)w, (whole)x); }
+INLINE ints finish_bytes(ints total) { return total; }
+#else
+#define SHORT_SUMS
+INLINE ints add_pairs(ints total, ints w, ints x) { return total + (ints)X86(madd_epi16)((whole)w, (whole)x); }
+INLINE ints add_bytes(ints total, ints w, ints x) { return (ints)((shorts)total + (shorts)X86(maddubs_epi16)((whole)w, (whole)x)); }
+INLINE ints finish_bytes(ints total) { return (ints)X86(madd_epi16)((whole)total, X86(set1_epi16)(1)); }
+#endif
