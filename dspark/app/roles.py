@@ -1,7 +1,7 @@
 """Start the roles: worker, Spark rank with its endpoint, or both on this machine.
 
-Part of the composition root with `cli`: it imports a role only inside the function that runs it, after `placement` has
-set up the process. `Machine` is what all roles on one machine share.
+Part of the composition root with `cli`: it imports a role only inside the function that runs it, after `prepare` has
+set up the process.
 """
 
 from __future__ import annotations
@@ -12,19 +12,19 @@ import logging
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark import __version__
 from dspark.api_keys import read_api_keys
-from dspark.app import cores, interrupts, launch, ports
+from dspark.app import binding, cores, interrupts, launch, ports
+from dspark.app.settings import Decoding, Drafting, Http, Link, Machine
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
-    from dspark.lab.bench.acceptance import Pair
     from dspark.speculative import ResolvedDrafter
     from dspark_proto.transports import Security
     from dspark_spark.build import Spark
@@ -35,35 +35,21 @@ LINK_WAIT_S = 10.0
 
 
 @dataclass(frozen=True, slots=True)
-class Machine:
-    """Options that every role on one machine shares; dtype is resolved (never 'auto'), lengths are in tokens."""
-
-    target: str
-    device: str
-    dtype: str
-    threads: int
-    slots: int
-    max_context: int
-    quantization: str = "none"
-
-
-@dataclass(frozen=True, slots=True)
 class Endpoint:
     """Where the HTTP endpoint will listen, and who may use it."""
 
-    host: str
+    http: Http
     sockets: list[socket.socket]
-    api_key_file: Path | None
 
 
-def open_endpoint(host: str, port: int, api_key_file: Path | None) -> Endpoint:
+def open_endpoint(http: Http) -> Endpoint:
     """Take the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
 
     Raises UserError for a port that cannot be had, and for a key file that cannot be used.
     """
-    if api_key_file is not None:
-        read_api_keys(api_key_file, "--api-key-file")
-    return Endpoint(host, ports.take_port(host, port), api_key_file)
+    if http.api_key_file is not None:
+        read_api_keys(http.api_key_file, "--api-key-file")
+    return Endpoint(http, ports.take_port(http.host, http.port))
 
 
 def say(text: str) -> None:
@@ -80,11 +66,15 @@ def prepare_machine(
     max_context: int,
     quantization: str = "none",
 ) -> Machine:
+    """`prepare` for commands that offer only some of a machine's options."""
+    return prepare(Machine(target, device, dtype, threads, slots, max_context, quantization))
+
+
+def prepare(machine: Machine) -> Machine:
     """Choose dtype and threads and set up this process for them. Before torch is imported."""
-    chosen = cores.choose(threads)
+    chosen = cores.choose(machine.threads)
     cores.prepare(chosen)
-    dtype = cores.choose_dtype(dtype, device)
-    return Machine(target, device, dtype, chosen.threads, slots, max_context, quantization)
+    return replace(machine, dtype=cores.choose_dtype(machine.dtype, machine.device), threads=chosen.threads)
 
 
 def show_decisions() -> None:
@@ -141,7 +131,7 @@ def local_worker(
     machine: Machine, speculative: str, *, restart: bool, log: Callable[[str], None] = say, copy: bool = True
 ) -> Iterator[launch.LocalWorker | None]:
     """A worker process for the block's duration; None when speculation is off."""
-    with local_workers(machine, speculative, 1, restart=restart, log=log, copy=copy) as workers:
+    with local_workers(machine, speculative, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
         yield workers[0] if workers else None
 
 
@@ -150,10 +140,10 @@ def local_workers(
     machine: Machine,
     speculative: str,
     count: int,
+    drafting: Drafting | None = None,
     *,
     restart: bool,
     log: Callable[[str], None] = say,
-    copy: bool = True,
 ) -> Iterator[list[launch.LocalWorker]]:
     """`count` worker processes for the block's duration; none when speculation is off."""
     check_device(machine.device)
@@ -162,7 +152,8 @@ def local_workers(
         log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
         yield []
         return
-    arguments = [*_worker_arguments(machine, resolved.directory), *([] if copy else ["--no-copy"])]
+    arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
+    arguments += ["--drafter", str(resolved.directory)]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     workers = [launch.LocalWorker(arguments, restart=restart, log=log, name=name) for name in names]
     log("starting the drafter worker" + (" in its own process" if count == 1 else f"s, {count} processes"))
@@ -175,34 +166,17 @@ def local_workers(
             launch.stop_all(workers)
 
 
-def _worker_arguments(machine: Machine, drafter: Path) -> list[str]:
-    options = {
-        "--target": machine.target,
-        "--drafter": drafter,
-        "--device": machine.device,
-        "--dtype": machine.dtype,
-        "--threads": machine.threads,
-        "--slots": machine.slots,
-        "--max-context": machine.max_context,
-    }
-    return [text for name, value in options.items() for text in (name, str(value))]
-
-
-def link_security(
-    secret: Path | None,
-    curve: tuple[Path | None, Path | None],
-    tls: tuple[Path | None, Path | None, Path | None],
-    *,
-    curve_peers: str = "--curve-server-key",
-) -> Security:
+def link_security(link: Link) -> Security:
     """What protects the link: a shared secret, CURVE (secret key, peers' public keys), TLS (CA, certificate, key).
 
-    curve_peers: the option that gives the peers' keys. Raises UserError for a set that is incomplete, and for a secret
-    or a CURVE key that cannot be used, with its option.
+    Raises UserError for a set that is incomplete, and for a secret or a CURVE key that cannot be used.
     """
     from dspark_proto.transports import CurveFiles, Security, TlsFiles
     from dspark_proto.transports.security import read_secret
 
+    secret = link.secret_file
+    curve = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
+    tls = (link.tls_ca, link.tls_certificate, link.tls_key)
     if any(curve) and not all(curve):
         raise UserError("--curve-*: give both the secret key and the file of public keys")
     if any(tls) and not all(tls):
@@ -214,7 +188,7 @@ def link_security(
         from dspark_proto.transports.curve import read_public_keys, read_secret_key
 
         _readable("--curve-secret-key", read_secret_key, secret_key)
-        _readable(curve_peers, read_public_keys, peers)
+        _readable("--curve-clients" if link.curve_clients else "--curve-server-key", read_public_keys, peers)
     return Security(
         psk_file=secret,
         curve=CurveFiles(secret_key, peers) if secret_key and peers else None,
@@ -232,83 +206,40 @@ def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
 
 
 def run_worker(
-    machine: Machine,
-    drafter: Path,
-    listen: str,
-    *,
-    security: Security,
-    parent_pid: int | None,
-    copy: bool,
-    allow_v1: bool = False,
+    machine: Machine, drafting: Drafting, link: Link, drafter: Path, listen: str, parent_pid: int | None
 ) -> None:
     """Serve drafts until SIGTERM."""
+    security = link_security(link)
     check_device(machine.device)
     from dspark_workers.server import WorkerSettings, serve
 
-    settings = WorkerSettings(
-        endpoint=listen,
-        target=machine.target,
-        drafter=drafter,
-        device=machine.device,
-        dtype=machine.dtype,
-        slots=machine.slots,
-        length=machine.max_context,
-        threads=machine.threads,
-        security=security,
-        parent_pid=parent_pid,
-        copy=copy,
-        allow_v1=allow_v1,
-    )
+    settings = binding.fill(
+        WorkerSettings, machine, drafting, link,
+        endpoint=listen, drafter=drafter, length=machine.max_context, security=security, parent_pid=parent_pid,
+    )  # fmt: skip
     serve(settings, lambda endpoint: say(f"{launch.READY_PREFIX}{endpoint}"))
 
 
-def build_spark(
-    machine: Machine,
-    speculative: str,
-    worker: str | Sequence[str] | None,
-    deadline_ms: int,
-    *,
-    workers_file: Path | None = None,
-    audit_rate: float = 1.0,
-    adaptive_depth: bool = False,
-    request_groups: int | None = None,
-    security: Security | None = None,
-    allow_v1: bool = False,
-) -> Spark:
+def load_spark(machine: Machine, decoding: Decoding, link: Link | None = None, **others: object) -> Spark:
     """Load the target and connect the workers (each comes up by itself once it answers).
 
-    worker: an address or several, None for none; or `workers_file`, which is followed once the endpoint runs.
-    request_groups: groups of requests that take turns on the link, 1 or 2; None measures which is quicker.
+    others: further fields of `SparkSettings`, such as `worker` or `workers_file`.
     """
     check_device(machine.device)
-    from dspark import speculative as speculation
-    from dspark_proto.transports import Security
+    from dspark import speculative
     from dspark_spark.build import SparkSettings, build
     from dspark_spark.engine.engine import EngineSettings
 
-    return build(
-        SparkSettings(
-            target=machine.target,
-            worker=worker,
-            workers_file=workers_file,
-            speculative=speculation.parse(speculative),
-            device=machine.device,
-            dtype=machine.dtype,
-            quantization=machine.quantization,
-            threads=machine.threads,
-            draft_deadline_ms=deadline_ms,
-            security=security or Security(),
-            allow_v1=allow_v1,
-            engine=EngineSettings(
-                slots=machine.slots,
-                max_context=machine.max_context,
-                threads=machine.threads,
-                audit_rate=audit_rate,
-                adaptive_depth=adaptive_depth,
-                request_groups=request_groups,
-            ),
-        )
-    )
+    others["engine"] = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
+    others["speculative"] = speculative.parse(decoding.speculative)
+    return build(binding.fill(SparkSettings, machine, decoding, link or Link(), **others))
+
+
+def build_spark(
+    machine: Machine, speculative: str, worker: str | Sequence[str] | None, deadline_ms: int, **others: object
+) -> Spark:
+    """`load_spark` at a fixed depth, as proofs and benchmarks need it."""
+    return load_spark(machine, Decoding(speculative, deadline_ms, adaptive_depth=False), Link(), worker=worker, **others)
 
 
 def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults) -> None:
@@ -320,13 +251,16 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults)
     from dspark_spark.http import EndpointSettings, build_app, fingerprint
 
     changed = defaults.changed()
-    settings = EndpointSettings(
+    name, *aliases = endpoint.http.served_model_name or [spark.model_name]
+    settings = binding.fill(
+        EndpointSettings,
+        endpoint.http,
         version=__version__,
         system_fingerprint=fingerprint(__version__, spark.facts | ({"defaults": changed} if changed else {})),
         defaults=defaults,
-        api_key_file=endpoint.api_key_file,
+        model_aliases=tuple(aliases),
     )
-    bridge = EngineBridge(spark.engine, spark.model_name, spark.facts)
+    bridge = EngineBridge(spark.engine, name, spark.facts)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
     show_decisions()
     try:
@@ -335,7 +269,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults)
             spark.watch.start()
         if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
             say(f"the drafter worker does not answer yet (target-only until it does): {spark.engine.link.last_error}")
-        _listen(app, endpoint, spark.model_name, bridge.is_alive)
+        _listen(app, endpoint, name, bridge.is_alive)
     finally:
         with interrupts.ignored():
             if spark.watch is not None:
@@ -355,16 +289,16 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
         with interrupts.ignored():
             serve(
                 app,
-                endpoint.host,
+                endpoint.http.host,
                 port,
                 sockets=endpoint.sockets,
-                on_listening=lambda port: announce(endpoint.host, port, model),
+                on_listening=lambda port: announce(endpoint.http.host, port, model),
                 is_alive=is_alive,
             )
     except OSError as error:
         if error.errno != errno.EADDRINUSE:
             raise
-        raise ports.port_in_use(endpoint.host, port) from None
+        raise ports.port_in_use(endpoint.http.host, port) from None
 
 
 def announce(host: str, port: int, model: str) -> None:
@@ -388,24 +322,3 @@ def ready_line(host: str, port: int, model: str) -> str:
     # With a length and a temperature: a model's first answer should be short, and make sense.
     body = json.dumps({"model": model, "stream": True, "max_tokens": 100, "temperature": 0.2, "messages": [question]})
     return f"ready: {url}  try: curl -N {url}/v1/chat/completions -H 'Content-Type: application/json' -d '{body}'"
-
-
-def load_pair(machine: Machine, speculative: str) -> Pair:
-    """Target and drafter in this process, for measurements that need no link."""
-    from dspark import speculative as config
-    from dspark.lab.bench.acceptance import Pair
-    from dspark.models.drafter import DrafterCheckpoint
-    from dspark.models.source import open_target
-    from dspark.models.torch_loading import DTYPES, load_embedding, load_target
-
-    source = open_target(machine.target)
-    resolved = config.resolve(config.parse(speculative), machine.target, source.config)
-    if resolved is None:
-        raise UserError("--speculative-config: num_speculative_tokens is 0: there is no drafter to measure")
-    checkpoint = DrafterCheckpoint(resolved.directory)
-    return Pair(
-        load_target(source, device=machine.device, dtype=DTYPES[machine.dtype]),
-        source.tokenizer(),
-        checkpoint.network(load_embedding(source), device=machine.device, dtype=DTYPES[machine.dtype]),
-        checkpoint.draft_ids,
-    )

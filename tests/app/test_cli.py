@@ -20,6 +20,7 @@ from dspark import __version__
 from dspark.app import cli, cores, doctor, roles, transport_check
 from dspark.app.doctor import Report
 from dspark_spark.build import SparkSettings
+from tests.app.offered import walk
 from tests.conftest import TinyPair
 
 COMMANDS = [
@@ -54,11 +55,6 @@ def run(*lines: list[str], mode: str = "as-is") -> list[dict[str, Any]]:
     shown = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert shown.returncode == 0, shown.stderr
     return [json.loads(line) for line in shown.stdout.splitlines()]
-
-
-def walk(command: Any, path: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...], Any]]:
-    children = getattr(command, "commands", {})
-    return [(path, command), *(pair for name, child in children.items() for pair in walk(child, (*path, name)))]
 
 
 @pytest.mark.parametrize(
@@ -96,7 +92,7 @@ def test_options_of_the_engine_reach_its_settings(
 
 
 def test_every_command_and_every_option_says_what_it_is_for() -> None:
-    found = walk(typer.main.get_command(cli.app))
+    found = list(walk(typer.main.get_command(cli.app)))
     assert {path for path, _ in found} >= {tuple(c) for c in COMMANDS}
     for path, command in found:
         assert len(command.help or "") > 20, path

@@ -141,5 +141,5 @@ def bench_acceptance(
 
     log = (lambda text: print(text, file=sys.stderr, flush=True)) if as_json else roles.say
     options = acceptance_curve.CurveOptions(prompts, max_tokens, prompt_set.value)
-    result = acceptance_curve.run(roles.load_pair(machine, speculative), options, log)
+    result = acceptance_curve.run(acceptance_curve.load_pair(machine.target, speculative), options, log)
     typer.echo(acceptance_curve.as_json(result) if as_json else acceptance_curve.as_table(result))

@@ -2,67 +2,42 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from dspark.app import roles
-from dspark.app.options import (
-    DEFAULT_SPECULATIVE,
-    AdaptiveDepth,
-    AllowV1,
-    ApiKeys,
-    AuditRate,
-    Copy,
-    CurveSecretKey,
-    Deadline,
-    Device,
-    Dtype,
-    GenerationConfig,
-    Groups,
-    Host,
-    MaxContext,
-    OverrideGenerationConfig,
-    Port,
-    Quantization,
-    RequestGroups,
-    SecretFile,
-    Slots,
-    Speculative,
-    Target,
-    Threads,
-    TlsCa,
-    TlsCertificate,
-    TlsKey,
-)
+from dspark.app import binding, roles
+from dspark.app.settings import Decoding, Drafting, Http, Link, Machine
+
+Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command()(serve)
-    app.command()(spark)
-    app.command()(worker)
+    app.command()(binding.command(serve))
+    app.command()(binding.command(spark, without=["curve_clients"]))
+    app.command()(binding.command(worker, defaults={"slots": 16}, without=["curve_server_key", *Machine.TARGET_ONLY]))
+
+
+def _with_model(context: typer.Context, machine: Machine, model: str | None) -> Machine:
+    """The bare name of a model wins over a file's `target`, as every word on the command line does."""
+    if model is None:
+        return machine
+    source = context.get_parameter_source("target")
+    if source is not None and source.name == "COMMANDLINE":
+        raise typer.BadParameter(f"{model!r} names the target too: give one of them", param_hint="--target")
+    return replace(machine, target=model)
 
 
 def serve(
-    target: Target = "embedded",
-    speculative: Speculative = DEFAULT_SPECULATIVE,
-    host: Host = "127.0.0.1",
-    port: Port = 8000,
-    device: Device = "cpu",
-    dtype: Dtype = "auto",
-    quantization: Quantization = "none",
-    threads: Threads = None,
-    slots: Slots = 8,
-    max_context: MaxContext = 2048,
-    draft_deadline_ms: Deadline = 1000,
-    audit_rate: AuditRate = 1.0,
-    adaptive_depth: AdaptiveDepth = True,
-    request_groups: Groups = RequestGroups.AUTO,
-    api_key_file: ApiKeys = None,
-    generation_config: GenerationConfig = "auto",
-    override_generation_config: OverrideGenerationConfig = "{}",
+    context: typer.Context,
+    machine: Machine,
+    http: Http,
+    decoding: Decoding,
+    drafting: Drafting,
+    model: Model = None,
     workers: Annotated[
         int, typer.Option(min=1, max=16, help="Drafter worker processes; requests are shared out among them.")
     ] = 1,
@@ -72,21 +47,25 @@ def serve(
 
     With --workers 2 the requests of a worker that dies are taken over by the other one at once.
     """
-    endpoint = roles.open_endpoint(host, port, api_key_file)
-    machine = roles.prepare_machine(target, device, dtype, threads, slots, max_context, quantization)
-    defaults = roles.sampling_defaults(target, generation_config, override_generation_config)
-    with roles.local_workers(machine, speculative, workers, restart=restart_worker) as started:
-        roles.say(f"loading the target {target!r} ({machine.dtype}, {device}, {machine.threads} threads)")
-        spark = roles.build_spark(
-            machine, speculative, [worker.endpoint for worker in started], draft_deadline_ms,
-            audit_rate=audit_rate, adaptive_depth=adaptive_depth, request_groups=request_groups.number,
-        )  # fmt: skip
+    endpoint = roles.open_endpoint(http)
+    machine = roles.prepare(_with_model(context, machine, model))
+    defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    with roles.local_workers(machine, decoding.speculative, workers, drafting, restart=restart_worker) as started:
+        how = f"{machine.dtype}, {machine.device}, {machine.threads} threads"
+        roles.say(f"loading the target {machine.target!r} ({how})")
+        spark = roles.load_spark(machine, decoding, worker=[worker.endpoint for worker in started])
         for worker in started:
             worker.wait_ready()
         roles.serve_endpoint(spark, endpoint, defaults)
 
 
 def spark(
+    context: typer.Context,
+    machine: Machine,
+    http: Http,
+    decoding: Decoding,
+    link: Link,
+    model: Model = None,
     worker: Annotated[
         list[str] | None,
         typer.Option(help="Address of a drafter worker, e.g. tcp://10.0.0.7:7777; repeat it for several."),
@@ -98,30 +77,6 @@ def spark(
             "a new line joins, the worker of a missing line is drained."
         ),
     ] = None,
-    target: Target = "embedded",
-    speculative: Speculative = DEFAULT_SPECULATIVE,
-    host: Host = "127.0.0.1",
-    port: Port = 8000,
-    device: Device = "cpu",
-    dtype: Dtype = "auto",
-    quantization: Quantization = "none",
-    threads: Threads = None,
-    slots: Slots = 8,
-    max_context: MaxContext = 2048,
-    draft_deadline_ms: Deadline = 1000,
-    audit_rate: AuditRate = 1.0,
-    adaptive_depth: AdaptiveDepth = True,
-    request_groups: Groups = RequestGroups.AUTO,
-    api_key_file: ApiKeys = None,
-    generation_config: GenerationConfig = "auto",
-    override_generation_config: OverrideGenerationConfig = "{}",
-    secret_file: SecretFile = None,
-    curve_secret_key: CurveSecretKey = None,
-    curve_server_key: Annotated[Path | None, typer.Option(help="CURVE: file with the worker's public key.")] = None,
-    tls_ca: TlsCa = None,
-    tls_certificate: TlsCertificate = None,
-    tls_key: TlsKey = None,
-    allow_v1: AllowV1 = False,
 ) -> None:
     """A Spark verifier with the endpoint, whose drafter workers run elsewhere (`dspark worker`).
 
@@ -133,55 +88,31 @@ def spark(
             "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
             param_hint="--worker",
         )
-    security = roles.link_security(
-        secret_file, (curve_secret_key, curve_server_key), (tls_ca, tls_certificate, tls_key)
-    )
-    endpoint = roles.open_endpoint(host, port, api_key_file)
-    machine = roles.prepare_machine(target, device, dtype, threads, slots, max_context, quantization)
-    defaults = roles.sampling_defaults(target, generation_config, override_generation_config)
-    built = roles.build_spark(
-        machine, speculative, worker, draft_deadline_ms, workers_file=workers_file,
-        audit_rate=audit_rate, adaptive_depth=adaptive_depth, request_groups=request_groups.number,
-        security=security, allow_v1=allow_v1,
-    )  # fmt: skip
+    security = roles.link_security(link)
+    endpoint = roles.open_endpoint(http)
+    machine = roles.prepare(_with_model(context, machine, model))
+    defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    built = roles.load_spark(machine, decoding, link, worker=worker, workers_file=workers_file, security=security)
     roles.serve_endpoint(built, endpoint, defaults)
 
 
 def worker(
+    context: typer.Context,
+    machine: Machine,
+    drafting: Drafting,
+    link: Link,
+    model: Model = None,
     drafter: Annotated[
-        Path | None, typer.Option(help="Drafter directory; default the one that ships for the embedded target.")
+        Path | None, typer.Option(help="Drafter directory; default the one that ships for SmolLM2-135M-Instruct.")
     ] = None,
     listen: Annotated[
         str,
         typer.Option(help="Address to bind: tcp:// (ZeroMQ), plain+tcp://, tls+tcp:// or ucx://; port 0: a free one."),
     ] = "tcp://127.0.0.1:7777",
-    target: Target = "embedded",
-    device: Device = "cpu",
-    dtype: Dtype = "auto",
-    threads: Threads = None,
-    slots: Slots = 16,
-    max_context: MaxContext = 2048,
-    secret_file: SecretFile = None,
-    curve_secret_key: CurveSecretKey = None,
-    curve_clients: Annotated[
-        Path | None, typer.Option(help="CURVE: public keys of the verifiers that may connect, one a line.")
-    ] = None,
-    tls_ca: TlsCa = None,
-    tls_certificate: TlsCertificate = None,
-    tls_key: TlsKey = None,
-    allow_v1: AllowV1 = False,
-    copy: Copy = True,
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """A drafter worker: holds the drafter and serves Spark verifiers over the v2 wire."""
-    security = roles.link_security(
-        secret_file, (curve_secret_key, curve_clients), (tls_ca, tls_certificate, tls_key),
-        curve_peers="--curve-clients",
-    )  # fmt: skip
-    machine = roles.prepare_machine(target, device, dtype, threads, slots, max_context)
+    machine = roles.prepare(_with_model(context, machine, model))
     from dspark.speculative import SHIPPED_DRAFTER
 
-    roles.run_worker(
-        machine, drafter or SHIPPED_DRAFTER, listen,
-        security=security, parent_pid=parent_pid, copy=copy, allow_v1=allow_v1,
-    )  # fmt: skip
+    roles.run_worker(machine, drafting, link, drafter or SHIPPED_DRAFTER, listen, parent_pid)

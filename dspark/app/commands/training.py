@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app import roles
+from dspark.app import binding, roles
 from dspark.app.options import (
     Target,
     Threads,
@@ -16,7 +16,7 @@ from dspark.app.options import (
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command()(train)
+    app.command()(binding.command(train))
 
 
 def train(

@@ -24,12 +24,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from dspark import speculative
+from dspark.errors import UserError
 from dspark.lab.bench.held_out import PROMPT_SETS
-from dspark.models.drafter import DrafterNetwork
+from dspark.models.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.packed_blocks import PackedBlockAttention
 from dspark.models.segments import Segment
+from dspark.models.source import open_target
 from dspark.models.target import KVCache, TargetModel
 from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.torch_loading import load_embedding, load_target
 from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import sparse_row
 from dspark.sampling.philox import Keys
@@ -94,6 +98,21 @@ class Text:
     answer: list[int]
     logits: Float32s
     base: Float32s = field(repr=False)
+
+
+def load_pair(target: str, speculative_config: str) -> Pair:
+    """Target and drafter in this process, in fp32: this measurement needs no link."""
+    source = open_target(target)
+    resolved = speculative.resolve(speculative.parse(speculative_config), target, source.config)
+    if resolved is None:
+        raise UserError("--speculative-config: num_speculative_tokens is 0: there is no drafter to measure")
+    checkpoint = DrafterCheckpoint(resolved.directory)
+    return Pair(
+        load_target(source, device="cpu", dtype=torch.float32),
+        source.tokenizer(),
+        checkpoint.network(load_embedding(source), device="cpu", dtype=torch.float32),
+        checkpoint.draft_ids,
+    )
 
 
 def run(pair: Pair, options: CurveOptions, log: Callable[[str], None]) -> dict[str, object]:

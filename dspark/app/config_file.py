@@ -1,0 +1,105 @@
+"""Files of options in YAML or JSON, read into values that know their line.
+
+A value stays the text that was written, and the option's own parser converts it, as it does on the command line. YAML's
+guesses (`no` is false, `1:30` is ninety) therefore never apply. Every error names the file, the line and the field.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from dspark.errors import UserError
+from dspark_proto.transports.text_file import TextFileError, decode
+
+_NULL, _MERGE, _BOOL = (f"tag:yaml.org,2002:{name}" for name in ("null", "merge", "bool"))
+
+
+@dataclass(frozen=True, slots=True)
+class Value:
+    """What a file, or a field in it, holds. `field` is the dotted path of its keys, empty for the whole file."""
+
+    node: yaml.Node
+    file: str
+    line: int = 1
+    field: str = ""
+
+    def error(self, text: str) -> UserError:
+        return UserError(": ".join(part for part in (self.file, f"line {self.line}", self.field, text) if part))
+
+    @property
+    def is_empty(self) -> bool:
+        return bool(self.node.tag == _NULL)
+
+    def fields(self) -> dict[str, Value]:
+        """The fields of a mapping by their keys, with those that `<<` merges in. Refuses a key that is there twice."""
+        if self.is_empty:
+            return {}
+        if not isinstance(self.node, yaml.MappingNode):
+            raise self.error("write one `name: value` a line, with a space behind the colon")
+        merged: dict[str, Value] = {}
+        own: dict[str, Value] = {}
+        for key, node in self.node.value:
+            name = str(key.value)
+            value = Value(node, self.file, key.start_mark.line + 1, f"{self.field}.{name}" if self.field else name)
+            if name in own:
+                raise value.error(f"line {own[name].line} has it too: keep one of them")
+            if key.tag == _MERGE:
+                for base in reversed(value.items()):
+                    merged |= base.fields()
+            else:
+                own[name] = value
+        return merged | own
+
+    def items(self) -> list[Value]:
+        """The items of a list; a single value counts as a list of one."""
+        if not isinstance(self.node, yaml.SequenceNode):
+            return [self]
+        return [Value(node, self.file, node.start_mark.line + 1, self.field) for node in self.node.value]
+
+    def text(self) -> str:
+        """The value as a shell would hand it over: `~/` is expanded, and a mapping is JSON."""
+        if isinstance(self.node, yaml.SequenceNode):
+            raise self.error("give one value, not a list")
+        if isinstance(self.node, yaml.MappingNode):
+            return json.dumps(self._as_json())
+        text = str(self.node.value)
+        return os.path.expanduser(text) if text.startswith("~/") else text
+
+    def _as_json(self) -> object:
+        if isinstance(self.node, yaml.MappingNode):
+            return {name: value._as_json() for name, value in self.fields().items()}
+        if not isinstance(self.node, yaml.ScalarNode):
+            return [item._as_json() for item in self.items()]
+        if self.is_empty:
+            return None
+        text = self.text()
+        try:
+            return text if self.node.style else json.loads(text.lower() if self.node.tag == _BOOL else text)
+        except ValueError:
+            return text
+
+
+def read(path: Path, option: str) -> Value:
+    """The whole file; `option` begins every message about it. Raises UserError."""
+    file = f"{option} {path}"
+    try:
+        text = decode(path.read_bytes(), path)
+    except OSError as error:
+        raise UserError(f"{file}: {error.strerror}") from None
+    except TextFileError as error:
+        raise UserError(f"{option} {error}") from None
+    try:
+        # YAML forbids tabs, which editors put into JSON and before comments; web pages bring no-break spaces.
+        node = yaml.compose(text.expandtabs(4).replace("\xa0", " "), yaml.SafeLoader)
+    except yaml.MarkedYAMLError as error:
+        mark = error.problem_mark
+        reason = ", ".join(part for part in (error.context, error.problem) if part)
+        raise UserError(f"{file}: line {mark.line + 1 if mark else 1}: it is no YAML or JSON: {reason}") from None
+    except yaml.YAMLError as error:
+        raise UserError(f"{file}: it is no YAML or JSON: {str(error).splitlines()[0]}") from None
+    return Value(node or yaml.ScalarNode(_NULL, ""), file)

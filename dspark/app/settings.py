@@ -1,0 +1,130 @@
+"""The options of `serve`, `spark` and `worker`: one field each, with its type, bounds, help and default.
+
+To add an option, add a field. It is then on the command line, in `--help` and in `--config` files, and it arrives in
+the field of the same name of the settings that its class names (see `binding`). Fields that benchmarks offer too take
+their declaration from `options`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, ClassVar
+
+from typer import Option
+
+from dspark.app import options
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """For every role on one machine: `SparkSettings`, `EngineSettings`, `WorkerSettings`, and the workers of `serve`.
+
+    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses.
+    """
+
+    TITLE: ClassVar[str] = "Model and machine"
+    TARGET_ONLY: ClassVar[tuple[str, ...]] = ("quantization",)
+
+    target: options.Target = "embedded"
+    device: options.Device = "cpu"
+    dtype: options.Dtype = "auto"
+    threads: options.Threads = None
+    slots: Annotated[int, Option(min=1, max=256, help="Requests that decode at once.")] = 8
+    max_context: options.MaxContext = 2048
+    quantization: options.Quantization = "none"
+
+
+class RequestGroups(StrEnum):
+    """How many groups of requests take turns on the link."""
+
+    AUTO = "auto"
+    ONE = "1"
+    TWO = "2"
+
+    @property
+    def number(self) -> int | None:
+        return None if self is RequestGroups.AUTO else int(self.value)
+
+
+@dataclass(frozen=True, slots=True)
+class Decoding:
+    """For `SparkSettings` and `EngineSettings`."""
+
+    TITLE: ClassVar[str] = "Speculation"
+
+    speculative: options.Speculative = options.DEFAULT_SPECULATIVE
+    draft_deadline_ms: Annotated[
+        int, Option(min=1, max=600_000, help="Milliseconds to wait for drafts before going on.")
+    ] = 1000
+    audit_rate: Annotated[float, Option(min=0, max=1, help="Share of the drafted tokens whose draw is repeated.")] = 1.0
+    adaptive_depth: Annotated[
+        bool,
+        Option(
+            "--adaptive-depth/--fixed-depth",
+            help="Draft as deep as pays by past acceptance and measured times, not at all where the target is quicker "
+            "alone; or always to num_speculative_tokens.",
+        ),
+    ] = True
+    request_groups: Annotated[
+        RequestGroups, Option(help="Groups of requests that take turns on the link; 'auto' measures.")
+    ] = RequestGroups.AUTO
+
+
+@dataclass(frozen=True, slots=True)
+class Drafting:
+    """For `WorkerSettings`; `serve` hands them to its workers."""
+
+    TITLE: ClassVar[str] = "Speculation"
+
+    copy: options.Copy = True
+
+
+@dataclass(frozen=True, slots=True)
+class Http:
+    """For `EndpointSettings`."""
+
+    TITLE: ClassVar[str] = "HTTP endpoint"
+
+    host: Annotated[str, Option(help="Interface of the endpoint; 0.0.0.0 opens it to other machines.")] = "127.0.0.1"
+    port: Annotated[int, Option(min=0, max=65535, help="Port of the endpoint; 0 takes a free one.")] = 8000
+    api_key_file: Annotated[
+        Path | None, Option(help="File with one API key a line; without it none is asked for.")
+    ] = None
+    served_model_name: Annotated[
+        list[str] | None,
+        Option(help="The model's name in requests and answers; repeat it for further names that requests may use."),
+    ] = None
+    generation_config: Annotated[
+        str, Option(help="Sampling defaults: 'auto' (the target's own), 'vllm' (none), or a folder with the file.")
+    ] = "auto"
+    override_generation_config: Annotated[
+        str, Option(help="Sampling defaults that win: '{\"temperature\": 0.5}'.")
+    ] = "{}"
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """For `SparkSettings` and `WorkerSettings`; `roles.link_security` reads the files."""
+
+    TITLE: ClassVar[str] = "Link between verifier and worker"
+
+    secret_file: Annotated[
+        Path | None, Option(help="File with a secret that both ends share, 16 bytes or more, readable by you alone.")
+    ] = None
+    curve_secret_key: Annotated[
+        Path | None, Option(help="CURVE: this end's secret key, made by `dspark keys`; for tcp:// (ZeroMQ).")
+    ] = None
+    curve_server_key: Annotated[Path | None, Option(help="CURVE: file with the worker's public key.")] = None
+    curve_clients: Annotated[
+        Path | None, Option(help="CURVE: public keys of the verifiers that may connect, one a line.")
+    ] = None
+    tls_ca: Annotated[Path | None, Option(help="TLS: PEM file of the private CA; for tls+tcp://.")] = None
+    tls_certificate: Annotated[Path | None, Option(help="TLS: PEM file of this end's certificate.")] = None
+    tls_key: Annotated[
+        Path | None, Option(help="TLS: PEM file of this end's private key, readable by you alone.")
+    ] = None
+    allow_v1: Annotated[
+        bool, Option("--allow-v1", help="Also speak wire version 1: greedy requests only, tokens without rows.")
+    ] = False
