@@ -2,7 +2,7 @@
 
     {"method": "dspark", "num_speculative_tokens": 5}
 
-Fields: `method` ("dspark"), `model` (a drafter directory; the shipped drafter when the embedded target is served),
+Fields: `method` ("dspark"), `model` (a drafter directory; default: the one that ships for the target),
 `num_speculative_tokens` (default: the drafter's block size; 0 serves the target alone and then nothing else of the
 drafter is read, loaded or validated), `rejection_sample_method` ("block", the default, judges a proposal as a whole and
 accepts more; "standard" judges token by token; both are exact), and two of our own: `draft_temperature` (null follows
@@ -12,6 +12,8 @@ vocabulary; null takes 32, and 256 where the draft temperature is so high that 3
 
 from __future__ import annotations
 
+import hashlib
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -21,10 +23,13 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from dspark.models import drafter_config
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.drafter_config import DrafterConfig
-from dspark.models.source import EMBEDDED
+from dspark.models.source import open_target
+from dspark.models.stored_tensor import as_floats
 from dspark_proto import SupportPolicy
 
 SHIPPED_DRAFTER = Path(__file__).parent / "checkpoints" / "smollm2-135m-instruct"
+SHIPPED = {"3b87f8e27335e67fc08f159cabfd2d18f205d6c5b225a6f978153552bf01d559": SHIPPED_DRAFTER}
+"""The drafters that ship, by the `model_mark` of their target."""
 
 # Acceptance per width is measured by `dspark bench acceptance`: at low temperatures 32 entries hold nearly all of it.
 USUAL_SUPPORT, WIDE_SUPPORT, WIDE_TEMPERATURE = 32, 256, 0.85
@@ -32,6 +37,10 @@ DENSE = int(SupportPolicy.DENSE)
 
 
 RejectionMethod = Literal["standard", "block"]
+
+
+class NoDrafterError(ModelConfigError):
+    """No drafter was named, and none ships for the target."""
 
 
 class SpeculativeConfig(BaseModel):
@@ -91,26 +100,43 @@ def parse(text: str) -> SpeculativeConfig:
     except ValidationError as error:
         first = error.errors()[0]
         field = ".".join(str(part) for part in first["loc"]) or "the JSON"
-        raise ModelConfigError(f"--speculative-config: {field}: {first['msg']}") from None
+        too_deep = field == "num_speculative_tokens" and first["type"] == "less_than_equal"
+        reason = "no drafter is that deep: leave it out to get the drafter's own depth" if too_deep else first["msg"]
+        raise ModelConfigError(f"--speculative-config: {field}: {reason}") from None
+
+
+def model_mark(target_name: str) -> str:
+    """SHA-256 of the weights of a target's last norm in fp32. Training changes them; converters and quantisers keep
+    them, so a directory and every GGUF made from it have one mark, whatever they are called.
+    """
+    norms = open_target(target_name).stored(frozenset({"model.norm.weight"}))
+    return hashlib.sha256(b"".join(as_floats(norm).tobytes() for _, norm in norms)).hexdigest()
+
+
+def shipped_drafter(target_name: str, option: str) -> Path:
+    """The drafter that ships for a target. Raises NoDrafterError, whose remedy ends with `option`."""
+    directory = SHIPPED.get(model_mark(target_name))
+    if directory is None:
+        raise NoDrafterError(
+            f"no drafter ships for this target: make one with `dspark train --target {shlex.quote(target_name)} "
+            f"--output run`, then add {option}"
+        )
+    return directory
 
 
 def resolve(speculative: SpeculativeConfig, target_name: str, target: DecoderConfig) -> ResolvedDrafter | None:
     """Find the drafter and check it against the target; None when speculation is off (nothing is read then)."""
     if not speculative.enabled:
         return None
-    if speculative.model is None and target_name != EMBEDDED:
-        raise ModelConfigError(
-            "--speculative-config: model: no drafter ships for this target: give a drafter directory "
-            "(train one with `dspark train`), or num_speculative_tokens 0"
-        )
-    directory = Path(speculative.model).expanduser() if speculative.model else SHIPPED_DRAFTER
+    option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
+    directory = Path(speculative.model).expanduser() if speculative.model else shipped_drafter(target_name, option)
     config = drafter_config.read(directory)
     config.check_target(target)
     depth = speculative.num_speculative_tokens or config.block_size
     if depth > config.block_size:
         raise ModelConfigError(
             f"--speculative-config: num_speculative_tokens {depth} is larger than the drafter's block_size "
-            f"{config.block_size}: a block drafter's positions collapse past its trained block"
+            f"{config.block_size}: use {config.block_size} or less"
         )
     return ResolvedDrafter(
         directory,

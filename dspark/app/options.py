@@ -28,7 +28,11 @@ def _quantization(value: str) -> str:
 
 
 Target = Annotated[
-    str, typer.Option(help="'embedded' (SmolLM2-135M-Instruct), a .gguf file, or a Hugging Face model directory.")
+    str,
+    typer.Option(
+        help="ORG/NAME on the Hugging Face hub (ORG/NAME:Q8_0 for a GGUF there), a model directory, a .gguf file, or "
+        "'embedded' (SmolLM2-135M-Instruct)."
+    ),
 ]
 Device = Annotated[str, typer.Option(callback=_device, help="'cpu' or 'cuda'.")]
 Dtype = Annotated[

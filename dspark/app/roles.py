@@ -145,11 +145,17 @@ def local_workers(
     restart: bool,
     log: Callable[[str], None] = say,
 ) -> Iterator[list[launch.LocalWorker]]:
-    """`count` worker processes for the block's duration; none when speculation is off."""
+    """`count` worker processes for the block's duration; none when speculation is off or has no drafter."""
+    from dspark.speculative import NoDrafterError
+
     check_device(machine.device)
-    resolved = resolve_drafter(machine.target, speculative)
+    try:
+        resolved = resolve_drafter(machine.target, speculative)
+        reason = "speculation is off (num_speculative_tokens 0): no drafter is loaded"
+    except NoDrafterError as error:
+        resolved, reason = None, f"warning: the target runs alone, because {error}"
     if resolved is None:
-        log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
+        log(reason)
         yield []
         return
     arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
@@ -206,7 +212,7 @@ def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
 
 
 def run_worker(
-    machine: Machine, drafting: Drafting, link: Link, drafter: Path, listen: str, parent_pid: int | None
+    machine: Machine, drafting: Drafting, link: Link, drafter: Path | None, listen: str, parent_pid: int | None
 ) -> None:
     """Serve drafts until SIGTERM."""
     security = link_security(link)
@@ -239,7 +245,8 @@ def build_spark(
     machine: Machine, speculative: str, worker: str | Sequence[str] | None, deadline_ms: int, **others: object
 ) -> Spark:
     """`load_spark` at a fixed depth, as proofs and benchmarks need it."""
-    return load_spark(machine, Decoding(speculative, deadline_ms, adaptive_depth=False), Link(), worker=worker, **others)
+    decoding = Decoding(speculative, deadline_ms, adaptive_depth=False)
+    return load_spark(machine, decoding, Link(), worker=worker, **others)
 
 
 def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults) -> None:

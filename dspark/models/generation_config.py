@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from dspark.errors import UserError
+from dspark.models import hub
 from dspark.models.config import read_json
 
 AUTO: Final = "auto"
@@ -27,7 +28,7 @@ def generation_config(choice: str, target: str) -> Mapping[str, Any]:
         return {}
     if choice == AUTO and target == "embedded":
         return EMBEDDED_SAMPLING
-    file = Path(target if choice == AUTO else choice).expanduser() / FILE
+    file = (hub.locate(target) if choice == AUTO else Path(choice).expanduser()) / FILE
     if file.is_file():
         return read_json(file)
     if choice == AUTO:

@@ -1,4 +1,4 @@
-"""Where a target comes from: the embedded model, a GGUF file, or a Hugging Face directory.
+"""Where a target comes from: the embedded model, a GGUF file or a Hugging Face directory, on disk or on the hub.
 
 `open_target("embedded" | path)` returns a `TargetSource`: configuration, tokenizer, identities and weights, read
 lazily, so that a worker can read the embedding alone and `--help` reads nothing.
@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Protocol
 
 from safetensors import safe_open
 
-from dspark.models import safetensors_file
+from dspark.models import hub, safetensors_file
 from dspark.models import tokenizer as tokenizers
 from dspark.models.config import DecoderConfig, ModelConfigError, from_hf, merged_ids, read_json
 from dspark.models.gguf_source import GgufFile, embedded_gguf
 from dspark.models.stored_tensor import StoredTensor
 from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.weight_files import weight_files
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -103,27 +104,21 @@ class DirectorySource:
     def tokenizer(self) -> ChatTokenizer:
         return tokenizers.from_directory(self.path, self.config.eos_ids)
 
-    def _files(self) -> list[Path]:
-        files = sorted(self.path.glob("*.safetensors"))
-        if not files:
-            raise ModelConfigError(f"{self.path} has no *.safetensors file: only safetensors weights are loaded")
-        return files
-
     def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
-        for file in self._files():
+        for file in weight_files(self.path):
             with safe_open(str(file), framework="pt") as opened:
                 for name in opened.keys():  # noqa: SIM118 (safe_open is no mapping)
                     if only is None or name in only:
                         yield name, opened.get_tensor(name)
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        return (pair for file in self._files() for pair in safetensors_file.stored(file, only))
+        return (pair for file in weight_files(self.path) for pair in safetensors_file.stored(file, only))
 
     def close(self) -> None:
         """Nothing is kept."""
 
     def identity(self) -> str:
-        return file_digest(self._files())
+        return file_digest(weight_files(self.path))
 
 
 def file_digest(paths: list[Path]) -> str:
@@ -140,17 +135,19 @@ def file_digest(paths: list[Path]) -> str:
 
 
 def open_target(where: str) -> TargetSource:
-    """`embedded` (SmolLM2-135M-Instruct from its wheel), a .gguf file, or a model directory.
+    """`embedded` (SmolLM2-135M-Instruct from its wheel), a .gguf file, a model directory, or ORG/NAME.
 
     Raises ModelConfigError that says what was looked for and where.
     """
     if where == EMBEDDED:
         return GgufSource("smollm2-135m-instruct", embedded_gguf())
-    path = Path(where).expanduser()
+    path = hub.locate(where)
+    hub_name = where if path != Path(where).expanduser() else None
     if path.suffix == ".gguf" and path.is_file():
-        return GgufSource(path.stem.lower(), path)
+        return GgufSource(hub_name or path.stem.lower(), path)
     if (path / "config.json").is_file():
-        return DirectorySource(path.resolve().name.lower(), path)
+        return DirectorySource(hub_name or path.resolve().name.lower(), path)
     raise ModelConfigError(
-        f"--target {where!r}: neither 'embedded', nor a .gguf file, nor a directory with a config.json"
+        f"--target {where!r}: neither 'embedded', nor a .gguf file, nor a directory with a config.json, "
+        "nor the ORG/NAME of a model on the hub"
     )

@@ -98,9 +98,21 @@ def test_depth_zero_reads_nothing_of_the_drafter(tmp_path: Path) -> None:
         resolve(off.model_copy(update={"num_speculative_tokens": 1}), "any target", TARGET)
 
 
-def test_a_target_of_ones_own_needs_a_drafter_of_ones_own() -> None:
-    with pytest.raises(ModelConfigError, match=r"model: no drafter ships for this target.*dspark train"):
-        resolve(parse('{"method": "dspark"}'), "/models/mine", TARGET)
+def test_a_target_of_ones_own_needs_a_drafter_of_ones_own(tiny_pair: TinyPair) -> None:
+    with pytest.raises(ModelConfigError, match=r"no drafter ships for this target.*dspark train"):
+        resolve(parse('{"method": "dspark"}'), str(tiny_pair.target), TARGET)
+
+
+def test_the_shipped_drafter_is_found_by_weights_and_not_by_name(embedded: GgufSource, tmp_path: Path) -> None:
+    config, name = parse('{"method": "dspark"}'), "model.norm.weight"
+    norm = dict(embedded.weights(frozenset({name})))[name].bfloat16()
+    save_file({name: norm}, str(write_target(tmp_path) / "model.safetensors"))
+    (tmp_path / "renamed.gguf").symlink_to(embedded.path)
+    for target in (tmp_path, tmp_path / "renamed.gguf"):
+        assert resolve(config, str(target), embedded.config).directory == SHIPPED_DRAFTER
+    save_file({name: norm * 1.01}, str(tmp_path / "model.safetensors"))
+    with pytest.raises(ModelConfigError, match="no drafter ships"):
+        resolve(config, str(tmp_path), embedded.config)
 
 
 def test_the_embedded_target_has_a_drafter(embedded: GgufSource) -> None:

@@ -21,6 +21,7 @@ from dspark.identity import compatibility
 from dspark.models.serving import load_drafter
 from dspark.models.source import open_target
 from dspark.models.stored_drafter import StoredDrafter
+from dspark.speculative import shipped_drafter
 from dspark_proto import HelloParameters, LocalProtocolError, WireVersion
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
@@ -47,7 +48,7 @@ class WorkerSettings:
 
     endpoint: str
     target: str
-    drafter: Path
+    drafter: Path | None
     device: str = "cpu"
     dtype: str = "fp32"
     slots: int = 16
@@ -62,11 +63,11 @@ class WorkerSettings:
 def build(settings: WorkerSettings) -> Worker:
     """Load the checkpoint and the target's embedding. Raises ModelConfigError before anything listens."""
     source = open_target(settings.target)
-    checkpoint = StoredDrafter(settings.drafter)
+    checkpoint = StoredDrafter(settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint"))
     checkpoint.config.check_target(source.config)
     versions = (WireVersion.V2_0, WireVersion.V1_0)
     parameters = HelloParameters(
-        compatibility(source, source.tokenizer(), settings.drafter, checkpoint.config),
+        compatibility(source, source.tokenizer(), checkpoint.directory, checkpoint.config),
         epoch=secrets.randbits(64),
         max_slots=settings.slots,
         max_depth=checkpoint.config.block_size,

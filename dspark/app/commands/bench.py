@@ -62,7 +62,7 @@ def bench_spec(
     log = (lambda text: print(text, file=sys.stderr, flush=True)) if as_json else roles.say
     with roles.local_worker(machine, speculative, restart=False, log=log, copy=copy) as worker:
         if worker is None:
-            raise typer.BadParameter("num_speculative_tokens is 0: there is nothing to compare")
+            raise typer.BadParameter("without a drafter there is nothing to compare")
         built = roles.build_spark(machine, speculative, worker.endpoint, 5000)
         worker.wait_ready()
         result = benchmark.run(built, benchmark.BenchOptions(prompts, max_tokens, prompt_set.value), log)
@@ -117,7 +117,7 @@ def bench_overlap(
 
     with roles.local_worker(machine, speculative, restart=False, log=log) as worker:
         if worker is None:
-            raise typer.BadParameter("num_speculative_tokens is 0: there is nothing to overlap")
+            raise typer.BadParameter("without a drafter there is nothing to overlap")
         worker.wait_ready()
         options = overlap.OverlapOptions(repetitions=repetitions, max_tokens=max_tokens)
         result = overlap.run(

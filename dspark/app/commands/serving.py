@@ -103,7 +103,7 @@ def worker(
     link: Link,
     model: Model = None,
     drafter: Annotated[
-        Path | None, typer.Option(help="Drafter directory; default the one that ships for SmolLM2-135M-Instruct.")
+        Path | None, typer.Option(help="Drafter directory; default the one that ships for the target.")
     ] = None,
     listen: Annotated[
         str,
@@ -113,6 +113,4 @@ def worker(
 ) -> None:
     """A drafter worker: holds the drafter and serves Spark verifiers over the v2 wire."""
     machine = roles.prepare(_with_model(context, machine, model))
-    from dspark.speculative import SHIPPED_DRAFTER
-
-    roles.run_worker(machine, drafting, link, drafter or SHIPPED_DRAFTER, listen, parent_pid)
+    roles.run_worker(machine, drafting, link, drafter, listen, parent_pid)

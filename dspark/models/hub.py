@@ -1,0 +1,116 @@
+"""Models by their name on the Hugging Face hub: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF file of a repository.
+
+The standard client downloads into the cache that other tools share, and obeys its `HF_*` variables. A model that is
+complete in the cache is used without a request, so it neither needs a network nor changes between two starts.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from dspark.models.config import ModelConfigError, from_hf, read_json
+from dspark.models.weight_files import INDEX, SINGLE, listed_weights
+
+_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
+_DESCRIPTIONS = [
+    "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
+    "chat_template.jinja", "additional_chat_templates/default.jinja", INDEX,
+]  # fmt: skip
+
+
+def locate(where: str) -> Path:
+    """The file or directory that a target's name stands for; what exists on disk wins. Raises ModelConfigError."""
+    path = Path(where).expanduser()
+    if path.exists() or not _NAME.fullmatch(where):
+        return path
+    repository, _, tag = where.partition(":")
+    found = _cached(repository, tag)
+    if found is not None:
+        return found
+    with _explained(repository, tag):
+        return _download(repository, tag)
+
+
+def _cached(repository: str, tag: str) -> Path | None:
+    import huggingface_hub
+
+    try:
+        folder = Path(huggingface_hub.snapshot_download(repository, allow_patterns=[], local_files_only=True))
+    except (OSError, ValueError):
+        return None
+    if tag:
+        files = _tagged([str(file.relative_to(folder)) for file in folder.rglob("*.gguf")], tag)
+        return folder / files[0] if len(files) == 1 else None
+    # Weights are fetched last, so a download that was interrupted lacks some of them.
+    needed = ["config.json", "tokenizer.json", *listed_weights(folder)]
+    return folder if all((folder / name).is_file() for name in needed) else None
+
+
+def _download(repository: str, tag: str) -> Path:
+    import huggingface_hub
+
+    def fetch(names: Sequence[str]) -> Path:
+        return Path(huggingface_hub.snapshot_download(repository, allow_patterns=list(names)))
+
+    def fetch_weights(names: Sequence[str]) -> Path:
+        size = sum(sizes.get(name, 0) for name in names)
+        print(f"downloading {repository}" + (f" ({size / 1e6:,.0f} MB)" if size else ""), file=sys.stderr, flush=True)
+        return fetch(names)
+
+    listing = huggingface_hub.model_info(repository, files_metadata=True, timeout=30).siblings or []
+    sizes = {file.rfilename: file.size or 0 for file in listing}
+    if tag or not ("config.json" in sizes and {SINGLE, INDEX} & set(sizes)):
+        name = _one_gguf(repository, list(sizes), tag)
+        return fetch_weights([name]) / name
+    folder = fetch(_DESCRIPTIONS)
+    from_hf(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
+    return fetch_weights(listed_weights(folder))
+
+
+def _tagged(names: Sequence[str], tag: str) -> list[str]:
+    """GGUF files whose name ends with the tag, without the image encoders that lie beside some models."""
+    ending = re.compile(rf"(^|[-./_]){re.escape(tag.removesuffix('.gguf'))}\.gguf$", re.IGNORECASE)
+    return [name for name in names if ending.search(name) and "mmproj" not in name]
+
+
+def _one_gguf(repository: str, names: Sequence[str], tag: str) -> str:
+    matching = _tagged(names, tag)
+    if len(matching) == 1:
+        return matching[0]
+    offered = matching or [name for name in names if name.endswith(".gguf")]
+    if not offered:
+        lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
+        raise ModelConfigError(f"--target {repository}: the repository has {lacking}")
+    raise ModelConfigError(
+        f"--target {repository}: name one file or its ending, as in {repository}:{Path(offered[0]).stem}; "
+        f"it has {', '.join(offered)}"
+    )
+
+
+@contextmanager
+def _explained(repository: str, tag: str) -> Iterator[None]:
+    """The client's errors as one line with the next command."""
+    from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
+
+    start = f"--target {repository}: it is not on this disk, and"
+    try:
+        yield
+    except ModelConfigError:
+        raise
+    except GatedRepoError:
+        raise ModelConfigError(f"{start} it is gated: accept its terms on the hub, then run `hf auth login`") from None
+    except RepositoryNotFoundError:
+        raise ModelConfigError(
+            f"{start} the hub has no such model: check the name; for a private one run `hf auth login`"
+        ) from None
+    except Exception as error:  # the client lets through those of its HTTP library, which changes with its releases
+        reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        only, result = (f" --include '*{tag}*'", "DIR/FILE.gguf") if tag else ("", "DIR")
+        raise ModelConfigError(
+            f"{start} the download failed ({reason}): where the hub can be reached, run "
+            f"`hf download {repository}{only} --local-dir DIR`, then give --target {result}"
+        ) from None

@@ -1,0 +1,30 @@
+"""Which files of a model directory hold its weights."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dspark.models.config import ModelConfigError, read_json
+
+SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
+
+
+def listed_weights(directory: Path) -> list[str]:
+    """The names that transformers would load, whether the files are there or not."""
+    if (directory / SINGLE).is_file() or not (directory / INDEX).is_file():
+        return [SINGLE]
+    return sorted(set(read_json(directory / INDEX).get("weight_map", {}).values())) or [SINGLE]
+
+
+def weight_files(directory: Path) -> list[Path]:
+    """Those of the index, for some models bring a second copy in another layout; without one, all that are there."""
+    if (directory / INDEX).is_file():
+        files = [directory / name for name in listed_weights(directory)]
+    else:
+        files = sorted(directory.glob("*.safetensors"))
+    if not files:
+        raise ModelConfigError(f"{directory} has no *.safetensors file: only safetensors weights are loaded")
+    for file in files:
+        if not file.is_file():
+            raise ModelConfigError(f"{file} is missing, and {INDEX} names it: fetch the file")
+    return files

@@ -1,0 +1,128 @@
+"""Targets by their hub name: the real client and its cache, against a hub on loopback."""
+
+import hashlib
+import json
+import socket
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import huggingface_hub
+import pytest
+
+from dspark.lab.proof.tiny_pair import hf_config, write_target
+from dspark.models.config import ModelConfigError
+from dspark.models.generation_config import generation_config
+from dspark.models.source import open_target
+
+COMMIT = "c" * 40
+
+
+class Hub(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.wfile.write(self.do_HEAD())
+
+    def do_HEAD(self):
+        self.server.asked.append(self.path)
+        files = self.server.files
+        listing = [{"type": "file", "path": n, "rfilename": n, "size": len(files[n]), "oid": self.etag(files[n])}
+                   for n in files]  # fmt: skip
+        if "/resolve/" in self.path:
+            body = files[self.path.rpartition("/")[2]]
+        else:
+            info = {"id": "org/Tiny", "sha": COMMIT, "siblings": listing}
+            body = json.dumps(listing if "/tree/" in self.path else info).encode()
+        status, code = self.server.status
+        self.send_response(status)
+        headers = {"X-Repo-Commit": COMMIT, "ETag": self.etag(body), "Content-Length": len(body), "X-Error-Code": code}
+        for name, value in headers.items():
+            self.send_header(name, str(value))
+        self.end_headers()
+        return body
+
+    def etag(self, body):
+        return hashlib.sha1(b"blob %d\0" % len(body) + body).hexdigest()
+
+    def log_message(self, *_):
+        pass
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    server = ThreadingHTTPServer(("127.0.0.1", 0), Hub)
+    server.files = {file.name: file.read_bytes() for file in write_target(tmp_path / "original").iterdir()}
+    server.asked, server.status = [], (200, "")
+    client = huggingface_hub.HfApi(f"http://127.0.0.1:{server.server_port}", token=False)
+    monkeypatch.setattr(huggingface_hub, "model_info", client.model_info)
+    monkeypatch.setattr(huggingface_hub, "snapshot_download", client.snapshot_download)
+
+    def only_this_hub(address, *rest, connect=socket.create_connection, **options):
+        if address != server.server_address:
+            pytest.fail(f"the client tried {address}")
+        return connect(address, *rest, **options)
+
+    huggingface_hub.close_session()
+    monkeypatch.setattr(socket, "create_connection", only_this_hub)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "cache"))
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
+    threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+    yield server
+    server.shutdown()
+    server.server_close()
+
+
+def test_a_model_is_downloaded_once(hub, tmp_path, capsys):
+    hub.files |= {"consolidated.safetensors": b"copy", "generation_config.json": b'{"top_k": 7}'}
+    source = open_target("org/Tiny")
+    assert (source.name, source.identity()) == ("org/Tiny", open_target(str(tmp_path / "original")).identity())
+    assert "downloading org/Tiny (1 MB)" in capsys.readouterr().err
+    hub.asked.clear()
+    assert open_target("org/Tiny").tokenizer().has_chat_template
+    assert generation_config("auto", "org/Tiny") == {"top_k": 7}
+    assert hub.asked == []
+
+
+def test_an_interrupted_download_goes_on(hub):
+    index = json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode()
+    del hub.files["model.safetensors"]
+    hub.files |= {"model.safetensors.index.json": index, "1.safetensors": b"1", "2.safetensors": b"2"}
+    source = open_target("org/Tiny")
+    (source.path / "2.safetensors").unlink()
+    with pytest.raises(ModelConfigError, match=r"2\.safetensors is missing"):
+        source.identity()
+    assert (open_target("org/Tiny").path / "2.safetensors").read_bytes() == b"2"
+
+
+def test_an_unknown_family_is_refused_before_its_weights_come(hub):
+    hub.files["config.json"] = json.dumps(hf_config("MixtralForCausalLM")).encode()
+    with pytest.raises(ModelConfigError, match=r"^architectures"):
+        open_target("org/Tiny")
+    assert not any("safetensors" in path for path in hub.asked)
+
+
+def test_one_gguf_of_several(hub):
+    hub.files = {"tiny-bf16.gguf": b"a", "tiny-f16.gguf": b"b", "mmproj-f16.gguf": b"c"}
+    assert open_target("org/Tiny:F16").path.read_bytes() == b"b"
+    with pytest.raises(ModelConfigError, match="as in org/Tiny:tiny-bf16"):
+        open_target("org/Tiny")
+    hub.status = (403, "")
+    assert open_target("org/Tiny:tiny-f16.gguf").path.read_bytes() == b"b"
+
+
+@pytest.mark.parametrize(
+    ("status", "remedy"),
+    [((404, "RepoNotFound"), "check the name"), ((403, "GatedRepo"), "accept"), ((403, ""), "hf download org/Tiny ")],
+)
+def test_a_refusal_is_one_line_with_the_next_command(hub, status, remedy):
+    hub.status = status
+    with pytest.raises(ModelConfigError, match=f"^--target org/Tiny: .*{remedy}.*$"):
+        open_target("org/Tiny")
+
+
+def test_paths_never_go_to_the_hub(hub, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_target(tmp_path / "org" / "Tiny")
+    assert open_target("org/Tiny").name == "tiny"
+    for missing in ("./model", "models/missing.gguf", "a/b/c"):
+        with pytest.raises(ModelConfigError, match="neither"):
+            open_target(missing)
+    assert hub.asked == []
