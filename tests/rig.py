@@ -19,9 +19,9 @@ from dspark import speculative
 from dspark.identity import compatibility
 from dspark.models.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.source import open_target
-from dspark.models.target import TargetModel
 from dspark.models.tokenizer import ChatTokenizer
 from dspark.models.torch_loading import load_embedding, load_target
+from dspark.models.torch_target import TorchTarget
 from dspark.speculative import ResolvedDrafter
 from dspark_proto import Buffer, Compatibility, HelloParameters, MessageType
 from dspark_proto.placement import Place
@@ -46,7 +46,7 @@ def type_of(frame: Buffer) -> MessageType:
 class Parts:
     """What is loaded once: both halves of a tiny pair."""
 
-    model: TargetModel
+    model: TorchTarget
     tokenizer: ChatTokenizer
     drafter: ResolvedDrafter
     network: DrafterNetwork
@@ -77,7 +77,7 @@ def load_parts(target: Path, drafter: Path, depth: int = 4) -> Parts:
     tokenizer = source.tokenizer()
     checkpoint = DrafterCheckpoint(drafter)
     return Parts(
-        load_target(source, device="cpu", dtype=torch.float32),
+        TorchTarget(load_target(source, device="cpu", dtype=torch.float32)),
         tokenizer,
         resolved,
         checkpoint.network(load_embedding(source), max_positions=LENGTH),

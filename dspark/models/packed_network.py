@@ -14,7 +14,7 @@ import numpy as np
 
 from dspark.models import step_library
 from dspark.models.packed_weights import Buffer, Panels, address_of, anonymous_memory
-from dspark.models.segments import Segment
+from dspark.models.segments import ForwardResult, Segment
 from dspark.models.step_library import BLOCK, padded
 from dspark.models.stored_tensor import StoredTensor, as_floats
 
@@ -63,15 +63,10 @@ class Names:
 
 
 @dataclass(frozen=True, slots=True)
-class PassResult:
-    """Logits [rows asked for, vocabulary], what the head read [rows asked for, d], taps [all rows, taps * d] in bf16.
+class PassResult(ForwardResult):
+    """hidden: what the head read, [rows asked for, d]."""
 
-    Valid until the next pass.
-    """
-
-    logits: np.ndarray
     hidden: np.ndarray
-    taps: np.ndarray
 
 
 def is_supported(config: Sizes) -> bool:
@@ -158,7 +153,7 @@ class PackedNetwork:
         work.taps, work.logits, work.hidden = self._taps.address, self._logits.address, self._hidden.address
         work.tap_count, work.logit_count = len(tap_layers), count
         self._call(cache, None)
-        return PassResult(logits[:, :vocabulary], hidden, taps)
+        return PassResult(logits[:, :vocabulary], taps, hidden)
 
     def extend(
         self, cache: PackedCache, slot: int, first: int, taps: np.ndarray, fc: step_library.Matrix, norm: int

@@ -1,6 +1,6 @@
 """A target whose weights stay packed: one native call is a whole pass, from token ids to logits and taps.
 
-It takes the place of `target.TargetModel` on CPUs, with the same `forward` and `new_cache`. Text with and without
+It takes the place of `torch_target.TorchTarget` on CPUs, and needs no torch. Text with and without
 speculation, alone and in a batch, is the same: see `packed_network`.
 """
 
@@ -8,12 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-import numpy as np
-import torch
-
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.packed_network import Names, PackedCache, PackedNetwork, is_supported
-from dspark.models.segments import ForwardResult, Segment
+from dspark.models.packed_network import Names, PackedCache, PackedNetwork, PassResult, is_supported
+from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.models.stored_tensor import StoredTensor
 
@@ -27,6 +24,7 @@ class PackedTarget:
 
     stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
     activations of 8 bits where the weights have 4 or 5, which moves logits by some 3 percent (else by 0.1).
+    threads: of a pass; by default `step_library.threads()`.
     """
 
     def __init__(
@@ -37,11 +35,12 @@ class PackedTarget:
         max_positions: int | None = None,
         instructions: str | None = None,
         narrow: bool = True,
+        threads: int | None = None,
     ) -> None:
         if not is_supported(config):
             raise ModelConfigError("the packed target needs the compiled library and sizes that are multiples of 32")
         check_target(config, stored)
-        self.config, self.device = config, torch.device("cpu")
+        self.config = config
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
         self._network = PackedNetwork(
@@ -52,6 +51,7 @@ class PackedTarget:
             vocabulary=config.vocab_size,
             narrow=_NARROW if narrow else frozenset(),
             instructions=instructions,
+            threads=threads,
         )
         self._network.forget_file()
 
@@ -65,11 +65,6 @@ class PackedTarget:
         *,
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
-    ) -> ForwardResult:
-        """Run all segments in one pass; arguments and results as in `target.TargetModel.forward`."""
-        found = self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)
-        return ForwardResult(
-            torch.from_numpy(found.logits),
-            torch.from_numpy(found.taps.view(np.int16)).view(torch.bfloat16) if tap_layers else None,
-            torch.from_numpy(found.hidden),
-        )
+    ) -> PassResult:
+        """See `segments.Target.forward`."""
+        return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)

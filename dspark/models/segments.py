@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig
 
-if TYPE_CHECKING:
-    from torch import Tensor
+Logits: TypeAlias = NDArray[np.float32]
+Taps: TypeAlias = NDArray[np.uint16]
+"""The bits of bf16 values, for which numpy has no type."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,11 +27,10 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class ForwardResult:
-    """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d]."""
+    """logits [rows asked for, vocab], taps [all rows, tap layers * hidden]. Valid until the next pass."""
 
-    logits: Tensor
-    taps: Tensor | None
-    hidden: Tensor
+    logits: Logits
+    taps: Taps
 
 
 class Target(Protocol):
@@ -44,4 +47,5 @@ class Target(Protocol):
         *,
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
-    ) -> ForwardResult: ...
+    ) -> ForwardResult:
+        """Run all segments in one pass. logit_rows: the rows, counted over all segments, to give logits of; or all."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from dspark.models import packed_drafter, packed_network, quantize
 from dspark.models.config import ModelConfigError
 from dspark.models.packed_drafter import PackedDrafter
+from dspark.models.packed_target import PackedTarget
 from dspark.models.segments import Target
 from dspark.models.source import TargetSource
 from dspark.models.stored_drafter import StoredDrafter
@@ -27,6 +28,7 @@ def load_for_serving(
     dtype: str,
     quantization: str = quantize.NONE,
     max_positions: int | None = None,
+    threads: int | None = None,
 ) -> tuple[Target, str]:
     """The target and the dtype that it runs in: fp32 where packed weights were asked for and cannot be used.
 
@@ -41,10 +43,8 @@ def load_for_serving(
         stored = source.stored()
         if quantization != quantize.NONE:
             stored = quantize.quantized(stored, quantization)
-        from dspark.models.packed_target import PackedTarget
-
         narrow = dtype == PACKED
-        target = PackedTarget(source.config, dict(stored), max_positions=max_positions, narrow=narrow)
+        target = PackedTarget(source.config, dict(stored), max_positions=max_positions, narrow=narrow, threads=threads)
         source.close()
         return target, dtype
     if quantization != quantize.NONE:
@@ -52,13 +52,10 @@ def load_for_serving(
             f"--quantization {quantization}: this target cannot run from packed weights, which needs the compiled "
             "library and sizes that are multiples of 32: leave the option out"
         )
-    from dspark.models import torch_loading
+    from dspark.models.torch_target import TorchTarget
 
     name = "fp32" if packed else dtype
-    reference = torch_loading.load_target(
-        source, device=device, dtype=torch_loading.DTYPES[name], max_positions=max_positions
-    )
-    return reference, name
+    return TorchTarget.load(source, device=device, dtype=name, max_positions=max_positions, threads=threads), name
 
 
 def load_drafter(

@@ -14,6 +14,7 @@ Layer indices of taps are zero-based indices of the layer whose *output* is tapp
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Protocol
 
 import torch
@@ -24,8 +25,17 @@ from dspark.models import decode_attention
 from dspark.models.config import DecoderConfig
 from dspark.models.linear import Linear
 from dspark.models.rope import RopeTable, rotate
-from dspark.models.segments import ForwardResult, Segment
+from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkResult:
+    """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d]."""
+
+    logits: Tensor
+    taps: Tensor | None
+    hidden: Tensor
 
 
 class KVCache:
@@ -176,7 +186,7 @@ class TargetModel:
         *,
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
-    ) -> ForwardResult:
+    ) -> NetworkResult:
         """Run all segments in one pass.
 
         logit_rows: indices into the concatenated rows whose logits are wanted, in that order; None is every row.
@@ -189,7 +199,7 @@ class TargetModel:
         if logit_rows is not None and list(logit_rows) != list(range(len(tokens))):
             x = x[torch.tensor(list(logit_rows), device=self.device, dtype=torch.int64)]
         hidden = F.rms_norm(x, (self.config.hidden_size,), self.norm, self.config.rms_eps)
-        return ForwardResult(self.lm_head(hidden), taps, hidden)
+        return NetworkResult(self.lm_head(hidden), taps, hidden)
 
     def run_layers(
         self, ids: Tensor, positions: Tensor, attention: Attention, tap_layers: Sequence[int]

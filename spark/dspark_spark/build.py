@@ -6,9 +6,8 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from importlib import metadata
 from pathlib import Path
-
-import torch
 
 from dspark.errors import UserError
 from dspark.models import decode_library
@@ -73,9 +72,6 @@ class Spark:
 
 def build(settings: SparkSettings) -> Spark:
     """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
-    # This thread must never start an OpenMP team: beside a second one, the engine thread's own team counts as
-    # oversubscribed, stops looking for work between parallel regions, and every forward pass takes half as long again.
-    torch.set_num_threads(1)
     source = open_target(settings.target)
     if settings.engine.max_context > source.config.max_context:
         raise ModelConfigError(
@@ -94,13 +90,14 @@ def build(settings: SparkSettings) -> Spark:
         dtype=settings.dtype,
         quantization=settings.quantization,
         max_positions=length,
+        threads=settings.threads,
     )
     metrics = Metrics(drafter.depth if drafter else 0)
     engine = Engine(model, tokenizer, settings.engine, metrics, drafter, drafts)
     facts: dict[str, object] = {
         "target_identity": source.identity(),
         "kernels": _kernels(dtype),
-        "torch": str(torch.__version__),
+        "torch": metadata.version("torch"),
         "dtype": dtype,
         "quantization": settings.quantization,
         "device": settings.device,

@@ -87,7 +87,7 @@ def test_options_of_the_engine_reach_its_settings(
     assert settings.speculative is not None
     assert settings.speculative.num_speculative_tokens == 3
     assert settings.allow_v1 == ("--allow-v1" in role)
-    assert (engine.slots, engine.max_context, engine.threads) == (3, 96, 1)
+    assert (engine.slots, engine.max_context) == (3, 96)
     assert (engine.audit_rate, engine.adaptive_depth, engine.request_groups) == (0.5, True, 2)
 
 

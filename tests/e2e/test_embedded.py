@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
+from importlib import metadata
 from pathlib import Path
 
 import pytest
@@ -26,6 +28,7 @@ MODEL = "smollm2-135m-instruct"
 class Served:
     url: str
     client: OpenAI
+    pid: int
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +44,7 @@ def served() -> Iterator[Served]:
     else:
         raise AssertionError("".join(lines))
     url = lines[-1].split()[1]
-    yield Served(url, OpenAI(base_url=f"{url}/v1", api_key="none", timeout=300, max_retries=0))
+    yield Served(url, OpenAI(base_url=f"{url}/v1", api_key="none", timeout=300, max_retries=0), process.pid)
     process.terminate()
     process.communicate(timeout=30)
 
@@ -63,6 +66,16 @@ def answer(served: Served, prompt: str, max_tokens: int, speculate: bool) -> lis
     )
     ids: list[int] = completion.choices[0].model_extra["dspark"]["token_ids"]  # type: ignore[index]
     return ids
+
+
+@pytest.mark.skipif(choose_dtype("auto", "cpu") != "packed", reason="the compiled pass is not built")
+def test_a_packed_target_is_served_without_torch(served: Served) -> None:
+    assert len(answer(served, "Count to ten.", 8, speculate=True)) == 8
+    served.client.completions.create(model=MODEL, prompt="Once", max_tokens=8, temperature=1, presence_penalty=1)
+    with urllib.request.urlopen(f"{served.url}/version", timeout=10) as response:
+        assert json.load(response)["engine"]["torch"] == metadata.version("torch")
+    libraries = Path(f"/proc/{served.pid}/maps").read_text()
+    assert ("native/_step" in libraries, "libtorch" in libraries) == (True, False)
 
 
 def test_the_official_client_streams_a_sensible_answer(served: Served) -> None:
@@ -121,5 +134,5 @@ def top_two_gap(prompt: str, prefix: list[int]) -> float:
     ids = tokenizer.encode(tokenizer.apply_chat_template([{"role": "user", "content": prompt}])) + prefix
     model, _ = load_for_serving(source, device="cpu", dtype=choose_dtype("auto", "cpu"), max_positions=1024)
     logits = model.forward(model.new_cache(1, len(ids)), [Segment(0, 0, ids)], logit_rows=[len(ids) - 1]).logits[0]
-    first, second = logits.topk(2).values.tolist()
+    second, first = sorted(logits.tolist())[-2:]
     return float(first - second)

@@ -6,6 +6,7 @@ import multiprocessing
 import weakref
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 
@@ -18,6 +19,7 @@ from dspark.models.serving import PACKED, PACKED16, load_for_serving
 from dspark.models.source import GgufSource, TargetSource, open_target
 from dspark.models.target import TargetModel
 from dspark.models.torch_loading import load_target
+from dspark.models.torch_target import TorchTarget
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 CASES: dict[str, dict[str, object]] = {
@@ -50,32 +52,30 @@ def test_logits_and_taps_are_those_of_the_network(source: TargetSource, instruct
         for model in (ours, theirs)
     )
     # Keys and values are halves here: their share of the difference.
-    assert torch.allclose(found.logits, wanted.logits, atol=0.03)
-    assert torch.allclose(found.hidden, wanted.hidden, atol=0.01)
-    assert found.taps is not None
+    assert torch.allclose(torch.from_numpy(found.logits), wanted.logits, atol=0.03)
+    assert torch.allclose(torch.from_numpy(found.hidden), wanted.hidden, atol=0.01)
     assert wanted.taps is not None
-    assert torch.allclose(found.taps.float(), wanted.taps.float(), atol=0.05)
+    assert torch.allclose(torch.from_numpy(found.taps).view(torch.bfloat16).float(), wanted.taps.float(), atol=0.05)
 
 
 def test_a_row_has_the_same_bits_in_any_company(source: TargetSource) -> None:
     model = packed(source)
     cache = model.new_cache(4, 128)
-    whole = model.forward(cache, [Segment(0, 0, TOKENS)]).logits.clone()
+    whole = model.forward(cache, [Segment(0, 0, TOKENS)]).logits.copy()
     for position, token in enumerate(TOKENS[:40]):
         others = [Segment(2, position, TOKENS[:3]), Segment(3, 0, TOKENS[: position % 7 + 1])]
         result = model.forward(cache, [*others, Segment(1, position, (token,))], logit_rows=[3 + position % 7 + 1])
-        assert torch.equal(result.logits[0], whole[position])
+        assert np.array_equal(result.logits[0], whole[position])
     block = model.forward(cache, [Segment(1, 40, TOKENS[40:46])])
-    assert torch.equal(block.logits, whole[40:46])
+    assert np.array_equal(block.logits, whole[40:46])
 
 
-def test_the_number_of_threads_changes_no_bit(source: TargetSource, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_threads_changes_no_bit(source: TargetSource) -> None:
     results = []
     for threads in (1, 2, 5, 1):
-        monkeypatch.setenv("OMP_NUM_THREADS", str(threads))
-        model = packed(source)
-        results.append(model.forward(model.new_cache(1, 128), [Segment(0, 0, TOKENS)]).logits.clone())
-    assert all(torch.equal(result, results[0]) for result in results)
+        model = packed(source, threads=threads)
+        results.append(model.forward(model.new_cache(1, 128), [Segment(0, 0, TOKENS)]).logits.copy())
+    assert all(np.array_equal(result, results[0]) for result in results)
 
 
 def test_what_rejected_drafts_left_behind_is_not_seen(source: TargetSource) -> None:
@@ -83,8 +83,8 @@ def test_what_rejected_drafts_left_behind_is_not_seen(source: TargetSource) -> N
     fresh, used = model.new_cache(1, 128), model.new_cache(1, 128)
     model.forward(fresh, [Segment(0, 0, TOKENS[:9])])
     model.forward(used, [Segment(0, 0, TOKENS)])
-    wanted = model.forward(fresh, [Segment(0, 9, (5, 6))]).logits.clone()
-    assert torch.equal(model.forward(used, [Segment(0, 9, (5, 6))]).logits, wanted)
+    wanted = model.forward(fresh, [Segment(0, 9, (5, 6))]).logits.copy()
+    assert np.array_equal(model.forward(used, [Segment(0, 9, (5, 6))]).logits, wanted)
 
 
 OUTSIDE = [Segment(2, 0, (1,)), Segment(-1, 0, (1,)), Segment(0, 127, (1, 2)), Segment(0, -1, (1,)), Segment(0, 0, ())]
@@ -102,7 +102,7 @@ def test_nothing_outside_the_cache_is_touched(source: TargetSource, segment: Seg
 def test_sizes_without_code_run_on_torch(tmp_path: Path) -> None:
     small = open_target(str(write_target(tmp_path / "small", head_dim=16)))
     model, dtype = load_for_serving(small, device="cpu", dtype=PACKED)
-    assert isinstance(model, TargetModel)
+    assert isinstance(model, TorchTarget)
     assert dtype == "fp32"
 
 
@@ -112,7 +112,7 @@ def test_the_embedded_target_keeps_its_answers(embedded: GgufSource) -> None:
     wanted = exact.forward(exact.new_cache(1, 64), [Segment(0, 0, ids)]).logits.log_softmax(-1)
     for dtype, most in ((PACKED16, 1e-4), (PACKED, 2e-2)):
         model, used = load_for_serving(embedded, device="cpu", dtype=dtype, max_positions=64)
-        found = model.forward(model.new_cache(1, 64), [Segment(0, 0, ids)]).logits.log_softmax(-1)
+        found = torch.from_numpy(model.forward(model.new_cache(1, 64), [Segment(0, 0, ids)]).logits).log_softmax(-1)
         assert used == dtype
         assert float((wanted.exp() * (wanted - found)).sum(-1).mean()) < most
 

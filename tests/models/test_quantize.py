@@ -31,8 +31,8 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> TargetSource:
     return open_target(str(write_target(tmp_path_factory.mktemp("floats"), scale=0.12, head_dim=32)))
 
 
-def logits(model: PackedTarget) -> torch.Tensor:
-    return model.forward(model.new_cache(1, 64), [Segment(0, 0, TOKENS)]).logits.clone()
+def logits(model: PackedTarget) -> np.ndarray:
+    return model.forward(model.new_cache(1, 64), [Segment(0, 0, TOKENS)]).logits.copy()
 
 
 def by_the_library(source: TargetSource, layers: gguf.GGMLQuantizationType) -> dict[str, StoredTensor]:
@@ -57,8 +57,9 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
     assert used == PACKED16
     assert isinstance(model, PackedTarget)
     wanted = PackedTarget(source.config, by_the_library(source, gguf.GGMLQuantizationType[kind]), narrow=False)
-    assert torch.equal(logits(model), logits(wanted))
-    assert not torch.equal(logits(model), logits(PackedTarget(source.config, dict(source.stored()), narrow=False)))
+    assert np.array_equal(logits(model), logits(wanted))
+    floats = PackedTarget(source.config, dict(source.stored()), narrow=False)
+    assert not np.array_equal(logits(model), logits(floats))
 
 
 @needs_library

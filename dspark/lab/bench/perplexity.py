@@ -72,7 +72,7 @@ def surprisals(model: Target, ids: Sequence[int], window: int = WINDOW, rows: in
         for start in range(0, len(part) - 1, rows):
             following = torch.tensor(part[start + 1 : start + rows + 1])
             given = part[start : start + len(following)]
-            logits = model.forward(cache, [Segment(0, start, given)]).logits.float().cpu()
+            logits = torch.as_tensor(model.forward(cache, [Segment(0, start, given)]).logits)
             yield from torch.nn.functional.cross_entropy(logits, following, reduction="none").tolist()
 
 

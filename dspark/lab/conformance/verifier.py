@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
-import torch
+import numpy as np
 
 from dspark.sampling.dyadic import RowError
 from dspark_proto import EMPTY_DIGEST, HelloParameters, Lane, ProposalReady, WireVersion, prefix_digest
@@ -97,7 +97,7 @@ class Requests:
         self._parts = parts
         self._vocab = offer.compatibility.vocab_size
         width = len(offer.compatibility.tap_layers) * offer.compatibility.tap_width
-        self._taps = torch.ones(TEXT_MAX, width, dtype=torch.bfloat16)
+        self._taps = np.full((TEXT_MAX, width), 0x3F80, np.uint16)  # 1.0 in bf16
         self._sessions = 0
         self._running = [self._begin(slot, 0) for slot in range(REQUESTS)]
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-import torch
+import numpy as np
 
 from dspark.lab.sim.client import SimClient, poison
 from dspark.lab.sim.clock import MS, VirtualClock
@@ -124,8 +124,8 @@ class Spark(Process):
         self._rng, self._models, self._ledger, self._oracle, self._trace = rng, models, ledger, oracle, trace
         self._count = 0
         self._audits = AuditPlan(options.audit_rate, rng.getrandbits(64))
-        self._taps = torch.zeros(options.slots, options.context_max, TAP_WIDTH, dtype=torch.bfloat16)
-        self._tap_bytes = self._taps.view(torch.uint8).numpy().data.cast("B")
+        self._taps = np.zeros((options.slots, options.context_max, TAP_WIDTH), np.uint16)
+        self._tap_bytes = self._taps.data.cast("B")
 
     def _flight(self, number: int) -> Flight:
         deadline_ns = self.options.rank_deadline_ms * MS

@@ -30,9 +30,7 @@ import math
 from array import array
 from collections.abc import Callable, Sequence
 
-import torch
-from torch import Tensor
-
+from dspark.models.segments import Taps
 from dspark.sampling.philox import Keys
 from dspark_proto import (
     Accepted,
@@ -594,6 +592,6 @@ def _wire(lease: DraftLease) -> int:
     return lease.wire
 
 
-def _raw(rows: Tensor) -> memoryview | bytes:
-    """The bytes of bf16 rows, without a copy (numpy has no bf16, so they pass as uint8)."""
-    return rows.view(torch.uint8).numpy().data.cast("B") if len(rows) else b""
+def _raw(rows: Taps) -> memoryview | bytes:
+    """The bytes of bf16 rows, without a copy."""
+    return rows.data.cast("B") if len(rows) else b""

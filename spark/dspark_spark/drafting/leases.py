@@ -11,8 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
-from torch import Tensor
-
+from dspark.models.segments import Taps
 from dspark.sampling.philox import Keys
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
 
@@ -44,7 +43,7 @@ class DraftLease:
     lane: Lane
     support: int
     temperature: float
-    taps: Tensor
+    taps: Taps
     tokens: Sequence[int]
     known: int = 0
     digest: bytes = EMPTY_DIGEST

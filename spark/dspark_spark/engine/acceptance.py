@@ -1,19 +1,18 @@
 """From target logits to committed tokens: judge a proposal, or sample without one.
 
 Greedy requests compare argmaxes, the others integer rows; no float crosses a decision. Rows are edited and processed
-one by one, as far as the judgement gets: token by token to the first rejection, as a block to the last draft. Called
-by `engine` for one request at a time; a row that defines no distribution raises, which ends that request alone.
+one by one, as far as the judgement gets: token by token to the first rejection, as a block to the last draft.
+A row that defines no distribution raises, which ends that request alone.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence as Tokens
 
-import torch
-from torch import Tensor
-
+from dspark.models.segments import Logits
 from dspark.sampling.block_verification import verify_block
-from dspark.sampling.dyadic import Float32s, Int64s
+from dspark.sampling.dyadic import Int64s
 from dspark.sampling.logit_edits import BlockStates
 from dspark.sampling.processors import LogitsError, greedy_token, target_row
 from dspark.sampling.verify import sample_target_only, verify_greedy, verify_match, verify_ratio
@@ -26,9 +25,9 @@ from dspark_spark.engine.sequence import Sequence
 class TargetRows:
     """The target's rows behind the committed tokens and 0, 1 .. drafts. logits: [depth + 1, vocab]."""
 
-    def __init__(self, sequence: Sequence, logits: Tensor, drafts: Tokens[int]) -> None:
+    def __init__(self, sequence: Sequence, logits: Logits, drafts: Tokens[int]) -> None:
         self._policy = sequence.policy
-        self._logits: Float32s = logits.float().cpu().numpy()
+        self._logits = logits
         self._states = BlockStates(sequence.edit_state(), drafts)
         self._drafts = drafts
 
@@ -46,7 +45,7 @@ class TargetRows:
         return chosen
 
 
-def judge(sequence: Sequence, logits: Tensor, proposal: Proposal, method: RejectionMethod = "block") -> tuple[int, int]:
+def judge(sequence: Sequence, logits: Logits, proposal: Proposal, method: RejectionMethod = "block") -> tuple[int, int]:
     """Drafts accepted, and the token after them. logits: [depth + 1, vocab].
 
     method: the rule of the ratio lane; the others have one each.
@@ -67,7 +66,7 @@ def judge(sequence: Sequence, logits: Tensor, proposal: Proposal, method: Reject
     return verdict.accepted, verdict.token
 
 
-def sample(sequence: Sequence, logits: Tensor) -> int:
+def sample(sequence: Sequence, logits: Logits) -> int:
     """The next token from the target alone. logits: [1, vocab]. Raises LogitsError."""
     if sequence.greedy:
         return argmax(logits)[0] if sequence.edits is None else TargetRows(sequence, logits, ()).best()[0]
@@ -75,10 +74,10 @@ def sample(sequence: Sequence, logits: Tensor) -> int:
     return sample_target_only(tickets, len(sequence.tokens), sequence.keys())
 
 
-def argmax(logits: Tensor) -> list[int]:
+def argmax(logits: Logits) -> list[int]:
     """Argmax of every unedited row, lowest id on ties. Raises LogitsError when a row has no finite maximum."""
-    best = logits.max(dim=-1)
-    if not bool(torch.isfinite(best.values).all()):
+    # Row by row: over an axis numpy first copies rows that are padded. It takes a NaN for the maximum.
+    chosen = [int(row.argmax()) for row in logits]
+    if not all(math.isfinite(logits.item(row, token)) for row, token in enumerate(chosen)):
         raise LogitsError("the target's logits are not finite")
-    chosen: list[int] = best.indices.tolist()
     return chosen

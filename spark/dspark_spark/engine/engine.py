@@ -26,9 +26,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-import torch
-
-from dspark.models.segments import ForwardResult, Target
+from dspark.models.segments import ForwardResult, Logits, Taps, Target
 from dspark.models.tokenizer import ChatTokenizer
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.dyadic import RowError
@@ -38,6 +36,7 @@ from dspark.speculative import ResolvedDrafter
 from dspark_proto import Lane, ProposalReady, prefix_digest
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftSource
 from dspark_spark.drafting.proposals import Proposal, audit_proposal, read_proposal
+from dspark_spark.drafting.tap_store import new_tap_store
 from dspark_spark.engine.acceptance import judge, sample
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, GenerateRequest
 from dspark_spark.engine.batch import Batch, prefill_chunks, width
@@ -61,7 +60,7 @@ DRAFTING_STAGES = ("send", "drafter", "link", "validate")
 class EngineSettings:
     """Sizes of the engine. Lengths in tokens; `queue_limit` bounds requests that wait for a slot.
 
-    threads: OpenMP threads of the loop's own thread; None leaves torch's default. audit_rate: share of the drafted
+    audit_rate: share of the drafted
     tokens whose draw is repeated, 0 to 1. adaptive_depth: choose depths by past acceptance and measured times, and stop
     rounds early by the worker's confidences. request_groups: 1 or 2 groups that take turns on the link; None chooses
     by measurement.
@@ -71,7 +70,6 @@ class EngineSettings:
     max_context: int = 2048
     prefill_chunk: int = 256
     queue_limit: int = 128
-    threads: int | None = None
     audit_rate: float = 1.0
     adaptive_depth: bool = False
     request_groups: int | None = 1
@@ -99,7 +97,7 @@ class Engine:
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
         self._cache = model.new_cache(settings.slots, settings.max_context + depth + 1)
         self._tap_store = (
-            torch.zeros(settings.slots, settings.max_context, drafter.config.tap_width, dtype=torch.bfloat16)
+            new_tap_store(settings.slots, settings.max_context, drafter.config.tap_width)
             if drafter
             else None
         )
@@ -149,8 +147,6 @@ class Engine:
 
     def _run(self) -> None:
         end = Delta(finish_reason=FINISH_ABORT)
-        if self.settings.threads is not None:
-            torch.set_num_threads(self.settings.threads)
         try:
             if self._planner is not None:
                 self._planner.warm_up()
@@ -451,7 +447,7 @@ class Engine:
             self._finish(sequence.request.request_id, end)
             return False
 
-    def _commit_first(self, sequence: Sequence, tally: Tally, logits: torch.Tensor) -> None:
+    def _commit_first(self, sequence: Sequence, tally: Tally, logits: Logits) -> None:
         """The token after the prompt, from the target alone."""
         token = sample(sequence, logits)
         self._emit(sequence, sequence.commit([], 0, token))
@@ -460,9 +456,9 @@ class Engine:
         self,
         sequence: Sequence,
         tally: Tally,
-        logits: torch.Tensor,
+        logits: Logits,
         proposal: Proposal | None,
-        taps: torch.Tensor | None,
+        taps: Taps | None,
     ) -> None:
         if proposal is None:
             accepted, token, drafted = 0, sample(sequence, logits), []

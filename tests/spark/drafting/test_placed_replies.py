@@ -6,8 +6,8 @@ import threading
 import time
 from collections.abc import Iterator
 
+import numpy as np
 import pytest
-import torch
 
 from dspark.lab.bench.wire import TAP_ROWS, Verifier
 from dspark.lab.bench.wire_peers import DEPTH, TAP_LAYERS, TAP_WIDTH, TOKEN, Layout, StubDrafter
@@ -44,7 +44,7 @@ def endpoint(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 def test_the_engines_link(endpoint: str) -> None:
     link = DraftLink(endpoint, LAYOUT.parameters(1, 2), 10_000, open_client(endpoint))
-    taps = torch.zeros(64, len(TAP_LAYERS) * TAP_WIDTH, dtype=torch.bfloat16)
+    taps = np.zeros((64, len(TAP_LAYERS) * TAP_WIDTH), np.uint16)
     tokens = list(range(64))
     leases = [DraftLease(slot, slot + 1, slot, Lane.RATIO, 0, 1.0, taps, tokens) for slot in range(2)]
     for lease in leases:

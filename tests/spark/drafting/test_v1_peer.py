@@ -235,7 +235,7 @@ def spark_settings(pair: TinyPair, endpoint: str, **changes: Any) -> SparkSettin
         speculative=speculative.parse(pair.speculative(4)),
         threads=1,
         draft_deadline_ms=5000,
-        engine=EngineSettings(slots=2, max_context=128, threads=1),
+        engine=EngineSettings(slots=2, max_context=128),
         **changes,
     )
 

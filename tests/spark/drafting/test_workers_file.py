@@ -162,7 +162,7 @@ def build_with(pair: TinyPair, path: Path | None, worker: Sequence[str] = ()) ->
             workers_file=path,
             speculative=speculative.parse(pair.speculative(3)),
             threads=1,
-            engine=EngineSettings(slots=2, max_context=128, threads=1),
+            engine=EngineSettings(slots=2, max_context=128),
         )
     )
 

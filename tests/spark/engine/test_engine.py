@@ -11,7 +11,6 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-import torch
 
 from dspark.lab import oracle
 from dspark.models.segments import ForwardResult, Segment
@@ -378,8 +377,8 @@ def test_a_row_that_is_no_distribution_ends_its_request_only(
     def poisoned(cache: Any, segments: Sequence[Segment], **options: Any) -> ForwardResult:
         result = forward(cache, segments, **options)
         if len(segments) == 2 and len(segments[0].tokens) > 1 and segments[0].start > 12:
-            logits = result.logits.clone()
-            logits[0] = torch.nan
+            logits = result.logits.copy()
+            logits[0] = float("nan")
             return replace(result, logits=logits)
         return result
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
 
 from dspark.lab import oracle
 from dspark.sampling.dyadic import MASS, Float32s, draw, sparse_row
@@ -159,7 +158,7 @@ def test_rounds_equal_the_oracle(case: str, temperature: float, truncated: bool,
             text = tuple(sequence.tokens[len(PROMPT) :])
             logits = quarters(rng, 4)
             proposal = propose(rng, sequence, logits[:3], temperature == 0)
-            accepted, token = judge(sequence, torch.from_numpy(logits), proposal, method)
+            accepted, token = judge(sequence, logits, proposal, method)
             assert (accepted, token) == wanted(sequence, logits, proposal, text, rules, method)
             assert sequence.tokens[len(PROMPT) :] == list(text)
             sequence.commit(proposal.tokens, accepted, token)
@@ -175,7 +174,7 @@ def test_steps_without_drafts_follow_the_same_rows(case: str) -> None:
     for _ in range(30):
         logits = quarters(rng, 1)
         edited = oracle_row(logits[0], tuple(sequence.tokens[len(PROMPT) :]), rules)
-        token = sample(sequence, torch.from_numpy(logits))
+        token = sample(sequence, logits)
         assert token == int(np.flatnonzero(edited == edited.max())[0])
         sequence.commit([], 0, token)
 
@@ -196,12 +195,12 @@ def test_match_lane_text_does_not_depend_on_drafts(case: str) -> None:
         while len(sequence.tokens) < 40:
             text = sequence.tokens
             if depth == 0:
-                sequence.commit([], 0, sample(sequence, torch.from_numpy(row(text)[None])))
+                sequence.commit([], 0, sample(sequence, row(text)[None]))
                 continue
             # Good drafts, so that whole blocks are accepted too: the answer itself, with a wrong token now and then.
             drafts = [t if rng.random() < 0.8 else int(rng.integers(VOCAB)) for t in plain[len(text) :][:depth]]
             logits = np.stack([row([*text, *drafts[:i]]) for i in range(len(drafts) + 1)])
-            accepted, token = judge(sequence, torch.from_numpy(logits), Proposal(drafts, []))
+            accepted, token = judge(sequence, logits, Proposal(drafts, []))
             sequence.commit(drafts, accepted, token)
             longest.append(accepted)
         return sequence.tokens[:40]
@@ -215,7 +214,7 @@ def test_match_lane_text_does_not_depend_on_drafts(case: str) -> None:
 
 def test_a_draft_that_is_not_kept_leaves_no_count() -> None:
     sequence = new_sequence(temperature=0.0, frequency_penalty=1.0)
-    logits = torch.zeros(3, VOCAB)
+    logits = np.zeros((3, VOCAB), np.float32)
     logits[:, 5] = 0.5
     proposal = propose(np.random.default_rng(0), sequence, np.full((2, VOCAB), 0, np.float32), True)
     proposal = Proposal([5, 6], proposal.rows)
@@ -229,10 +228,10 @@ def test_a_draft_that_is_not_kept_leaves_no_count() -> None:
 
 def test_bf16_logits_of_a_greedy_request_are_edited_too() -> None:
     sequence = new_sequence(temperature=0.0, logit_bias={2: 100.0})
-    assert sample(sequence, torch.zeros(1, VOCAB, dtype=torch.bfloat16)) == 2
+    assert sample(sequence, np.zeros((1, VOCAB), np.float32)) == 2
 
 
-def test_a_greedy_request_without_edits_stays_with_torch(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_greedy_request_without_edits_takes_the_plain_argmax(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its rows never leave the device and are never copied."""
     plain, edited = new_sequence(temperature=0.0), new_sequence(temperature=0.0, logit_bias={2: 1.0})
     assert plain.edits is None
@@ -241,9 +240,9 @@ def test_a_greedy_request_without_edits_stays_with_torch(monkeypatch: pytest.Mon
         raise AssertionError("took the row apart")
 
     monkeypatch.setattr(acceptance, "greedy_token", refuse)
-    logits = torch.zeros(1, VOCAB)
+    logits = np.zeros((1, VOCAB), np.float32)
     assert sample(plain, logits) == 0
-    assert judge(plain, torch.zeros(2, VOCAB), Proposal([0], [])) == (1, 0)
+    assert judge(plain, np.zeros((2, VOCAB), np.float32), Proposal([0], [])) == (1, 0)
     with pytest.raises(AssertionError, match="apart"):
         sample(edited, logits)
 
@@ -252,4 +251,4 @@ def test_a_greedy_request_without_edits_stays_with_torch(monkeypatch: pytest.Mon
 def test_a_row_without_a_survivor_is_refused(temperature: float) -> None:
     sequence = new_sequence(temperature=temperature, allowed_token_ids=(EOS,), min_tokens=2)
     with pytest.raises(LogitsError, match="all tokens"):
-        sample(sequence, torch.zeros(1, VOCAB))
+        sample(sequence, np.zeros((1, VOCAB), np.float32))
