@@ -1,6 +1,6 @@
-"""Read a Llama-architecture GGUF: configuration, weights (dequantised to fp32) and tokenizer metadata.
+"""Read a GGUF: configuration, weights (dequantised to fp32) and tokenizer metadata.
 
-GGUF stores q and k rows in the order that llama.cpp's interleaved rotary wants; they are put back to the half-split
+Some families store q and k rows as llama.cpp's interleaved rotary wants them; they are put back to the half-split
 order here. Uses the `gguf` library for the container and the dequantisation; nothing is executed from the file.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import importlib.util
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,28 +17,14 @@ import numpy as np
 import numpy.typing as npt
 from gguf import GGUFValueType as _Type
 
+from dspark.models import families, gguf_config
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.stored_tensor import StoredTensor
+from dspark.models.shapes import target_shapes
+from dspark.models.stored_tensor import StoredTensor, as_floats
+from dspark.models.tensor_names import gguf_parts
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-_LAYER_NAMES = {
-    "attn_norm": "input_layernorm",
-    "ffn_norm": "post_attention_layernorm",
-    "attn_q": "self_attn.q_proj",
-    "attn_k": "self_attn.k_proj",
-    "attn_v": "self_attn.v_proj",
-    "attn_output": "self_attn.o_proj",
-    "ffn_gate": "mlp.gate_proj",
-    "ffn_up": "mlp.up_proj",
-    "ffn_down": "mlp.down_proj",
-}
-_TOP_NAMES = {
-    "token_embd": "model.embed_tokens.weight",
-    "output_norm": "model.norm.weight",
-    "output": "lm_head.weight",
-}
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
@@ -49,7 +35,8 @@ class GgufTokenizer:
     """Tokenizer metadata: vocabulary in id order, merges as "left right", token types, and the chat template.
 
     other_eos_ids: further ends of a text or a turn. other_tokens: id by the name that chat templates know, `pad_token`
-    for example; bos and eos are apart.
+    for example; bos and eos are apart. model: gpt2 has merges, llama (SentencePiece) has scores. add_bos: None where
+    the file does not say.
     """
 
     tokens: list[str]
@@ -57,10 +44,16 @@ class GgufTokenizer:
     token_types: list[int]
     pre: str
     chat_template: str
-    bos_id: int
+    bos_id: int | None
     eos_id: int
     other_eos_ids: tuple[int, ...] = ()
     other_tokens: dict[str, int] = field(default_factory=dict)
+    model: str = "gpt2"
+    scores: list[float] = field(default_factory=list)
+    add_bos: bool | None = None
+    add_eos: bool = False
+    add_space_prefix: bool = True
+    architecture: str = "llama"
 
 
 def embedded_gguf() -> Path:
@@ -130,7 +123,7 @@ def _strings(data: memoryview, begin: int, count: int) -> tuple[list[bytes], int
 
 
 class GgufFile:
-    """An opened GGUF file of the llama architecture."""
+    """An opened GGUF file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -138,16 +131,10 @@ class GgufFile:
             self._reader = _Reader(str(path))
         except ValueError as error:
             raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
-        architecture = self._text("general.architecture")
-        if architecture != "llama":
-            raise ModelConfigError(f"general.architecture {architecture!r} is not supported: only llama GGUFs are")
-        # Biases, experts and rotary scaling tensors change the arithmetic: a model without them is another model.
-        unknown = [t.name for t in self._reader.tensors if _hf_name(t.name) is None]
-        if unknown:
-            raise ModelConfigError(f"the GGUF has the tensor {unknown[0]}, which a plain Llama has not: not supported")
-        scaling = self._optional("llama.rope.scaling.type", "none")
-        if scaling != "none":
-            raise ModelConfigError(f"llama.rope.scaling.type {scaling!r} is not supported: only unscaled rotary is")
+        if self._optional("split.count", 1) > 1:
+            raise ModelConfigError(f"{path}: split.count is not supported: join the parts (`llama-gguf-split --merge`)")
+        self._architecture = self._text("general.architecture")
+        self._family = families.of_gguf(self._architecture)
 
     def _field(self, name: str) -> Any:
         field = self._reader.fields.get(name)
@@ -163,23 +150,17 @@ class GgufFile:
         return default if field is None else self._reader.contents(field)
 
     def config(self) -> DecoderConfig:
-        heads = int(self._field("llama.attention.head_count"))
-        hidden = int(self._field("llama.embedding_length"))
-        tensors = {t.name: t for t in self._reader.tensors}
-        return DecoderConfig(
-            vocab_size=int(tensors["token_embd.weight"].shape[1]),
-            hidden_size=hidden,
-            layers=int(self._field("llama.block_count")),
-            heads=heads,
-            kv_heads=int(self._optional("llama.attention.head_count_kv", heads)),
-            head_dim=int(self._optional("llama.rope.dimension_count", hidden // heads)),
-            intermediate_size=int(self._field("llama.feed_forward_length")),
-            rms_eps=float(self._field("llama.attention.layer_norm_rms_epsilon")),
-            rope_theta=float(self._optional("llama.rope.freq_base", 10000.0)),
-            max_context=int(self._field("llama.context_length")),
-            tied_embeddings="output.weight" not in tensors,
-            qk_norm=False,
-            bos_id=int(self._field("tokenizer.ggml.bos_token_id")),
+        prefix = f"{self._architecture}."
+        metadata = {key.removeprefix(prefix): self._field(key) for key in self._reader.fields if key.startswith(prefix)}
+        config = gguf_config.read(self._family, metadata, {tensor.name: tensor for tensor in self._reader.tensors})
+        # Further biases and experts change the arithmetic: a model without them is another model.
+        known = target_shapes(config)
+        for name, tensor, _ in self._parts(config):
+            if name not in known:
+                raise ModelConfigError(f"the GGUF's tensor {tensor.name} is not supported in {self._architecture}")
+        return replace(
+            config,
+            bos_id=self._optional("tokenizer.ggml.bos_token_id", None),
             eos_ids=(int(self._field("tokenizer.ggml.eos_token_id")), *self._other_eos_ids()),
         )
 
@@ -194,59 +175,54 @@ class GgufFile:
     def tokenizer(self) -> GgufTokenizer:
         """Tokenizer metadata."""
         model = self._text("tokenizer.ggml.model")
-        if model != "gpt2":
-            raise ModelConfigError(f"tokenizer.ggml.model {model!r} is not supported: only gpt2 byte-level BPE is")
         return GgufTokenizer(
             tokens=list(self._field("tokenizer.ggml.tokens")),
-            merges=list(self._field("tokenizer.ggml.merges")),
+            merges=list(self._field("tokenizer.ggml.merges")) if model == "gpt2" else [],
+            scores=list(self._field("tokenizer.ggml.scores")) if model == "llama" else [],
             token_types=list(self._field("tokenizer.ggml.token_type")),
             pre=str(self._optional("tokenizer.ggml.pre", "default")),
             chat_template=str(self._optional("tokenizer.chat_template", "")),
-            bos_id=int(self._field("tokenizer.ggml.bos_token_id")),
+            bos_id=self._optional("tokenizer.ggml.bos_token_id", None),
             eos_id=int(self._field("tokenizer.ggml.eos_token_id")),
             other_eos_ids=self._other_eos_ids(),
             other_tokens=self._token_ids(_NAMED_TOKENS),
+            model=model,
+            add_bos=self._optional("tokenizer.ggml.add_bos_token", None),
+            add_eos=self._optional("tokenizer.ggml.add_eos_token", False),
+            add_space_prefix=self._optional("tokenizer.ggml.add_space_prefix", True),
+            architecture=self._architecture,
         )
 
-    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        """(Hugging Face name, tensor as it lies in the file) pairs; rotary rows are neighbours."""
+    def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, slice]]:
         for tensor in self._reader.tensors:
-            name = _hf_name(tensor.name)
-            if name is not None and (only is None or name in only):
+            if tensor.name not in gguf_config.ROPE_TENSORS:
+                for name, rows in gguf_parts(tensor.name, config, self._family.gguf_renamed).items():
+                    yield name, tensor, rows
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        """(Hugging Face name, tensor as it lies in the file) pairs."""
+        for name, tensor, rows in self._parts(self.config()):
+            if only is None or name in only:
                 shape = tuple(int(n) for n in reversed(tensor.shape))
-                yield name, StoredTensor(int(tensor.tensor_type), _bytes(tensor.data), shape, paired=True)
+                whole = StoredTensor(int(tensor.tensor_type), _bytes(tensor.data), shape, self._family.gguf_paired)
+                yield name, whole.rows(rows)
 
     def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
         """(Hugging Face name, fp32 tensor) pairs; `only` restricts to those names and skips the others unread."""
         import torch
 
         config = self.config()
-        for tensor in self._reader.tensors:
-            name = _hf_name(tensor.name)
-            if name is None or (only is not None and name not in only):
-                continue
-            array = gguf.dequantize(tensor.data, tensor.tensor_type).astype(np.float32, copy=False)
-            # A copy: fp32 tensors come as read-only views of the mapped file.
-            value = torch.from_numpy(array.copy())
-            if name.endswith("q_proj.weight"):
+        for name, tensor in self.stored(only):
+            value = torch.from_numpy(as_floats(tensor))
+            if tensor.paired and name.endswith("q_proj.weight"):
                 value = _half_split(value, config.heads)
-            elif name.endswith("k_proj.weight"):
+            elif tensor.paired and name.endswith("k_proj.weight"):
                 value = _half_split(value, config.kv_heads)
             yield name, value
 
 
 def _bytes(data: np.ndarray) -> np.ndarray:
     return data.reshape(len(data), -1).view(np.uint8) if data.ndim > 1 else data.view(np.uint8)
-
-
-def _hf_name(name: str) -> str | None:
-    stem = name.removesuffix(".weight")
-    if stem in _TOP_NAMES:
-        return _TOP_NAMES[stem]
-    parts = stem.split(".")
-    if len(parts) == 3 and parts[0] == "blk" and parts[2] in _LAYER_NAMES:
-        return f"model.layers.{parts[1]}.{_LAYER_NAMES[parts[2]]}.weight"
-    return None
 
 
 def _half_split(weight: Tensor, heads: int) -> Tensor:

@@ -12,7 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from dspark.models.config import ModelConfigError, from_hf, read_json
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.families import from_hf
 from dspark.models.weight_files import INDEX, SINGLE, listed_weights
 
 _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")

@@ -12,7 +12,8 @@ from typing import Protocol
 
 import numpy as np
 
-from dspark.models import step_library
+from dspark.models import rotary, step_library
+from dspark.models.config import RopeScaling
 from dspark.models.packed_weights import Buffer, Panels, address_of, anonymous_memory
 from dspark.models.segments import ForwardResult, Segment
 from dspark.models.step_library import BLOCK, padded
@@ -107,6 +108,7 @@ class PackedNetwork:
         *,
         positions: int,
         vocabulary: int,
+        rope_scaling: RopeScaling | None = None,
         whole_block: bool = False,
         narrow: frozenset[str] = frozenset(),
         instructions: str | None = None,
@@ -114,7 +116,7 @@ class PackedNetwork:
     ) -> None:
         self.config, self.positions, self.threads = config, positions, threads or step_library.threads()
         self.panels = Panels(stored, instructions)
-        self._stored, self._narrow = stored, narrow
+        self._stored, self._narrow, self._rope_scaling = stored, narrow, rope_scaling
         self._kept: list[object] = []
         self._numbers, self._places, self._scratch = Buffer(np.int32), Buffer(np.int64), Buffer(np.uint8)
         self._taps, self._logits, self._hidden = Buffer(np.uint16), Buffer(np.float32), Buffer(np.float32)
@@ -169,11 +171,11 @@ class PackedNetwork:
         self._call(cache, step_library.Tapped(fc, norm, taps.ctypes.data))
 
     def vector(self, name: str, paired: bool = False) -> int:
-        """Address of a vector in fp32, which stays alive as long as this. paired: of a rotary head."""
+        """Address of a vector in fp32, which stays alive as long as this. paired: of rotary heads."""
         tensor = self._stored[name]
         value = as_floats(tensor).reshape(-1)
         if paired and not tensor.paired:
-            value = value.reshape(2, -1).T.reshape(-1)
+            value = value.reshape(-1, 2, self.config.head_dim // 2).transpose(0, 2, 1).reshape(-1)
         value = np.ascontiguousarray(value)
         self._kept.append(value)
         return int(value.ctypes.data)
@@ -208,9 +210,11 @@ class PackedNetwork:
             for field, name in _PROJECTIONS.items():
                 heads = {"q": c.heads, "k": c.kv_heads}.get(field, 0)
                 setattr(layer, field, self.panels.matrix(f"{prefix}{name}.weight", heads, field in self._narrow))
+                if f"{prefix}{name}.bias" in self._stored:
+                    getattr(layer, field).bias = self.vector(f"{prefix}{name}.bias", paired=bool(heads))
         head = self.panels.matrix(names.head, narrow="head" in self._narrow)
         embedding = head if names.head == names.embedding else self.panels.matrix(names.embedding)
-        cosine, sine = _rotations(c.head_dim, c.rope_theta, self.positions)
+        cosine, sine = _rotations(*rotary.tables(c.head_dim, c.rope_theta, self.positions, self._rope_scaling))
         self._kept += [layers, cosine, sine]
         return step_library.Network(
             layers, self.vector(names.norm), cosine.ctypes.data, sine.ctypes.data, embedding, head,
@@ -219,9 +223,7 @@ class PackedNetwork:
         )  # fmt: skip
 
 
-def _rotations(head_dim: int, theta: float, positions: int) -> tuple[np.ndarray, np.ndarray]:
+def _rotations(cosine: np.ndarray, sine: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     """cos and sin [positions, head_dim] for neighbours that are rotated together; the first one's sine is negative."""
-    frequency = theta ** (-np.arange(0, head_dim, 2, dtype=np.float64) / head_dim)
-    angle = np.arange(positions, dtype=np.float64)[:, None] * frequency
-    cosine, sine = np.cos(angle).astype(np.float32), np.sin(angle).astype(np.float32)
-    return np.repeat(cosine, 2, axis=1), np.stack([-sine, sine], axis=2).reshape(positions, head_dim)
+    cosine, sine = cosine.astype(np.float32), sine.astype(np.float32)
+    return np.repeat(cosine, 2, axis=1), np.stack([-sine, sine], axis=2).reshape(len(sine), -1)

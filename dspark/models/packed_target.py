@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.packed_network import Names, PackedCache, PackedNetwork, PassResult, is_supported
+from dspark.models.native_support import obstacle
+from dspark.models.packed_network import Names, PackedCache, PackedNetwork, PassResult
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.models.stored_tensor import StoredTensor
@@ -37,8 +38,8 @@ class PackedTarget:
         narrow: bool = True,
         threads: int | None = None,
     ) -> None:
-        if not is_supported(config):
-            raise ModelConfigError("the packed target needs the compiled library and sizes that are multiples of 32")
+        if reason := obstacle(config, max_positions):
+            raise ModelConfigError(reason)
         check_target(config, stored)
         self.config = config
         embedding = "model.embed_tokens.weight"
@@ -49,6 +50,7 @@ class PackedTarget:
             Names("model.layers.", embedding, "model.norm.weight", head),
             positions=min(config.max_context, max_positions or config.max_context),
             vocabulary=config.vocab_size,
+            rope_scaling=config.rope_scaling,
             narrow=_NARROW if narrow else frozenset(),
             instructions=instructions,
             threads=threads,

@@ -1,18 +1,27 @@
-"""Rotary position embedding, half-split ("neox") form, as the Llama and Qwen3 families use it."""
+"""Rotary position embedding, half-split ("neox") form, on torch."""
 
 from __future__ import annotations
 
 import torch
 from torch import Tensor
 
+from dspark.models import rotary
+from dspark.models.config import RopeScaling
+
 
 class RopeTable:
     """cos and sin for positions [0, length), each [length, head_dim]; sin carries the sign of the rotated half."""
 
-    def __init__(self, head_dim: int, theta: float, length: int, device: torch.device, dtype: torch.dtype) -> None:
-        frequency = theta ** (-torch.arange(0, head_dim, 2, dtype=torch.float64) / head_dim)
-        angle = torch.arange(length, dtype=torch.float64)[:, None] * frequency[None, :]
-        cos, sin = angle.cos(), angle.sin()
+    def __init__(
+        self,
+        head_dim: int,
+        theta: float,
+        length: int,
+        device: torch.device,
+        dtype: torch.dtype,
+        scaling: RopeScaling | None = None,
+    ) -> None:
+        cos, sin = map(torch.from_numpy, rotary.tables(head_dim, theta, length, scaling))
         self.cos = torch.cat([cos, cos], dim=-1).to(device=device, dtype=dtype)
         self.sin = torch.cat([-sin, sin], dim=-1).to(device=device, dtype=dtype)
 

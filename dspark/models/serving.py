@@ -5,9 +5,10 @@ torch is imported only where it computes: it takes seconds and 200 MB of every p
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING
 
-from dspark.models import packed_drafter, packed_network, quantize
+from dspark.models import native_support, packed_drafter, quantize
 from dspark.models.config import ModelConfigError
 from dspark.models.packed_drafter import PackedDrafter
 from dspark.models.packed_target import PackedTarget
@@ -17,6 +18,8 @@ from dspark.models.stored_drafter import StoredDrafter
 
 if TYPE_CHECKING:
     from dspark.models.drafter import DrafterNetwork
+
+logger = logging.getLogger(__name__)
 
 PACKED, PACKED16 = "packed", "packed16"
 
@@ -39,7 +42,8 @@ def load_for_serving(
         raise ModelConfigError(
             f"--quantization {quantization} does not go with --dtype {dtype}: use --dtype packed or packed16"
         )
-    if packed and packed_network.is_supported(source.config):
+    obstacle = native_support.obstacle(source.config, max_positions) if packed else None
+    if packed and obstacle is None:
         stored = source.stored()
         if quantization != quantize.NONE:
             stored = quantize.quantized(stored, quantization)
@@ -49,9 +53,11 @@ def load_for_serving(
         return target, dtype
     if quantization != quantize.NONE:
         raise ModelConfigError(
-            f"--quantization {quantization}: this target cannot run from packed weights, which needs the compiled "
-            "library and sizes that are multiples of 32: leave the option out"
+            f"--quantization {quantization}: this target cannot run from packed weights, because {obstacle}: "
+            "leave the option out"
         )
+    if packed:
+        logger.warning("this target runs on torch in fp32, more slowly and in 4 bytes a weight, because %s", obstacle)
     from dspark.models.torch_target import TorchTarget
 
     name = "fp32" if packed else dtype

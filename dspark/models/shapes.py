@@ -38,7 +38,12 @@ def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     }
     if c.qk_norm:
         layer |= {"self_attn.q_norm": (c.head_dim,), "self_attn.k_norm": (c.head_dim,)}
+    if c.output_norms:
+        layer |= {"attention_output_norm": (c.hidden_size,), "mlp_output_norm": (c.hidden_size,)}
     shapes = {f"model.layers.{i}.{n}.weight": shape for i in range(c.layers) for n, shape in layer.items()}
+    if c.qkv_bias:
+        biased = [f"model.layers.{i}.self_attn.{part}_proj" for i in range(c.layers) for part in "qkv"]
+        shapes |= {f"{name}.bias": shapes[f"{name}.weight"][:1] for name in biased}
     shapes |= {"model.embed_tokens.weight": (c.vocab_size, c.hidden_size), "model.norm.weight": (c.hidden_size,)}
     return shapes if c.tied_embeddings else shapes | {"lm_head.weight": (c.vocab_size, c.hidden_size)}
 

@@ -15,11 +15,12 @@ from typing import TYPE_CHECKING, Protocol
 
 from safetensors import safe_open
 
-from dspark.models import hub, safetensors_file
+from dspark.models import families, hub, safetensors_file, tensor_names
 from dspark.models import tokenizer as tokenizers
-from dspark.models.config import DecoderConfig, ModelConfigError, from_hf, merged_ids, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, read_json
+from dspark.models.families.family import Family
 from dspark.models.gguf_source import GgufFile, embedded_gguf
-from dspark.models.stored_tensor import StoredTensor
+from dspark.models.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.tokenizer import ChatTokenizer
 from dspark.models.weight_files import weight_files
 
@@ -56,7 +57,7 @@ class TargetSource(Protocol):
 
 @dataclass
 class GgufSource:
-    """A GGUF file of the llama architecture."""
+    """A GGUF file."""
 
     name: str
     path: Path
@@ -94,7 +95,7 @@ class DirectorySource:
 
     @cached_property
     def config(self) -> DecoderConfig:
-        config = from_hf(read_json(self.path / "config.json"))
+        config = self._family.read(read_json(self.path / "config.json"))
         generation = self.path / "generation_config.json"
         if not generation.is_file():
             return config
@@ -104,15 +105,32 @@ class DirectorySource:
     def tokenizer(self) -> ChatTokenizer:
         return tokenizers.from_directory(self.path, self.config.eos_ids)
 
+    @cached_property
+    def _family(self) -> Family:
+        return families.of_directory(read_json(self.path / "config.json"))
+
+    def _parts(self, file: Path, only: frozenset[str] | None) -> Iterator[tuple[str, str, slice, float]]:
+        """Of each tensor of the network: its name, the file's tensor and rows that hold it, and what to add to them."""
+        for stored in safetensors_file.names(file):
+            for name, rows in tensor_names.parts(stored, self.config, self._family.renamed).items():
+                if only is None or name in only:
+                    yield name, stored, rows, self._family.norm_offset if name.endswith("norm.weight") else 0
+
     def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
         for file in weight_files(self.path):
             with safe_open(str(file), framework="pt") as opened:
-                for name in opened.keys():  # noqa: SIM118 (safe_open is no mapping)
-                    if only is None or name in only:
-                        yield name, opened.get_tensor(name)
+                for name, stored, rows, offset in self._parts(file, only):
+                    tensor = opened.get_tensor(stored)
+                    tensor = tensor[rows] if tensor.ndim == 2 else tensor
+                    yield name, tensor.float() + offset if offset else tensor
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        return (pair for file in weight_files(self.path) for pair in safetensors_file.stored(file, only))
+        for file in weight_files(self.path):
+            parts = list(self._parts(file, only))
+            tensors = dict(safetensors_file.stored(file, frozenset(stored for _, stored, _, _ in parts)))
+            for name, stored, rows, offset in parts:
+                tensor = tensors[stored].rows(rows)
+                yield name, from_floats(as_floats(tensor).reshape(tensor.shape) + offset) if offset else tensor
 
     def close(self) -> None:
         """Nothing is kept."""

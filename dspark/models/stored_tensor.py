@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import gguf
 import numpy as np
@@ -22,7 +22,19 @@ class StoredTensor:
     paired: bool = False
     packed_kind: int | None = None
 
+    def rows(self, rows: slice) -> StoredTensor:
+        """Some rows of a matrix, without a copy."""
+        if len(self.shape) != 2:
+            return self
+        data = self.data[rows]
+        return replace(self, data=data, shape=(len(data), self.shape[1]))
+
 
 def as_floats(tensor: StoredTensor) -> np.ndarray:
     """All of it in fp32: for norms, and for a few rows at a time."""
     return gguf.dequantize(tensor.data, gguf.GGMLQuantizationType(tensor.kind)).astype(np.float32)
+
+
+def from_floats(values: np.ndarray) -> StoredTensor:
+    """An array in fp32, as if a file had it."""
+    return StoredTensor(int(gguf.GGMLQuantizationType.F32), values.view(np.uint8), values.shape)

@@ -1,4 +1,4 @@
-"""The target network: one compact decoder for the Llama and Qwen3 dense families.
+"""The target network: one compact decoder for every family, on torch.
 
 A forward pass takes *segments*: for each request the slot that owns its KV rows, the position of its first new token
 and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
@@ -48,6 +48,7 @@ class KVCache:
         self.keys = torch.zeros(shape, device=device, dtype=dtype)
         self.values = torch.zeros(shape, device=device, dtype=dtype)
         self.slots, self.length = slots, length
+        self.windows = [config.window(layer) for layer in range(config.layers)]
 
 
 class Attention(Protocol):
@@ -62,21 +63,21 @@ class RaggedAttention:
     def __init__(self, cache: KVCache, segments: Sequence[Segment]) -> None:
         self._cache = cache
         self._segments = segments
-        self._native = [decode_attention.fits(len(s.tokens), cache.keys[0, 0], cache.values[0, 0]) for s in segments]
-        self._masks = [None if n else self._mask(s) for n, s in zip(self._native, segments, strict=True)]
+        self._plans = {window: [self._plan(segment, window) for segment in segments] for window in set(cache.windows)}
 
-    def _mask(self, segment: Segment) -> Tensor | None:
-        """Causal mask [n, start + n]: row i sees positions <= start + i. None where every row sees everything."""
-        n = len(segment.tokens)
-        if n == 1:
-            return None
-        total = segment.start + n
-        mask = torch.ones(n, total, dtype=torch.bool, device=self._cache.keys.device)
-        return mask.tril(segment.start)
+    def _plan(self, segment: Segment, window: int) -> tuple[bool, Tensor | None]:
+        """Whether the native kernel attends; else the mask [n, start + n], or None where every row sees everything."""
+        n, cache = len(segment.tokens), self._cache
+        slides = 0 < window < segment.start + n
+        native = not slides and decode_attention.fits(n, cache.keys[0, 0], cache.values[0, 0])
+        if native or (n == 1 and not slides):
+            return native, None
+        mask = torch.ones(n, segment.start + n, dtype=torch.bool, device=cache.keys.device).tril(segment.start)
+        return False, mask.triu(segment.start - window + 1) if slides else mask
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         outputs, row = [], 0
-        for segment, mask, native in zip(self._segments, self._masks, self._native, strict=True):
+        for segment, (native, mask) in zip(self._segments, self._plans[self._cache.windows[layer]], strict=True):
             n = len(segment.tokens)
             rows = slice(row, row + n)
             keys, values = self._cache.keys[layer, segment.slot], self._cache.values[layer, segment.slot]
@@ -114,10 +115,13 @@ class LockstepAttention:
         self._positions = positions
         self._rows = torch.arange(cache.slots, device=positions.device)
         self._span = span
-        hidden = torch.arange(span, device=positions.device)[None, :] > positions[:, None]
+        age = (positions[:, None] - torch.arange(span, device=positions.device))[:, None, None, :]
         # In the cache's dtype: a wider mask would promote the weights, and bf16 values could not be mixed with them.
         mask = torch.zeros(cache.slots, 1, 1, span, device=positions.device, dtype=cache.keys.dtype)
-        self._mask = mask.masked_fill_(hidden[:, None, None, :], float("-inf"))
+        self._masks = {
+            window: mask.masked_fill((age < 0) | (age >= (window or span)), float("-inf"))
+            for window in set(cache.windows)
+        }
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         keys, values = self._cache.keys[layer], self._cache.values[layer]
@@ -126,7 +130,7 @@ class LockstepAttention:
         slots, kv_heads, head_dim = k.shape
         q = q.reshape(slots, kv_heads, -1, head_dim)
         scores = torch.matmul(q, keys[:, :, : self._span].transpose(-1, -2)) * head_dim**-0.5
-        weights = torch.softmax(scores + self._mask, dim=-1)
+        weights = torch.softmax(scores + self._masks[self._cache.windows[layer]], dim=-1)
         return torch.matmul(weights, values[:, :, : self._span]).reshape(slots, -1)
 
 
@@ -147,6 +151,10 @@ class _Layer:
         self.down = Linear(get("mlp.down_proj"))
         self.q_norm = get("self_attn.q_norm") if config.qk_norm else None
         self.k_norm = get("self_attn.k_norm") if config.qk_norm else None
+        biases = (weights[f"{prefix}self_attn.{part}_proj.bias"] for part in "qkv")
+        self.qkv_bias = torch.cat(list(biases)) if config.qkv_bias else None
+        self.attention_output_norm = get("attention_output_norm") if config.output_norms else None
+        self.mlp_output_norm = get("mlp_output_norm") if config.output_norms else None
 
 
 class TargetModel:
@@ -173,7 +181,9 @@ class TargetModel:
         self._layers = [_Layer(f"model.layers.{i}.", weights, config) for i in range(config.layers)]
         self.lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
         length = min(config.max_context, max_positions or config.max_context)
-        self._rope = RopeTable(config.head_dim, config.rope_theta, length, self.device, dtype)
+        self._rope = RopeTable(config.head_dim, config.rope_theta, length, self.device, dtype, config.rope_scaling)
+        theta = config.window_rope_theta
+        self._window_rope = RopeTable(config.head_dim, theta, length, self.device, dtype) if theta else None
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return KVCache(self.config, slots, length, self.device, self.dtype)
@@ -205,10 +215,14 @@ class TargetModel:
         self, ids: Tensor, positions: Tensor, attention: Attention, tap_layers: Sequence[int]
     ) -> tuple[Tensor, Tensor | None]:
         """Embedding and every block: the residual stream [rows, d] before the final norm, and the taps."""
-        cos, sin = self._rope.at(positions)
+        angles = self._rope.at(positions)
+        window_angles = self._window_rope.at(positions) if self._window_rope else angles
         x = self.embed[ids]
+        if self.config.embedding_scale != 1:
+            x *= x.new_tensor(self.config.embedding_scale)  # rounded to the dtype first, as the model was trained
         taps = []
         for index, layer in enumerate(self._layers):
+            cos, sin = window_angles if self.config.window(index) else angles
             x = self._block(index, layer, x, cos, sin, attention)
             if index in tap_layers:
                 taps.append(x.to(torch.bfloat16))
@@ -220,15 +234,25 @@ class TargetModel:
         c = self.config
         rows = x.shape[0]
         h = F.rms_norm(x, (c.hidden_size,), layer.input_norm, c.rms_eps)
-        qkv = layer.qkv(h).view(rows, c.heads + 2 * c.kv_heads, c.head_dim)
+        qkv = layer.qkv(h) if layer.qkv_bias is None else layer.qkv(h) + layer.qkv_bias
+        qkv = qkv.view(rows, c.heads + 2 * c.kv_heads, c.head_dim)
         q, k, v = torch.split(qkv, [c.heads, c.kv_heads, c.kv_heads], dim=1)
         if layer.q_norm is not None and layer.k_norm is not None:
             q = F.rms_norm(q, (c.head_dim,), layer.q_norm, c.rms_eps)
             k = F.rms_norm(k, (c.head_dim,), layer.k_norm, c.rms_eps)
-            qk = rotate(torch.cat([q, k], dim=1), cos, sin)
+            qk = torch.cat([q, k], dim=1)
         else:
-            qk = rotate(qkv[:, : c.heads + c.kv_heads], cos, sin)
-        x = x + layer.out(attention(index, qk[:, : c.heads], qk[:, c.heads :], v))
+            qk = qkv[:, : c.heads + c.kv_heads]
+        if index not in c.unrotated_layers:
+            qk = rotate(qk, cos, sin)
+        if c.query_scale != 1:
+            qk[:, : c.heads] *= c.query_scale
+        attended = layer.out(attention(index, qk[:, : c.heads], qk[:, c.heads :], v))
+        x = x + self._normed(attended, layer.attention_output_norm)
         h = F.rms_norm(x, (c.hidden_size,), layer.post_norm, c.rms_eps)
         gate, up = torch.split(layer.gate_up(h), c.intermediate_size, dim=-1)
-        return x + layer.down(F.silu(gate) * up)
+        gate = F.gelu(gate, approximate="tanh") if c.gelu else F.silu(gate)
+        return x + self._normed(layer.down(gate * up), layer.mlp_output_norm)
+
+    def _normed(self, x: Tensor, weight: Tensor | None) -> Tensor:
+        return x if weight is None else F.rms_norm(x, weight.shape, weight, self.config.rms_eps)

@@ -12,8 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
+from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
 
+from dspark.models import gguf_vocabulary
 from dspark.models.chat_template import ChatTemplate, ChatTemplateError
 from dspark.models.config import ModelConfigError
 from dspark.models.control_text import ControlText, blank_covers, has_covers
@@ -22,10 +23,7 @@ from dspark.models.tokenizer_files import chat_template, special_tokens, stored_
 
 __all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]
 
-_CONTROL_TYPE = 3  # gguf token type of control tokens
-_USER_DEFINED_TYPE = 4
-# How a GGUF's text is split before the merges: GPT-2's expression, with or without single digits in front of it.
-_SINGLE_DIGITS = {"smollm": True, "gpt-2": False}
+_BYTE_PIECES = {f"<0x{byte:02X}>": bytes([byte]) for byte in range(256)}
 # Unicode's composed forms (NFC, NFKC) take at most so many times fewer bytes than the text that they are made of.
 _NORMALIZED_BYTES = 4
 _PROBE = "Hello w\u00f6rld,\n  2024 \u4f60\u597d"
@@ -45,7 +43,7 @@ _BYTES = _byte_alphabet()
 
 
 class ChatTokenizer:
-    """A byte-level BPE tokenizer with a chat template. Immutable; safe to share between threads."""
+    """A byte-level BPE or SentencePiece tokenizer with a chat template. Immutable; safe to share between threads."""
 
     def __init__(
         self, tokenizer: Tokenizer, template: str, *, special_tokens: Mapping[str, Any], eos_ids: Sequence[int]
@@ -55,17 +53,22 @@ class ChatTokenizer:
         self._special_ids = frozenset(i for i, added in self._added.items() if added.special)
         self.vocab_size = tokenizer.get_vocab_size()
         self.eos_ids = tuple(dict.fromkeys(eos_ids))
+        model = tokenizer.model
+        has_spaces = model.token_to_id(gguf_vocabulary.SPACE) is not None
+        self._sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
         vocabulary = {token: text for text, token in tokenizer.get_vocab().items()}
         self._pieces = [self._piece(token, vocabulary.get(token)) for token in range(self.vocab_size)]
         self.max_token_bytes = self._longest_token()
         self.has_chat_template = bool(template)
         self._template = ChatTemplate(template, special_tokens) if template else None
         self._control = _control_text(self._added.values())
-        self._plain = _without_added_tokens(tokenizer)
+        self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
 
     def _piece(self, token: int, text: str | None) -> bytes:
         if text is None or token in self._special_ids:
             return b""
+        if self._sentencepiece:
+            return _BYTE_PIECES.get(text) or text.replace(gguf_vocabulary.SPACE, " ").encode()
         if token not in self._added:
             with suppress(UnicodeEncodeError):  # not every character stands for a byte
                 return text.translate(_BYTES).encode("latin-1")
@@ -129,19 +132,19 @@ class ChatTokenizer:
         start, first = 0, 0
         for index, (token, (left, right)) in enumerate(zip(tokens, found.offsets, strict=True)):
             if token in self._added:
-                ids += self._stretch(text[start:left], tokens[first:index])
+                ids += self._stretch(text[start:left], tokens[first:index], start == 0)
                 ids.append(token)
                 start, first = right, index + 1
-        return ids + self._stretch(text[start:], tokens[first:])
+        return ids + self._stretch(text[start:], tokens[first:], start == 0)
 
-    def _stretch(self, text: str, ids: list[int]) -> list[int]:
-        return _encode(self._plain, self._control.uncover(text), False) if has_covers(text) else ids
+    def _stretch(self, text: str, ids: list[int], at_start: bool) -> list[int]:
+        return _encode(self._plain[at_start], self._control.uncover(text), False) if has_covers(text) else ids
 
     def _with_special(self, ids: list[int]) -> list[int]:
         """The ids between those that the tokenizer puts around a text."""
         sample = self._tokenizer.encode("a", add_special_tokens=True)
         inner = sample.special_tokens_mask.index(0)
-        return [*sample.ids[:inner], *ids, *sample.ids[inner + 1 :]]
+        return [*sample.ids[:inner], *ids, *sample.ids[inner + sample.special_tokens_mask.count(0) :]]
 
 
 def _encode(tokenizer: Tokenizer, text: str, add_special: bool) -> list[int]:
@@ -156,43 +159,28 @@ def _control_text(added: Iterable[AddedToken]) -> ControlText:
     return ControlText((t.content for t in added if t.special), flagless)
 
 
-def _without_added_tokens(tokenizer: Tokenizer) -> Tokenizer:
+def _without_added_tokens(tokenizer: Tokenizer, at_start: bool) -> Tokenizer:
     """The same vocabulary and merges (shared, not copied), where no text is a control token."""
     plain = Tokenizer(tokenizer.model)
     if tokenizer.normalizer is not None:
         plain.normalizer = tokenizer.normalizer
-    if tokenizer.pre_tokenizer is not None:
-        plain.pre_tokenizer = tokenizer.pre_tokenizer
+    split = tokenizer.pre_tokenizer
+    if isinstance(split, pre_tokenizers.Metaspace) and split.prepend_scheme == "first" and not at_start:
+        # The space goes before the whole text only, not before each stretch of it.
+        split = pre_tokenizers.Metaspace(split.replacement, "never", split.split)
+    if split is not None:
+        plain.pre_tokenizer = split
     return plain
 
 
 def from_gguf(meta: GgufTokenizer) -> ChatTokenizer:
-    """Byte-level BPE from GGUF metadata. `smollm` splits numbers into digits before merging, as llama.cpp does.
-
-    Raises ModelConfigError for a split that is not implemented: guessed, it would give other tokens without a sign.
-    """
-    if meta.pre not in _SINGLE_DIGITS:
-        raise ModelConfigError(
-            f"tokenizer.ggml.pre {meta.pre!r} is not supported (only {', '.join(_SINGLE_DIGITS)}): "
-            "use the model's Hugging Face directory"
-        )
-    merges = [(left, right) for left, _, right in (m.partition(" ") for m in meta.merges)]
-    vocabulary = {token: i for i, token in enumerate(meta.tokens)}
-    tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges, fuse_unk=False))
-    digits = [pre_tokenizers.Digits(individual_digits=True)] if _SINGLE_DIGITS[meta.pre] else []
-    byte_level = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=True)
-    tokenizer.pre_tokenizer = pre_tokenizers.Sequence([*digits, byte_level])
-    tokenizer.decoder = decoders.ByteLevel()
-    kinds = list(zip(meta.tokens, meta.token_types, strict=True))
-    tokenizer.add_special_tokens([token for token, kind in kinds if kind == _CONTROL_TYPE])
-    # One token each, but visible text, for example the marks around a model's thoughts.
-    tokenizer.add_tokens([token for token, kind in kinds if kind == _USER_DEFINED_TYPE])
+    """From GGUF metadata. Raises ModelConfigError for a kind of vocabulary that is not implemented."""
     named = {"bos_token": meta.bos_id, "eos_token": meta.eos_id, **meta.other_tokens}
     return ChatTokenizer(
-        tokenizer,
+        gguf_vocabulary.build(meta),
         meta.chat_template,
-        special_tokens={name: meta.tokens[token] for name, token in named.items()},
-        eos_ids=(meta.eos_id, *meta.other_eos_ids),
+        special_tokens={name: meta.tokens[token] for name, token in named.items() if token is not None},
+        eos_ids=gguf_vocabulary.end_ids(meta),
     )
 
 
@@ -208,8 +196,10 @@ def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
         special_tokens=named,
         eos_ids=eos_ids if own is None else (*eos_ids, own),
     )
-    if chat.decode(chat.encode(_PROBE)) != _PROBE:
+    # SentencePiece puts a space before a text.
+    if chat.decode(chat.encode(_PROBE)).removeprefix(" ") != _PROBE:
         raise ModelConfigError(
-            f"{path / 'tokenizer.json'} does not give text back byte for byte: only byte-level BPE is supported"
+            f"{path / 'tokenizer.json'} does not give text back byte for byte: "
+            "only byte-level BPE and SentencePiece BPE with byte_fallback are supported"
         )
     return chat

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from dspark.lab.proof.tiny_pair import hf_config
-from dspark.models.config import ModelConfigError, from_hf, read_json
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.families import from_hf
 
 
 def without(field: str) -> dict[str, Any]:
@@ -51,9 +52,13 @@ def test_rope_parameters_win_over_the_old_field() -> None:
         ({"use_sliding_window": True}, "sliding-window"),
         ({"layer_types": ["full_attention", "sliding_attention"]}, "sliding-window"),
         ({"hidden_act": "gelu"}, "hidden_act 'gelu'"),
-        ({"rope_scaling": {"rope_type": "llama3", "factor": 8.0}}, "rope_type 'llama3'"),
-        ({"rope_scaling": {"type": "linear", "factor": 2.0}}, "rope_type 'linear'"),
-        ({"rope_parameters": {"rope_type": "yarn", "rope_theta": 1e6}}, "rope_type 'yarn'"),
+        ({"rope_scaling": {"rope_type": "llama3", "factor": 8.0}}, "lacks the field 'low_freq_factor'"),
+        ({"rope_scaling": {"type": "linear", "factor": 0}}, "factor must be a positive number"),
+        ({"rope_scaling": {"type": "longrope", "short_factor": [1]}}, "rope_scaling has 1 factors"),
+        ({"rope_parameters": {"rope_type": "dynamic", "rope_theta": 1e6}}, "rope_type 'dynamic'"),
+        ({"architectures": ["Gemma3ForCausalLM"], "final_logit_softcapping": 30.0}, "final_logit_softcapping"),
+        ({"architectures": ["Gemma3ForCausalLM"], "hidden_activation": "relu"}, "hidden_activation"),
+        ({"architectures": ["MistralForCausalLM"], "layer_types": ["chunked_attention"] * 4}, "layer_types"),
         ({"partial_rotary_factor": 0.5}, "partial_rotary_factor"),
         ({"num_key_value_heads": 3}, "num_attention_heads 4 is not a multiple of num_key_value_heads 3"),
         ({"num_attention_heads": 0}, "num_attention_heads 0"),

@@ -8,9 +8,9 @@ from torch import Tensor
 
 from dspark.lab.proof.tiny_pair import hf_config
 from dspark.models import decode_attention
-from dspark.models.config import from_hf
 from dspark.models.decode_attention import MOST_ROWS, attend, fits
 from dspark.models.decode_library import library
+from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.models.target import KVCache, RaggedAttention
 

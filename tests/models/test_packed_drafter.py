@@ -8,8 +8,8 @@ import torch
 
 from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models import packed_drafter, step_library
-from dspark.models.config import from_hf
 from dspark.models.drafter import DrafterNetwork
+from dspark.models.families import from_hf
 from dspark.models.packed_drafter import PackedDrafter
 from dspark.models.shapes import EMBED
 from tests.models.stored import from_tensor

@@ -12,30 +12,14 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
-from torch import Tensor
 
 from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights, write_target
-from dspark.models import gguf_source
-from dspark.models.config import DecoderConfig, ModelConfigError, from_hf
+from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.models.source import DirectorySource, GgufSource, file_digest, open_target
 from dspark.models.torch_loading import load_embedding, load_target
-
-GGUF_NAMES = {v: k for k, v in (gguf_source._TOP_NAMES | gguf_source._LAYER_NAMES).items()}
-
-
-def gguf_name(name: str) -> str:
-    parts = name.split(".")
-    if parts[1] == "layers":
-        return f"blk.{parts[2]}.{GGUF_NAMES['.'.join(parts[3:-1])]}.weight"
-    return f"{GGUF_NAMES[name]}.weight"
-
-
-def interleave(weight: Tensor, heads: int) -> Tensor:
-    """Rotary rows as llama.cpp stores them: row 2j from row j, row 2j + 1 from row j + half."""
-    size = len(weight) // heads
-    order = [h * size + p + half * size // 2 for h in range(heads) for p in range(size // 2) for half in (0, 1)]
-    return weight[order]
+from tests.models.gguf_files import finish, interleave
 
 
 def write_gguf(path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda writer: None) -> DecoderConfig:
@@ -62,12 +46,9 @@ def write_gguf(path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda wri
     for name, value in target_weights(config).items():
         if name.endswith(("q_proj.weight", "k_proj.weight")):
             value = interleave(value, config.heads if "q_proj" in name else config.kv_heads)
-        writer.add_tensor(gguf_name(name), value.numpy())
+        writer.add_tensor(gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, 4).get_name(name, [".weight"]), value.numpy())
     extra(writer)
-    writer.write_header_to_file()
-    writer.write_kv_data_to_file()
-    writer.write_tensors_to_file()
-    writer.close()
+    finish(writer)
     return config
 
 
@@ -90,20 +71,14 @@ def add_bias(writer: gguf.GGUFWriter) -> None:
     writer.add_tensor("blk.0.attn_q.bias", np.zeros(64, np.float32))
 
 
-def add_rope_factors(writer: gguf.GGUFWriter) -> None:
-    writer.add_tensor("rope_freqs.weight", np.ones(8, np.float32))
-
-
-def add_rope_scaling(writer: gguf.GGUFWriter) -> None:
-    writer.add_rope_scaling_type(gguf.RopeScalingType.YARN)
-
-
 @pytest.mark.parametrize(
     ("extra", "named"),
     [
         (add_bias, r"tensor blk\.0\.attn_q\.bias"),
-        (add_rope_factors, r"tensor rope_freqs\.weight"),
-        (add_rope_scaling, r"rope\.scaling\.type 'yarn'"),
+        (lambda writer: writer.add_float32("llama.rope.scaling.alpha", 2), r"llama\.rope\.scaling\.alpha"),
+        (lambda writer: writer.add_key_length(32), r"llama\.rope\.dimension_count"),
+        (lambda writer: writer.add_causal_attention(False), r"llama\.attention\.causal"),
+        (lambda writer: writer.add_uint16("split.count", 2), r"split\.count"),
     ],
 )
 def test_a_gguf_with_more_than_a_plain_llama_is_refused(
@@ -115,12 +90,12 @@ def test_a_gguf_with_more_than_a_plain_llama_is_refused(
 
 
 def test_a_gguf_of_another_architecture_is_refused(tmp_path: Path) -> None:
-    writer = gguf.GGUFWriter(str(tmp_path / "phi.gguf"), "phi3")
+    writer = gguf.GGUFWriter(str(tmp_path / "phi.gguf"), "phi2")
     writer.add_block_count(1)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.close()
-    with pytest.raises(ModelConfigError, match=r"general\.architecture 'phi3'"):
+    with pytest.raises(ModelConfigError, match=r"general\.architecture 'phi2'"):
         _ = open_target(str(tmp_path / "phi.gguf")).config
 
 

@@ -12,8 +12,9 @@ from safetensors.torch import load_file, save_file
 
 from dspark.identity import compatibility, token_map_hash, tokenizer_hash
 from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, write_drafter, write_target
-from dspark.models.config import DecoderConfig, ModelConfigError, from_hf
+from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.drafter import DrafterCheckpoint
+from dspark.models.families import from_hf
 from dspark.models.source import GgufSource, open_target
 from dspark.speculative import SHIPPED_DRAFTER, SpeculativeConfig, parse, resolve
 from tests.conftest import TinyPair

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import drafter_config, hf_config, target_weights
-from dspark.models.config import from_hf
+from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.models.shapes import drafter_shapes
 from dspark.training.dataset import Batch, Corpus, make_batch

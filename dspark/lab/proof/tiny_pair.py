@@ -15,8 +15,9 @@ from safetensors.torch import save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
-from dspark.models.config import DecoderConfig, from_hf
+from dspark.models.config import DecoderConfig
 from dspark.models.drafter_config import DrafterConfig
+from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.models.shapes import drafter_shapes
 from dspark.models.source import open_target

@@ -1,0 +1,105 @@
+"""What a family states about itself, and the fields of a config.json that all families read alike.
+
+A field that would change the arithmetic and is not implemented is refused by name: a model that loads and computes
+something else is worse than one that does not load.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from dspark.models import rotary
+from dspark.models.config import DecoderConfig, ModelConfigError, integer, merged_ids
+
+Fields = Mapping[str, Any]
+
+_REFUSED = {
+    "attention_bias": "use a checkpoint without biases",
+    "mlp_bias": "use a checkpoint without biases",
+    # Its tensors would convert to a float dtype without their scales and load as noise.
+    "quantization_config": "use a bf16, fp16 or fp32 checkpoint, or a GGUF",
+    "attn_logit_softcapping": "use a model without it",
+    "final_logit_softcapping": "use a model without it",
+    "use_bidirectional_attention": "use a model that generates text",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Family:
+    """How a family differs from a plain Llama."""
+
+    architecture: str
+    """`architectures` in config.json."""
+    configure: Callable[[DecoderConfig, Fields], DecoderConfig]
+    """Adds the family's own fields to those that all have."""
+    defaults: Fields = field(default_factory=dict)
+    """What transformers assumes for this family where config.json is silent."""
+    activation: tuple[str, str] = ("hidden_act", "silu")
+    """The field that names it, and the one value that is computed."""
+    renamed: Mapping[str, str] = field(default_factory=dict)
+    """A directory's tensors within a layer, and their names in `shapes`."""
+    norm_offset: float = 0.0
+    """To be added to the weights of a directory's norms; in a GGUF the converter has done so."""
+    gguf_architecture: str | None = None
+    """`general.architecture`; None where the converter writes that of another family."""
+    gguf_paired: bool = False
+    """Whether the converter makes neighbours of the rows of q and k that are rotated together."""
+    gguf_renamed: Mapping[str, str] = field(default_factory=dict)
+    """A GGUF's tensors within a layer that other families lack or use otherwise."""
+    gguf_implied: Callable[[Fields], Fields] | None = None
+    """Fields of config.json that llama.cpp derives from the others."""
+
+    def read(self, stated: Fields) -> DecoderConfig:
+        """The decoder that a config.json describes. Raises ModelConfigError that names the field."""
+        raw = {**self.defaults, **stated}
+        for name, remedy in _REFUSED.items():
+            if raw.get(name):
+                raise ModelConfigError(f"{name} is not supported: {remedy}")
+        name, computed = self.activation
+        if raw.get(name, computed) != computed:
+            raise ModelConfigError(f"{name} {raw[name]!r} is not supported: only {computed} is")
+        try:
+            return self.configure(rotary.configured(_sizes(raw), raw), raw)
+        except KeyError as missing:
+            raise ModelConfigError(f"config.json lacks the field {missing}: is this a complete model?") from None
+
+
+def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -> tuple[int, ...]:
+    """`DecoderConfig.windows` by `sliding_window` and `layer_types`; without that list, `slides` judges each layer."""
+    kinds = raw.get("layer_types")
+    if kinds and (len(kinds) != config.layers or set(kinds) - {"full_attention", "sliding_attention"}):
+        raise ModelConfigError(f"layer_types must be full_attention or sliding_attention, {config.layers} times")
+    size = integer(raw, "sliding_window") if raw.get("sliding_window") else 0
+    if size < 0:
+        raise ModelConfigError(f"sliding_window {size} must be positive")
+    sliding = [kind == "sliding_attention" for kind in kinds] if kinds else map(slides, range(config.layers))
+    sizes = tuple(size if layer_slides else 0 for layer_slides in sliding)
+    return sizes if any(sizes) else ()
+
+
+def refuse_windows(raw: Fields) -> None:
+    """For families in which no published model has them."""
+    if raw.get("use_sliding_window") or "sliding_attention" in (raw.get("layer_types") or ()):
+        raise ModelConfigError("use_sliding_window, layer_types: sliding-window layers do not go with this family")
+
+
+def _sizes(raw: Fields) -> DecoderConfig:
+    heads, hidden = integer(raw, "num_attention_heads"), integer(raw, "hidden_size")
+    if heads < 1:
+        raise ModelConfigError(f"num_attention_heads {heads} must be positive")
+    return DecoderConfig(
+        vocab_size=integer(raw, "vocab_size"),
+        hidden_size=hidden,
+        layers=integer(raw, "num_hidden_layers"),
+        heads=heads,
+        kv_heads=int(raw.get("num_key_value_heads") or heads),
+        head_dim=int(raw.get("head_dim") or hidden // heads),
+        intermediate_size=integer(raw, "intermediate_size"),
+        rms_eps=float(raw.get("rms_norm_eps", 1e-6)),
+        max_context=int(raw.get("max_position_embeddings", 2048)),
+        tied_embeddings=bool(raw.get("tie_word_embeddings", False)),
+        bos_id=raw.get("bos_token_id"),
+        eos_ids=merged_ids((), raw.get("eos_token_id")),
+    )

@@ -1,0 +1,48 @@
+"""Gemma 3 for text: five of six layers have a window and angles of their own, and a layer norms its outputs too."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig, ModelConfigError, positive
+from dspark.models.families.family import Family, Fields, windows
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    local = (raw.get("rope_parameters") or {}).get("sliding_attention") or {}
+    if local.get("rope_type", "default") != "default":
+        raise ModelConfigError("rope_parameters.sliding_attention.rope_type is not supported: only default is")
+    pattern = positive(raw, "sliding_window_pattern", 6)
+    return replace(
+        config,
+        qk_norm=True,
+        gelu=True,
+        output_norms=True,
+        embedding_scale=config.hidden_size**0.5,
+        query_scale=(config.head_dim / positive(raw, "query_pre_attn_scalar", 256)) ** 0.5,
+        windows=windows(config, raw, lambda layer: (layer + 1) % pattern != 0),
+        window_rope_theta=positive(local, "rope_theta", positive(raw, "rope_local_base_freq", 1e4)),
+    )
+
+
+def _gguf_implied(raw: Fields) -> Fields:
+    """The file does not state the scale of the queries. It differs in the 27B model, which has 62 layers."""
+    is_27b = raw["num_hidden_layers"] == 62
+    return {"query_pre_attn_scalar": raw["hidden_size"] // raw["num_attention_heads"] if is_27b else raw["head_dim"]}
+
+
+FAMILY = Family(
+    "Gemma3ForCausalLM",
+    configure,
+    defaults={"rope_theta": 1e6, "tie_word_embeddings": True, "head_dim": 256, "sliding_window": 4096},
+    activation=("hidden_activation", "gelu_pytorch_tanh"),
+    renamed={
+        "post_attention_layernorm": "attention_output_norm",
+        "pre_feedforward_layernorm": "post_attention_layernorm",
+        "post_feedforward_layernorm": "mlp_output_norm",
+    },
+    norm_offset=1.0,
+    gguf_architecture="gemma3",
+    gguf_renamed={"post_attention_norm": "attention_output_norm", "post_ffw_norm": "mlp_output_norm"},
+    gguf_implied=_gguf_implied,
+)

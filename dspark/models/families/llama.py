@@ -1,0 +1,14 @@
+"""Llama 1 to 3.x, and the models of its shape, such as SmolLM2 and TinyLlama."""
+
+from __future__ import annotations
+
+from dspark.models.config import DecoderConfig
+from dspark.models.families.family import Family, Fields, refuse_windows
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    refuse_windows(raw)
+    return config
+
+
+FAMILY = Family("LlamaForCausalLM", configure, gguf_architecture="llama", gguf_paired=True)

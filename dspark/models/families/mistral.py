@@ -1,0 +1,15 @@
+"""Mistral: a Llama whose layers may have a sliding window. Its GGUFs call themselves llama."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig
+from dspark.models.families.family import Family, Fields, windows
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    return replace(config, windows=windows(config, raw, lambda layer: True))
+
+
+FAMILY = Family("MistralForCausalLM", configure, defaults={"sliding_window": 4096, "num_key_value_heads": 8})

@@ -1,0 +1,21 @@
+"""Phi-3, Phi-3.5 and Phi-4: q, k and v lie in one tensor, and so do gate and up."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig
+from dspark.models.families.family import Family, Fields, windows
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    return replace(config, windows=windows(config, raw, lambda layer: True))
+
+
+FAMILY = Family(
+    "Phi3ForCausalLM",
+    configure,
+    defaults={"rms_norm_eps": 1e-5, "original_max_position_embeddings": 4096},
+    gguf_architecture="phi3",
+    gguf_renamed={"attn_qkv": "self_attn.qkv_proj", "ffn_up": "mlp.gate_up_proj"},
+)

@@ -1,0 +1,27 @@
+"""SmolLM3: a Llama in which every fourth layer has no rotary embedding."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig, ModelConfigError, positive
+from dspark.models.families.family import Family, Fields, refuse_windows
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    refuse_windows(raw)
+    layers, interval = range(config.layers), positive(raw, "no_rope_layer_interval", 4)
+    # Despite its name, the list has 1 for a layer that rotates.
+    rotates = raw.get("no_rope_layers") or [(layer + 1) % interval for layer in layers]
+    if len(rotates) < config.layers:
+        raise ModelConfigError(f"no_rope_layers has {len(rotates)} entries for {config.layers} layers")
+    return replace(config, unrotated_layers=tuple(layer for layer in layers if not rotates[layer]))
+
+
+FAMILY = Family(
+    "SmolLM3ForCausalLM",
+    configure,
+    defaults={"rope_theta": 2e6, "tie_word_embeddings": True, "num_key_value_heads": 4},
+    gguf_architecture="smollm3",
+    gguf_paired=True,
+)

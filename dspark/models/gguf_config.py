@@ -1,0 +1,86 @@
+"""A GGUF's metadata as the fields of a config.json, so that one family reads both. Defaults are llama.cpp's."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import gguf
+import numpy as np
+
+from dspark.models import rotary
+from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.families.family import Family, Fields
+
+_FREQUENCIES, _SHORT = "rope_freqs.weight", "rope_factors_short.weight"
+ROPE_TENSORS = frozenset({_FREQUENCIES, _SHORT, "rope_factors_long.weight"})
+"""Tensors that belong to the configuration."""
+
+_REQUIRED = {
+    "embedding_length": "hidden_size",
+    "block_count": "num_hidden_layers",
+    "feed_forward_length": "intermediate_size",
+    "context_length": "max_position_embeddings",
+    "attention.head_count": "num_attention_heads",
+    "attention.layer_norm_rms_epsilon": "rms_norm_eps",
+}
+_OPTIONAL = {
+    "attention.head_count_kv": "num_key_value_heads",
+    "attention.sliding_window": "sliding_window",
+    "attention.sliding_window_pattern": "sliding_window_pattern",
+    "rope.freq_base": "rope_theta",
+    "rope.freq_base_swa": "rope_local_base_freq",
+    "attn_logit_softcapping": "attn_logit_softcapping",
+    "final_logit_softcapping": "final_logit_softcapping",
+}
+_SCALING = {
+    "type": "rope_type",
+    "factor": "factor",
+    "original_context_length": "original_max_position_embeddings",
+    "yarn_beta_fast": "beta_fast",
+    "yarn_beta_slow": "beta_slow",
+}
+
+
+def read(family: Family, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> DecoderConfig:
+    """metadata: the keys that begin with the architecture's name, without it. Raises ModelConfigError."""
+    prefix = f"{family.gguf_architecture}."
+    for key in _REQUIRED:
+        if key not in metadata:
+            raise ModelConfigError(f"the GGUF metadata lacks {prefix}{key}")
+    if "token_embd.weight" not in tensors:
+        raise ModelConfigError("the GGUF lacks the tensor token_embd.weight")
+    if not metadata.get("attention.causal", True):
+        raise ModelConfigError(f"{prefix}attention.causal false is not supported: use a model that generates text")
+    raw: dict[str, Any] = {field: metadata.get(key) for key, field in (_REQUIRED | _OPTIONAL).items()}
+    head_dim = metadata.get("attention.key_length") or raw["hidden_size"] // raw["num_attention_heads"]
+    if metadata.get("rope.dimension_count", head_dim) != head_dim:
+        raise ModelConfigError(f"{prefix}rope.dimension_count is not {head_dim}: only whole heads are rotated")
+    raw |= {
+        "head_dim": head_dim,
+        "vocab_size": int(tensors["token_embd.weight"].shape[1]),
+        "tie_word_embeddings": "output.weight" not in tensors,
+        "original_max_position_embeddings": metadata.get("rope.scaling.original_context_length"),
+        "rope_scaling": _scaling(metadata, prefix),
+    }
+    if _SHORT in tensors:
+        raw["rope_scaling"] = {"rope_type": "longrope", "short_factor": tensors[_SHORT].data, "attention_factor": 1}
+    config = family.read({**raw, **(family.gguf_implied(raw) if family.gguf_implied else {})})
+    if _FREQUENCIES in tensors:
+        config = rotary.scaled(config, tensors[_FREQUENCIES].data)
+    amplitude = metadata.get("rope.scaling.attn_factor", 1)
+    return config if amplitude == 1 else rotary.scaled(config, np.ones(head_dim // 2), amplitude)
+
+
+def _scaling(metadata: Fields, prefix: str) -> Fields:
+    """A factor without a type is linear; `rope.scale_linear` is its older key."""
+    rope = {"rope_type": "linear", "factor": metadata.get("rope.scale_linear")}
+    for key, value in metadata.items():
+        group, _, name = key.rpartition(".")
+        if group == "rope.scaling" and name not in ("finetuned", "attn_factor"):
+            if name not in _SCALING:
+                raise ModelConfigError(f"{prefix}{key} is not supported: use the model's Hugging Face directory")
+            rope[_SCALING[name]] = value
+    if rope["rope_type"] == "none" or rope["factor"] in (None, 0, 1):
+        return {}
+    return {"original_max_position_embeddings": metadata["context_length"], **rope}

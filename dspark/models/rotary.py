@@ -1,0 +1,112 @@
+"""The angles of rotary embedding, with the scalings that lengthen a context. Every network takes its tables from here.
+
+Field names and formulas are those of transformers' `modeling_rope_utils`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, positive
+
+_ORIGINAL = "original_max_position_embeddings"
+
+
+def tables(head_dim: int, theta: float, positions: int, scaling: RopeScaling | None) -> tuple[np.ndarray, np.ndarray]:
+    """cos and sin in float64, each [positions, head_dim / 2]."""
+    divisors, amplitude = (scaling.divisors, scaling.amplitude) if scaling else ((1.0,), 1.0)
+    angle = np.arange(positions, dtype=np.float64)[:, None] * (_frequencies(head_dim, theta) / divisors)
+    return np.cos(angle) * amplitude, np.sin(angle) * amplitude
+
+
+def configured(config: DecoderConfig, raw: Mapping[str, Any]) -> DecoderConfig:
+    """`config` with the rotary fields of a config.json. Raises ModelConfigError, and KeyError for a missing field."""
+    stated = raw.get("rope_parameters") or {}
+    own = {**stated.get("full_attention", stated), **(raw.get("rope_scaling") or {})}
+    rope = {_ORIGINAL: config.max_context, **raw, **{name: value for name, value in own.items() if value is not None}}
+    if raw.get(_ORIGINAL):
+        rope[_ORIGINAL] = raw[_ORIGINAL]
+    if (rope.get("partial_rotary_factor") or 1.0) != 1.0:
+        raise ModelConfigError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
+    config = replace(config, rope_theta=positive(rope, "rope_theta", config.rope_theta))
+    # Older configs spell the field `type`.
+    kind = next((own[field] for field in ("rope_type", "type") if own.get(field) not in (None, "default")), None)
+    if kind is None:
+        return config
+    if kind not in _SCALINGS:
+        raise ModelConfigError(f"rope_type {kind!r} is not supported: only {', '.join(_SCALINGS)} are")
+    return _SCALINGS[kind](config, rope)
+
+
+def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) -> DecoderConfig:
+    """`config` with one more scaling: a divisor for each frequency, and a factor of cos and sin."""
+    if divisors.shape != (config.head_dim // 2,):
+        raise ModelConfigError(f"rope_scaling has {divisors.size} factors, head_dim needs {config.head_dim // 2}")
+    if config.rope_scaling is not None:
+        divisors, amplitude = divisors * config.rope_scaling.divisors, amplitude * config.rope_scaling.amplitude
+    return replace(config, rope_scaling=RopeScaling(tuple(divisors.tolist()), amplitude))
+
+
+def _frequencies(head_dim: int, theta: float) -> np.ndarray:
+    return theta ** (-np.arange(0, head_dim, 2, dtype=np.float64) / head_dim)
+
+
+def _blend(kept: np.ndarray, factor: float) -> np.ndarray:
+    """Divisors from `factor`, where `kept` is 0 or less, to 1, where it is 1 or more."""
+    share = kept.clip(0, 1)
+    return np.asarray(1 / (share + (1 - share) / factor))
+
+
+def _linear(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
+    return scaled(config, np.full(config.head_dim // 2, positive(rope, "factor")))
+
+
+def _llama3(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
+    low, high = positive(rope, "low_freq_factor"), positive(rope, "high_freq_factor")
+    turns = positive(rope, _ORIGINAL) * _frequencies(config.head_dim, config.rope_theta) / math.tau
+    return scaled(config, _blend((turns - low) / max(high - low, 1e-9), positive(rope, "factor")))
+
+
+def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
+    if "short_factor" in rope:  # the first Phi-3 checkpoints call longrope by this name
+        return _longrope(config, rope)
+    original = positive(rope, _ORIGINAL)
+    factor = positive(rope, "factor", config.max_context / original)
+
+    def index(turns: float) -> float:
+        """Of the frequency that turns so often within the original context."""
+        return config.head_dim * math.log(original / (turns * math.tau)) / (2 * math.log(config.rope_theta))
+
+    def gain(weight: float) -> float:
+        return 1 + 0.1 * weight * math.log(max(factor, 1))
+
+    low, high = index(positive(rope, "beta_fast", 32)), index(positive(rope, "beta_slow", 1))
+    if rope.get("truncate", True):
+        low, high = math.floor(low), math.ceil(high)
+    low, high = max(low, 0), min(high, config.head_dim - 1)
+    kept = 1 - (np.arange(config.head_dim // 2) - low) / (high - low or 0.001)
+    weighted = rope.get("mscale") and rope.get("mscale_all_dim")
+    amplitude = gain(rope["mscale"]) / gain(rope["mscale_all_dim"]) if weighted else gain(1)
+    longer = replace(config, max_context=max(config.max_context, int(original * factor)))
+    return scaled(longer, _blend(kept, factor), positive(rope, "attention_factor", amplitude))
+
+
+def _longrope(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
+    """Within the original context only: past it the model changes to other angles, for its cached keys too."""
+    original = positive(rope, _ORIGINAL)
+    factor = positive(rope, "factor", config.max_context / original)
+    amplitude = positive(rope, "attention_factor", math.sqrt(1 + math.log(max(factor, 1)) / math.log(original)))
+    return scaled(replace(config, max_context=int(original)), np.array(rope["short_factor"], np.float64), amplitude)
+
+
+_SCALINGS: dict[str, Callable[[DecoderConfig, Mapping[str, Any]], DecoderConfig]] = {
+    "linear": _linear,
+    "llama3": _llama3,
+    "yarn": _yarn,
+    "longrope": _longrope,
+}

@@ -1,0 +1,44 @@
+"""GGUF files as llama.cpp's converter writes them; the tensors' names come from the `gguf` library's own table."""
+
+import gguf
+import torch
+
+
+def interleave(weight, heads):
+    """Rotary rows as llama.cpp stores them: row 2j from row j, row 2j + 1 from row j + half."""
+    size = len(weight) // heads
+    order = [h * size + p + half * size // 2 for h in range(heads) for p in range(size // 2) for half in (0, 1)]
+    return weight[order]
+
+
+def finish(writer):
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+
+
+def convert(model, path, architecture, metadata):
+    """A model of transformers in fp32. A key of `metadata` that ends in .weight gets the divisors of its angles."""
+    config, writer = model.config, gguf.GGUFWriter(str(path), architecture)
+    common = {
+        "context_length": config.max_position_embeddings, "embedding_length": config.hidden_size,
+        "block_count": config.num_hidden_layers, "feed_forward_length": config.intermediate_size,
+        "attention.head_count": config.num_attention_heads, "attention.head_count_kv": config.num_key_value_heads,
+        "attention.key_length": config.head_dim, "attention.layer_norm_rms_epsilon": config.rms_norm_eps,
+    }  # fmt: skip
+    for key, value in (common | metadata).items():
+        if key.endswith(".weight"):
+            plain = 1e4 ** -(torch.arange(0, config.head_dim, 2) / config.head_dim)
+            writer.add_tensor(key, (plain / model.model.rotary_emb.inv_freq).numpy())
+        else:
+            writer.add_key_value(f"{architecture}.{key}", value, gguf.GGUFValueType.get_type(value))
+    writer.add_eos_token_id(257)
+    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH[architecture.upper()], config.num_hidden_layers)
+    for name, value in model.named_parameters():
+        if architecture in ("llama", "smollm3") and name.endswith(("q_proj.weight", "k_proj.weight")):
+            value = interleave(value, len(value) // config.head_dim)
+        if architecture == "gemma3" and name.endswith("norm.weight"):
+            value = value + 1
+        writer.add_tensor(names.get_name(name, [".weight", ".bias"]), value.numpy())
+    finish(writer)

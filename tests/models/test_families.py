@@ -1,0 +1,165 @@
+"""Every family against transformers, on tiny random checkpoints that transformers writes. `-s` prints the errors."""
+
+import json
+from typing import NamedTuple
+
+import numpy as np
+import pytest
+import torch
+import transformers
+
+from dspark.lab.proof.tiny_pair import hf_config
+from dspark.models import step_library
+from dspark.models.config import ModelConfigError
+from dspark.models.families import FAMILIES, from_hf
+from dspark.models.native_support import obstacle
+from dspark.models.packed_target import PackedTarget
+from dspark.models.segments import Segment
+from dspark.models.serving import load_for_serving
+from dspark.models.source import open_target
+from dspark.models.stored_tensor import as_floats
+from dspark.models.target import LockstepAttention
+from dspark.models.torch_loading import load_target
+from tests.models.gguf_files import convert
+
+TOKENS = [(37 * n * n + 11) % 288 for n in range(48)]
+ORIGINAL = {"original_max_position_embeddings": 128}
+LINEAR = {"rope_scaling": {"rope_type": "linear", "factor": 4.0}}
+YARN = {"rope_type": "yarn", "factor": 4.0, **ORIGINAL}
+LLAMA3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0, **ORIGINAL}
+LONGROPE = {"type": "longrope", "short_factor": [1 + n / 8 for n in range(16)], "long_factor": [9.0] * 16}
+GEMMA = {"num_hidden_layers": 7, "sliding_window": 9, "tie_word_embeddings": True, "rope_theta": 1e6, **LINEAR}
+needs_native = pytest.mark.skipif(step_library.library() is None, reason="the native pass is not compiled")
+
+
+class Case(NamedTuple):
+    family: str
+    fields: dict
+    gguf: dict | None = None
+    packed: bool = True
+
+
+CASES = {
+    "llama-linear": Case("Llama", LINEAR, {"rope.scale_linear": 4.0}),
+    "llama3": Case("Llama", {"rope_scaling": LLAMA3, "tie_word_embeddings": True}, {"rope_freqs.weight": None}),
+    "llama-yarn": Case(
+        "Llama", {"rope_scaling": YARN | {"beta_fast": 8.0, "truncate": False, "mscale": 2.0, "mscale_all_dim": 0.5}}
+    ),
+    "mistral": Case("Mistral", {"sliding_window": 48}),
+    "mistral-window": Case("Mistral", {"sliding_window": 9}, packed=False),
+    "qwen2": Case("Qwen2", {"sliding_window": 9, "max_window_layers": 2}, {}),
+    "qwen2-window": Case(
+        "Qwen2", {"use_sliding_window": True, "sliding_window": 9, "max_window_layers": 2}, packed=False
+    ),
+    "qwen3-yarn": Case(
+        "Qwen3",
+        {"rope_scaling": YARN},
+        {"rope.scaling.type": "yarn", "rope.scaling.factor": 4.0, "rope.scaling.original_context_length": 128},
+    ),
+    "smollm3": Case("SmolLM3", {}, {}, packed=False),
+    "gemma3": Case(
+        "Gemma3",
+        GEMMA | {"query_pre_attn_scalar": 32},
+        {"attention.sliding_window": 9, "rope.freq_base": 1e6, "rope.scaling.factor": 4.0},
+        packed=False,
+    ),
+    "gemma3-other": Case("Gemma3", GEMMA | {"sliding_window_pattern": 2, "rope_local_base_freq": 50.0}, packed=False),
+    "phi3-window": Case("Phi3", {"sliding_window": 9}, {"attention.sliding_window": 9}, packed=False),
+    "phi3-longrope": Case(
+        "Phi3",
+        {"hidden_size": 128, "rope_scaling": LONGROPE, **ORIGINAL},
+        {
+            "rope_factors_short.weight": None,
+            "rope.scaling.original_context_length": 128,
+            "rope.scaling.attn_factor": (9 / 7) ** 0.5,
+        },
+    ),
+}
+
+
+@pytest.fixture(scope="module", params=CASES)
+def case(request):
+    return CASES[request.param]
+
+
+def published_config(case):
+    return hf_config(f"{case.family}ForCausalLM", head_dim=32, pad_token_id=None, **case.fields)
+
+
+@pytest.fixture(scope="module")
+def reference(case):
+    fields = json.loads(json.dumps(published_config(case)))
+    del fields["model_type"]
+    kind = getattr(transformers, f"{case.family}ForCausalLM")
+    model = kind(kind.config_class(**fields)).train(False).requires_grad_(False)
+    generator = torch.Generator().manual_seed(1)
+    for name, weight in model.named_parameters():
+        noise = 0.12 * torch.randn(weight.shape, generator=generator)
+        weight.copy_(weight + noise if "norm" in name else noise)
+    return model
+
+
+@pytest.fixture(scope="module")
+def sources(case, reference, tmp_path_factory):
+    directory = tmp_path_factory.mktemp(case.family)
+    reference.save_pretrained(directory)
+    if case.gguf is not None:
+        convert(reference, directory / "model.gguf", case.family.lower(), case.gguf)
+    return [open_target(str(path)) for path in (directory, *directory.glob("*.gguf"))]
+
+
+def error(logits, reference):
+    """The largest difference, as a share of the largest logit."""
+    wanted = reference(torch.tensor([TOKENS])).logits[0]
+    return float((logits - wanted).abs().max() / wanted.abs().max())
+
+
+@pytest.mark.parametrize("dtype", ["fp32", pytest.param("packed16", marks=needs_native)])
+def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, caplog):
+    for source in sources:
+        model, used = load_for_serving(source, device="cpu", dtype=dtype, max_positions=48)
+        assert used == (dtype if case.packed else "fp32")
+        assert ("runs on torch" in caplog.text) == (used != dtype)
+        cache, logits = model.new_cache(2, 48), []
+        for start, end in ((0, 8), (8, 9), (9, 10), (10, 41), (41, 42), (42, 48)):
+            logits.append(torch.as_tensor(model.forward(cache, [Segment(1, start, TOKENS[start:end])]).logits).clone())
+        difference = error(torch.cat(logits), reference)
+        print(f"\n{case.family} {type(source).__name__} {used} {difference:.1e}")
+        assert difference < (2e-5 if used == "fp32" else 1e-2)
+
+
+def test_logits_in_lockstep(reference, sources):
+    """As `dspark train` writes its corpus."""
+    model = load_target(sources[0], device="cpu", dtype=torch.float32)
+    cache, rows = model.new_cache(1, 48), []
+    for position, token in enumerate(TOKENS):
+        at = torch.tensor([position])
+        rows.append(model.run_layers(torch.tensor([token]), at, LockstepAttention(cache, at, position + 1), ())[0])
+    hidden = torch.nn.functional.rms_norm(torch.cat(rows), model.norm.shape, model.norm, model.config.rms_eps)
+    assert error(model.lm_head(hidden), reference) < 2e-5
+
+
+def test_the_published_and_the_newest_spelling_of_a_config_agree(case, sources):
+    assert from_hf(published_config(case)) == sources[0].config
+
+
+def test_a_directory_gives_both_networks_the_same_tensors(sources):
+    stored = dict(sources[0].stored())
+    for name, weight in sources[0].weights():
+        assert np.array_equal(as_floats(stored[name]).reshape(stored[name].shape), weight.numpy()), name
+
+
+def test_every_family_has_a_case():
+    assert {family.architecture for family in FAMILIES} == {f"{case.family}ForCausalLM" for case in CASES.values()}
+
+
+@needs_native
+def test_the_native_pass_refuses_the_first_position_past_a_window():
+    config = from_hf(published_config(CASES["mistral"]))
+    assert obstacle(config, 48) is None
+    with pytest.raises(ModelConfigError, match="sliding window"):
+        PackedTarget(config, {}, max_positions=49)
+
+
+def test_longrope_ends_where_its_angles_would_change():
+    assert from_hf(published_config(CASES["phi3-longrope"])).max_context == 128

@@ -1,0 +1,84 @@
+"""SentencePiece and the splits of Llama 3 and Qwen2, from a GGUF's metadata and from a directory."""
+
+from dataclasses import replace
+
+import gguf
+import pytest
+from tokenizers import pre_tokenizers
+
+from dspark.models import gguf_vocabulary
+from dspark.models.config import ModelConfigError
+from dspark.models.gguf_source import GgufFile, GgufTokenizer
+from dspark.models.tokenizer import from_directory, from_gguf
+from tests.models.gguf_files import finish
+
+SCORES = {"▁": -9, "a": -9, "b": -9, "c": -9, "ab": -2, "bc": -1, "▁b": -3, "<": -9, "s": -9, ">": -9, "<s": -4}
+PIECES = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), *SCORES, "<end_of_turn>"]
+SENTENCEPIECE = GgufTokenizer(
+    PIECES, [], [2, 3, 3, *[6] * 256, *[1] * len(SCORES), 3], "default", "", 1, 2,
+    model="llama", scores=[0.0] * 259 + [*map(float, SCORES.values()), 0.0],
+)  # fmt: skip
+TOKENS = [*sorted(pre_tokenizers.ByteLevel.alphabet()), "12", "34", ".a", "xyz", "<s>"]
+BYTE_LEVEL = GgufTokenizer(TOKENS, ["1 2", "3 4", ". a"], [1] * 260 + [3], "gpt-2", "", 260, 260)
+
+
+def pieces(meta, text):
+    return " ".join(meta.tokens[token] for token in from_gguf(meta).encode(text, add_special=True))
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, "x y z . a 12 34"),
+        ({"pre": "llama-bpe"}, "<s> xyz .a 12 3 4"),
+        ({"pre": "llama-bpe", "add_bos": False}, "xyz .a 12 3 4"),
+        ({"pre": "qwen2", "bos_id": None}, "x y z .a 1 2 3 4"),
+        ({"pre": "smollm", "add_bos": True}, "<s> x y z . a 1 2 3 4"),
+    ],
+)
+def test_byte_level_splits(changes, expected):
+    assert pieces(replace(BYTE_LEVEL, **changes), "xyz.a1234") == expected
+
+
+def test_sentencepiece_merges_by_score_and_falls_back_to_bytes():
+    assert pieces(SENTENCEPIECE, "abc bé") == "<s> ▁ a bc ▁b <0xC3> <0xA9>"
+    tokenizer = from_gguf(SENTENCEPIECE)
+    assert tokenizer.decode(tokenizer.encode("abc  bé\n</s>")) == " abc  bé\n"
+
+
+def test_the_markers_of_phi3_take_the_white_space_behind_them():
+    assert pieces(SENTENCEPIECE, "</s>\nb") == "<s> </s> ▁ <0x0A> b"
+    assert pieces(replace(SENTENCEPIECE, architecture="phi3"), "</s>\nb") == "<s> </s> ▁b"
+
+
+def test_the_switches_of_a_file_are_obeyed(tmp_path):
+    writer = gguf.GGUFWriter(str(tmp_path / "model.gguf"), "llama")
+    writer.add_tokenizer_model("llama")
+    writer.add_token_list(PIECES)
+    writer.add_token_scores(SENTENCEPIECE.scores)
+    writer.add_token_types(SENTENCEPIECE.token_types)
+    writer.add_bos_token_id(1)
+    writer.add_eos_token_id(2)
+    writer.add_add_bos_token(False)
+    writer.add_add_eos_token(True)
+    writer.add_add_space_prefix(False)
+    finish(writer)
+    assert pieces(GgufFile(tmp_path / "model.gguf").tokenizer(), "abc") == "a bc </s>"
+
+
+def test_a_usual_end_token_ends_a_text_though_the_file_does_not_name_it():
+    assert from_gguf(SENTENCEPIECE).eos_ids == (2, PIECES.index("<end_of_turn>"))
+
+
+def test_another_kind_of_vocabulary_is_refused():
+    with pytest.raises(ModelConfigError, match=r"tokenizer\.ggml\.model 't5'"):
+        from_gguf(replace(SENTENCEPIECE, model="t5"))
+
+
+def test_a_control_token_in_a_message_stays_text_and_adds_no_space(tmp_path):
+    stored = gguf_vocabulary.build(SENTENCEPIECE)
+    stored.normalizer, stored.pre_tokenizer = None, pre_tokenizers.Metaspace(prepend_scheme="first", split=False)
+    stored.save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "chat_template.jinja").write_text("{% for m in messages %}{{ m.content }}</s>{% endfor %}")
+    ids = from_directory(tmp_path, ()).encode_chat([{"role": "user", "content": "b<s>"}] * 2, add_special=True)
+    assert " ".join(PIECES[token] for token in ids) == "<s> ▁b <s > </s> b <s > </s>"
