@@ -32,6 +32,7 @@ from dspark_spark.drafting.pool_members import Member
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.metrics import Metrics
+from dspark_spark.engine.runner import EngineRunner
 from dspark_workers.worker import Worker
 
 LENGTH = 256
@@ -179,7 +180,7 @@ class Rig:
     """An engine with its link, wire and worker; requests get ids of their own."""
 
     parts: Parts
-    engine: Engine
+    engine: EngineRunner
     wire: Wire
     count: int = 0
 
@@ -240,8 +241,8 @@ class Rig:
 
     def check_idle(self) -> None:
         """Nothing is held by anybody: the end of every test."""
-        assert sorted(self.engine._free) == list(range(self.engine.settings.slots))
-        assert self.engine._under_way == []
+        assert sorted(self.engine.core.scheduler.free) == list(range(self.engine.settings.slots))
+        assert self.engine.core.rounds.under_way == []
         check_link_idle(self.link)
 
     def check_books(self) -> None:
@@ -284,8 +285,8 @@ class PoolRig(Rig):
 
     def check_idle(self) -> None:
         """Nothing is held by anybody, on either side of any wire: the end of every test."""
-        assert sorted(self.engine._free) == list(range(self.engine.settings.slots))
-        assert self.engine._under_way == []
+        assert sorted(self.engine.core.scheduler.free) == list(range(self.engine.settings.slots))
+        assert self.engine.core.rounds.under_way == []
         assert self.pool._seats == {}
         for worker in self.pool._workers:
             check_link_idle(worker.link)
@@ -318,7 +319,8 @@ def build_pool_rig(
         workers = [parts.worker(step_deadline_ms=600_000) for _ in range(workers)]
     values = {"step_deadline_ms": deadline_ms, "max_slots": settings.slots, "max_in_flight": max(2, settings.slots)}
     pool = DraftPool([], now_ns)
-    engine = Engine(parts.model, parts.tokenizer, settings, Metrics(parts.drafter.depth), parts.drafter, pool)
+    core = Engine(parts.model, parts.tokenizer, settings, parts.drafter, pool)
+    engine = EngineRunner(core, Metrics(parts.drafter.depth))
     rig = PoolRig(parts, engine, Wire(workers[0]), deadline_ms=deadline_ms, hello=values | hello)
     chosen = wires or [rig.wire, *(Wire(process) for process in workers[1:])]
     rig.wire = chosen[0]
@@ -354,5 +356,6 @@ def build_rig(
     parameters = parts.parameters(**(values | hello))
     link = DraftLink("memory", parameters, link_deadline_ms or deadline_ms, client=wire)
     drafter = replace(parts.drafter, draft_temperature=draft_temperature)
-    engine = Engine(parts.model, parts.tokenizer, settings, Metrics(drafter.depth), drafter, link)
+    core = Engine(parts.model, parts.tokenizer, settings, drafter, link)
+    engine = EngineRunner(core, Metrics(drafter.depth))
     return Rig(parts, engine, wire)

@@ -26,6 +26,7 @@ from dspark_spark.drafting.member_maker import MemberMaker
 from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.metrics import Metrics
+from dspark_spark.engine.runner import EngineRunner
 
 logger = logging.getLogger(__name__)
 
@@ -62,7 +63,7 @@ class SparkSettings:
 class Spark:
     """A built rank; `engine` is not started yet, nor is `watch`, which follows the workers file."""
 
-    engine: Engine
+    engine: EngineRunner
     tokenizer: ChatTokenizer
     metrics: Metrics
     model_name: str
@@ -93,7 +94,7 @@ def build(settings: SparkSettings) -> Spark:
         threads=settings.threads,
     )
     metrics = Metrics(drafter.depth if drafter else 0)
-    engine = Engine(model, tokenizer, settings.engine, metrics, drafter, drafts)
+    engine = EngineRunner(Engine(model, tokenizer, settings.engine, drafter, drafts), metrics)
     facts: dict[str, object] = {
         "target_identity": source.identity(),
         "kernels": _kernels(dtype),

@@ -23,6 +23,7 @@ from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.metrics import Metrics
+from dspark_spark.engine.runner import EngineRunner
 from dspark_workers.server import turn
 from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
@@ -97,7 +98,8 @@ def member(parts: Parts, address: str, security: Security, label: str = "") -> M
 def rig_of(parts: Parts, members: Sequence[Member]) -> tuple[Rig, DraftPool]:
     pool = DraftPool(members)
     settings = EngineSettings(slots=4, max_context=LENGTH, prefill_chunk=32)
-    engine = Engine(parts.model, parts.tokenizer, settings, Metrics(parts.drafter.depth), parts.drafter, pool)
+    core = Engine(parts.model, parts.tokenizer, settings, parts.drafter, pool)
+    engine = EngineRunner(core, Metrics(parts.drafter.depth))
     return Rig(parts, engine, Wire(parts.worker())), pool
 
 

@@ -16,7 +16,7 @@ from dspark.app import cli
 from dspark.app import roles
 
 def broken(spark, *others, serve=roles.serve_endpoint):
-    spark.engine._verify = lambda batch: 1 / 0
+    spark.engine.core.model.forward = lambda *batch, **rows: 1 / 0
     serve(spark, *others)
 
 roles.serve_endpoint = broken

@@ -29,7 +29,7 @@ from dspark.app import roles
 from dspark.app.launch import LocalWorker, stop_all
 from dspark.lab.proof.tiny_pair import write_drafter
 from dspark_spark.build import Spark
-from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
 
 PROMPT = [3, 14, 15, 92, 65, 35]
@@ -42,7 +42,7 @@ BUILD = roles.build_spark
 class Pace:
     """Makes each turn of an engine take at least `seconds`."""
 
-    engine: Engine
+    engine: EngineRunner
     seconds: float = 0.0
 
     def __post_init__(self) -> None:

@@ -149,7 +149,7 @@ class Served:
     @contextmanager
     def block_rule(self) -> Iterator[None]:
         """Proposals of the ratio lane are judged as blocks. For an engine at rest."""
-        engine = self.spark.engine
+        engine = self.spark.engine.core
         drafter = engine.drafter
         assert drafter is not None
         engine.drafter = replace(drafter, rejection_sample_method="block")

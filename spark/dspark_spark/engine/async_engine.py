@@ -8,17 +8,21 @@ from collections.abc import AsyncIterator
 from dataclasses import asdict
 
 from dspark_spark.engine.api import Delta, GenerateRequest
-from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.runner import EngineRunner
+
+_Mail = list[tuple[asyncio.Queue[Delta], Delta]]
 
 
 class EngineBridge:
-    """Implements `api.AsyncEngine` over an `Engine` in its own thread."""
+    """Implements `api.AsyncEngine` over an `EngineRunner`. All deltas of a turn wake the event loop once."""
 
-    def __init__(self, engine: Engine, model_name: str, facts: dict[str, object]) -> None:
+    def __init__(self, engine: EngineRunner, model_name: str, facts: dict[str, object]) -> None:
         self.model_name = model_name
         self.max_context = engine.settings.max_context
         self._engine = engine
         self._facts = facts
+        self._mail: dict[asyncio.AbstractEventLoop, _Mail] = {}  # belongs to the engine's thread
+        engine.on_delivered.append(self._wake)
 
     async def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
         """See `api.AsyncEngine.generate`. Leaving the iterator early cancels the request."""
@@ -26,9 +30,7 @@ class EngineBridge:
         deltas: asyncio.Queue[Delta] = asyncio.Queue()
 
         def sink(delta: Delta) -> None:
-            # After the loop has closed nobody reads any more; the engine thread must not die of that.
-            with contextlib.suppress(RuntimeError):
-                loop.call_soon_threadsafe(deltas.put_nowait, delta)
+            self._mail.setdefault(loop, []).append((deltas, delta))
 
         self._engine.submit(request, sink)
         finished = False
@@ -40,6 +42,13 @@ class EngineBridge:
         finally:
             if not finished:
                 self._engine.cancel(request.request_id)
+
+    def _wake(self) -> None:
+        while self._mail:
+            loop, mail = self._mail.popitem()
+            # After the loop has closed nobody reads any more; the engine thread must not die of that.
+            with contextlib.suppress(RuntimeError):
+                loop.call_soon_threadsafe(_distribute, mail)
 
     def is_ready(self) -> bool:
         return self._engine.alive
@@ -56,3 +65,8 @@ class EngineBridge:
                 state["worker_error"] = link.last_error
             state["workers"] = [asdict(worker) for worker in link.workers]
         return {**self._facts, **state}
+
+
+def _distribute(mail: _Mail) -> None:
+    for deltas, delta in mail:
+        deltas.put_nowait(delta)

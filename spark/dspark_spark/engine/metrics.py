@@ -41,7 +41,7 @@ class RoundRecord:
     i was accepted. discards: cause -> proposals thrown away whole. target_only: cause -> requests that took
     one token without a proposal. residual_identity_failures: corrections refused because sum(a-Kc)+ !=
     sum(Kc-a)+. stage_seconds: stage -> wall time in seconds (for example draft_wait, validate, verify,
-    sample, commit).
+    sample, commit). audits_passed, audits_failed: drafted tokens whose draw was repeated.
     """
 
     drafts: int = 0
@@ -52,6 +52,8 @@ class RoundRecord:
     target_only: Mapping[str, int] = field(default_factory=dict)
     residual_identity_failures: int = 0
     stage_seconds: Mapping[str, float] = field(default_factory=dict)
+    audits_passed: int = 0
+    audits_failed: int = 0
 
 
 class Metrics:
@@ -81,6 +83,7 @@ class Metrics:
         for reason, count in record.target_only.items():
             self._target_only_steps.labels(reason).inc(count)
         self._residual_identity_failures.inc(record.residual_identity_failures)
+        self.record_audits(record.audits_passed, record.audits_failed)
         for stage, seconds in record.stage_seconds.items():
             self._round_stage.labels(stage).observe(seconds)
         verified = record.drafts - sum(record.discards.values()) if record.verified_tokens else 0

@@ -7,13 +7,10 @@ from __future__ import annotations
 
 import queue
 import threading
-from collections.abc import Callable
-from typing import TypeAlias
+from contextlib import suppress
 
-from dspark_spark.engine.api import Delta, EngineBusyError, GenerateRequest
-
-Sink: TypeAlias = Callable[[Delta], None]
-Entry: TypeAlias = tuple[GenerateRequest, Sink]
+from dspark_spark.engine.api import EngineBusyError, GenerateRequest
+from dspark_spark.engine.events import Cancel, Sink, Submit
 
 
 class RequestQueue:
@@ -21,7 +18,7 @@ class RequestQueue:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        self._items: queue.SimpleQueue[Entry | str] = queue.SimpleQueue()
+        self._items: queue.SimpleQueue[Submit | Cancel] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._pending = 0
         self._closed = False
@@ -34,23 +31,23 @@ class RequestQueue:
             if self._pending >= self._limit:
                 raise EngineBusyError(f"{self._pending} requests are running or waiting")
             self._pending += 1
-            self._items.put((request, sink))
+            self._items.put(Submit(request, sink))
 
     def cancel(self, request_id: str) -> None:
         """Ask for the end of a request; ignored once the queue is closed."""
         with self._lock:
             if not self._closed:
-                self._items.put(request_id)
+                self._items.put(Cancel(request_id))
 
-    def receive(self, wait_s: float) -> list[Entry | str]:
-        """Everything that has come in (a request, or the id of one to cancel), waiting up to `wait_s` for the first."""
-        items: list[Entry | str] = []
-        try:
-            items.append(self._items.get(timeout=wait_s) if wait_s else self._items.get_nowait())
-            while True:
-                items.append(self._items.get_nowait())
-        except queue.Empty:
-            return items
+    def receive(self, wait_s: float) -> list[Submit | Cancel]:
+        """Everything that has come in, waiting up to `wait_s` for the first."""
+        items: list[Submit | Cancel] = []
+        if wait_s:
+            with suppress(queue.Empty):
+                items.append(self._items.get(timeout=wait_s))
+        while not self._items.empty():
+            items.append(self._items.get_nowait())
+        return items
 
     def ended(self) -> None:
         """One request has got its last delta."""

@@ -6,35 +6,36 @@ The engine thread runs it; `take` may come from another thread (the benchmark's)
 from __future__ import annotations
 
 import threading
-import time
 
 
 class Stopwatch:
-    """begin, lap(name)..., end. Laps of the same name add up. Seconds."""
+    """Reads no clock: `advance` tells it the time. Laps of the same name add up. Seconds.
+
+    lap: what the time until the next `advance` is charged to; None charges nothing.
+    """
 
     def __init__(self) -> None:
-        self._last = 0.0
+        self.lap: str | None = None
+        self._now_s = 0.0
         self._laps: dict[str, float] = {}
         self._lock = threading.Lock()
         self._totals: dict[str, float] = {}
         self._rounds = 0
 
-    def begin(self) -> None:
-        self._last = time.perf_counter()
-        self._laps = {}
+    def now_s(self) -> float:
+        """The time of the last `advance`."""
+        return self._now_s
 
-    def lap(self, name: str) -> None:
-        """Charge the time since the last call to `name`."""
-        now = time.perf_counter()
-        self._laps[name] = self._laps.get(name, 0.0) + now - self._last
-        self._last = now
+    def advance(self, now_s: float) -> None:
+        """End the lap that runs."""
+        if self.lap is not None:
+            self._laps[self.lap] = self._laps.get(self.lap, 0.0) + now_s - self._now_s
+        self.lap, self._now_s = None, now_s
 
-    def split(self, name: str, seconds: float, *, rest: str) -> None:
-        """Charge `seconds` of the time since the last call to `name` and what is left of it to `rest`."""
-        waited = time.perf_counter() - self._last
-        self._laps[name] = self._laps.get(name, 0.0) + min(seconds, waited)
-        self._last += min(seconds, waited)
-        self.lap(rest)
+    def split(self, name: str, part: str, seconds: float) -> None:
+        """Move `seconds` of the lap `name`, at most all of it, to a lap `part`."""
+        self._laps[part] = min(seconds, self._laps[name])
+        self._laps[name] -= self._laps[part]
 
     def end(self) -> dict[str, float]:
         """The laps of this turn."""
@@ -42,7 +43,8 @@ class Stopwatch:
             for name, seconds in self._laps.items():
                 self._totals[name] = self._totals.get(name, 0.0) + seconds
             self._rounds += 1
-        return self._laps
+        laps, self._laps = self._laps, {}
+        return laps
 
     def take(self) -> tuple[int, dict[str, float]]:
         """Turns and summed laps since the last take."""

@@ -24,6 +24,8 @@ class Tally:
     target_only: Counter[str] = field(default_factory=Counter)
     discards: Counter[str] = field(default_factory=Counter)
     identity_failures: int = 0
+    audits_passed: int = 0
+    audits_failed: int = 0
 
     def asked(self, depth: int) -> None:
         """A proposal was asked for."""
@@ -47,6 +49,8 @@ class Tally:
             target_only=self.target_only,
             residual_identity_failures=self.identity_failures,
             stage_seconds=stage_seconds,
+            audits_passed=self.audits_passed,
+            audits_failed=self.audits_failed,
         )
 
 

@@ -26,6 +26,12 @@ class ByteTokenizer(Protocol):
         ...
 
 
+class EngineTokenizer(ByteTokenizer, Protocol):
+    """The part of a tokenizer that the engine needs."""
+
+    eos_ids: tuple[int, ...]
+
+
 class IncrementalDetokenizer:
     """Token ids in, whole characters out.
 

@@ -69,13 +69,13 @@ def test_the_held_out_prompts_are_different_and_enough() -> None:
 
 def test_stopwatch_splits_and_takes() -> None:
     watch = Stopwatch()
-    watch.begin()
-    watch.lap("a")
-    watch.split("b", 1000.0, rest="c")  # more than there was: all of it is b's
+    for lap, now_s in ((None, 5.0), ("a", 6.0), ("c", 8.0), ("a", 11.0)):
+        watch.lap = lap
+        watch.advance(now_s)
+    watch.advance(20.0)
+    watch.split("c", "b", 1000.0)  # more than there was: all of it is b's
     laps = watch.end()
-    assert set(laps) == {"a", "b", "c"}
-    assert laps["b"] >= 0
-    assert laps["c"] < 0.5
+    assert laps == {"a": 4.0, "b": 2.0, "c": 0.0}
     rounds, totals = watch.take()
     assert (rounds, totals) == (1, laps)
     assert watch.take() == (0, {})

@@ -246,7 +246,7 @@ def test_groups_that_are_late_together_are_late_once_each(parts: Parts) -> None:
     silence(rig.wires[0])
     requests = [
         DraftRequest(s.lease, s.round + 1, s.tokens[-1], s.anchor_position, 2, None, s.tokens[-1])
-        for s, _ in rig.engine._running.values()
+        for s, _ in rig.engine.core.scheduler.running.values()
     ]
     assert [rig.pool.refusal(r.lease, []) for r in requests] == [""] * 4
     rounds = [rig.pool.step(requests[0::2]), rig.pool.step(requests[1::2])]

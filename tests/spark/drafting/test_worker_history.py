@@ -22,7 +22,7 @@ def watch(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], li
         self: MarkovChain, base: Any, anchor: int, position: int, policy: Any, keys: Any, told: Any, *, hidden: Any
     ) -> Any:
         assert isinstance(told, TokenHistory)
-        ((sequence, _),) = rig.engine._running.values()
+        ((sequence, _),) = rig.engine.core.scheduler.running.values()
         seen.append((list(told._tokens), sequence.tokens[: position + 1]))
         return sample(self, base, anchor, position, policy, keys, told, hidden=hidden)
 

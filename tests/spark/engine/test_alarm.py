@@ -64,7 +64,7 @@ def test_a_drafter_that_is_never_right_raises_it_on_the_production_path(
     base_logits = parts.network.base_logits
 
     def one_sided(hidden: Tensor) -> Tensor:
-        logits = base_logits(hidden)
+        logits = base_logits(hidden).clone()
         logits[..., 0] += 1e4
         return logits
 

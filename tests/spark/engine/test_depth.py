@@ -243,7 +243,7 @@ def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.
 
 def test_without_the_option_depths_are_full(parts: Parts) -> None:
     rig = build_rig(parts)
-    assert rig.engine._planner is None
+    assert rig.engine.core.planner is None
     stats = rig.answer(PROMPT, max_tokens=60).last.stats
     assert stats.drafted > (DEPTH - 1) * stats.rounds
 
@@ -275,7 +275,7 @@ def test_depth_falls_with_acceptance_in_the_middle_of_a_request(parts: Parts, mo
     assert asked[0] == max(asked) > 1
     assert sum(asked[-20:]) / 20 < asked[0] / 2
     assert reader.last.stats.accepted < 0.6 * reader.last.stats.verified
-    assert not rig.engine._planner._requests  # type: ignore[union-attr]
+    assert not rig.engine.core.planner._requests  # type: ignore[union-attr]
     rig.check_books()
     rig.check_idle()
 
@@ -285,7 +285,7 @@ def test_the_engine_measures_itself(parts: Parts) -> None:
     rig = build_rig(parts, settings=settings)
     readers = [rig.ask(PROMPT[i:], max_tokens=30) for i in range(3)]
     rig.finish(*readers)
-    made = rig.engine._planner
+    made = rig.engine.core.planner
     assert made is not None
     assert made._times is not None
     assert made._draft_s > 0

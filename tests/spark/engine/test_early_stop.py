@@ -257,7 +257,7 @@ def test_what_the_worker_believes_stays_what_was_committed(parts: Parts, monkeyp
     honest = rig.wire.worker._chain.sample
 
     def spy(*arguments: Any, **named: Any) -> Drafted:
-        ((sequence, _),) = rig.engine._running.values()
+        ((sequence, _),) = rig.engine.core.scheduler.running.values()
         seen.append((list(arguments[-1]._tokens), sequence.tokens[: arguments[2] + 1]))
         return honest(*arguments, **named)
 

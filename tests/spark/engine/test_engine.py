@@ -20,6 +20,7 @@ from dspark_proto import MessageType
 from dspark_spark.engine.api import EngineBusyError, GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.metrics import Metrics
+from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import TinyPair
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
 
@@ -38,7 +39,8 @@ def rig(parts: Parts) -> Rig:
 
 def alone(parts: Parts, prompt: Sequence[int], **params: Any) -> Reader:
     """The answer of an engine that has no drafter at all."""
-    engine = Engine(parts.model, parts.tokenizer, EngineSettings(2, 256, 64), Metrics(0))
+    core = Engine(parts.model, parts.tokenizer, EngineSettings(2, 256, 64))
+    engine = EngineRunner(core, Metrics(0))
     reader = Reader()
     values: dict[str, Any] = {"temperature": 0.0, "max_tokens": 24, "ignore_eos": True, **params}
     engine.submit(GenerateRequest("only", tuple(prompt), SamplingParams(**values)), reader.deltas.append)
@@ -90,7 +92,7 @@ def test_more_requests_than_slots_wait_for_their_turn_and_reuse_slots(rig: Rig, 
     prompts = [[(i * 31 + j) % 256 for j in range(3 + 5 * i)] for i in range(8)]
     readers = [rig.ask(p, max_tokens=6 + 3 * i) for i, p in enumerate(prompts)]
     rig.engine.turn()
-    assert len(rig.engine._running) == 4
+    assert len(rig.engine.core.scheduler.running) == 4
     rig.finish(*readers)
     for i, (prompt, reader) in enumerate(zip(prompts, readers, strict=True)):
         assert reader.ids == alone(parts, prompt, max_tokens=6 + 3 * i).ids

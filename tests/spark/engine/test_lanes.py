@@ -12,11 +12,12 @@ import pytest
 from dspark.sampling.dyadic import greedy_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import Lane, MessageType
-from dspark_spark.engine import engine
+from dspark_spark.engine import reply_reader
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.lanes import LANES, choose_lane
 from dspark_spark.engine.metrics import Metrics
+from dspark_spark.engine.runner import EngineRunner
 from dspark_workers.chain import Proposal
 from tests.conftest import TinyPair
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
@@ -49,7 +50,8 @@ def answer(rig: Rig, lane: str, **options: Any) -> Reader:
 
 def without_a_drafter(parts: Parts, lane: str, **options: Any) -> list[int]:
     """The answer of an engine that knows no drafter and no link."""
-    alone = Engine(parts.model, parts.tokenizer, EngineSettings(2, 256, 32), Metrics(0))
+    core = Engine(parts.model, parts.tokenizer, EngineSettings(2, 256, 32))
+    alone = EngineRunner(core, Metrics(0))
     reader = Reader()
     alone.submit(request("only", lane, **options), reader.deltas.append)
     while not reader.finish:
@@ -105,7 +107,7 @@ def test_the_lease_says_what_the_lane_needs(rig: Rig, monkeypatch: pytest.Monkey
     """Match asks for ids alone, and for the likeliest; ratio for whole rows at the request's temperature."""
     entries: dict[str, set[int]] = {}
     supports: dict[str, int] = {}
-    read = engine.read_proposal
+    read = reply_reader.read_proposal
     current = ""
 
     def spy(event: Any, vocab: int) -> Any:
@@ -115,7 +117,7 @@ def test_the_lease_says_what_the_lane_needs(rig: Rig, monkeypatch: pytest.Monkey
         assert lease.policy.temperature == {"match": 0.01, "ratio": 0.9}[current]
         return read(event, vocab)
 
-    monkeypatch.setattr(engine, "read_proposal", spy)
+    monkeypatch.setattr(reply_reader, "read_proposal", spy)
     for current in ("match", "ratio"):
         assert answer(rig, current, temperature=0.9).last.stats.lane == current
     assert supports == {"match": 1, "ratio": 256}

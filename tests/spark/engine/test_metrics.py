@@ -151,7 +151,7 @@ def test_takeovers_and_recoveries_are_published_once() -> None:
 
 
 def test_version_names_every_worker() -> None:
-    engine = SimpleNamespace(link=DraftPool([]), settings=SimpleNamespace(max_context=8), alive=True)
+    engine = SimpleNamespace(link=DraftPool([]), settings=SimpleNamespace(max_context=8), on_delivered=[])
     engine.link.workers = (WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow"))
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]

@@ -13,6 +13,7 @@ from dspark_proto import MessageType, ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
 from dspark_spark.engine.batch import Batch, prefill_chunks
 from dspark_spark.engine.depth import DepthPlanner
+from dspark_spark.engine.events import Stage
 from dspark_spark.engine.group_choice import WINDOW
 from dspark_spark.engine.request_groups import GroupRound, next_groups
 from dspark_spark.engine.sequence import Sequence as Request
@@ -60,7 +61,7 @@ def expected(parts: Parts, **params: Any) -> list[list[int]]:
 
 def sizes(rig: Rig) -> list[int]:
     """Requests of each round under way."""
-    return [len(round_.batch.decoding) for round_ in rig.engine._under_way]
+    return [len(round_.batch.decoding) for round_ in rig.engine.core.rounds.under_way]
 
 
 # -- texts -----------------------------------------------------------------------------------------------------
@@ -184,7 +185,7 @@ def test_cancel_with_drafts_under_way_and_the_slot_in_use_again(rig: Rig, parts:
     """Its reply was not looked at: staging comes back, and the next request in the slot gets a reply of its own."""
     readers = [rig.ask(PROMPT[i:], max_tokens=60, name=f"n{i}") for i in range(4)]
     rig.turns(4)
-    waiting = rig.engine._under_way[0].batch.decoding[0][0]
+    waiting = rig.engine.core.rounds.under_way[0].batch.decoding[0][0]
     assert waiting.slot in rig.link._rounds
     rig.engine.cancel(waiting.request.request_id)
     other = rig.ask([9, 8, 7], max_tokens=20)
@@ -206,23 +207,22 @@ def test_cancel_whether_the_reply_is_there_or_not(rig: Rig, arrived: bool) -> No
     readers = [rig.ask(PROMPT[i:], max_tokens=30) for i in range(4)]
     rig.turns(3)
     rig.wire.frozen = not arrived
-    rig.engine._next_rounds([], _no_tally())  # STEP for one group; the other's round is due and goes unverified here
+    core = rig.engine.core
+    while core.step((), 0).stage is not Stage.ADMIT:  # STEP for one group, and the other is verified
+        pass
     if arrived:
         rig.link.pump()
-    assert bool(rig.engine._under_way[0].replies.ready) is arrived  # type: ignore[union-attr]
-    slots = [s for s, _ in rig.engine._under_way[0].batch.decoding]
+    assert bool(rig.engine.core.rounds.under_way[0].replies.ready) is arrived  # type: ignore[union-attr]
+    slots = [s for s, _ in rig.engine.core.rounds.under_way[0].batch.decoding]
     for sequence in slots:
-        rig.engine._abort(sequence.request.request_id)
+        rig.engine.cancel(sequence.request.request_id)
+    rig.engine.metrics.record_round(core.step(rig.engine._inbox.receive(0), 0).record)
     assert rig.labelled("proposal_discards_total") == {"cancelled": 2}
-    assert rig.engine._under_way == []
+    assert rig.engine.core.rounds.under_way == []
     staging = rig.link._connection.staging
     assert staging is not None
-    assert sum(lease.state.value != "free" for lease in staging.leases) == 2  # those of the group that was due
+    assert all(lease.state.value == "free" for lease in staging.leases)
     assert all(len(r.deltas) >= 2 for r in readers)
-
-
-def _no_tally() -> Any:
-    return SimpleNamespace(asked=lambda depth: None)
 
 
 def test_a_worker_that_dies_with_both_groups_asked(rig: Rig, parts: Parts) -> None:
@@ -251,7 +251,7 @@ def test_replies_that_came_before_the_link_went_down_count(rig: Rig) -> None:
     readers = [rig.ask(PROMPT[i:], max_tokens=40) for i in range(4)]
     rig.turns(4)
     rig.link.pump()
-    assert len(rig.engine._under_way[0].replies.ready) == 2  # type: ignore[union-attr]
+    assert len(rig.engine.core.rounds.under_way[0].replies.ready) == 2  # type: ignore[union-attr]
     rig.link._down("test")
     before = rig.total("spec_decode_num_verified_tokens_total")
     rig.engine.turn()
@@ -336,7 +336,7 @@ def test_stop_with_a_round_under_way(rig: Rig) -> None:
     rig.engine.stop()
     assert [r.finish for r in readers] == ["abort"] * 4
     assert rig.wire.closed
-    assert rig.engine._under_way == []
+    assert rig.engine.core.rounds.under_way == []
     staging = rig.link._connection.staging
     assert staging is not None
     assert all(lease.state.value == "free" for lease in staging.leases)
@@ -354,7 +354,7 @@ def test_adaptive_depths_and_early_stops_in_two_groups(parts: Parts, monkeypatch
     rig.finish(*readers)
     assert texts(readers) == expected(parts, temperature=0.0)
     assert 0 < rig.total("spec_decode_num_verified_tokens_total") < rig.total("spec_decode_num_draft_tokens_total")
-    assert not rig.engine._planner._requests  # type: ignore[union-attr]
+    assert not rig.engine.core.planner._requests  # type: ignore[union-attr]
     rig.check_books()
     rig.check_idle()
 
@@ -365,11 +365,11 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     """Step times that were measured since then would tell how many drafts of the other group survived."""
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
-    planner = rig.engine._planner
+    planner = rig.engine.core.planner
     assert planner is not None
     known: list[object] = []  # curves at STEPs, in order
     used: list[object] = []
-    ask = rig.engine._ask
+    ask = rig.engine.core.rounds._ask
 
     def note_ask(batch: Batch, tally: Any) -> GroupRound:
         round_ = ask(batch, tally)
@@ -381,7 +381,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
         used.append(curve)
         return proposals
 
-    monkeypatch.setattr(rig.engine, "_ask", note_ask)
+    monkeypatch.setattr(rig.engine.core.rounds, "_ask", note_ask)
     monkeypatch.setattr("dspark_spark.engine.engine.cut_proposals", note_cut)
     monkeypatch.setattr(DepthPlanner, "plan", lambda self, limits, rows: {s: min(2, d) for s, (_, d) in limits.items()})
     rig.finish(*[rig.ask(PROMPT[i:], max_tokens=12) for i in range(4)])

@@ -1,0 +1,104 @@
+"""Rounds of drafting: who is asked for how many drafts, and which rounds are under way.
+
+In one group every turn asks for all decoding requests and verifies them. In two groups a turn asks for those that the
+turn before committed, and verifies the others, whose drafts were under way meanwhile (`request_groups`).
+
+Depths are chosen before anything is drawn, and from nothing that depends on a draw.
+"""
+
+from __future__ import annotations
+
+from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftSource
+from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.depth import DepthPlanner
+from dspark_spark.engine.group_choice import GroupChoice
+from dspark_spark.engine.request_groups import GroupRound, next_groups
+from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.tally import Tally
+
+
+class DraftRounds:
+    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a link no round has drafts."""
+
+    def __init__(self, link: DraftSource | None, depth: int, groups: GroupChoice, planner: DepthPlanner | None) -> None:
+        self.under_way: list[GroupRound] = []
+        self._link, self._deepest, self._groups, self._planner = link, depth, groups, planner
+
+    def start(self, decoding: list[Sequence], prefilling: list[tuple[Sequence, int]], tally: Tally) -> list[GroupRound]:
+        """Start a round for requests that have none under way; returns the rounds to verify in this turn."""
+        groups = self._groups.choose(sum(self._depth_limit(s) > 0 for s in decoding))
+        busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
+        idle = [s for s in decoding if s.slot not in busy]
+        for members in next_groups(idle, len(busy), groups):
+            self.under_way.append(self._ask(Batch([(s, None) for s in members], prefilling), tally))
+        count = 1 if groups == 2 else len(self.under_way)
+        due, self.under_way = self.under_way[:count], self.under_way[count:]
+        return due
+
+    def leave(self, sequence: Sequence, tally: Tally) -> None:
+        """The request has ended: drop its drafts that are under way. Call it before its lease is released."""
+        for round_ in self.under_way:
+            if round_.drop(sequence):
+                tally.discards["cancelled"] += 1
+        self.under_way = [round_ for round_ in self.under_way if round_.batch.decoding]
+        if self._planner is not None:
+            self._planner.forget(sequence.slot)
+
+    def _ask(self, batch: Batch, tally: Tally) -> GroupRound:
+        """Start the next round of these requests, and ask for drafts of everyone who can use them."""
+        asked: dict[int, DraftRequest] = {}
+        reasons: dict[int, str] = {}
+        tokens = 0.0
+        planned = self._plan(batch)
+        for sequence, _ in batch.decoding:
+            sequence.round += 1
+            depth, reason = self._depth(sequence, [r.lease for r in asked.values()], planned.get(sequence.slot))
+            tokens += self._planner.expected_tokens(sequence.slot, sequence.lane, depth) if self._planner else 1
+            if depth:
+                tally.asked(depth)
+                asked[sequence.slot] = self._draft_request(sequence, depth)
+            else:
+                reasons[sequence.slot] = reason
+        replies = self._link.step(list(asked.values())) if asked and self._link is not None else None
+        return GroupRound(batch, asked, reasons, replies, tokens, self._planner.curve if self._planner else None)
+
+    def _plan(self, batch: Batch) -> dict[int, int]:
+        """Depths by slot when they are adaptive, else none: fixed before any draw, from earlier rounds only."""
+        if self._planner is None:
+            return {}
+        limits = {s.slot: (s.lane, self._depth_limit(s)) for s, _ in batch.decoding}
+        return self._planner.plan(limits, batch.decode_rows() + sum(chunk for _, chunk in batch.prefilling))
+
+    def _depth_limit(self, sequence: Sequence) -> int:
+        """Drafts that drafter, worker and the request's budgets allow."""
+        if sequence.lease is None or self._link is None:
+            return 0
+        return max(0, min(self._deepest, self._link.depth_limit(sequence.lease), sequence.depth_limit()))
+
+    def _depth(self, sequence: Sequence, asked: list[DraftLease], planned: int | None) -> tuple[int, str]:
+        """How deep to draft, or 0 and why not. Looks at budgets, plan and link, never at tokens or confidences."""
+        if sequence.lease is None or self._link is None:
+            return 0, "speculation_off"
+        if not self._link.up:
+            return 0, "worker_down"
+        depth = self._depth_limit(sequence)
+        if depth == 0:
+            return 0, "budget"
+        if planned is not None and (depth := min(depth, planned)) == 0:
+            return 0, "adaptive_depth"
+        refusal = self._link.refusal(sequence.lease, asked)
+        return (0, refusal) if refusal else (depth, "")
+
+    def _draft_request(self, sequence: Sequence, depth: int) -> DraftRequest:
+        assert sequence.lease is not None
+        sequence.counters.drafted += depth
+        accepted, sequence.last_accepted = sequence.last_accepted, None
+        return DraftRequest(
+            lease=sequence.lease,
+            round=sequence.round,
+            anchor_token=sequence.tokens[-1],
+            anchor_position=sequence.anchor_position,
+            depth=depth,
+            accepted_count=accepted,
+            commit_token=sequence.tokens[-1],
+        )

@@ -1,0 +1,71 @@
+"""What goes into `Engine.step` and what comes out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from enum import IntEnum, auto
+from typing import NamedTuple, TypeAlias
+
+from dspark_spark.drafting.leases import DraftRound
+from dspark_spark.engine.api import Delta, GenerateRequest
+from dspark_spark.engine.metrics import RoundRecord
+
+Sink: TypeAlias = Callable[[Delta], None]
+"""Where a request's deltas go. The engine only names it in its output: the caller of `step` calls it."""
+
+
+class Stage(IntEnum):
+    """The stages of a turn, in their order. One step runs one stage."""
+
+    ADMIT = auto()
+    ASK = auto()
+    WAIT = auto()
+    READ = auto()
+    VERIFY = auto()
+    JUDGE = auto()
+    COMMIT = auto()
+    RECORD = auto()
+
+
+class Submit(NamedTuple):
+    """A new request. It is taken in at the next ADMIT."""
+
+    request: GenerateRequest
+    sink: Sink
+
+
+class Cancel(NamedTuple):
+    """Abort a request at the next ADMIT. Unknown and finished ids are ignored."""
+
+    request_id: str
+
+
+class Veto(NamedTuple):
+    """Before JUDGE: another rank lacks this slot's proposal, so the request samples from the target alone."""
+
+    slot: int
+    cause: str
+
+
+class Abandon(NamedTuple):
+    """After READ and before COMMIT: the ranks have not agreed, so the turn commits nothing. Its rounds are used up."""
+
+    cause: str
+
+
+Event: TypeAlias = Submit | Cancel | Veto | Abandon
+
+
+@dataclass(slots=True)
+class StepOutput:
+    """What the caller has to do after a step.
+
+    stage: what the next step will run. deltas: to be delivered in this order. awaited: rounds whose drafts must have
+    come, or been given up, before a step gets further. record: counts and times for the metrics.
+    """
+
+    stage: Stage = Stage.ADMIT
+    deltas: list[tuple[Sink, Delta]] = field(default_factory=list)
+    awaited: Iterable[DraftRound] = ()
+    record: RoundRecord | None = None

@@ -1,0 +1,134 @@
+"""The engine in a thread of its own: the runner reads the clock, waits, delivers deltas and writes the metrics.
+
+A turn's deltas and metrics go out once the next turn's STEP has been sent. So this work, and the endpoint's work that
+it starts, is done while the worker drafts.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+
+from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, GenerateRequest
+from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.events import Event, Sink, Stage, StepOutput, Submit
+from dspark_spark.engine.metrics import Metrics, RoundRecord
+from dspark_spark.engine.request_queue import RequestQueue
+from dspark_spark.engine.tally import LinkReporter
+
+IDLE_WAIT_S = 0.05
+
+
+class EngineRunner:
+    """Drives `core`. All but `turn` is safe from any thread.
+
+    on_delivered: called in the engine's thread once the sinks have got all deltas of a turn.
+    """
+
+    def __init__(self, core: Engine, metrics: Metrics) -> None:
+        self.core, self.metrics = core, metrics
+        self.settings, self.link, self.groups, self.stopwatch = core.settings, core.link, core.groups, core.stopwatch
+        self.on_delivered: list[Callable[[], None]] = []
+        self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
+        self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
+        self._reporter = LinkReporter(metrics)
+        self._deltas: deque[tuple[Sink, Delta]] = deque()
+        self._records: deque[RoundRecord] = deque()
+        self._stop = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        """Start the loop in its own thread."""
+        self._thread = threading.Thread(target=self._run, name="dspark-engine", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Abort what runs, close the link, end the thread. Safe to call twice, and on an engine never started."""
+        self._stop.set()
+        if self._thread is None:
+            self.start()
+        if self._thread is not None:
+            self._thread.join(timeout=30)
+
+    @property
+    def alive(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def submit(self, request: GenerateRequest, sink: Sink) -> None:
+        """Queue a request; `sink` is called from the engine thread. Raises EngineBusyError when the queue is full."""
+        self._inbox.submit(request, sink)
+
+    def cancel(self, request_id: str) -> None:
+        """Abort a request within one round. Unknown or finished ids are ignored."""
+        self._inbox.cancel(request_id)
+
+    def turn(self) -> bool:
+        """One turn of the engine; False when there was nothing to do (it then waited a moment for a request)."""
+        output = self._step(self._inbox.receive(0 if self.core.busy else IDLE_WAIT_S))
+        worked = output.stage is not Stage.ADMIT
+        while output.stage is not Stage.ADMIT:
+            output = self._step(())
+            if output.stage is Stage.READ:
+                self._publish()
+                for round_ in output.awaited:
+                    assert self.link is not None
+                    self.link.collect(round_)
+        if self._thread is None or not self.core.busy:
+            self._publish()  # no STEP is about to follow
+        return worked
+
+    def _run(self) -> None:
+        end = Delta(finish_reason=FINISH_ABORT)
+        try:
+            if self.core.planner is not None:
+                self.core.planner.warm_up()
+            while not self._stop.is_set():
+                self.turn()
+        except Exception as error:
+            self.failure = error
+            end = Delta(finish_reason=FINISH_ERROR, error=f"the engine failed: {error}")
+            raise
+        finally:
+            self._shut_down(end)
+
+    def _shut_down(self, end: Delta) -> None:
+        """Leave no client waiting, whatever ended the loop."""
+        self._inbox.close()
+        self._keep(self.core.shut_down(end))
+        self._deltas += [(event.sink, end) for event in self._inbox.receive(0) if isinstance(event, Submit)]
+        self._publish()
+        if self.link is not None:
+            self.link.close()
+
+    def _step(self, events: Iterable[Event]) -> StepOutput:
+        return self._keep(self.core.step(events, time.perf_counter_ns()))
+
+    def _keep(self, output: StepOutput) -> StepOutput:
+        if output.deltas:
+            self._deltas += output.deltas
+        if output.record is not None:
+            self._records.append(output.record)
+        return output
+
+    def _publish(self) -> None:
+        """Metrics first: a client that has its last delta finds its request counted."""
+        try:
+            while self._records:
+                self.metrics.record_round(self._records.popleft())
+            scheduler = self.core.scheduler
+            self.metrics.set_load(len(scheduler.running), len(scheduler.waiting) + len(self._inbox))
+            if self.link is not None:
+                self._reporter.publish(self.link)
+        finally:
+            self._deliver()
+
+    def _deliver(self) -> None:
+        while self._deltas:
+            sink, delta = self._deltas.popleft()
+            if delta.finish_reason is not None:
+                self._inbox.ended()
+            sink(delta)
+        for notify in self.on_delivered:
+            notify()

@@ -1,0 +1,80 @@
+"""One turn of the engine: what its stages hand to each other, and the judgement of its rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from dspark.models.segments import ForwardResult, Logits, Taps
+from dspark.sampling.processors import LogitsError
+from dspark.sampling.tickets import ResidualIdentityError
+from dspark.speculative import RejectionMethod
+from dspark_spark.drafting.leases import DraftRound
+from dspark_spark.drafting.proposals import Proposal
+from dspark_spark.engine.acceptance import judge, sample
+from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.request_groups import GroupRound
+from dspark_spark.engine.sequence import Sequence
+
+
+@dataclass(slots=True)
+class Outcome:
+    """What a turn is about to commit for one request: `accepted` drafts of its proposal, and `token` behind them.
+
+    taps: of its anchor and its drafts; None for the token behind a prompt. error: what ends the request instead.
+    """
+
+    sequence: Sequence
+    proposal: Proposal | None
+    taps: Taps | None
+    accepted: int = 0
+    token: int = 0
+    error: Exception | None = None
+
+
+@dataclass(slots=True)
+class Turn:
+    """due: the rounds to verify. READ fills `batch.decoding` from them, VERIFY sets `result`, JUDGE `outcomes`.
+
+    asked: whether any of these rounds asked for drafts. drafter_s: how long the workers say that they drafted.
+    vetoed: slots whose drafts are in the batch and must not be judged.
+    """
+
+    batch: Batch
+    due: list[GroupRound]
+    asked: bool = False
+    drafter_s: float = 0.0
+    vetoed: tuple[int, ...] = ()
+    result: ForwardResult | None = None
+    outcomes: list[Outcome] = field(default_factory=list)
+
+    def awaited(self) -> list[DraftRound]:
+        """Its rounds that still wait for a worker."""
+        return [round_.replies for round_ in self.due if round_.replies is not None and round_.replies.waiting]
+
+    def proposed(self) -> list[int]:
+        """Slots that have a proposal to judge."""
+        return [s.slot for s, proposal in self.batch.decoding if proposal and s.slot not in self.vetoed]
+
+    def decide(self, method: RejectionMethod) -> None:
+        """Find the outcome of every request that samples. Commits nothing."""
+        assert self.result is not None
+        logits, taps, row = self.result.logits, self.result.taps, 0
+        for sequence, proposal in self.batch.decoding:
+            end = row + width(proposal)
+            judged = None if sequence.slot in self.vetoed else proposal
+            self._decide(Outcome(sequence, judged, taps[row:end]), logits[row : row + width(judged)], method)
+            row = end
+        for sequence, chunk in self.batch.prefilling:
+            if sequence.computed + chunk == sequence.prompt_length:
+                self._decide(Outcome(sequence, None, None), logits[row : row + 1], method)
+                row += 1
+
+    def _decide(self, outcome: Outcome, logits: Logits, method: RejectionMethod) -> None:
+        try:
+            if outcome.proposal is None:
+                outcome.token = sample(outcome.sequence, logits)
+            else:
+                outcome.accepted, outcome.token = judge(outcome.sequence, logits, outcome.proposal, method)
+        except (LogitsError, ResidualIdentityError) as error:
+            outcome.error = error
+        self.outcomes.append(outcome)
