@@ -11,20 +11,21 @@ SPEC ?= {"method":"dspark"}
 SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"method":"dspark","num_speculative_tokens":$(SPEC)})
 BIN = $(VENV)/bin
 READY = $(VENV)/.ready
+# Serving needs no test tools, but an environment that has them will do.
+SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
 .PHONY: setup serve chat test check coverage bench installed prove clean
 
 setup: $(READY)
 
-# The CPU build of torch is a tenth of the CUDA one: it is chosen where no NVIDIA GPU is and torch is not there yet.
-$(READY): pyproject.toml deploy/setup.sh $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
-	PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)"
-	@touch $(READY)
+$(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
+	PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)" $(if $(filter $(READY),$@),dev,train)
+	@touch $@
 
-serve: setup
+serve: $(SERVABLE)
 	$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --target $(TARGET) --speculative-config '$(SPECULATIVE)'
 
-chat: setup
+chat: $(SERVABLE)
 	$(BIN)/dspark chat --url http://127.0.0.1:$(PORT)
 
 # Two processes share the test files; a file's tests stay together, because its servers are made once.
