@@ -22,6 +22,8 @@ from dspark.models import step_library
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _KEEP_BYTES = 1 << 30
+_OLD_GLIBC_KEEP_BYTES = 32 << 20
+"""glibc up to 2.34 refuses a larger mmap threshold."""
 MAX_THREADS = 16
 CPU_MAX = Path("/sys/fs/cgroup/cpu.max")
 # A forward pass is hundreds of short parallel regions: waking a sleeping team for each costs a quarter of the pass, so
@@ -70,13 +72,15 @@ def prepare(placement: Placement) -> None:
     keep_big_buffers()
 
 
-def keep_big_buffers() -> None:
-    """Let glibc keep freed buffers up to 1 GiB instead of unmapping them (no effect elsewhere)."""
-    if platform.libc_ver()[0] != "glibc":
+def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
+    """Let glibc keep freed buffers up to 1 GiB instead of unmapping them, unless the user has tuned that."""
+    tuned = any(name.startswith(("MALLOC_MMAP_", "MALLOC_TRIM_", "MALLOC_TOP_")) for name in environment)
+    if tuned or "glibc.malloc." in environment.get("GLIBC_TUNABLES", "") or platform.libc_ver()[0] != "glibc":
         return
     libc = ctypes.CDLL(None)
-    libc.mallopt(_M_MMAP_THRESHOLD, _KEEP_BYTES)
-    libc.mallopt(_M_TRIM_THRESHOLD, _KEEP_BYTES)
+    # The trim threshold alone would do harm: setting it stops the mmap threshold from growing by itself.
+    if libc.mallopt(_M_MMAP_THRESHOLD, _KEEP_BYTES) or libc.mallopt(_M_MMAP_THRESHOLD, _OLD_GLIBC_KEEP_BYTES):
+        libc.mallopt(_M_TRIM_THRESHOLD, _KEEP_BYTES)
 
 
 def cpu_flags() -> frozenset[str]:

@@ -97,3 +97,29 @@ def test_weights_stay_packed_where_the_compiled_pass_is(monkeypatch: pytest.Monk
     assert cores.choose_dtype("auto", "cpu") == "packed"
     assert cores.choose_dtype("auto", "cuda:0") == "bf16"
     assert cores.choose_dtype("fp32", "cpu") == "fp32"
+
+
+@pytest.mark.parametrize(
+    ("largest", "environment", "expected"),
+    [
+        (1 << 40, {"MALLOC_ARENA_MAX": "2"}, {"mmap": 1 << 30, "trim": 1 << 30}),
+        (32 << 20, {}, {"mmap": 32 << 20, "trim": 1 << 30}),
+        (512 << 10, {}, {}),
+        (1 << 40, {"MALLOC_TRIM_THRESHOLD_": "0"}, {}),
+        (1 << 40, {"GLIBC_TUNABLES": "glibc.malloc.mmap_threshold=1"}, {}),
+    ],
+)
+def test_malloc_is_tuned_as_far_as_glibc_and_the_user_allow(monkeypatch, largest, environment, expected):
+    taken = {}
+
+    class Glibc:
+        def mallopt(self, number, value):
+            name = {-1: "trim", -3: "mmap"}[number]
+            if name == "trim" or value <= largest:
+                taken[name] = value
+            return name in taken
+
+    monkeypatch.setattr("platform.libc_ver", lambda: ("glibc", "2"))
+    monkeypatch.setattr("ctypes.CDLL", lambda _: Glibc())
+    cores.keep_big_buffers(environment)
+    assert taken == expected
