@@ -48,7 +48,7 @@ def compatibility(
     return Compatibility(
         vocab_size=config.vocab_size,
         token_map_hash=token_map_hash(directory, config),
-        draft_identity=file_digest([weights]),
+        draft_identity=file_digest([weights], source.digest_whole_files),
         target_identity=source.identity(),
         tokenizer_hash=tokenizer_hash(tokenizer),
         tap_layers=config.target_layer_ids,

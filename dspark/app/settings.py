@@ -34,6 +34,13 @@ class Machine:
     slots: Annotated[int, Option(min=1, max=256, help="Requests that decode at once.")] = 8
     max_context: options.MaxContext = 2048
     quantization: options.Quantization = "none"
+    digest_whole_files: Annotated[
+        bool,
+        Option(
+            "--digest-whole-files",
+            help="Verifier and worker compare every byte of their weights, not only sizes and ends; give it to both.",
+        ),
+    ] = False
 
 
 class RequestGroups(StrEnum):

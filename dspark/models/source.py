@@ -13,6 +13,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+import xxhash
 from safetensors import safe_open
 
 from dspark.models import families, hub, safetensors_file, tensor_names
@@ -34,6 +35,7 @@ class TargetSource(Protocol):
     """A target on disk."""
 
     name: str
+    digest_whole_files: bool
 
     @property
     def config(self) -> DecoderConfig: ...
@@ -61,6 +63,7 @@ class GgufSource:
 
     name: str
     path: Path
+    digest_whole_files: bool = False
 
     @cached_property
     def _file(self) -> GgufFile:
@@ -83,7 +86,7 @@ class GgufSource:
         self.__dict__.pop("_file", None)  # a vocabulary alone is a quarter of a million objects
 
     def identity(self) -> str:
-        return file_digest([self.path])
+        return file_digest([self.path], self.digest_whole_files)
 
 
 @dataclass
@@ -92,6 +95,7 @@ class DirectorySource:
 
     name: str
     path: Path
+    digest_whole_files: bool = False
 
     @cached_property
     def config(self) -> DecoderConfig:
@@ -136,11 +140,26 @@ class DirectorySource:
         """Nothing is kept."""
 
     def identity(self) -> str:
-        return file_digest(weight_files(self.path))
+        return file_digest(weight_files(self.path), self.digest_whole_files)
 
 
-def file_digest(paths: list[Path]) -> str:
-    """SHA-256 over the size and the first and last MiB of each file: cheap, and different for different weights."""
+def file_digest(paths: list[Path], whole: bool = False) -> str:
+    """The identity of weights in HELLO. Peers of every release can compute that of the ends, so it is the default."""
+    return _whole_digest(paths) if whole else _ends_digest(paths)
+
+
+def _whole_digest(paths: list[Path]) -> str:
+    """XXH3 keeps up with any disk. The prefix tells the reader of a mismatch which side has the option."""
+    digest = xxhash.xxh3_128()
+    for path in paths:
+        with path.open("rb") as file:
+            while piece := file.read(1 << 20):
+                digest.update(piece)
+    return f"digest-whole-files:{digest.hexdigest()}"
+
+
+def _ends_digest(paths: list[Path]) -> str:
+    """SHA-256 over the size and the first and last MiB of each file."""
     digest = hashlib.sha256()
     for path in paths:
         size = path.stat().st_size
@@ -152,19 +171,19 @@ def file_digest(paths: list[Path]) -> str:
     return digest.hexdigest()
 
 
-def open_target(where: str) -> TargetSource:
+def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:
     """`embedded` (SmolLM2-135M-Instruct from its wheel), a .gguf file, a model directory, or ORG/NAME.
 
     Raises ModelConfigError that says what was looked for and where.
     """
     if where == EMBEDDED:
-        return GgufSource("smollm2-135m-instruct", embedded_gguf())
+        return GgufSource("smollm2-135m-instruct", embedded_gguf(), digest_whole_files)
     path = hub.locate(where)
     hub_name = where if path != Path(where).expanduser() else None
     if path.suffix == ".gguf" and path.is_file():
-        return GgufSource(hub_name or path.stem.lower(), path)
+        return GgufSource(hub_name or path.stem.lower(), path, digest_whole_files)
     if (path / "config.json").is_file():
-        return DirectorySource(hub_name or path.resolve().name.lower(), path)
+        return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
     raise ModelConfigError(
         f"--target {where!r}: neither 'embedded', nor a .gguf file, nor a directory with a config.json, "
         "nor the ORG/NAME of a model on the hub"

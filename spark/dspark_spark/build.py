@@ -49,6 +49,7 @@ class SparkSettings:
     draft_deadline_ms: int = 1000
     security: Security = NO_SECURITY
     allow_v1: bool = False
+    digest_whole_files: bool = False
     engine: EngineSettings = field(default_factory=EngineSettings)
 
     @property
@@ -73,7 +74,7 @@ class Spark:
 
 def build(settings: SparkSettings) -> Spark:
     """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
-    source = open_target(settings.target)
+    source = open_target(settings.target, settings.digest_whole_files)
     if settings.engine.max_context > source.config.max_context:
         raise ModelConfigError(
             f"--max-context {settings.engine.max_context} is longer than the target's context: "

@@ -183,3 +183,19 @@ def test_a_drafter_without_weights_has_no_identity(tiny_pair: TinyPair, tmp_path
     config = DrafterCheckpoint(tiny_pair.drafter).config
     with pytest.raises(ModelConfigError, match=r"has no model\.safetensors"):
         compatibility(source, source.tokenizer(), tmp_path, config)
+
+
+@pytest.mark.parametrize("changed", ["target", "draft"])
+def test_whole_digests_see_the_middle_of_a_file(tmp_path, changed):
+    drafter = write_drafter(tmp_path / "draft", write_target(tmp_path / "target"))
+    config = DrafterCheckpoint(drafter).config
+    file = tmp_path / changed / "model.safetensors"
+    weights = file.read_bytes()
+
+    def identity(middle, whole):
+        file.write_bytes(weights + bytes(1 << 20) + middle + bytes(1 << 20))
+        source = open_target(str(tmp_path / "target"), whole)
+        return getattr(compatibility(source, source.tokenizer(), drafter, config), f"{changed}_identity")
+
+    assert identity(b"a", whole=True) != identity(b"b", whole=True)
+    assert identity(b"a", whole=False) == identity(b"b", whole=False)

@@ -58,11 +58,12 @@ class WorkerSettings:
     parent_pid: int | None = None
     copy: bool = True
     allow_v1: bool = False
+    digest_whole_files: bool = False
 
 
 def build(settings: WorkerSettings) -> Worker:
     """Load the checkpoint and the target's embedding. Raises ModelConfigError before anything listens."""
-    source = open_target(settings.target)
+    source = open_target(settings.target, settings.digest_whole_files)
     checkpoint = StoredDrafter(settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint"))
     checkpoint.config.check_target(source.config)
     versions = (WireVersion.V2_0, WireVersion.V1_0)
