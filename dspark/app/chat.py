@@ -67,7 +67,7 @@ class Conversation:
     acceptance: Acceptance = field(default_factory=Acceptance)
 
     def ask(self, text: str, console: Console) -> None:
-        """One turn: stream the answer to the console and remember it."""
+        """One turn: stream the answer to the console, remember it, and show the acceptance so far."""
         self.messages.append({"role": "user", "content": text})
         answer = ""
         try:
@@ -75,8 +75,10 @@ class Conversation:
                 for event in events:
                     answer += self._show(event, console)
         except KeyboardInterrupt:
+            # The counts come with an answer's last event, so nothing is known about the drafts of this one.
             console.print("\n[stopped]", style="yellow", markup=False)
-        console.print()
+        else:
+            console.print(f"\n{self.acceptance.line()}", style="dim")
         self.messages.append({"role": "assistant", "content": answer})
 
     def _show(self, event: dict[str, Any], console: Console) -> str:
@@ -171,12 +173,11 @@ def run(options: ChatOptions) -> int:
     try:
         if options.prompt is not None:
             conversation.ask(options.prompt, console)
-            console.print(conversation.acceptance.line(), style="dim")
             return 0
+        console.print(f"{_model(options.url)} at {options.url}", markup=False)
         console.print("Accepted draft tokens are ", Text("green", style=DRAFT_STYLE), ". Ctrl-D ends.", sep="")
         while True:
             conversation.ask(console.input("[bold]> [/bold]"), console)
-            console.print(conversation.acceptance.line(), style="dim")
     except (EOFError, KeyboardInterrupt):
         console.print()
         return 0

@@ -13,13 +13,15 @@ from typing import Annotated
 import typer
 
 from dspark import __version__
-from dspark.app import interrupts
+from dspark.app import help_pages, interrupts
 from dspark.app.commands import bench, chaos, conformance, fuzz, peers, perplexity, prove, serving, sim, training, wire
 from dspark.app.options import Json
 from dspark.app.wrong_usage import ConformanceGroup
 
 app = typer.Typer(
+    cls=help_pages.Group,
     no_args_is_help=True,
+    rich_markup_mode=None,
     add_completion=False,
     pretty_exceptions_enable=False,
     help="Speculative decoding with the drafter on another machine, and the output distribution kept exact.",
@@ -41,9 +43,9 @@ def _root(
     pass
 
 
-bench_app = typer.Typer(no_args_is_help=True, help="Measure: one command per benchmark, ratios from one run.")
+bench_app = typer.Typer(cls=help_pages.Group, no_args_is_help=True, help="Measure speed, acceptance and perplexity.")
 conformance_app = typer.Typer(
-    cls=ConformanceGroup, no_args_is_help=True, help="Hold a drafter, a verifier or a codec to the wire standard."
+    cls=ConformanceGroup, no_args_is_help=True, help="Test a drafter, a verifier or a codec against the wire standard."
 )
 for group, name, parts in (
     (bench_app, "bench", (bench, peers, perplexity)),
@@ -64,7 +66,7 @@ def chat(
     system: Annotated[str | None, typer.Option(help="System prompt.")] = None,
     prompt: Annotated[str | None, typer.Option(help="Ask this one question and end.")] = None,
 ) -> None:
-    """Chat in the terminal; accepted draft tokens have another colour, the acceptance runs along."""
+    """Chat in the terminal; accepted draft tokens are shown in green."""
     from dspark.app import chat as terminal
 
     raise typer.Exit(terminal.run(terminal.ChatOptions(url, temperature, max_tokens, system, prompt)))
@@ -94,6 +96,9 @@ def doctor(as_json: Json = False) -> None:
     report = checks.examine()
     typer.echo(checks.as_json(report) if as_json else checks.as_text(report))
     raise typer.Exit(0 if report.usable else 1)
+
+
+help_pages.use_for_commands(app, bench_app, conformance_app)
 
 
 def main() -> None:

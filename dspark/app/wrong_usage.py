@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import typer
-from typer.core import TyperGroup
 
+from dspark.app.help_pages import Group
 from dspark.errors import UserError
 
 USAGE: Final = 5
@@ -33,7 +33,7 @@ def _exits_with_five() -> Iterator[None]:
         raise typer.Exit(USAGE) from None
 
 
-class ConformanceGroup(TyperGroup):
+class ConformanceGroup(Group):
     """The group `dspark conformance`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -140,3 +140,20 @@ def test_end_of_input_ends_the_chat(
     monkeypatch.setattr(Console, "input", ask)
     assert chat.run(options(f"http://127.0.0.1:{canned.server_port}", prompt=None, system="be brief")) == 0
     assert "half an ans" in capsys.readouterr().out
+
+
+def test_the_server_is_asked_before_the_user(canned, monkeypatch, capsys):
+    canned.models = (503, b"loading")
+    monkeypatch.setattr(Console, "input", lambda *_: pytest.fail("the user typed a question in vain"))
+    assert chat.run(options(f"http://127.0.0.1:{canned.server_port}", prompt=None)) == 1
+    assert "503: loading" in capsys.readouterr().out
+
+
+def test_an_interrupted_answer_says_nothing_about_drafts(monkeypatch, capsys):
+    def interrupted(*_):
+        yield EVENT
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(chat, "stream", interrupted)
+    assert chat.run(options("unused")) == 0
+    assert capsys.readouterr().out == "half an ans\n[stopped]\n"

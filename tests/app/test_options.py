@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from dspark.app import binding, cli, roles
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, RequestGroups
 from dspark.errors import UserError
-from tests.app.offered import offered
+from tests.app.offered import offered, walk
 
 
 def parsed(*words):
@@ -125,3 +125,16 @@ def test_a_bare_model_is_the_target(config, monkeypatch):
     CliRunner().invoke(cli.app, ["worker", "org/name", config("target: other")], catch_exceptions=False)
     assert seen == [Machine("org/name", slots=16)]
     assert CliRunner().invoke(cli.app, ["worker", "org/name", "--target", "other"]).exit_code == 2
+
+
+def test_help_shows_every_command_and_every_flag_in_full():
+    for path, command in walk(typer.main.get_command(cli.app)):
+        page = CliRunner().invoke(cli.app, [*path, "--help"], catch_exceptions=False).output
+        flags = [option.opts[0] for option in command.params if option.opts[0][0] == "-" and not option.hidden]
+        for name in (*getattr(command, "commands", ()), *flags):
+            assert f"\n  {name}" in page, (path, name)
+        assert "<bool>" not in page
+
+
+def test_a_bare_dspark_shows_its_commands_by_topic():
+    assert "\nServe:\n  serve " in CliRunner().invoke(cli.app, []).output

@@ -46,7 +46,7 @@ def chaos(
     report: Annotated[Path | None, typer.Option(help="Directory for history, result and logs.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of tables.")] = False,
 ) -> None:
-    """Real processes, real faults, judged on tokens; exit code 0 only when each fault took effect and none was felt."""
+    """Kill and disturb real processes under load; exit code 0 if each fault took effect and no answer suffered."""
     from dspark.app import roles
 
     roles.prepare_machine("", "cpu", "fp32", 1, 1, 16)

@@ -224,7 +224,7 @@ def fuzz(
         Path | None, typer.Option(exists=True, dir_okay=False, help="Run this saved finding again, and nothing else.")
     ] = None,
 ) -> None:
-    """Bend frames of the wire protocol and feed them to both connections; exit code 1 when one got through."""
+    """Send damaged frames to both ends of the wire protocol; exit code 1 when one got through."""
     if replay is not None:
         try:
             escape = run_again(replay)

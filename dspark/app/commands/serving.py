@@ -43,7 +43,7 @@ def serve(
     ] = 1,
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
 ) -> None:
-    """Everything on this machine: the endpoint, the Spark verifier, and drafter workers in processes of their own.
+    """Serve a model over an OpenAI-compatible API, with its drafter on this machine.
 
     With --workers 2 the requests of a worker that dies are taken over by the other one at once.
     """
@@ -78,7 +78,7 @@ def spark(
         ),
     ] = None,
 ) -> None:
-    """A Spark verifier with the endpoint, whose drafter workers run elsewhere (`dspark worker`).
+    """Serve a model whose drafter workers run elsewhere (`dspark worker`).
 
     Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
     those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
@@ -111,6 +111,6 @@ def worker(
     ] = "tcp://127.0.0.1:7777",
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
-    """A drafter worker: holds the drafter and serves Spark verifiers over the v2 wire."""
+    """Run a drafter for one or more `dspark spark` servers."""
     machine = roles.prepare(_with_model(context, machine, model))
     roles.run_worker(machine, drafting, link, drafter, listen, parent_pid)

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from dspark.app import launch, roles
+from dspark.app.settings import Machine
 from dspark.lab.proof.observer import Observer
 
 if TYPE_CHECKING:
@@ -208,7 +209,7 @@ def serve(
     """
     usual = {"method": "dspark", "model": str(pair.drafter), "rejection_sample_method": "standard"}
     config = json.dumps({**usual, **speculative})
-    machine = roles.Machine(str(pair.target), "cpu", "fp32", 1, SLOTS, CONTEXT)
+    machine = Machine(str(pair.target), "cpu", "fp32", 1, SLOTS, CONTEXT)
     with ExitStack() as stack:
         spark = roles.build_spark(machine, config, worker.endpoint, deadline_ms)
         stack.enter_context(_observed(observer))
