@@ -12,10 +12,10 @@ from random import Random
 
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import DOWN, Fault
+from dspark.lab.sim.host import Host
 from dspark.lab.sim.network import Channel
 from dspark.lab.sim.process import Process
 from dspark.lab.sim.ranks import Rank
-from dspark.lab.sim.spark import Spark
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.worker import ToyWorker
 
@@ -26,7 +26,7 @@ class Nemesis:
     """`up[g][w]`, `down[g][w]`, `to_rank[g]` and `from_rank[g]` are the channels of the world."""
 
     def __init__(
-        self, clock: VirtualClock, trace: Trace, program: Sequence[Fault], sparks: list[Spark],
+        self, clock: VirtualClock, trace: Trace, program: Sequence[Fault], sparks: list[Host],
         workers: list[ToyWorker], ranks: list[Rank],
     ) -> None:  # fmt: skip
         self.up: list[list[Channel]] = []
@@ -243,10 +243,10 @@ class Nemesis:
 
     def _rank_restart(self, fault: Fault) -> None:
         rank = self._ranks[fault.group]
-        before = rank.followers
+        before = rank.follower
         rank.kill()
         rank.start()
-        fault.injected, fault.verified = True, rank.followers is not before
+        fault.injected, fault.verified = True, rank.follower is not before
 
     def _slow_rank(self, fault: Fault) -> None:
         rank = self._ranks[fault.group]

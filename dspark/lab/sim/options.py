@@ -10,12 +10,13 @@ from random import Random
 
 from dspark.lab.sim import faults
 from dspark.lab.sim.randomness import branch
+from dspark.speculative import RejectionMethod
 from dspark_proto import SupportPolicy
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """One world. `flights`: request groups of a Spark group whose rounds are under way at the same time.
+    """One world. `groups` counts Spark groups; `request_groups` and `prefill_chunk` are settings of their engines.
 
     Delays are microseconds, lowest and highest. fault_every: rounds of the world per fault. refuses: a send to a dead
     worker fails at once, as on a socket whose peer has closed. direct: rows are written into staging by the transport.
@@ -26,7 +27,7 @@ class Options:
     workers: int
     ranks: int
     slots: int
-    flights: int
+    request_groups: int
     vocab: int
     depth: int
     support: SupportPolicy
@@ -43,12 +44,12 @@ class Options:
     tokens_max: int
     kinds: tuple[str, ...]
     fault_every: int
-    rule: str
+    rule: RejectionMethod
     direct: bool
     refuses: bool
-    audit_rate: float
     abort_permille: int
     watched: bool
+    prefill_chunk: int
 
     @property
     def context_max(self) -> int:
@@ -73,13 +74,13 @@ def _drawn(seed: int, world: int) -> Options:
     deadline_ms = rng.choice((30, 100, 200, 500))
     forward_us = rng.choice(((10_000, 30_000), (50_000, 150_000), (100_000, 300_000)))
     slots = rng.choice((1, 3, 6, 8, 8, 12))
-    flights = min(slots, rng.choice((1, 1, 2)))
+    request_groups = min(slots, rng.choice((1, 1, 2)))
     return Options(
         groups=rng.choice((1, 1, 2)),
         workers=rng.choice((1, 2, 2, 3)),
         ranks=2,
         slots=slots,
-        flights=flights,
+        request_groups=request_groups,
         vocab=rng.choice((8, 12, 16, 24, 32, 64)),
         depth=rng.randint(1, 4),
         support=rng.choice((SupportPolicy.K16, SupportPolicy.K16, SupportPolicy.DENSE)),
@@ -100,9 +101,9 @@ def _drawn(seed: int, world: int) -> Options:
         rule=rng.choice(("block", "standard", "standard")),
         direct=rng.random() < 0.25,
         refuses=rng.random() < 0.5,
-        audit_rate=1.0,
         abort_permille=rng.choice((0, 5, 20)),
         watched=rng.random() < 0.15,
+        prefill_chunk=rng.choice((8, 32, 256)),
     )
 
 

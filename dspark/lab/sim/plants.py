@@ -15,7 +15,6 @@ import dspark_proto.frame as frame_module
 import dspark_proto.peer as peer_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
-from dspark.lab.sim.spark import Session
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
@@ -25,6 +24,9 @@ from dspark_proto.registry import MessageType
 from dspark_proto.staging import LeaseState, Staging
 from dspark_proto.verifier_inbox import VerifierInbox
 from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.engine.draft_rounds import DraftRounds
+from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.agreement import Applied, Decision, FollowerState, RankFollower, RankLeader, Turn
 
 Change = tuple[Any, str, Any]
@@ -146,15 +148,18 @@ def _repeated_step() -> list[Change]:
 
 
 def _same_round() -> list[Change]:
-    def stay(self: Session) -> None:
-        if self.last_accepted is not None or self.round == 0:
-            self.round += 1
+    ask = DraftRounds._ask
 
-    return [(Session, "advance", stay)]
+    def stay(self: DraftRounds, batch: Any, tally: Any) -> Any:
+        for sequence, _ in batch.decoding:
+            sequence.round -= sequence.last_accepted is None
+        return ask(self, batch, tally)
+
+    return [(DraftRounds, "_ask", stay)]
 
 
 def _no_round_in_key() -> list[Change]:
-    return [(Session, "keys", lambda self: Keys(self.seed, generation=0, round=0))]
+    return [(Sequence, "keys", lambda self: Keys(self.seed, generation=0, round=0))]
 
 
 # Staging and leases
@@ -240,6 +245,41 @@ def _no_quarantine() -> list[Change]:
     return [(DraftLink, "invalid", shrug)]
 
 
+# The engine
+
+
+def _rejected_taps() -> list[Change]:
+    commit = Engine._commit_outcome
+
+    def from_the_end(self: Engine, outcome: Any) -> None:
+        if outcome.taps is not None:
+            outcome.taps = outcome.taps[-1 - outcome.accepted :]
+        commit(self, outcome)
+
+    return [(Engine, "_commit_outcome", from_the_end)]
+
+
+def _abandoned_chunk() -> list[Change]:
+    abandon = Engine._abandon
+
+    def keep_chunks(self: Engine, event: Any) -> None:
+        for sequence, chunk in self.turn.batch.prefilling:
+            sequence.computed += chunk
+        abandon(self, event)
+
+    return [(Engine, "_abandon", keep_chunks)]
+
+
+def _waiting_stays() -> list[Change]:
+    cancel = Engine._cancel
+
+    def running_only(self: Engine, request_id: str) -> None:
+        if request_id in self.scheduler.running:
+            cancel(self, request_id)
+
+    return [(Engine, "_cancel", running_only)]
+
+
 # Ranks
 
 
@@ -305,6 +345,9 @@ PLANTS: dict[str, Plant] = {
     "context-gap": Plant("a worker goes on although context rows are missing", _gap),
     "no-audit": Plant("draws are not repeated, and a worker lies", _no_audit),
     "no-quarantine": Plant("a worker that was found out goes on", _no_quarantine),
+    "rejected-taps": Plant("the engine keeps the taps of rejected drafts", _rejected_taps),
+    "abandoned-chunk": Plant("the engine counts a prompt's chunk of an abandoned turn as computed", _abandoned_chunk),
+    "waiting-stays": Plant("the engine ignores the cancellation of a request that waits", _waiting_stays),
     "half-commit": Plant("rank 0 commits before the other rank has confirmed", _half_commit),
     "repeated-decision": Plant("a rank applies a repeated decision again", _repeated_decision),
     "stale-confirmation": Plant("a confirmation of an older step counts for this one", _stale_confirmation),

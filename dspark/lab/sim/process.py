@@ -1,7 +1,7 @@
 """A simulated process: it can be paused as by SIGSTOP, killed and started again.
 
 Invariants: a paused process does nothing, and what reached it meanwhile happens in order when it goes on; a timer of a
-dead incarnation never fires. Base class of `worker`, `spark` and `ranks`.
+dead incarnation never fires.
 """
 
 from __future__ import annotations

@@ -14,12 +14,12 @@ from struct import Struct
 
 import numpy as np
 
-from dspark.sampling.dyadic import MASS, Int64s, Row
+from dspark.sampling.dyadic import MASS, Row
+from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL
 
 ROWS = 64
 TAP_LAYERS, TAP_WIDTH = (1,), 8
-TAP_ROW_BYTES = len(TAP_LAYERS) * TAP_WIDTH * 2
 
 _TAPS = Struct("<IIII")
 _WORD = 0xFFFFFFFF
@@ -47,15 +47,13 @@ class DraftRow:
 
 
 class ToyModels:
-    """`tickets[i]` and `masses[i]` are the same target row, as array and as list; `drafts[i]` guesses it."""
+    """`logits[i]` is a target row and `masses[i]` its tickets at temperature 1; `drafts[i]` guesses it."""
 
     def __init__(self, rng: Random, vocab: int, support: int) -> None:
         self.vocab = vocab
-        self.masses = [_scaled(_weights(rng, vocab), TOTAL) for _ in range(ROWS)]
-        self.tickets: list[Int64s] = [np.array(row, dtype=np.int64) for row in self.masses]
-        for row in self.tickets:
-            row.setflags(write=False)
-        self.best = [row.index(max(row)) for row in self.masses]
+        with np.errstate(divide="ignore"):
+            self.logits = np.log([_weights(rng, vocab) for _ in range(ROWS)]).astype(np.float32)
+        self.masses: list[list[int]] = [target_row(row, SamplingPolicy(1.0)).tolist() for row in self.logits]
         self.drafts = [_draft_row(rng, row, support) for row in self.masses]
         self.one_hot = [_one_hot(token, vocab) for token in range(vocab)]
 

@@ -20,14 +20,14 @@ from dspark.lab.sim.client import SimClient
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault, program
 from dspark.lab.sim.forgery import tainted_sessions
+from dspark.lab.sim.host import Host
 from dspark.lab.sim.ledger import Ledger, Violation
 from dspark.lab.sim.nemesis import Nemesis
 from dspark.lab.sim.network import Channel, Sink
 from dspark.lab.sim.options import draw_options
 from dspark.lab.sim.oracle import Oracle
 from dspark.lab.sim.randomness import branch
-from dspark.lab.sim.ranks import Envelope, Rank
-from dspark.lab.sim.spark import Flight, Spark
+from dspark.lab.sim.ranks import Rank
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.watch import ModelWatch
@@ -39,7 +39,7 @@ from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link_state import RETRY_MAX_S
 from dspark_spark.drafting.pool_members import REST_MAX_S, Member
-from dspark_spark.ranks.agreement import Decision
+from dspark_spark.ranks.agreement import Decision, RankMessage
 
 RANK_DELAY_US = (20, 300)
 PHASE_ONE = 0.9
@@ -146,18 +146,18 @@ class World:
             self.options.draft_us,
         )  # fmt: skip
 
-    def _spark(self, index: int) -> Spark:
-        return Spark(
+    def _spark(self, index: int) -> Host:
+        return Host(
             index, self.clock, self._branch("spark", index), self.options, self.models, self.ledger, self.oracle,
             self.trace,
         )  # fmt: skip
 
-    def _rank(self, spark: Spark) -> Rank:
-        def send(envelopes: list[Envelope]) -> None:
-            self.nemesis.from_rank[spark.index].send(envelopes)
+    def _rank(self, spark: Host) -> Rank:
+        def send(messages: list[RankMessage]) -> None:
+            self.nemesis.from_rank[spark.index].send(messages)
 
         deadline_ns = 3 * self.options.rank_deadline_ms * MS
-        return Rank(f"g{spark.index}r1", self.clock, self.options.flights, deadline_ns, send, spark.prefixes)
+        return Rank(f"g{spark.index}r1", self.clock, deadline_ns, send, spark.prefixes)
 
     def _join(self) -> None:
         """Channels between all processes, and the draft source of every group."""
@@ -168,7 +168,7 @@ class World:
             nemesis.down.append([self._down(spark, worker.index, delay_us) for worker in self.workers])
             nemesis.to_rank.append(self._channel(("to_rank", group), RANK_DELAY_US, rank.receive))
             nemesis.from_rank.append(self._channel(("from_rank", group), RANK_DELAY_US, spark.hear))
-            spark.send_ranks = nemesis.to_rank[group].send
+            spark.leader.send = nemesis.to_rank[group].send
             spark.on_resolved = self._resolved_by(spark, rank)
             spark.on_refused = nemesis.quarantined
             spark.clients = [self._client(spark, worker) for worker in self.workers]
@@ -180,7 +180,7 @@ class World:
 
         return self._channel(("up", group, worker.index), delay_us, sink)
 
-    def _down(self, spark: Spark, worker: int, delay_us: tuple[int, int]) -> Channel:
+    def _down(self, spark: Host, worker: int, delay_us: tuple[int, int]) -> Channel:
         def sink(frames: list[bytes], fault: Fault | None) -> None:
             spark.receive(worker, frames, fault)
 
@@ -193,7 +193,7 @@ class World:
         for session in tainted_sessions(frame):
             self.ledger.taint(session)
 
-    def _client(self, spark: Spark, worker: ToyWorker) -> SimClient:
+    def _client(self, spark: Host, worker: ToyWorker) -> SimClient:
         channel = self.nemesis.up[spark.index][worker.index]
 
         def send(frames: list[bytes]) -> bool:
@@ -208,7 +208,7 @@ class World:
         rng = self._branch("client", spark.index, worker.index)
         return SimClient(send, self.clock.after, spark.wake, refusals, self.ledger, rng, bool(self.program))
 
-    def _source(self, spark: Spark) -> DraftPool:
+    def _source(self, spark: Host) -> DraftPool:
         parameters = self._parameters(spark.index + 1)
         members = [
             Member(f"w{worker}", parameters, self.options.deadline_ms, partial(_same, client))
@@ -230,29 +230,29 @@ class World:
         for worker in self.workers:
             worker.watch = watch
         for spark, rank in zip(self.sparks, self.ranks, strict=True):
-            spark.watch = watch
+            spark.leader.watch = watch
+            spark.traffic.on_ended.append(watch.ended)
             rank.on_applied = self._applied_by(spark.name, watch)
             for client in spark.clients:
                 assert client.staging_of is not None
                 spark.looks.append(watch.verifier(client.staging_of, f"{spark.name}>{len(spark.looks)}"))
 
     @staticmethod
-    def _applied_by(name: str, watch: ModelWatch) -> Callable[[int, Decision], None]:
-        def tell(flight: int, one: Decision) -> None:
-            watch.applied(f"{name}f{flight}", 1, one.group_epoch, one.sequence, one.digest)
+    def _applied_by(name: str, watch: ModelWatch) -> Callable[[Decision], None]:
+        def tell(one: Decision) -> None:
+            watch.applied(name, 1, one.group_epoch, one.sequence, one.digest)
 
         return tell
 
-    def _resolved_by(self, spark: Spark, rank: Rank) -> Callable[[Flight, Decision], None]:
+    def _resolved_by(self, spark: Host, rank: Rank) -> Callable[[Decision], None]:
         """Check, at every resolved step, that the other rank stands where this one does."""
 
-        def check(flight: Flight, decision: Decision) -> None:
-            if rank.followers[flight.index].group_epoch != decision.group_epoch:
+        def check(decision: Decision) -> None:
+            if rank.follower.group_epoch != decision.group_epoch:
                 return  # it was restarted meanwhile, and knows nothing
-            texts = rank.texts[flight.index]
+            texts = spark.prefixes()
             for item in decision.items:
-                session = spark.sessions.get(item.slot)
-                if session is not None and session.number == item.session and texts.get(item.session) != session.tokens:
+                if item.session in texts and rank.texts.get(item.session) != texts[item.session]:
                     self.ledger.violate(
                         "half_commits", f"session {item.session} round {item.round}: the ranks hold different tokens"
                     )
@@ -329,11 +329,8 @@ class World:
     def _quiesce(self) -> None:
         """End all requests, let everything arrive, and look for what is left."""
         for spark in self.sparks:
-            spark.closing = True
-        self._run_for(SETTLE_MS * MS)
-        for spark in self.sparks:
-            spark.end()
-        self._run_for(SETTLE_MS * MS)
+            spark.traffic.closing = True
+        self._run_for(2 * SETTLE_MS * MS)
         self._check_leaks(self._orphans())
         if self.ledger.violations or not any(worker.open_slots for worker in self.workers):
             return
@@ -374,7 +371,7 @@ class World:
             if channel.unaccounted:
                 self.ledger.violate("leaked", f"a channel has lost track of {channel.unaccounted} frames")
 
-    def _held_by(self, spark: Spark) -> list[str]:
+    def _held_by(self, spark: Host) -> list[str]:
         found = []
         for client in spark.clients:
             connection = client.staging_of
@@ -385,14 +382,19 @@ class World:
             slots = [slot.index for slot in connection._slots if slot.state is not SlotState.FREE]
             found += [f"staging block {lease.state.value} for {lease.key}" for lease in busy]
             found += [f"slots {slots} are open"] if slots else []
-        found += [f"a round waits for {f.round.waiting}" for f in spark.flights if f.round is not None]
+        found += [f"request {name} has not ended" for name in spark.traffic.open]
+        found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.under_way]
+        if sorted(spark.engine.scheduler.free) != list(range(self.options.slots)):
+            found.append(f"the engine's free slots are {spark.engine.scheduler.free}")
+        if missing := spark.asked - spark.proposals - spark.discards.total() - spark.source.discards.total():
+            found.append(f"{missing} proposals were asked for, and neither consumed nor counted as discarded")
         return found
 
     def _result(self) -> Result:
         target_only: Counter[str] = Counter()
         discards: Counter[str] = Counter()
         for spark in self.sparks:
-            target_only += spark.target_only
+            target_only += spark.target_only + Counter(first_token=spark.traffic.first_tokens)
             discards += spark.discards
         proposals = sum(spark.proposals for spark in self.sparks)
         return Result(

@@ -24,6 +24,10 @@ class Batch:
     def decode_rows(self) -> int:
         return sum(width(proposal) for _, proposal in self.decoding)
 
+    def completing(self) -> list[Sequence]:
+        """Requests whose chunk is the last of their prompt: they sample their first token."""
+        return [sequence for sequence, chunk in self.prefilling if sequence.computed + chunk == sequence.prompt_length]
+
     def segments(self) -> list[Segment]:
         """The rows of the forward pass."""
         segments = []

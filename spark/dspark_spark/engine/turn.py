@@ -64,10 +64,9 @@ class Turn:
             judged = None if sequence.slot in self.vetoed else proposal
             self._decide(Outcome(sequence, judged, taps[row:end]), logits[row : row + width(judged)], method)
             row = end
-        for sequence, chunk in self.batch.prefilling:
-            if sequence.computed + chunk == sequence.prompt_length:
-                self._decide(Outcome(sequence, None, None), logits[row : row + 1], method)
-                row += 1
+        for sequence in self.batch.completing():
+            self._decide(Outcome(sequence, None, None), logits[row : row + 1], method)
+            row += 1
 
     def _decide(self, outcome: Outcome, logits: Logits, method: RejectionMethod) -> None:
         try:

@@ -29,9 +29,12 @@ CAUGHT = {
     "context-gap": (0, "drop,reorder", "wrong_context"),
     "no-audit": (0, "lie", "corrupt_accepted"),
     "no-quarantine": (0, "lie", "quarantined_used"),
+    "rejected-taps": (0, "drop", "wrong_context"),
+    "abandoned-chunk": (0, "rank_restart", "wrong_context"),
+    "waiting-stays": (0, "drop", "wrong_tokens"),
     "half-commit": (0, "rank_delay", "half_commits"),
     "repeated-decision": (0, "rank_duplicate,rank_delay", "half_commits"),
-    "stale-confirmation": (0, "rank_duplicate,rank_delay", "half_commits"),
+    "stale-confirmation": (4, "rank_duplicate,rank_delay", "half_commits"),
     "ignored-veto": (0, "rank_drop,rank_reorder", "half_commits"),
 }
 """World, kinds of faults, violations: a world of the seed that shows the bug, in 300 rounds of that kind of faults."""
@@ -52,10 +55,10 @@ def test_a_planted_bug_is_caught(name: str) -> None:
 
 def test_a_plant_is_gone_after_its_context() -> None:
     kinds = ("corrupt",)
-    clean = World(SEED, 0, 60, kinds=kinds).run()
+    clean = World(2, 0, 60, kinds=kinds).run()
     with plants.planted("no-body-checksum"):
-        assert World(SEED, 0, 60, kinds=kinds).run().violations
-    assert World(SEED, 0, 60, kinds=kinds).run().trace_hash == clean.trace_hash
+        assert World(2, 0, 60, kinds=kinds).run().violations
+    assert World(2, 0, 60, kinds=kinds).run().trace_hash == clean.trace_hash
     assert clean.violations == []
 
 

@@ -19,7 +19,7 @@ FINDINGS = json.loads((Path(__file__).parent / "seeds.json").read_text("utf-8"))
 
 
 def test_without_faults_nothing_is_discarded_and_almost_everything_is_drafted() -> None:
-    for number in (1, 5):
+    for number in (2, 5):
         result = World(SEED, number, 300, []).run()
         assert result.violations == []
         assert result.rounds >= 300

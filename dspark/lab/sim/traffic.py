@@ -1,0 +1,113 @@
+"""The users of one engine: they submit requests, leave at any time, and show every delta to the oracle."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+from dspark.lab.sim.ledger import Ledger
+from dspark.lab.sim.options import Options
+from dspark.lab.sim.oracle import Consumed, Oracle
+from dspark.lab.sim.trace import Trace
+from dspark_proto import Lane
+from dspark_spark.engine.api import FINISH_ABORT, FINISH_LENGTH, Delta, GenerateRequest, SamplingParams
+from dspark_spark.engine.events import Cancel, Event, Submit
+from dspark_spark.engine.sequence import Sequence
+
+_LANES = ("ratio",) * 8 + ("match", "greedy")
+
+
+def session_of(sequence: Sequence) -> int:
+    assert sequence.lease is not None
+    return sequence.lease.session
+
+
+class Traffic:
+    """Keeps one request more under way than the engine has slots, so that one waits.
+
+    open: ids of the requests that have not ended, each with its sequence once it has a slot. consumed: by slot, the
+    proposals behind the deltas that are about to come. on_ended: told of every session that ends.
+    """
+
+    def __init__(self, rng: Random, options: Options, oracle: Oracle, ledger: Ledger, trace: Trace) -> None:
+        self.open: dict[str, Sequence | None] = {}
+        self.consumed: dict[int, Consumed] = {}
+        self.closing = False
+        self.first_tokens = 0
+        self.on_ended: list[Callable[[int], None]] = [oracle.closed, ledger.forget]
+        self._rng, self._options, self._oracle, self._ledger, self._trace = rng, options, oracle, ledger, trace
+        self._sessions: dict[int, int] = {}
+        self._cancelled: set[str] = set()
+        self._count = 0
+
+    def events(self) -> list[Event]:
+        """What users have done since the last turn. When the world closes they all leave."""
+        if self.closing:
+            return [self._cancel(name) for name in self.open]
+        events: list[Event] = [self._submit() for _ in range(self._options.slots + 1 - len(self.open))]
+        if self._rng.randrange(1000) < self._options.abort_permille:
+            events.append(self._cancel(self._rng.choice(list(self.open))))
+        return events
+
+    def admitted(self, running: list[Sequence]) -> None:
+        """Tell the oracle of requests that have got a slot, as their users wrote them."""
+        for sequence in running:
+            request = sequence.request
+            if self.open[request.request_id] is None:
+                assert request.params.seed is not None
+                self.open[request.request_id] = sequence
+                session = self._sessions[sequence.slot] = session_of(sequence)
+                self._oracle.opened(session, request.params.seed, Lane[request.lane.upper()], request.prompt_ids)
+                self._trace.emit("open", sequence.slot, session)
+
+    def attend(self, slot: int, cached: list[int]) -> int:
+        """The slot's session. What the target's cache holds before a segment must be committed tokens."""
+        session = self._sessions[slot]
+        committed = self._oracle.sessions.get(session)
+        if committed is None or cached != committed.tokens[: len(cached)]:
+            self._ledger.violate("wrong_context", f"session {session}: the target attends to {cached}")
+        return session
+
+    def _submit(self) -> Submit:
+        rng, options = self._rng, self._options
+        self._count += 1
+        name, lane = str(self._count), rng.choice(_LANES)
+        prompt = tuple(rng.randrange(options.vocab) for _ in range(rng.randint(1, options.prompt_max)))
+        params = SamplingParams(
+            temperature=0.0 if lane == "greedy" else 1.0,
+            seed=rng.getrandbits(64) - (1 << 63),
+            max_tokens=rng.randint(2, options.tokens_max),
+        )
+        request = GenerateRequest(name, prompt, params, lane=lane)
+        self.open[name] = None
+        return Submit(request, partial(self._receive, request, []))
+
+    def _cancel(self, name: str) -> Cancel:
+        self._trace.emit("abort", name)
+        self._cancelled.add(name)
+        return Cancel(name)
+
+    def _receive(self, request: GenerateRequest, answer: list[int], delta: Delta) -> None:
+        name = request.request_id
+        sequence = self.open[name]
+        if delta.token_ids:
+            assert sequence is not None
+            self.first_tokens += not answer
+            answer += delta.token_ids
+            self._judge(sequence, list(delta.token_ids))
+        complete = len(answer) >= request.params.max_tokens
+        due = FINISH_ABORT if name in self._cancelled else FINISH_LENGTH if complete else None
+        if delta.finish_reason != due:
+            self._ledger.violate("wrong_tokens", f"request {name}: finish_reason {due} was due, not {delta}")
+        if delta.finish_reason is not None:
+            del self.open[name]
+            if sequence is not None:
+                for tell in self.on_ended:
+                    tell(session_of(sequence))
+
+    def _judge(self, sequence: Sequence, run: list[int]) -> None:
+        session, consumed = session_of(sequence), self.consumed.get(sequence.slot)
+        self._ledger.rounds += 1
+        self._oracle.judge(session, sequence.round, consumed, run)
+        self._trace.emit("commit", session, sequence.round, len(run) - 1, run[-1], int(consumed is not None))
