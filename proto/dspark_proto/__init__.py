@@ -1,8 +1,42 @@
-"""The dspark v2 wire protocol: sans-IO core.
+"""The dspark v2 wire protocol, whose standard is ``proto/SPEC.md``. Everything public is re-exported here.
 
-``VerifierConnection`` (Spark side) and ``DrafterConnection`` (worker side) turn received bytes and a time
-into events, and calls into frames to send; sockets, clocks and threads belong to the caller (see
-``dspark_proto.transports``). The standard is ``proto/SPEC.md``. Everything public is re-exported here.
+How it works
+------------
+A *verifier* runs the target model and asks a *drafter* for guesses at the next tokens. Each keeps one object per
+connection: ``VerifierConnection`` and ``DrafterConnection``. These do no I/O. Their owner calls a method and sends the
+frame that it returns, gives every arriving frame to ``receive``, calls ``expire`` when ``next_deadline_ns`` has come,
+acts on the events that those two return, and sends ``frames_to_send``. Sockets (``transports``), threads and the clock
+are the owner's, so a server, the simulator and the model checker all run the same code.
+
+One request, from the first frame to the last::
+
+    verifier                                    drafter
+    hello()          --- HELLO ------------>    HelloReceived
+    Accepted         <-- ACCEPT ------------    accept()          both allocate their memory for replies
+    open()           --- OPEN ------------->    SlotOpened        the request holds a slot
+    context()        --- CONTEXT ---------->    ContextArrived    the target's hidden states (taps) of the prompt
+    step()           --- STEP ------------->    StepArrived       a round starts, and reports on the one before
+    ProposalReady    <-- ROW, COMPLETION ---    reply()           drafts, and the rows they were drawn from
+    close()          --- CLOSE ------------>    SlotClosed
+
+The frames of a round carry its *key*: slot, generation and round number. The verifier never waits for the drafter to
+agree that a round is over. When a deadline passes or a request is cancelled it raises the slot's generation, and drops
+whatever still comes with the old key after reading only the prefix. A reply lands in a block of staging that was leased
+for its key, and becomes a ``ProposalReady`` only when all of it is there and checked. So a frame that is late, repeated
+or damaged can cost a proposal, but does not become one.
+
+A connection hands its work to parts, which have the same names in ``verifier/`` and ``drafter/``:
+
+- ``handshake``: HELLO to ACCEPT or REJECT, with the proof of a shared secret.
+- ``slot_table``: who holds which slot, in which generation.
+- ``rounds``: STEP to COMMIT. The verifier keeps its staging in ``leases``; the drafter answers in ``replies``.
+- ``credit``: CONTEXT, and the window that keeps a long prompt from flooding the drafter.
+- ``liveness``: heartbeats, and when the peer counts as gone.
+
+The parts share one ``ConnectionState`` (state, terms, counters, outbox), and none of them calls the connection. The
+legal moves are tables in ``states``. Both sides apply the same rules from ``slots``: a call that breaks one raises
+``LocalProtocolError`` and changes nothing, and a frame that breaks one is counted and never raises. Below all this,
+``messages``, ``frame`` and ``rows`` turn values into bytes and back.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ so what a frame that is refused leaves there harms nobody. Invariants: a transpo
 until that frame is whole it hands out no other and asks about no other; so whatever the connection gets next, the frame
 itself or the first one of a new stream, confirms that nothing is written any more. A round that dies before that leaves
 its block quarantined until then. Spec: SPEC.md, sections "Staging and leases" and "Plain TCP mapping". Called by
-``verifier_inbox``, and by the transport for the types; checks nothing of what was written.
+``verifier``, and by the transport for the types; checks nothing of what was written.
 """
 
 from __future__ import annotations

@@ -108,8 +108,7 @@ SLOT: Final[Table[SlotState]] = {
     },
     _S.DORMANT: {"reset": _S.READY, "cancel": _S.DORMANT, "close": _S.FREE},
 }
-"""Both sides keep this table per slot. "step" in AWAITING is the identical retry; "discard" and "fail" end a
-round
+"""Both sides keep this table per slot. "step" in AWAITING is the identical retry; "discard" and "fail" end a round
 whose reply was refused: after "discard" the slot goes on, after "fail" only RESET or CLOSE revive it."""
 
 _T: TypeAlias = MessageType

@@ -15,10 +15,10 @@ from dspark.lab.model_check.checks import CHECKS
 from dspark.lab.model_check.explore import Numbers, Report, Step, bits, explore
 from dspark.lab.model_check.slot_ledger import SlotLedger
 from dspark.lab.model_check.two_rank_commit import TwoRankCommit
+from dspark.lab.sim import plants
 from dspark_proto import Cause, DrafterConnection, StepItem, VerifierConnection
 from dspark_proto.events import ProposalReady, VerifierEvent
-from dspark_proto.prefix import Key, Prefix
-from dspark_proto.slots import DrafterSlot, VerifierSlot
+from dspark_proto.prefix import Key
 from dspark_proto.staging import LeaseState
 from dspark_proto.states import SlotState
 from dspark_spark.ranks.agreement import (
@@ -26,7 +26,6 @@ from dspark_spark.ranks.agreement import (
     Decision,
     Down,
     FollowerState,
-    PlanItem,
     ProposalCopy,
     RankFollower,
     RankLeader,
@@ -123,37 +122,12 @@ def test_a_report_does_not_depend_on_the_process() -> None:
 # Bugs planted in the connections
 
 
-class NoGenerationCheck(VerifierConnection):
-    """A reply is taken for any generation."""
-
-    def _admit(self, prefix: Prefix) -> VerifierSlot:
-        return super()._admit(replace(prefix, generation=self._slots[prefix.slot].generation))
-
-
-class NoBumpAtTheDeadline(VerifierConnection):
-    """A dead round leaves its generation alive."""
-
-    def _kill_generation(self, slot: VerifierSlot) -> None:
-        slot.move("fail", "slot")
-        slot.begin(slot.generation, 0)
-        self._drop_lease(slot)
-
-
-class NoQuarantine(VerifierConnection):
-    """The memory of a dead round is free at once, though a transport still writes."""
-
-    def _drop_lease(self, slot: VerifierSlot) -> None:
-        if slot.lease is not None and slot.lease.state is LeaseState.LEASED:
-            slot.lease.abandon()
-        slot.lease = None
-
-
 class QuarantineEndsWithTheReset(VerifierConnection):
     """A reset is taken for the transport's confirmation."""
 
     def reset(self, slot: int, cause: Cause, context_start: int = 0, start_digest: bytes = bytes(8)) -> memoryview:
         frame = super().reset(slot, cause, context_start, start_digest)
-        for lease in self._pool().leases:
+        for lease in self._leases.pool().leases:
             if lease.state is LeaseState.QUARANTINED:
                 lease.lift()
         return frame
@@ -214,17 +188,6 @@ class GenerationsStartAgain(VerifierConnection):
         return frame
 
 
-class DrawAgain(DrafterConnection):
-    """A repeated STEP is drafted again under its used key."""
-
-    def _take_item(self, item: StepItem, body: Any) -> StepItem | None:
-        slot = self._slots[item.slot]
-        if slot.replied and slot.item == item and slot.generation == item.generation:
-            slot.state, slot.replied = SlotState.AWAITING, False
-            return item
-        return super()._take_item(item, body)
-
-
 class AnswerTheDead(DrafterConnection):
     """Work for a dead round is sent as the answer to the present one."""
 
@@ -237,9 +200,10 @@ class AnswerTheDead(DrafterConnection):
 class OldResets(DrafterConnection):
     """The worker takes messages that start a generation in any order."""
 
-    def _admit(self, prefix: Prefix) -> DrafterSlot:
-        slot = self._slots[prefix.slot]
-        return slot if slot.state is not SlotState.FREE else super()._admit(prefix)
+    def __init__(self, parameters: Any) -> None:
+        super().__init__(parameters)
+        slots, admit = self._slots, self._slots.admit
+        slots.admit = lambda prefix: admit(prefix) if slots[prefix.slot].state is SlotState.FREE else slots[prefix.slot]
 
 
 ABA: dict[str, Any] = {"generations": 3, "rounds": 1, "without": ("CANCEL", "CLOSE", "fail", "COMMIT")}
@@ -251,9 +215,6 @@ RECONNECT: dict[str, Any] = {"generations": 2, "rounds": 1, "reconnects": 1, "wi
 @pytest.mark.parametrize(
     ("planted", "bounds", "broken", "steps"),
     [
-        (NoGenerationCheck, ABA, "a stale reply", 9),
-        (NoBumpAtTheDeadline, ALL, "the generation stays 1", 3),
-        (NoQuarantine, ALL, "a write into memory that is free", 3),
         (QuarantineEndsWithTheReset, ABA, "a write into memory that is free", 3),
         (QuarantineForEver, ALL, "no way home from here", 3),
         (MemoryFreeOnAcceptance, ALL, "a consumer of memory that is free", 7),
@@ -261,7 +222,6 @@ RECONNECT: dict[str, Any] = {"generations": 2, "rounds": 1, "reconnects": 1, "wi
         (TwoRoundsAtOnce, ROUNDS, "a second unresolved round", 3),
         (CancelKeepsTheGeneration, ALL, "the generation stays 1", 2),
         (GenerationsStartAgain, RECONNECT, "the generation stays 1", 2),
-        (DrawAgain, ALL, "the slot is at generation 1, round 1", 6),
         (AnswerTheDead, ABA, "a stale reply", 11),
         (OldResets, ABA, "the generation stays", 6),
     ],
@@ -274,16 +234,6 @@ def test_a_bug_in_a_connection_is_found(planted: type, bounds: dict[str, Any], b
 
 
 # Bugs planted in the ranks
-
-
-class EmitOnDecision(RankLeader):
-    """A step counts as resolved when it has been decided."""
-
-    def decide(self, items: Any, now_ns: int) -> Turn:
-        turn = RankLeader.decide(self, items, now_ns)
-        self._move("resolve")
-        assert isinstance(self.question, Decision)
-        return Turn(turn.messages, resolved=self.question)
 
 
 class EmitOnTheFirstAnswer(RankLeader):
@@ -323,16 +273,6 @@ class AckBeforeApply(RankFollower):
         return Turn(self._confirm().messages, apply=turn.apply) if turn.apply else turn
 
 
-class ApplyAgain(RankFollower):
-    """A repeated decision is committed again."""
-
-    def _take_decision(self, decision: Decision) -> Turn:
-        if self.decision == decision and self.state is FollowerState.READY:
-            self.state = FollowerState.APPLYING
-            return Turn(apply=decision)
-        return RankFollower._take_decision(self, decision)
-
-
 class OldEpochsCount(RankFollower):
     """A decision is obeyed whatever its epoch and plan are."""
 
@@ -351,13 +291,6 @@ class GapsAreSkipped(RankFollower):
         return RankFollower._take_plan(self, plan, now_ns)
 
 
-class NothingIsCompared(RankFollower):
-    """A proposal is taken to be the planned one."""
-
-    def _holds(self, item: PlanItem) -> bool:
-        return True
-
-
 class CopiesChange(RankFollower):
     """What a plan was compared with may be replaced before the commit."""
 
@@ -374,20 +307,39 @@ TWO_EPOCHS: dict[str, Any] = {"steps": 1, "drafts": False}
 @pytest.mark.parametrize(
     ("planted", "bounds", "broken", "steps"),
     [
-        (EmitOnDecision, ONE, "a half commit", 7),
         (EmitOnTheFirstAnswer, ONE | {"ranks": 3, "restarts": 0}, "a half commit", 14),
         (SilenceIsConsent, ONE, "a half commit", 8),
         (Patience, TWO_EPOCHS, "no way home from here", 7),
         (AckBeforeApply, ONE, "a half commit", 9),
-        (ApplyAgain, ONE, "commits step 1 after step 1", 11),
         (OldEpochsCount, TWO_EPOCHS, "commits another step's decision", 14),
         (GapsAreSkipped, TWO_STEPS, "commits step 2 after step 0", 18),
-        (NothingIsCompared, ONE, "drafts that it does not hold", 9),
         (CopiesChange, ONE, "drafts that it does not hold", 12),
     ],
 )
 def test_a_bug_in_the_ranks_is_found(planted: type, bounds: dict[str, Any], broken: str, steps: int) -> None:
     role = "leader" if issubclass(planted, RankLeader) else "follower"
     report = explore(TwoRankCommit(**bounds, **{role: planted}))
+    assert broken in report.broken, str(report)
+    assert len(report.trace) == steps, str(report)
+
+
+# Bugs of the gallery, which the simulator must find too
+
+
+@pytest.mark.parametrize(
+    ("name", "model", "bounds", "broken", "steps"),
+    [
+        ("no-generation-check", SlotLedger, ABA, "a stale reply", 9),
+        ("late-generation", SlotLedger, ALL, "the generation stays 1", 3),
+        ("early-reuse", SlotLedger, ALL, "a write into memory that is free", 3),
+        ("redraw", SlotLedger, ALL, "the slot is at generation 1, round 1", 6),
+        ("half-commit", TwoRankCommit, ONE, "a half commit", 7),
+        ("repeated-decision", TwoRankCommit, ONE, "commits step 1 after step 1", 11),
+        ("ignored-veto", TwoRankCommit, ONE, "drafts that it does not hold", 9),
+    ],
+)
+def test_a_bug_of_the_gallery_is_found(name: str, model: type, bounds: dict[str, Any], broken: str, steps: int) -> None:
+    with plants.planted(name):
+        report = explore(model(**bounds))
     assert broken in report.broken, str(report)
     assert len(report.trace) == steps, str(report)

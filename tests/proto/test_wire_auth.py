@@ -91,7 +91,7 @@ def refused(pair: Pair, message: Hello) -> Reject:
     assert isinstance(reject, Reject)
     assert (reject.field, reject.drafter_value, reject.verifier_value) == ("HELLO.auth", "", "")
     assert pair.drafter.negotiated is None
-    assert pair.drafter._slots == ()
+    assert len(pair.drafter._slots) == 0
     return reject
 
 
@@ -181,7 +181,7 @@ def test_a_wrong_secret_is_refused_in_constant_text() -> None:
     assert received.code is ErrorCode.AUTH_FAILED
     assert pair.down(pair.drafter.reject()) == [Rejected(ErrorCode.AUTH_FAILED, "HELLO.auth", "", "")]
     assert counted(pair.drafter.counters) == {"auth_failed": 1}
-    assert pair.drafter._slots == ()
+    assert len(pair.drafter._slots) == 0
 
 
 def test_another_binding_is_another_proof() -> None:
@@ -279,7 +279,7 @@ def test_a_flood_of_hellos_holds_one_nonce_and_sends_no_more_than_it_gets() -> N
         sent += len(frame)
     answers = pair.drafter.frames_to_send()
     assert sum(map(len, answers)) <= sent
-    assert pair.drafter._slots == ()
+    assert len(pair.drafter._slots) == 0
     assert pair.drafter.state is DrafterState.CHALLENGED
     # Only the last challenge counts: a proof for an earlier one is void.
     authentication = pair.verifier.parameters.authentication

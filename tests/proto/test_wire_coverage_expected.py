@@ -124,7 +124,7 @@ def test_rows_cut_into_other_frames_are_taken_too() -> None:
 def test_what_is_expected_changes_with_layout_session_and_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every reply of our worker is compared, and none is decoded: whatever came before it in the slot."""
     pair = connect()
-    monkeypatch.setattr("dspark_proto.verifier_inbox.stage_rows", lambda *_: pytest.fail("a ROW was decoded"))
+    monkeypatch.setattr("dspark_proto.verifier.rounds.stage_rows", lambda *_: pytest.fail("a ROW was decoded"))
     round_ = 0
     for session, support in ((5, SupportPolicy.K32), (5, SupportPolicy.K16), (6, SupportPolicy.K16)):
         pair.open(session=session, support=support)
@@ -142,7 +142,7 @@ def test_another_worker_is_expected_under_its_own_epoch() -> None:
     assert not pair.down(row)
     slot = pair.verifier._slots[0]
     assert slot.expected is not None
-    layout = pair.verifier._layout(5, SupportPolicy.K32)
+    layout = pair.verifier._shared.layout(5, SupportPolicy.K32)
     assert slot.expected.belongs_to(layout, SESSION, 200)
     assert not slot.expected.belongs_to(layout, SESSION, 201)
     assert not slot.expected.belongs_to(layout, SESSION + 1, 200)
@@ -154,7 +154,7 @@ def test_nothing_is_staged_for_places_that_do_not_fit() -> None:
     _, (row, _) = asked()
     frame = decode_frame(row)
     assert isinstance(frame.message, Row)
-    expected = ExpectedRows(asked()[0].verifier._layout(5, SupportPolicy.K32), SESSION, 200, Checksum.XXH3_64)
+    expected = ExpectedRows(asked()[0].verifier._shared.layout(5, SupportPolicy.K32), SESSION, 200, Checksum.XXH3_64)
     control, places, _ = expected._rows[0]
     out = bytearray(5 * (16 + 8 * 32))
     assert codec.stage_expected(row, control, places, out)

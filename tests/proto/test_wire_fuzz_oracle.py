@@ -305,7 +305,7 @@ def hurts_another(connection: Any, frame: bytes, events: Any) -> Any:
 
 def chatters(connection: Any, frame: bytes, events: Any) -> Any:
     if frame == PING:
-        connection._outbox.extend([memoryview(PING)] * 100)
+        connection._shared.outbox.extend([memoryview(PING)] * 100)
     return events
 
 
@@ -351,7 +351,7 @@ def test_an_answer_to_an_error_is_seen() -> None:
 
     def answers(connection: Any, frame: bytes, events: Any) -> Any:
         if frame == error:
-            connection._outbox.append(memoryview(PING))
+            connection._shared.outbox.append(memoryview(PING))
         return events
 
     assert escape_of(error) == ""
@@ -382,7 +382,7 @@ def test_time_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_leaked_staging_block_is_seen() -> None:
     def leaks(connection: Any, frame: bytes, events: Any) -> Any:
         if frame == PING:
-            connection._drop_lease = lambda slot: setattr(slot, "lease", None)
+            connection._leases.drop = lambda slot: setattr(slot, "lease", None)
         return events
 
     assert escape_of(PING, to=Side.VERIFIER) == ""

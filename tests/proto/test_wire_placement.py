@@ -80,8 +80,8 @@ def test_a_placed_frame_has_the_bytes_and_the_length_of_the_frame(pair: Pair) ->
 
 def test_rows_are_staged_without_a_copy(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     (*rows, completion), arrays = large_reply(pair)
-    monkeypatch.setattr("dspark_proto.verifier_inbox.stage_rows", None)
-    monkeypatch.setattr("dspark_proto.verifier_inbox.VerifierInbox._takes_expected_rows", None)
+    monkeypatch.setattr("dspark_proto.verifier.rounds.stage_rows", None)
+    monkeypatch.setattr("dspark_proto.verifier.rounds.Rounds._takes_expected_rows", None)
     assert [event for row in rows for event in placed(pair, row)] == []
     (ready,) = pair.down(completion)
     assert isinstance(ready, ProposalReady)
@@ -323,7 +323,7 @@ def test_a_record_out_of_range_is_refused_however_it_came(
 ) -> None:
     """The worker's vocabulary seems to be larger than what was agreed on."""
     (*rows, completion), _ = large_reply(pair)
-    pair.verifier.negotiated = replace(pair.verifier._terms(), vocab_size=5)
+    pair.verifier.negotiated = replace(pair.verifier._shared.terms(), vocab_size=5)
     for row in rows:
         assert deliver(pair, row) == []
     (failed,) = pair.down(completion)
@@ -369,7 +369,7 @@ def test_a_frame_that_is_not_where_it_belongs_lacks_its_body(pair: Pair, fault: 
     if fault == "other memory":
         frame = PlacedFrame(frame.head, memoryview(bytearray(memory)))
     elif fault == "not asked":
-        pair.verifier._write = None
+        pair.verifier._leases.write = None
     else:
         frame = PlacedFrame(memoryview(bytes(rebuilt(bytearray(first), first_row=2)))[: len(frame.head)], memory)
     (failed,) = pair.verifier.receive(frame, 0)
@@ -465,7 +465,7 @@ def test_an_end_does_not_free_what_was_confirmed_and_leased_again(pair: Pair) ->
     (first, *_), _ = large_reply(pair)
     memory = pair.verifier.place(prefix_of(first))
     assert memory is not None
-    pair.verifier._direct_receive = True
+    pair.verifier._leases.direct_receive = True
     late(pair)
     pair.verifier.cancel_confirmed(Key(0, 1, 1))
     large_reply(pair)

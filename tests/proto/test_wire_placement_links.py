@@ -108,8 +108,8 @@ def ends(request: pytest.FixtureRequest, keys: Keys) -> Iterator[Ends]:
 
 @pytest.mark.parametrize("ends", PLACING, indirect=True, ids=lambda kind: kind.name)
 def test_q_is_received_where_it_stays(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_proto.verifier_inbox.stage_rows", None)
-    monkeypatch.setattr("dspark_proto.verifier_inbox.VerifierInbox._takes_expected_rows", None)
+    monkeypatch.setattr("dspark_proto.verifier.rounds.stage_rows", None)
+    monkeypatch.setattr("dspark_proto.verifier.rounds.Rounds._takes_expected_rows", None)
     ends.connect()
     for round_ in (1, 2, 3):
         ready = ends.round(round_)
@@ -148,7 +148,7 @@ def test_a_link_that_breaks_inside_a_row_costs_the_round_and_no_block(
     for round_ in (1, 2):
         monkeypatch.setattr(ends, "answer", lambda frames: answer([bytes(frames[0])[:500_000]]))
         ends.send(verifier.step([ends.pair.item(1)], ends.pair.now_ns))
-        wait_until(lambda: ends.turn() is None or verifier._write is not None)
+        wait_until(lambda: ends.turn() is None or verifier._leases.write is not None)
         drop(ends)
         monkeypatch.setattr(ends, "answer", answer)
         ends.pair.drafter = DrafterConnection(offers(200 + round_, LARGE))
@@ -182,7 +182,7 @@ def test_a_row_that_stops_half_way_is_late_and_its_memory_waits(ends: Ends, monk
     stream += [sent[0][:500_000]]
     raw = next(iter(ends.server._peers.values())).stream  # type: ignore[attr-defined]
     assert raw.send(stream, 1000)
-    wait_until(lambda: ends.turn() is None or verifier._write is not None)
+    wait_until(lambda: ends.turn() is None or verifier._leases.write is not None)
     verifier.expire(ends.pair.now_ns + 2000 * MS)
     assert verifier.staging.count(LeaseState.QUARANTINED) == 1
     assert verifier.staging.count(LeaseState.FREE) == 3

@@ -11,7 +11,7 @@ import pytest
 
 from dspark_proto import limits, registry
 from dspark_proto.canonical import ARRAY_LENGTH_MAX
-from dspark_proto.drafter_sessions import _SILENT
+from dspark_proto.drafter.slot_table import _SILENT
 from dspark_proto.frame import MESSAGES
 from dspark_proto.prefix import MAGIC, MAJOR, MINOR
 from dspark_proto.states import DRAFTER_RECEIVES, VERIFIER_RECEIVES

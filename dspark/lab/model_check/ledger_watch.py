@@ -157,13 +157,13 @@ class DrafterWatch:
     def events(self) -> list[Event]:
         """What has happened since the last call."""
         found: list[Event] = []
-        if self._connection._slots is not self._source:
+        if self._connection._slots.slots is not self._source:
             found += [
                 Event(Kind.RETIRED, self._place, watch.slot.index, watch.generation)
                 for watch in self._slots
                 if watch.state is not _FREE
             ]
-            self._source = self._connection._slots
+            self._source = self._connection._slots.slots
             self._slots = [_SlotWatch(slot) for slot in self._source]
             terms = self._connection.negotiated
             if terms is not None:

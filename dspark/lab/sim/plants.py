@@ -11,18 +11,21 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
+import dspark_proto.connection_state as state_module
 import dspark_proto.frame as frame_module
-import dspark_proto.peer as peer_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
-from dspark_proto.drafter_sessions import DrafterSessions
+from dspark_proto.drafter import credit as drafter_credit
+from dspark_proto.drafter import rounds as drafter_rounds
+from dspark_proto.drafter import slot_table as drafter_slots
 from dspark_proto.limits import PREFIX_BYTES
-from dspark_proto.registry import MessageType
 from dspark_proto.staging import LeaseState, Staging
-from dspark_proto.verifier_inbox import VerifierInbox
+from dspark_proto.verifier import rounds as verifier_rounds
+from dspark_proto.verifier.leases import Leases
+from dspark_proto.verifier.slot_table import SlotTable
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
@@ -64,27 +67,27 @@ def _nothing(*_arguments: object) -> None:
 
 def _any_key(field: str) -> list[Change]:
     """The prefix's generation or round is whatever the slot has."""
-    admit = VerifierInbox._admit
+    admit = verifier_rounds.Rounds._admit
 
-    def lax(self: VerifierInbox, prefix: Any) -> Any:
-        if self.negotiated is None or prefix.slot >= self.negotiated.max_slots:
+    def lax(self: verifier_rounds.Rounds, prefix: Any) -> Any:
+        if self._shared.negotiated is None or prefix.slot >= self._shared.negotiated.max_slots:
             return admit(self, prefix)
-        slot = self._slots[prefix.slot]
+        slot = self._table[prefix.slot]
         return admit(self, replace(prefix, **{field: max(0, getattr(slot, field))}))
 
-    return [(VerifierInbox, "_admit", lax)]
+    return [(verifier_rounds.Rounds, "_admit", lax)]
 
 
 def _any_owner(field: str) -> list[Change]:
     """A reply's session or epoch is not looked at."""
-    check = VerifierInbox._check_reply_owner
+    check = verifier_rounds.Rounds._check_reply_owner
 
-    def lax(self: VerifierInbox, slot: Any, session: int, epoch: int) -> None:
-        if field == "epoch" and self.negotiated is not None:
-            epoch = self.negotiated.peer_epoch
+    def lax(self: verifier_rounds.Rounds, slot: Any, session: int, epoch: int) -> None:
+        if field == "epoch" and self._shared.negotiated is not None:
+            epoch = self._shared.negotiated.peer_epoch
         check(self, slot, slot.session if field == "session" else session, epoch)
 
-    return [(VerifierInbox, "_check_reply_owner", lax)]
+    return [(verifier_rounds.Rounds, "_check_reply_owner", lax)]
 
 
 def _any_digest() -> list[Change]:
@@ -117,9 +120,7 @@ def _any_reply_checksum() -> list[Change]:
         right = body_checksum(terms.checksum, slot.lease.block)
         return finish(slot, replace(completion, reply_checksum=right), terms)
 
-    import dspark_proto.verifier_inbox as inbox
-
-    return [(inbox, "finish_reply", lax)]
+    return [(verifier_rounds, "finish_reply", lax)]
 
 
 def _any_control() -> list[Change]:
@@ -129,22 +130,23 @@ def _any_control() -> list[Change]:
         right = crc32c(view[PREFIX_BYTES : PREFIX_BYTES + prefix.control_bytes])
         return decode(replace(prefix, control_crc=right), view, absent_bytes)
 
-    return [(peer_module, "decode_control", lax)]
+    return [(state_module, "decode_control", lax)]
 
 
 # Keys
 
 
 def _repeated_step() -> list[Change]:
-    take = DrafterSessions._take_item
+    take = drafter_rounds.Rounds._take_item
 
-    def redraw(self: DrafterSessions, item: StepItem, body: Any) -> Any:
-        slot = self._slot(item.slot)
+    def redraw(self: drafter_rounds.Rounds, item: StepItem, body: Any) -> Any:
+        slot = self._table.get(item.slot)
         if slot.item is not None and item.round == slot.round and slot.state is not SlotState.DORMANT:
             slot.state, slot.round, slot.context_end = SlotState.READY, item.round - 1, item.tap_first
+            slot.known_tokens = ()  # else the digest check, which has moved on, would refuse the STEP
         return take(self, item, body)
 
-    return [(DrafterSessions, "_take_item", redraw)]
+    return [(drafter_rounds.Rounds, "_take_item", redraw)]
 
 
 def _same_round() -> list[Change]:
@@ -166,12 +168,12 @@ def _no_round_in_key() -> list[Change]:
 
 
 def _early_reuse() -> list[Change]:
-    def drop(self: VerifierInbox, slot: Any) -> None:
+    def drop(self: Leases, slot: Any) -> None:
         lease, slot.lease = slot.lease, None
         if lease is not None and lease.state is LeaseState.LEASED:
             lease.abandon()
 
-    return [(VerifierInbox, "_drop_lease", drop)]
+    return [(Leases, "drop", drop)]
 
 
 def _shared_block() -> list[Change]:
@@ -188,19 +190,19 @@ def _shared_block() -> list[Change]:
 
 
 def _late_generation() -> list[Change]:
-    def kill(self: VerifierInbox, slot: Any) -> None:
+    def kill(self: SlotTable, slot: Any) -> None:
         slot.move("fail", "slot")
         slot.begin(slot.generation, 0)
-        self._drop_lease(slot)
+        self._leases.drop(slot)
 
-    return [(VerifierInbox, "_kill_generation", kill)]
+    return [(SlotTable, "kill_generation", kill)]
 
 
 def _leak_at_close() -> list[Change]:
-    def keep(_self: Any, _slot: Any, _prefix: Any, _message: Any, _view: Any) -> list[Any]:
+    def keep(_self: Any, _slot: Any, _prefix: Any, _message: Any) -> list[Any]:
         return []
 
-    return [(DrafterSessions._SLOT_HANDLERS, MessageType.CLOSE, keep)]  # type: ignore[list-item]
+    return [(drafter_slots.SlotTable, "on_close", keep)]
 
 
 def _unsent_close() -> list[Change]:
@@ -216,8 +218,6 @@ def _gap() -> list[Change]:
     def follow(slot: Any, first_position: int) -> None:
         slot.context_end = first_position
 
-    import dspark_proto.drafter_sessions as sessions
-
     check = slots_module.check_step
 
     def lax(slot: Any, item: Any, terms: Any) -> None:
@@ -225,9 +225,9 @@ def _gap() -> list[Change]:
         check(slot, item, terms)
 
     return [
-        (sessions, "check_context", follow),
-        (sessions, "check_step", lax),
-        (DrafterSessions, "_check_digest", staticmethod(_nothing)),
+        (drafter_credit, "check_context", follow),
+        (drafter_rounds, "check_step", lax),
+        (drafter_rounds.Rounds, "_check_digest", staticmethod(_nothing)),
     ]
 
 

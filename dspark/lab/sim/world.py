@@ -220,7 +220,7 @@ class World:
             connection = worker.link._connection
             client.staging_of = connection
             if self.options.direct:
-                connection._direct_receive = True
+                connection._leases.direct_receive = True
                 client.connection = connection
         return pool
 

@@ -336,7 +336,7 @@ class VerifierUnderTest(Remarks):
     @property
     def rows_sent(self) -> int:
         """CONTEXT rows of the connection."""
-        return self.book._rows_received
+        return self.book._credit.rows_received
 
     def grant(self) -> None:
         """Use up the context that has arrived, which grants credit."""
@@ -347,9 +347,9 @@ class VerifierUnderTest(Remarks):
         """Use up ``rows`` of the context that has arrived, or all; returns the total of credit, which is not told."""
         if self.left:
             raise Unsupported("patience without credit")
-        arrived = self.book._rows_received - self.book._rows_consumed
+        arrived = self.book._credit.rows_received - self.book._credit.rows_consumed
         self.book.context_consumed(arrived if rows is None else min(rows, arrived))
-        return self.book._credit_limit()
+        return self.book._credit.limit()
 
     def starve(self, rows: int) -> None:
         """Connect with a credit of ``rows``, grant no more, and let the verifier use it up."""
@@ -372,7 +372,7 @@ class VerifierUnderTest(Remarks):
         """From now on the books take any number of rows; the total that they tell is 2^40."""
         if self.left:
             raise Unsupported("patience without credit")
-        self.book._rows_consumed = 2**40 - self.book._terms().context_credit_rows
+        self.book._credit.rows_consumed = 2**40 - self.book._shared.terms().context_credit_rows
 
     def waiting(self) -> list[StepItem]:
         """Items that have not been answered."""

@@ -72,7 +72,7 @@ def credit(t: VerifierUnderTest) -> None:
             t.pump(100)
     except TimedOut:
         pass
-    rows = t.book._rows_received
+    rows = t.book._credit.rows_received
     if rows > 2:
         raise Unmet("at most 2 rows", f"{rows} rows")
     t.grants_credit = True
@@ -88,8 +88,8 @@ def foreign_grant(t: VerifierUnderTest) -> None:
     t.connect(context_credit_rows=1)
     t.say(Pong(t.epoch ^ 1, 0, 0, 1000))
     t.drain_frames(100)
-    if t.book._rows_received > 1:
-        raise Unmet("at most 1 row", f"{t.book._rows_received} rows")
+    if t.book._credit.rows_received > 1:
+        raise Unmet("at most 1 row", f"{t.book._credit.rows_received} rows")
 
 
 @CTX.case(102, "a total of credit below the last one", "REQ-CTX-4", "credit that is taken back")

@@ -165,10 +165,10 @@ class _Patched(ReferenceDrafter):
         super().__init__(drafter_parameters(reference_facts()))
         self._silence = silence
         if no_digest:
-            self.connection._check_digest = lambda *_: None  # type: ignore[method-assign]
+            self.connection._rounds._check_digest = lambda *_: None  # type: ignore[method-assign]
 
     def expire(self, now_ns: int) -> list[bytes]:
-        heard = self.connection._heard_ns
+        heard = self.connection._liveness.heard_ns
         return super().expire(heard + int((now_ns - heard) * self._silence))
 
 
@@ -177,7 +177,7 @@ _SHARED: list[ReferenceDrafter] = []
 
 def _one_for_all() -> ReferenceDrafter:
     """One state for all connections that begin while the last one is young; a new case begins with a new clock."""
-    if not _SHARED or _SHARED[-1].connection._heard_ns != 0 or len(_SHARED) > 1:
+    if not _SHARED or _SHARED[-1].connection._liveness.heard_ns != 0 or len(_SHARED) > 1:
         _SHARED[:] = [reference()]
         return _SHARED[-1]
     _SHARED.append(_SHARED[-1])

@@ -60,8 +60,8 @@ def _drafter(kind: str = "") -> ReferenceDrafter:
         made = replace(made, nonces=lambda: bytes(AUTH_NONCE_BYTES))
     drafter = ReferenceDrafter(replace(drafter_parameters(reference_facts()), authentication=made))
     if kind in _DOORS:
-        ask = drafter.connection._authenticate
-        drafter.connection._authenticate = partial(_DOORS[kind], drafter.connection, ask)  # type: ignore[method-assign]
+        handshake: Any = drafter.connection._handshake
+        handshake._authenticate = partial(_DOORS[kind], drafter.connection, handshake._authenticate)
     return drafter
 
 
@@ -72,11 +72,11 @@ def _optional(connection: Any, ask: Callable[[Hello], bool], hello: Hello) -> bo
 
 def _keeps(connection: Any, ask: Callable[[Hello], bool], hello: Hello) -> bool:
     """A challenge stays good until the next one."""
-    kept = connection._challenge
+    kept = connection._handshake._challenge
     try:
         return ask(hello)
     finally:
-        connection._challenge = connection._challenge or kept
+        connection._handshake._challenge = connection._handshake._challenge or kept
 
 
 def _tells(connection: Any, ask: Callable[[Hello], bool], hello: Hello) -> bool:

@@ -31,7 +31,7 @@ class _Clocked(ReferenceDrafter):
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """See `PeerMachine`."""
         connection = self.connection
-        heard, live = connection._heard_ns, connection.state is DrafterState.ACTIVE
+        heard, live = connection._liveness.heard_ns, connection.state is DrafterState.ACTIVE
         message = getattr(read(frame), "message", None)
         if isinstance(message, Hello):
             self._offered_ms, self._waits = message.heartbeat_ms, True
@@ -39,14 +39,14 @@ class _Clocked(ReferenceDrafter):
             self._waits = False
         answers = super().receive(frame, now_ns)
         if self.kind == "lost-told" and connection.state is DrafterState.LOST:
-            connection._told_hello_required = False
+            connection._handshake._told_hello_required = False
         if live and not self._is_life(frame, message):
-            connection._heard_ns = heard
+            connection._liveness.heard_ns = heard
         if live and self.kind == "junk-lives":
-            connection._heard_ns = now_ns
+            connection._liveness.heard_ns = now_ns
         if self.kind == "one-clock":
             for machine in self.family:
-                machine.connection._heard_ns = now_ns
+                machine.connection._liveness.heard_ns = now_ns
         return answers
 
     def _is_life(self, frame: bytes, message: object) -> bool:
@@ -67,7 +67,7 @@ class _Clocked(ReferenceDrafter):
 
     def expire(self, now_ns: int) -> list[bytes]:
         """See `PeerMachine`."""
-        heard, terms = self.connection._heard_ns, self.connection.negotiated
+        heard, terms = self.connection._liveness.heard_ns, self.connection.negotiated
         if self.kind == "first-frame" and self._waits:
             return super().expire(min(now_ns, heard))
         if self.kind == "offered-interval" and terms is not None and self._offered_ms > terms.heartbeat_ms:

@@ -57,7 +57,7 @@ class _Careless(ReferenceVerifier):
         self.checks_rows = self.kind != "rows"
         self._hurried: set[Key] = set()
         if self.kind == "lease":
-            self.connection._drop_lease = lambda slot: None  # type: ignore[method-assign]
+            self.connection._leases.drop = lambda slot: None  # type: ignore[method-assign]
 
     def expire(self, now_ns: int) -> list[bytes]:
         if self.kind == "deadlines":
@@ -84,10 +84,10 @@ class _Careless(ReferenceVerifier):
 
     def start(self, now_ns: int) -> list[bytes]:
         if self.kind == "generations":
-            first = self.connection._serial
+            first = self.connection._handshake.serial
             fresh = ReferenceVerifier(verifier_parameters(reference_facts()))
             self.connection, self._sessions = fresh.connection, []
-            self.connection._serial = first
+            self.connection._handshake.serial = first
         return super().start(now_ns)
 
 
@@ -375,7 +375,7 @@ def _own_terms(shell: Shell, accept: Accept) -> dict[str, Any]:
 
 def _stale_accept(shell: Shell, accept: Accept | Reject) -> dict[str, Any]:
     connection = shell.inner.connection
-    return {"serial": connection._serial, "verifier_epoch": connection.parameters.epoch}
+    return {"serial": connection._handshake.serial, "verifier_epoch": connection.parameters.epoch}
 
 
 def _epoch_of(shell: Shell, message: Any) -> dict[str, Any]:

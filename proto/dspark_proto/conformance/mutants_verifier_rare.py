@@ -56,24 +56,24 @@ class _Odd(ReferenceVerifier):
     def __init__(self) -> None:
         super().__init__(verifier_parameters(reference_facts()))
         self._shortened: set[Key] = set()
-        prepare = self.connection._prepare
+        prepare = self.connection._credit.start
 
         def keeping(terms: Any) -> None:
-            limit, sent = self.connection._credit_limit, self.connection._rows_sent
+            limit, sent = self.connection._credit.limit, self.connection._credit.rows_sent
             prepare(terms)
             if self.kind == "old-credit":
-                self.connection._credit_limit = max(limit, self.connection._credit_limit)
+                self.connection._credit.limit = max(limit, self.connection._credit.limit)
             if self.kind == "rows-for-ever":
-                self.connection._rows_sent = sent
+                self.connection._credit.rows_sent = sent
 
-        self.connection._prepare = keeping  # type: ignore[method-assign]
+        self.connection._credit.start = keeping  # type: ignore[method-assign]
         if self.kind == "hasty-silence":
-            self.connection._silence_ends_ns = self._soon  # type: ignore[method-assign]
+            self.connection._liveness.silence_ends_ns = self._soon  # type: ignore[method-assign]
 
     def _soon(self) -> int:
         """Silence after one heartbeat and a half."""
-        since = self.connection._unanswered_ns
-        return 2**64 if since is None else since + self.connection._heartbeat_ns() * 3 // 2
+        since = self.connection._liveness.unanswered_ns
+        return 2**64 if since is None else since + self.connection._liveness._heartbeat_ns() * 3 // 2
 
     def expire(self, now_ns: int) -> list[bytes]:
         if self.kind == "half-deadline":
@@ -89,7 +89,7 @@ class _Odd(ReferenceVerifier):
 
     def _on(self, event: VerifierEvent, now_ns: int) -> list[memoryview]:
         if self.kind == "refunds" and isinstance(event, SlotFailed | StepFailed):
-            self.connection._rows_sent = max(0, self.connection._rows_sent - PROMPT)
+            self.connection._credit.rows_sent = max(0, self.connection._credit.rows_sent - PROMPT)
         frames = super()._on(event, now_ns)
         if self.kind == "each-resets" and frames and isinstance(event, StepTimedOut | SlotFailed):
             frames.append(self.connection.reset(event.slot, Cause.ROUND_TIMED_OUT))
@@ -124,17 +124,17 @@ def _adds(shell: Shell, pong: Pong) -> dict[str, Any]:
     terms, connection = shell.inner.connection.negotiated, shell.inner.connection
     if terms is None or pong.nonce:
         return {}
-    return {"credit_limit": max(0, connection._credit_limit + pong.credit_limit - terms.context_credit_rows)}
+    return {"credit_limit": max(0, connection._credit.limit + pong.credit_limit - terms.context_credit_rows)}
 
 
 def _taps_cost(shell: Shell, frame: Frame) -> list[bytes] | None:
     """Taps of STEP count as context."""
     step, connection = frame.message, shell.inner.connection
     assert isinstance(step, Step)
-    if shell.memory.get("serial") != connection._serial:
-        shell.memory.update(serial=connection._serial, taps=0)
+    if shell.memory.get("serial") != connection._handshake.serial:
+        shell.memory.update(serial=connection._handshake.serial, taps=0)
     shell.memory["taps"] += sum(item.tap_rows for item in step.items)
-    return [] if connection._rows_sent + shell.memory["taps"] > connection._credit_limit else None
+    return [] if connection._credit.rows_sent + shell.memory["taps"] > connection._credit.limit else None
 
 
 def _early_credit(shell: Shell, raw: bytes) -> list[bytes]:
@@ -252,7 +252,7 @@ def _first_since(kind: type[Hello] | type[Reset]) -> Filter:
     def passed(shell: Shell, raw: bytes) -> list[bytes]:
         frame = read(raw)
         if frame is not None and isinstance(frame.message, kind):
-            again_said = kind is Reset or shell.inner.connection._serial > 1
+            again_said = kind is Reset or shell.inner.connection._handshake.serial > 1
             slots = range(4) if kind is Hello else [frame.prefix.slot]
             shell.memory["fresh"] = dict.fromkeys(slots, again_said)
         return items(commit)(shell, raw)
@@ -344,7 +344,7 @@ def _begins_again(shell: Shell, frame: Frame) -> None:
     """ACCEPT on a live connection opens everything again."""
     connection = shell.inner.connection
     if connection.state is VerifierState.ACTIVE:
-        connection._retire_slots(E.HELLO_REQUIRED)
+        connection._slots.retire(E.HELLO_REQUIRED)
         connection.state = VerifierState.HELLO_SENT
 
 
@@ -355,7 +355,7 @@ def _late_reject(shell: Shell, frame: Frame) -> bytes | None:
 
 def _late_challenge(shell: Shell, frame: Frame) -> None:
     """A CHALLENGE is answered on a live connection."""
-    hello = shell.inner.connection._hello
+    hello = shell.inner.connection._handshake.hello
     if shell.inner.connection.state is VerifierState.ACTIVE and isinstance(hello, Hello):
         made_up = bytes(AUTH_NONCE_BYTES + AUTH_PROOF_BYTES)
         shell.inject.append(bytes(encode_frame(replace(hello, auth=made_up))))
@@ -376,10 +376,10 @@ class _PongsOnly(Shell):
     def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
         """See `PeerMachine`."""
         connection = self.inner.connection
-        before = connection._unanswered_ns
+        before = connection._liveness.unanswered_ns
         frames = super().receive(frame, now_ns)
         if frame[6:7] != b"\x21" and connection.state is VerifierState.ACTIVE:
-            connection._unanswered_ns = before
+            connection._liveness.unanswered_ns = before
         return frames
 
 
@@ -387,7 +387,7 @@ class _PongsOnly(Shell):
 
 
 def _each_greets(shell: Shell, frame: Frame) -> list[bytes] | None:
-    step, hello = frame.message, shell.inner.connection._hello
+    step, hello = frame.message, shell.inner.connection._handshake.hello
     assert isinstance(step, Step)
     if step.items[0].round != _LATE_ROUND or shell.memory.get("greeted"):
         return None

@@ -75,13 +75,13 @@ def _asking(kind: str = "") -> ReferenceVerifier:
 def _lenient(takes: Callable[[Any, Accept], bool]) -> ReferenceVerifier:
     """A verifier that looks at a proof only where ``takes`` does not wave it through."""
     verifier = _asking()
-    ask = verifier.connection._check_proof
+    ask = verifier.connection._handshake._check_proof
 
     def check(accept: Accept) -> None:
         if not takes(verifier.connection, accept):
             ask(accept)
 
-    verifier.connection._check_proof = check  # type: ignore[method-assign]
+    verifier.connection._handshake._check_proof = check  # type: ignore[method-assign]
     return verifier
 
 
@@ -90,7 +90,7 @@ def _seal_of_zeros(connection: Any, accept: Accept) -> bool:
     unasked = connection.state is VerifierState.HELLO_SENT
     nonce = bytes(AUTH_NONCE_BYTES)
     secret = connection.parameters.authentication
-    return unasked and bool(secret.drafter_is_genuine(accept, connection._hello, nonce))
+    return unasked and bool(secret.drafter_is_genuine(accept, connection._handshake.hello, nonce))
 
 
 def _answers_twice(shell: Shell, frame: Frame) -> None:
@@ -101,7 +101,7 @@ def _answers_twice(shell: Shell, frame: Frame) -> None:
 
 
 def _stale(shell: Shell, challenge: Challenge) -> dict[str, Any]:
-    return {"serial": shell.inner.connection._serial}
+    return {"serial": shell.inner.connection._handshake.serial}
 
 
 def _first_proof(shell: Shell, hello: Hello) -> dict[str, Any]:
@@ -122,7 +122,7 @@ def _second_thoughts(shell: Shell, raw: bytes) -> list[bytes]:
         if hello.serial != 2 or len(hello.auth) <= AUTH_NONCE_BYTES:
             return None
         less = replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES], heartbeat_ms=hello.heartbeat_ms - 1)
-        return again(frame, connection.parameters.authentication.proven(less, connection._drafter_nonce))
+        return again(frame, connection.parameters.authentication.proven(less, connection._handshake.drafter_nonce))
 
     return on(Hello, edit)(shell, raw)
 
@@ -139,7 +139,7 @@ def _while_hopeful(shell: Shell, frame: Frame) -> list[bytes] | None:
 
 def _answers_anyway(shell: Shell, frame: Frame) -> None:
     """A CHALLENGE is answered although there is no secret."""
-    hello = shell.inner.connection._hello
+    hello = shell.inner.connection._handshake.hello
     assert isinstance(hello, Hello)
     made_up = bytes(AUTH_NONCE_BYTES + AUTH_PROOF_BYTES)
     shell.inject.append(bytes(encode_frame(replace(hello, auth=made_up))))
@@ -147,7 +147,7 @@ def _answers_anyway(shell: Shell, frame: Frame) -> None:
 
 def _as_asked(shell: Shell, accept: Accept) -> dict[str, Any]:
     """The version of ACCEPT is not compared."""
-    return {"wire_version": int(shell.inner.connection._version)}
+    return {"wire_version": int(shell.inner.connection._handshake.version)}
 
 
 def _no_capabilities(shell: Shell, accept: Accept) -> dict[str, Any]:
@@ -208,8 +208,8 @@ def _falls(shell: Shell, frame: Frame) -> None:
     pong = frame.message
     assert isinstance(pong, Pong)
     connection = shell.inner.connection
-    if pong.nonce == 0 and pong.credit_limit < getattr(connection, "_credit_limit", 0):
-        connection._credit_limit = pong.credit_limit
+    if pong.nonce == 0 and pong.credit_limit < connection._credit.limit:
+        connection._credit.limit = pong.credit_limit
 
 
 def _bare_resets(shell: Shell, raw: bytes) -> list[bytes]:

@@ -27,9 +27,9 @@ def observe(connection: VerifierConnection | DrafterConnection) -> Observation:
     """The ledgers of ``connection``; equal observations mean that nothing has changed."""
     if isinstance(connection, VerifierConnection):
         rows = tuple([(*_ledger(slot), slot.rows_received) for slot in connection._slots])
-        return Observation(connection.state, connection.negotiated, rows, (connection._credit_limit,))
+        return Observation(connection.state, connection.negotiated, rows, (connection._credit.limit,))
     ledgers = tuple([(*_ledger(slot), len(slot.reply_frames)) for slot in connection._slots])
-    return Observation(connection.state, connection.negotiated, ledgers, (connection._rows_received,))
+    return Observation(connection.state, connection.negotiated, ledgers, (connection._credit.rows_received,))
 
 
 def _ledger(slot: Any) -> tuple[Any, ...]:

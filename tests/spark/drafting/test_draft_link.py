@@ -329,7 +329,7 @@ def test_a_slot_failure_between_rounds_does_not_carry_the_old_commit_over(
     lease = rig.link._leases[0]
     assert lease.replied
     slot = rig.link._connection._slots[0]
-    for event in rig.link._connection._fail_idle(slot, ErrorCode.DRAFT_FAILED):
+    for event in rig.link._connection._slots.fail_idle(slot, ErrorCode.DRAFT_FAILED):
         rig.link._on(event)
     assert slot.state is SlotState.DORMANT
     rig.finish(reader)

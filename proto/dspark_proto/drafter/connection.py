@@ -1,0 +1,274 @@
+"""The drafter's connection: the calls of its owner, and which part takes which message.
+
+Invariants: local misuse raises LocalProtocolError and changes nothing; no fault of the peer leaves ``receive``; a new
+HELLO ends every slot; PING, STATS and repeated STEPs are answered without the owner. Spec: SPEC.md, section
+"Connection, drafter side".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from ..buffers import Buffer, byte_view
+from ..connection_state import ConnectionState
+from ..errors import ProtocolError, RemoteProtocolError
+from ..events import (
+    DrafterEvent,
+    PeerError,
+)
+from ..frame import encode_frame
+from ..hello import Hello
+from ..limits import (
+    SLOT_NONE,
+)
+from ..messages import (
+    Cancel,
+    Close,
+    Commit,
+    Context,
+    Drain,
+    ErrorMessage,
+    Message,
+    Open,
+    Ping,
+    Pong,
+    Reset,
+    Stats,
+    StatsCounter,
+    Step,
+    StepItem,
+)
+from ..negotiation import (
+    HelloParameters,
+    Negotiated,
+)
+from ..prefix import Prefix, read_prefix
+from ..registry import ErrorCode, MessageType
+from ..slots import DrafterSlot, require
+from ..states import DRAFTER_CONNECTION, DRAFTER_RECEIVES, DrafterState, SlotState
+from .credit import ContextCredit
+from .handshake import Handshake
+from .liveness import Liveness
+from .replies import Replies
+from .rounds import Rounds
+from .slot_table import SlotTable
+
+_FOR_A_SLOT: Final = frozenset(
+    {
+        MessageType.OPEN,
+        MessageType.CONTEXT,
+        MessageType.COMMIT,
+        MessageType.RESET,
+        MessageType.CANCEL,
+        MessageType.CLOSE,
+    }
+)
+"""Messages whose prefix always names their slot; that of a STEP does so only when it has one item."""
+
+
+class DrafterConnection:
+    """One drafter worker's connection to one Spark group. ``load_permille`` is reported in every PONG.
+
+    ``counters`` maps the lower-case name of every error code to how often a frame, round or slot was dropped or refused
+    for it. Not thread-safe: one thread owns a connection.
+    """
+
+    def __init__(self, parameters: HelloParameters) -> None:
+        self._shared = shared = ConnectionState(parameters, DRAFTER_CONNECTION, DrafterState.AWAITING_HELLO)
+        self.parameters = parameters
+        self.counters = shared.counters
+        self.load_permille = 0
+        self._handshake = Handshake(shared)
+        self._liveness = Liveness(shared)
+        self._credit = ContextCredit(shared)
+        self._slots = SlotTable(shared)
+        self._rounds = Rounds(shared, self._slots)
+        self._replies = Replies(shared, self._slots)
+
+    @property
+    def state(self) -> DrafterState:
+        """Where the connection is in its life cycle."""
+        return self._shared.state
+
+    @state.setter
+    def state(self, state: DrafterState) -> None:
+        self._shared.state = state
+
+    @property
+    def negotiated(self) -> Negotiated | None:
+        """The terms of the connection; None before ACCEPT."""
+        return self._shared.negotiated
+
+    @negotiated.setter
+    def negotiated(self, terms: Negotiated | None) -> None:
+        self._shared.negotiated = terms
+
+    # What the owner answers
+
+    def accept(self, now_ns: int) -> memoryview:
+        """Accept the pending HELLO; allocates all reply memory of the connection.
+
+        Raises :class:`LocalProtocolError` INCOMPATIBLE when the HELLO was found unacceptable.
+        """
+        frame = self._handshake.accept()
+        self._slots.start(self._shared.terms())
+        self._credit.start(self._shared.terms())
+        self._liveness.heard_ns = now_ns
+        return frame
+
+    def reject(self, code: ErrorCode | None = None) -> memoryview:
+        """Refuse the pending HELLO, naming the first difference; ``code`` is for a reason of the worker's own."""
+        return self._handshake.reject(code)
+
+    def reply(
+        self,
+        item: StepItem,
+        tokens: Sequence[int],
+        entries: Sequence[int],
+        ids: Buffer,
+        q: Buffer,
+        draft_us: int = 0,
+        confidences: Sequence[int] | None = None,
+    ) -> list[memoryview]:
+        """The frames that answer ``item``: one ROW (several when the rows are large) and the COMPLETION.
+
+        ``tokens``, ``entries`` and ``confidences`` are [depth]; ``ids`` int32 and ``q`` float32 are raw
+        little-endian [depth, support] with zeros beyond ``entries``; ``draft_us`` is how long drafting took.
+        Dense rows: ``ids`` is empty, ``q`` [depth, vocabulary size], every ``entries`` the vocabulary size.
+        Version 1: rows of one entry, the token; they are checked to be that, and only the tokens travel.
+        ``confidences[i]`` is a guess in units of 2^-24 that draft i is accepted when all before it are; it
+        must have been made before ``tokens[i]`` was drawn. None: no opinion.
+        The frames stay valid until the slot's next round. An empty list means that the item's key died meanwhile
+        (counted): drop the work.
+        """
+        return list(self.stream_reply(item, tokens, entries, ids, q, draft_us, confidences))
+
+    def stream_reply(
+        self,
+        item: StepItem,
+        tokens: Sequence[int],
+        entries: Sequence[int],
+        ids: Buffer,
+        q: Buffer,
+        draft_us: int = 0,
+        confidences: Sequence[int] | None = None,
+    ) -> Iterator[memoryview]:
+        """The frames of :meth:`reply` one by one, so that a large ROW can leave while the next one is filled.
+
+        Everything is checked here, before there is a frame; the arrays must stay as they are until the last one. A
+        reply of several ROWs is answered with its COMPLETION: before that a repeated STEP gets nothing, as before any
+        reply, and whoever stops may answer ``item`` again, or ``fail`` it. When its key dies, the frames end, counted.
+        """
+        return self._replies.stream(item, tokens, entries, ids, q, draft_us, confidences)
+
+    def fail(self, item: StepItem, code: ErrorCode = ErrorCode.DRAFT_FAILED) -> list[memoryview]:
+        """Answer ``item`` with a failure; the slot then waits for a reset. Empty when the key died."""
+        return self._replies.fail(item, code)
+
+    def context_consumed(self, rows: int) -> None:
+        """``rows`` context rows have been taken in: grants credit, announced by a PONG in the outbox."""
+        if self._credit.consume(rows):
+            self._pong(0)
+
+    def drain(self, deadline_ms: int) -> memoryview:
+        """Announce that this worker leaves: new sessions are refused, open slots go on."""
+        message = Drain(self.parameters.epoch, deadline_ms)
+        self._shared.move("drain")
+        return encode_frame(message)
+
+    def reset_count(self, slot: int) -> int:
+        """Generations since OPEN: the generation field of the random number key."""
+        return self._slots.get(slot).reset_count
+
+    # What the transport brings and takes
+
+    def receive(self, buffer: Buffer, now_ns: int) -> list[DrafterEvent]:
+        """Take one whole received frame. Never raises for what the peer sent."""
+        shared, view = self._shared, byte_view(buffer)
+        try:
+            prefix = read_prefix(view)
+        except RemoteProtocolError as error:
+            shared.count(error.code)
+            return []
+        self._liveness.heard_ns = now_ns
+        kind = prefix.type
+        if shared.state not in DRAFTER_RECEIVES.get(kind, ()):
+            self._handshake.refuse_early(kind, known=kind in DRAFTER_RECEIVES)
+            return []
+        try:
+            if kind in _FOR_A_SLOT:
+                return self._on_slot_message(self._slots.admit(prefix), prefix, view)
+            if kind is MessageType.STEP and prefix.slot != SLOT_NONE:
+                self._slots.admit(prefix)
+            message = shared.decode(prefix, view)
+            if isinstance(message, Step):
+                return self._rounds.on_step(prefix, message, view)
+            return self._on_message(message)
+        except ProtocolError as error:
+            if kind is MessageType.ERROR:
+                shared.count(error.code)
+            else:
+                self._slots.refuse(error, prefix.key)
+            return []
+
+    def _on_slot_message(self, slot: DrafterSlot, prefix: Prefix, view: memoryview) -> list[DrafterEvent]:
+        match message := self._shared.decode(prefix, view):
+            case Context():
+                return self._credit.on_context(slot, prefix, message, view)
+            case Commit():
+                return self._rounds.on_commit(slot, prefix, message)
+            case Open():
+                return self._slots.on_open(slot, prefix, message)
+            case Reset():
+                return self._slots.on_reset(slot, prefix, message)
+            case Cancel():
+                return self._slots.on_cancel(slot, prefix, message)
+        assert isinstance(message, Close)
+        return self._slots.on_close(slot, prefix, message)
+
+    def _on_message(self, message: Message) -> list[DrafterEvent]:
+        if isinstance(message, Hello):
+            return self._slots.retire() + self._handshake.on_hello(message)
+        if isinstance(message, ErrorMessage):
+            self._shared.count(message.code)
+            return [PeerError(message.code, message.scope, message.where)]
+        assert isinstance(message, Ping | Pong | Stats)
+        self._shared.check_epoch(message.epoch)
+        if isinstance(message, Ping):
+            self._pong(message.nonce)
+        elif isinstance(message, Stats):
+            require(not message.is_report, ErrorCode.UNEXPECTED_MESSAGE, "STATS.is_report")
+            self._shared.queue(self._report())
+        return []
+
+    def _pong(self, nonce: int) -> None:
+        self._shared.queue(Pong(self.parameters.epoch, nonce, self.load_permille, self._credit.announce()))
+
+    def _report(self) -> Stats:
+        counted = ((code, self.counters[code.counter]) for code in ErrorCode)
+        return Stats(
+            self.parameters.epoch,
+            is_report=1,
+            slots_open=sum(slot.state is not SlotState.FREE for slot in self._slots),
+            rounds_unresolved=sum(slot.state is SlotState.AWAITING for slot in self._slots),
+            replies_cached=sum(bool(slot.reply_frames) for slot in self._slots),
+            credit_outstanding_rows=self._credit.outstanding(),
+            counters=tuple(StatsCounter(code, count) for code, count in counted if count),
+        )
+
+    def frames_to_send(self) -> list[memoryview]:
+        """Frames that the connection wants sent by itself; call after ``receive`` and ``expire``."""
+        frames, self._shared.outbox = self._shared.outbox, []
+        return frames
+
+    # Time
+
+    def next_deadline_ns(self) -> int | None:
+        """When the verifier counts as vanished; None without a connection."""
+        return self._liveness.next_deadline_ns()
+
+    def expire(self, now_ns: int) -> list[DrafterEvent]:
+        """Free everything of a verifier that has been silent for too long."""
+        silent = self._liveness.expire(now_ns)
+        return [] if silent is None else [*self._slots.retire(), silent]

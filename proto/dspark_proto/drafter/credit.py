@@ -1,0 +1,121 @@
+"""The drafter's context credit: it takes CONTEXT rows within a window, which moves on as the worker consumes them.
+
+Invariant: the rows of a CONTEXT that is refused here count as consumed, because the verifier has counted them as sent
+and its window would stay smaller for ever. Spec: SPEC.md, section "CONTEXT".
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import Final
+
+from ..connection_state import ConnectionState
+from ..digest import prefix_digest
+from ..errors import ProtocolError
+from ..events import (
+    ContextArrived,
+    DrafterEvent,
+)
+from ..frame import checked_bodies
+from ..messages import (
+    Context,
+)
+from ..negotiation import (
+    Negotiated,
+)
+from ..prefix import Prefix
+from ..registry import DTYPE_BYTES, BodyKind, Dtype, ErrorCode
+from ..slots import DrafterSlot, check_context, check_owner, require
+from ..states import DrafterState
+
+_TOKEN: Final = Struct("<I")
+
+_CREDIT_STEPS: Final = 4
+"""A credit update is sent when this fraction of the window has been consumed since the last one."""
+
+
+class ContextCredit:
+    """Rows of all slots since ACCEPT: those that have arrived, and those that the worker has taken in."""
+
+    def __init__(self, shared: ConnectionState[DrafterState]) -> None:
+        self._shared = shared
+        self.rows_received = 0
+        self.rows_consumed = 0
+        self._announced = 0
+
+    def start(self, terms: Negotiated) -> None:
+        """A new connection has one whole window, which its ACCEPT announces."""
+        self.rows_received = self.rows_consumed = 0
+        self._announced = terms.context_credit_rows
+
+    def limit(self) -> int:
+        """How many rows the verifier may have sent in all."""
+        return self._shared.terms().context_credit_rows + self.rows_consumed
+
+    def outstanding(self) -> int:
+        """Rows that have arrived and are not consumed yet."""
+        return self.rows_received - self.rows_consumed
+
+    def consume(self, rows: int) -> bool:
+        """Move the window by ``rows``; True when the verifier should be told."""
+        arrived = 0 <= rows <= self.outstanding()
+        require(arrived, ErrorCode.CREDIT_EXCEEDED, "context_consumed.rows", "at most the arrived rows")
+        self.rows_consumed += rows
+        return (self.limit() - self._announced) * _CREDIT_STEPS >= self._shared.terms().context_credit_rows
+
+    def announce(self) -> int:
+        """The limit, for a PONG that leaves now."""
+        self._announced = self.limit()
+        return self._announced
+
+    def on_context(self, slot: DrafterSlot, prefix: Prefix, message: Context, view: memoryview) -> list[DrafterEvent]:
+        """Extend the slot's context. Raises :class:`ProtocolError` when the rows cannot be used."""
+        try:
+            return self._take_context(slot, prefix, message, view)
+        except ProtocolError:
+            self.rows_received += message.rows
+            self.rows_consumed += message.rows
+            raise
+
+    def _take_context(
+        self, slot: DrafterSlot, prefix: Prefix, message: Context, view: memoryview
+    ) -> list[DrafterEvent]:
+        check_owner(slot, message.session, prefix.generation, "CONTEXT")
+        check_context(slot, message.first_position)
+        credit = self.limit() - self.rows_received
+        require(message.rows <= credit, ErrorCode.CREDIT_EXCEEDED, "CONTEXT.rows")
+        with_tokens = len(message.bodies) == 2
+        shapes = self._context_shapes(message.rows, with_tokens)
+        require(tuple(body.shape for body in message.bodies) == shapes, ErrorCode.BAD_DESCRIPTOR, "CONTEXT.bodies")
+        bodies = checked_bodies(prefix, message, view)
+        token_ids = bodies[1] if with_tokens else None
+        slot.digest = _extended(slot.digest, token_ids)
+        slot.known_tokens = ()
+        slot.context_end += message.rows
+        self.rows_received += message.rows
+        return [
+            ContextArrived(
+                slot.index,
+                slot.session,
+                slot.generation,
+                message.first_position,
+                message.rows,
+                bodies[0],
+                token_ids,
+            )
+        ]
+
+    def _context_shapes(self, rows: int, with_tokens: bool) -> tuple[tuple[BodyKind, Dtype, int, int, int], ...]:
+        taps = self._tap_shape(rows)
+        return (taps, (BodyKind.TOKENS, Dtype.INT32, rows, 1, rows * _TOKEN.size)) if with_tokens else (taps,)
+
+    def _tap_shape(self, rows: int) -> tuple[BodyKind, Dtype, int, int, int]:
+        terms = self._shared.terms()
+        entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]
+        return BodyKind.TAPS, terms.tap_dtype, rows, entries, rows * terms.tap_row_bytes
+
+
+def _extended(digest: bytes | None, token_ids: memoryview | None) -> bytes | None:
+    if digest is None or token_ids is None:
+        return None
+    return prefix_digest((token for (token,) in _TOKEN.iter_unpack(token_ids)), digest)

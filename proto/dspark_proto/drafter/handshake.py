@@ -1,0 +1,134 @@
+"""The drafter's handshake: it challenges and judges a HELLO, and writes ACCEPT or REJECT when its owner has decided.
+
+Invariant: with a secret, the drafter compares no field of a HELLO, and reveals none of its own, before the verifier
+has proven the secret. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
+"""
+
+from __future__ import annotations
+
+from ..connection_state import ConnectionState
+from ..errors import LocalProtocolError, RemoteProtocolError
+from ..events import (
+    DrafterEvent,
+    HelloReceived,
+)
+from ..frame import encode_frame
+from ..hello import Challenge, Hello, Reject
+from ..limits import (
+    AUTH_NONCE_BYTES,
+)
+from ..messages import (
+    ErrorMessage,
+)
+from ..negotiation import (
+    Mismatch,
+    Negotiated,
+    accept_message,
+    common_version,
+    compatibility_for,
+    first_mismatch,
+    negotiate,
+)
+from ..registry import ErrorCode, MessageType, Scope
+from ..states import DrafterState
+
+
+class Handshake:
+    """The latest HELLO, with the terms to offer or the reason to refuse it."""
+
+    def __init__(self, shared: ConnectionState[DrafterState]) -> None:
+        self._shared = shared
+        self._hello: Hello | None = None
+        self._refusal: tuple[ErrorCode, Mismatch] | None = None
+        self._offer: Negotiated | None = None
+        self._challenge: tuple[Hello, bytes] | None = None
+        self._proof_nonce = b""
+        self._told_hello_required = False
+
+    def on_hello(self, message: Hello) -> list[DrafterEvent]:
+        """Drop the old terms and judge the HELLO; there is no event while a CHALLENGE waits for its proof."""
+        self._shared.negotiated = None
+        self._shared.move("hello")
+        self._hello, self._refusal, self._offer = message, None, None
+        self._told_hello_required = False
+        try:
+            if not self._authenticate(message):
+                return []
+            version = common_version(self._shared.parameters, message)
+            mismatch = first_mismatch(compatibility_for(self._shared.parameters.compatibility, version), message)
+            if mismatch is None:
+                self._offer = negotiate(self._shared.parameters, message, version)
+                return [HelloReceived(None, None, self._offer)]
+            code = ErrorCode.INCOMPATIBLE
+        except RemoteProtocolError as error:
+            code, mismatch = error.code, Mismatch(error.where, "", "")
+        self._shared.count(code)
+        self._refusal = code, mismatch
+        return [HelloReceived(code, mismatch, None)]
+
+    def accept(self) -> memoryview:
+        """The ACCEPT frame for the pending HELLO, whose terms hold from now on."""
+        hello, offer = self._pending_hello(), self._offer
+        if offer is None:
+            raise LocalProtocolError(ErrorCode.INCOMPATIBLE, "ACCEPT", "reject this HELLO")
+        self._shared.move("accept")
+        self._shared.negotiated = offer
+        message = accept_message(self._shared.parameters, hello, offer)
+        authentication = self._shared.parameters.authentication
+        if authentication is not None:
+            message = authentication.sealed(message, hello, self._proof_nonce)
+        return encode_frame(message)
+
+    def reject(self, code: ErrorCode | None = None) -> memoryview:
+        """The REJECT frame for the pending HELLO; ``code`` replaces the reason that the comparison gave."""
+        hello = self._pending_hello()
+        reason, field, ours, theirs = code or ErrorCode.INCOMPATIBLE, "", "", ""
+        if self._refusal is not None:
+            refusal, mismatch = self._refusal
+            reason, field, ours, theirs = code or refusal, mismatch.field, mismatch.local, mismatch.peer
+        self._shared.move("reject")
+        return encode_frame(
+            Reject(self._shared.parameters.epoch, hello.epoch, hello.serial, reason, field, ours, theirs)
+        )
+
+    def refuse_early(self, kind: MessageType, known: bool) -> None:
+        """A frame before HELLO, for instance from a verifier that has not noticed a restart: tell it once."""
+        if not known:
+            self._shared.count(ErrorCode.UNEXPECTED_MESSAGE)
+            return
+        self._shared.count(ErrorCode.HELLO_REQUIRED)
+        greeting = self._shared.state in (DrafterState.HELLO_RECEIVED, DrafterState.CHALLENGED)
+        if not greeting and not self._told_hello_required and kind is not MessageType.ERROR:
+            self._told_hello_required = True
+            self._shared.queue(ErrorMessage(ErrorCode.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
+
+    def _pending_hello(self) -> Hello:
+        hello = self._hello
+        if self._shared.state is not DrafterState.HELLO_RECEIVED or hello is None:
+            raise LocalProtocolError(ErrorCode.HELLO_REQUIRED, "HELLO", "wait for HelloReceived")
+        return hello
+
+    def _authenticate(self, hello: Hello) -> bool:
+        """Whether ``hello`` may be looked at; False when it has been challenged instead.
+
+        A challenge serves one proof, whatever comes of it. Raises :class:`RemoteProtocolError` AUTH_UNSUPPORTED,
+        AUTH_REQUIRED or AUTH_FAILED.
+        """
+        challenge, self._challenge = self._challenge, None
+        self._proof_nonce = b""
+        authentication = self._shared.parameters.authentication
+        if authentication is None:
+            if hello.auth:
+                raise RemoteProtocolError(ErrorCode.AUTH_UNSUPPORTED, "HELLO.auth")
+            return True
+        if not hello.auth:
+            raise RemoteProtocolError(ErrorCode.AUTH_REQUIRED, "HELLO.auth")
+        if len(hello.auth) == AUTH_NONCE_BYTES:
+            self._challenge = hello, authentication.nonce()
+            self._shared.move("challenge")
+            self._shared.queue(Challenge(self._shared.parameters.epoch, hello.epoch, hello.serial, self._challenge[1]))
+            return False
+        if challenge is None or not authentication.verifier_is_genuine(hello, *challenge):
+            raise RemoteProtocolError(ErrorCode.AUTH_FAILED, "HELLO.auth")
+        self._proof_nonce = challenge[1]
+        return True

@@ -1,0 +1,165 @@
+"""The drafter's replies: the ROW and COMPLETION frames that answer a round.
+
+Invariants: a reply is written into its slot's own memory and stays there until the slot's next round, so a repeated
+STEP gets identical bytes; a dead round gets no frames. Spec: SPEC.md, sections "ROW" and "COMPLETION".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from ..buffers import Buffer
+from ..checksums import NO_CHECKSUM
+from ..connection_state import ConnectionState
+from ..errors import LocalProtocolError
+from ..frame import encode_frame, encode_values_into
+from ..messages import (
+    STATUS_OK,
+    Completion,
+    StepItem,
+)
+from ..registry import ErrorCode
+from ..reply_frames import ReplyFrames
+from ..rows import Columns, ReplyLayout, checked_arrays, fill_reply
+from ..slots import DrafterSlot
+from ..states import DrafterState, SlotState
+from .slot_table import SlotTable
+
+
+class Replies:
+    """Answers each unresolved round once. The arguments are those of :meth:`DrafterConnection.reply`."""
+
+    def __init__(self, shared: ConnectionState[DrafterState], table: SlotTable) -> None:
+        self._shared = shared
+        self._table = table
+
+    def stream(
+        self,
+        item: StepItem,
+        tokens: Sequence[int],
+        entries: Sequence[int],
+        ids: Buffer,
+        q: Buffer,
+        draft_us: int,
+        confidences: Sequence[int] | None,
+    ) -> Iterator[memoryview]:
+        """Check the reply, and return its frames; ROWs after the first are filled when the caller asks for them."""
+        slot = self._awaiting(item)
+        if slot is None:
+            return iter(())
+        rows = slot.reply_rows.get(item.depth)
+        if rows is None or rows is not slot.stored_rows:
+            rows = self._stored_rows(slot, item.depth)
+        layout, vocab_size = rows.layout, self._shared.terms().vocab_size
+        columns: Columns = (tokens, entries, layout.certain if confidences is None else confidences)
+        if rows.only is not None:
+            checksum = fill_reply(rows.frames[0], rows.only, ids, q, layout, item, columns, vocab_size)
+            if checksum is not None:
+                return iter(self._completed(slot, item, rows, tokens, checksum, draft_us))
+        ids_view, q_view, columns = checked_arrays(layout, tokens, entries, ids, q, confidences)
+        rows.fill(0, item, ids_view, q_view, columns)
+        if max(tokens) >= vocab_size:
+            raise LocalProtocolError(ErrorCode.TOKEN_OUT_OF_RANGE, "reply.tokens", "use global token ids")
+        if rows.only is not None:
+            return iter(self._completed(slot, item, rows, tokens, rows.checksum(), draft_us))
+        Completion(*self._completion(item, layout, NO_CHECKSUM, draft_us))  # raises before a ROW has left
+        return self._row_by_row(slot, item, rows, ids_view, q_view, columns, draft_us)
+
+    def fail(self, item: StepItem, code: ErrorCode) -> list[memoryview]:
+        """A COMPLETION with ``code`` for its status, unless the round has died."""
+        slot = self._awaiting(item)
+        if slot is None:
+            return []
+        reply = Completion(
+            item.session,
+            self._shared.parameters.epoch,
+            item.anchor_position,
+            item.context_version,
+            item.prefix_digest,
+            status=int(code),
+            row_count=0,
+            reply_bytes=0,
+            reply_checksum=NO_CHECKSUM,
+        )
+        frame = encode_frame(reply, slot.key)
+        slot.move("fail", "fail")
+        self._shared.count(code)
+        return [frame]
+
+    def _awaiting(self, item: StepItem) -> DrafterSlot | None:
+        """The slot whose unresolved round ``item`` is; None, counted, when the round died."""
+        slot = self._table.slots[item.slot] if item.slot < len(self._table.slots) else None
+        if slot is not None and slot.session == item.session and slot.generation == item.generation:
+            if slot.state is SlotState.AWAITING and slot.round == item.round:
+                return slot
+            if slot.state is not SlotState.DORMANT:
+                raise LocalProtocolError(ErrorCode.DUPLICATE, "reply.round", "answer each item once")
+        self._shared.count(ErrorCode.STALE_GENERATION)
+        return None
+
+    def _stored_rows(self, slot: DrafterSlot, depth: int) -> ReplyFrames:
+        """The session's ROW frames of a depth, in place in the slot's storage."""
+        rows = slot.reply_rows.get(depth)
+        if rows is None:
+            layout, checksum = self._shared.layout(depth, slot.support), self._shared.terms().checksum
+            rows = ReplyFrames(slot.reply_storage, layout, slot.session, self._shared.parameters.epoch, checksum)
+            slot.reply_rows[depth] = rows
+        else:
+            rows.restore()
+        slot.stored_rows = rows
+        return rows
+
+    def _row_by_row(
+        self,
+        slot: DrafterSlot,
+        item: StepItem,
+        rows: ReplyFrames,
+        ids: memoryview,
+        q: memoryview,
+        columns: Columns,
+        draft_us: int,
+    ) -> Iterator[memoryview]:
+        """The frames of a reply of several ROWs, the first of them filled.
+
+        The round is looked up before each frame: while the caller sent the last one, another may have taken the slot.
+        """
+        for index in range(len(rows.frames)):
+            if self._awaiting(item) is not slot:
+                return
+            yield rows.fill(index, item, ids, q, columns) if index else rows.frames[0]
+        if self._awaiting(item) is slot:
+            yield self._completed(slot, item, rows, columns[0], rows.checksum(), draft_us)[-1]
+
+    def _completed(
+        self,
+        slot: DrafterSlot,
+        item: StepItem,
+        rows: ReplyFrames,
+        tokens: Sequence[int],
+        checksum: bytes,
+        draft_us: int,
+    ) -> tuple[memoryview, ...]:
+        """All frames of the slot's reply, whose ROWs are filled; its round is answered."""
+        rest, values = rows.rest, self._completion(item, rows.layout, checksum, draft_us)
+        frame = rest[: encode_values_into(rest, Completion, item, values)]
+        slot.move("reply", "reply")
+        slot.replied, slot.drafted = True, tuple(tokens)
+        slot.reply_frames = (*rows.frames, frame)
+        return slot.reply_frames
+
+    def _completion(
+        self, item: StepItem, layout: ReplyLayout, checksum: bytes, draft_us: int
+    ) -> tuple[int, int, int, int, bytes, int, int, int, bytes, int]:
+        """The values of the :class:`Completion` of a reply."""
+        return (
+            item.session,
+            self._shared.parameters.epoch,
+            item.anchor_position,
+            item.context_version,
+            item.prefix_digest,
+            STATUS_OK,
+            layout.depth,
+            layout.total_bytes,
+            checksum,
+            draft_us,
+        )

@@ -1,0 +1,159 @@
+"""The drafter's rounds: STEP starts one, and COMMIT or the next STEP tells what survived of it.
+
+Invariants: nothing is drafted twice under one key, since a repeated STEP gets the cached reply; a prefix digest is
+checked wherever the tokens are known. Spec: SPEC.md, sections "Prefix digest", "STEP" and "COMMIT".
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..bodies import BodyDescriptor
+from ..buffers import aligned
+from ..connection_state import ConnectionState
+from ..digest import prefix_digest
+from ..errors import ProtocolError, RemoteProtocolError
+from ..events import (
+    DrafterEvent,
+    SlotCommitted,
+    make_step_arrived,
+)
+from ..frame import check_body
+from ..limits import (
+    NO_COMMIT,
+)
+from ..messages import (
+    Commit,
+    Step,
+    StepItem,
+)
+from ..negotiation import (
+    Negotiated,
+)
+from ..prefix import NO_KEY, Key, Prefix
+from ..registry import DTYPE_BYTES, BodyKind, ErrorCode
+from ..slots import DrafterSlot, check_commit, check_owner, check_step, require
+from ..states import DrafterState, SlotState
+from .slot_table import SlotTable
+
+_NO_TAPS: Final = memoryview(b"")
+
+_NO_KEY: Final = (NO_KEY.slot, NO_KEY.generation, NO_KEY.round)
+
+
+class Rounds:
+    """Checks STEP and COMMIT against the round and the tokens that each slot holds."""
+
+    def __init__(self, shared: ConnectionState[DrafterState], table: SlotTable) -> None:
+        self._shared = shared
+        self._table = table
+
+    def on_step(self, prefix: Prefix, message: Step, view: memoryview) -> list[DrafterEvent]:
+        """Start a round for each item; an item that is refused does not hold up the others."""
+        first = message.items[0]
+        key = (first.slot, first.generation, first.round) if len(message.items) == 1 else _NO_KEY
+        if (prefix.slot, prefix.generation, prefix.round) != key:
+            raise RemoteProtocolError(ErrorCode.BAD_FIELD, "STEP.items")
+        if len(message.bodies) != sum([item.tap_rows > 0 for item in message.items]):
+            raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
+        bodies = iter(message.bodies)
+        start = len(view) - prefix.body_bytes
+        arrived = []
+        for item in message.items:
+            body = None
+            if item.tap_rows:
+                descriptor = next(bodies)
+                end = start + aligned(descriptor.body_bytes)
+                body, start = (descriptor, view[start:end]), end
+            try:
+                taken = self._take_item(item, body)
+            except ProtocolError as error:
+                self._table.refuse(error, Key(item.slot, item.generation, item.round))
+            else:
+                if taken is not None:
+                    arrived.append(taken)
+        return [make_step_arrived(tuple(arrived))] if arrived else []
+
+    def on_commit(self, slot: DrafterSlot, prefix: Prefix, message: Commit) -> list[DrafterEvent]:
+        """Take the outcome of the slot's last round, once."""
+        check_owner(slot, message.session, prefix.generation, "COMMIT")
+        last = slot.item
+        if slot.committed and slot.known_tokens[1:] == (
+            *slot.drafted[: message.accepted_count],
+            message.token,
+        ):
+            raise RemoteProtocolError(ErrorCode.DUPLICATE, "COMMIT")
+        check_commit(slot, message.accepted_count, message.token, None)
+        assert last is not None
+        require(prefix.round == slot.round, ErrorCode.STALE_ROUND, "prefix.round")
+        position = last.anchor_position + message.accepted_count + 1
+        require(message.position == position, ErrorCode.COMMIT_MISMATCH, "COMMIT.position")
+        require(message.token < self._shared.terms().vocab_size, ErrorCode.TOKEN_OUT_OF_RANGE, "COMMIT.token")
+        if slot.known_tokens:
+            survivors = (last.anchor_token, *slot.drafted[: message.accepted_count])
+            self._check_digest(slot, survivors, message.prefix_digest, "COMMIT.prefix_digest")
+            slot.known_tokens = (*survivors, message.token)
+        slot.move("commit", "COMMIT")
+        slot.committed = True
+        return [
+            SlotCommitted(
+                slot.index,
+                slot.session,
+                slot.generation,
+                slot.round,
+                message.accepted_count,
+                message.token,
+                position,
+            )
+        ]
+
+    def _take_item(self, item: StepItem, body: tuple[BodyDescriptor, memoryview] | None) -> StepItem | None:
+        """Start the item's round; None when it repeats the last one, whose reply is then sent again."""
+        slot = self._table.get(item.slot)
+        # The usual item passes these three tests, which saves the call that finds out what is wrong.
+        if slot.state is not SlotState.READY or slot.session != item.session or slot.generation != item.generation:
+            check_owner(slot, item.session, item.generation, "STEP")
+        checksum = body[0].checksum if body else b""
+        if slot.item is not None and item.round == slot.round:
+            require(slot.is_retry(item, checksum), ErrorCode.ROUND_KEY_REUSED, "STEP.round")
+            self._shared.count(ErrorCode.DUPLICATE)
+            self._shared.outbox.extend(slot.reply_frames)
+            return None
+        terms = self._shared.terms()
+        check_step(slot, item, terms)
+        taps = _NO_TAPS
+        if body:
+            if not _are_taps(body[0], item.tap_rows, terms):
+                raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
+            taps = check_body(*body)
+        self._follow(slot, item)
+        slot.start_round(item, checksum)
+        slot.reply_frames = ()
+        return item.with_taps(taps)
+
+    def _follow(self, slot: DrafterSlot, item: StepItem) -> None:
+        """Check the item's prefix digest as far as the tokens are known, then adopt it."""
+        known = slot.known_tokens
+        if known and item.accepted_count != NO_COMMIT:
+            known = (*known[:1], *slot.drafted[: item.accepted_count], item.commit_token)
+        if len(known) >= item.tap_rows:
+            self._check_digest(slot, known[: item.tap_rows], item.prefix_digest, "STEP.prefix_digest")
+        slot.digest = item.prefix_digest
+        slot.known_tokens = (item.anchor_token,)
+
+    @staticmethod
+    def _check_digest(slot: DrafterSlot, tokens: tuple[int, ...], digest: bytes, where: str) -> None:
+        """Where the tokens since ``slot.digest`` are known, ``digest`` must be their extension of it."""
+        if slot.digest is not None and prefix_digest(tokens, slot.digest) != digest:
+            raise RemoteProtocolError(ErrorCode.DIGEST_MISMATCH, where)
+
+
+def _are_taps(body: BodyDescriptor, rows: int, terms: Negotiated) -> bool:
+    """Whether the body has the shape of ``rows`` tap rows."""
+    return (
+        body.kind is BodyKind.TAPS
+        and body.dtype is terms.tap_dtype
+        and body.rows == rows
+        and body.entries * DTYPE_BYTES[body.dtype] == terms.tap_row_bytes
+        and body.body_bytes == rows * terms.tap_row_bytes
+    )

@@ -1,0 +1,188 @@
+"""The drafter's slots: which session holds each, and how OPEN, RESET, CANCEL and CLOSE move its generation.
+
+Invariants: a stale frame is dropped from its prefix alone; when a slot needed a frame that cannot be used, the verifier
+gets an ERROR and the slot is dormant until RESET or CLOSE. Spec: SPEC.md, sections "OPEN", "RESET, CANCEL, CLOSE" and
+"Generations and leases".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from ..buffers import aligned
+from ..connection_state import ConnectionState
+from ..errors import ProtocolError, RemoteProtocolError
+from ..events import (
+    DrafterEvent,
+    SlotCancelled,
+    SlotClosed,
+    SlotOpened,
+    SlotReset,
+)
+from ..limits import (
+    GENERATION_MAX,
+    SLOT_NONE,
+)
+from ..memory import aligned_memory
+from ..messages import (
+    Cancel,
+    Close,
+    ErrorMessage,
+    Open,
+    Reset,
+)
+from ..negotiation import (
+    Negotiated,
+)
+from ..prefix import Key, Prefix
+from ..registry import ErrorCode, MessageType, Scope
+from ..slots import DrafterSlot, check_session, require
+from ..states import SLOT, DrafterState, SlotState
+
+_SIGN: Final = 1 << 63
+
+_FRAME_ROOM_BYTES: Final = 512
+"""Room for prefix and control of a ROW or a COMPLETION, and for the padding of the bodies."""
+
+_SILENT: Final = frozenset(
+    {
+        ErrorCode.STALE_GENERATION,
+        ErrorCode.STALE_ROUND,
+        ErrorCode.SLOT_NOT_OPEN,
+        ErrorCode.WRONG_SESSION,
+        ErrorCode.SLOT_NEEDS_RESET,
+        ErrorCode.DUPLICATE,
+    }
+)
+"""Dropped and counted without an ERROR: the sender has moved on, or has been told already."""
+
+_NEW_GENERATION: Final = frozenset({MessageType.OPEN, MessageType.RESET, MessageType.CANCEL, MessageType.CLOSE})
+"""Messages whose prefix carries a generation above the slot's; the others carry the current one."""
+
+
+class SlotTable:
+    """The slots by index. They exist from ACCEPT to the end of that connection."""
+
+    def __init__(self, shared: ConnectionState[DrafterState]) -> None:
+        self._shared = shared
+        self.slots: tuple[DrafterSlot, ...] = ()
+
+    def __len__(self) -> int:
+        return len(self.slots)
+
+    def __iter__(self) -> Iterator[DrafterSlot]:
+        return iter(self.slots)
+
+    def __getitem__(self, index: int) -> DrafterSlot:
+        return self.slots[index]
+
+    def start(self, terms: Negotiated) -> None:
+        """Make the slots of a new connection, each with the memory for its largest reply."""
+        frames = 1 + (terms.max_depth if terms.dense_rows else 1)
+        stride = aligned(terms.reply_bytes) + frames * _FRAME_ROOM_BYTES
+        storage = aligned_memory(stride * terms.max_slots)
+        self.slots = tuple(
+            DrafterSlot(index, reply_storage=storage[index * stride : (index + 1) * stride])
+            for index in range(terms.max_slots)
+        )
+
+    def retire(self) -> list[DrafterEvent]:
+        """Close every slot: cached replies, keys and generations of the old connection are dead."""
+        live = [slot for slot in self.slots if slot.state is not SlotState.FREE]
+        self.slots = ()
+        return [SlotClosed(slot.index, slot.session, None) for slot in live]
+
+    def get(self, index: int) -> DrafterSlot:
+        """The slot that the verifier names. Raises :class:`RemoteProtocolError` beyond the negotiated number."""
+        if index >= len(self.slots):
+            raise RemoteProtocolError(ErrorCode.SLOT_OUT_OF_RANGE, "prefix.slot")
+        return self.slots[index]
+
+    def admit(self, prefix: Prefix) -> DrafterSlot:
+        """The slot of a frame that names one, with the generation rule applied, from the prefix alone."""
+        slot = self.get(prefix.slot)
+        if prefix.type in _NEW_GENERATION:
+            require(prefix.generation <= GENERATION_MAX, ErrorCode.GENERATION_EXHAUSTED, "prefix.generation")
+            fresh = prefix.generation > slot.generation
+        else:
+            if slot.state is SlotState.FREE:
+                raise RemoteProtocolError(ErrorCode.SLOT_NOT_OPEN, "prefix.slot")
+            fresh = prefix.generation == slot.generation
+        if not fresh:
+            raise RemoteProtocolError(ErrorCode.STALE_GENERATION, "prefix.generation")
+        return slot
+
+    def refuse(self, error: ProtocolError, key: Key) -> None:
+        """Count a refusal; unless the sender has moved on, tell it, and fail the slot that lost something."""
+        self._shared.count(error.code)
+        if error.code in _SILENT or key.slot == SLOT_NONE:
+            return
+        scope = Scope.SLOT if error.scope < Scope.SLOT else error.scope
+        session = 0
+        if key.slot < len(self.slots):
+            slot = self.slots[key.slot]
+            session = slot.session
+            if scope is Scope.SLOT and slot.generation == key.generation and "fail" in SLOT[slot.state]:
+                slot.move("fail", "slot")
+        self._shared.queue(ErrorMessage(error.code, scope, session, error.where), key)
+
+    def on_open(self, slot: DrafterSlot, prefix: Prefix, message: Open) -> list[DrafterEvent]:
+        """Give a free slot to the message's session."""
+        terms = self._shared.terms()
+        require(self._shared.state is not DrafterState.DRAINING, ErrorCode.DRAINING, "OPEN")
+        allowed = terms.takes_lane(message.lane, message.draft_temperature_micro)
+        require(allowed, ErrorCode.LANE_MISMATCH, "OPEN.lane")
+        require(terms.takes(message.support), ErrorCode.SUPPORT_OUT_OF_RANGE, "OPEN.support")
+        require(slot.state is SlotState.FREE, ErrorCode.SLOT_BUSY, "OPEN.slot")
+        slot.move("open", "OPEN")
+        _begin(slot, prefix.generation, message.context_start, message.start_digest)
+        slot.session, slot.opened_generation = message.session, prefix.generation
+        slot.support, slot.lane = message.support, message.lane
+        slot.reply_rows, slot.stored_rows = {}, None  # they carry the session, and rows of its support
+        seed = (message.seed ^ _SIGN) - _SIGN
+        return [
+            SlotOpened(
+                slot.index,
+                message.session,
+                prefix.generation,
+                seed,
+                message.draft_temperature_micro,
+                message.support,
+                message.lane,
+                message.choice,
+                message.context_start,
+                message.processor_version,
+                message.grammar_version,
+                message.stop_version,
+            )
+        ]
+
+    def on_reset(self, slot: DrafterSlot, prefix: Prefix, message: Reset) -> list[DrafterEvent]:
+        """The session starts again with an empty context."""
+        check_session(slot, message.session, "RESET")
+        slot.move("reset", "RESET")
+        _begin(slot, prefix.generation, message.context_start, message.start_digest)
+        return [SlotReset(slot.index, slot.session, slot.generation, message.cause, message.context_start)]
+
+    def on_cancel(self, slot: DrafterSlot, prefix: Prefix, message: Cancel) -> list[DrafterEvent]:
+        """The session keeps the slot, which is dormant until RESET or CLOSE."""
+        check_session(slot, message.session, "CANCEL")
+        slot.move("cancel", "CANCEL")
+        _begin(slot, prefix.generation, 0, b"")
+        return [SlotCancelled(slot.index, slot.session, slot.generation, message.cause)]
+
+    def on_close(self, slot: DrafterSlot, prefix: Prefix, message: Close) -> list[DrafterEvent]:
+        """The slot is free again."""
+        check_session(slot, message.session, "CLOSE")
+        slot.move("close", "CLOSE")
+        _begin(slot, prefix.generation, 0, b"")
+        return [SlotClosed(slot.index, message.session, message.cause)]
+
+
+def _begin(slot: DrafterSlot, generation: int, context_start: int, digest: bytes) -> None:
+    """Forget everything of older generations, cached replies included."""
+    slot.begin(generation, context_start)
+    slot.digest = digest
+    slot.known_tokens = slot.drafted = ()
+    slot.reply_frames = ()

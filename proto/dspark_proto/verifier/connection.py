@@ -1,0 +1,347 @@
+"""The verifier's connection: the calls of its owner, and which part takes which message.
+
+Invariants: local misuse raises LocalProtocolError and changes nothing; no fault of the peer leaves ``receive``; every
+drop is counted by cause. Spec: SPEC.md, section "Connection, verifier side".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from ..buffers import Buffer, byte_view
+from ..connection_state import ConnectionState
+from ..digest import EMPTY_DIGEST
+from ..errors import RemoteProtocolError
+from ..events import (
+    Accepted,
+    Draining,
+    PeerSilent,
+    PongReceived,
+    StatsReceived,
+    VerifierEvent,
+)
+from ..frame import encode_frame
+from ..hello import Accept, Challenge, Reject
+from ..limits import (
+    SLOT_NONE,
+    U64_MAX,
+)
+from ..memory import aligned_memory
+from ..messages import (
+    Cancel,
+    Close,
+    Drain,
+    ErrorMessage,
+    Message,
+    Open,
+    Ping,
+    Pong,
+    Reset,
+    Stats,
+    StepItem,
+)
+from ..negotiation import HelloParameters, Negotiated
+from ..placement import PlacedFrame
+from ..prefix import Key, read_prefix
+from ..registry import (
+    Cause,
+    ErrorCode,
+    Lane,
+    MessageType,
+    SupportPolicy,
+    WireVersion,
+)
+from ..slots import (
+    require,
+)
+from ..staging import Staging
+from ..states import VERIFIER_CONNECTION, VERIFIER_RECEIVES, SlotState, VerifierState
+from .credit import ContextCredit, ContextSend
+from .handshake import CONNECTED, GREETING, Handshake
+from .leases import Leases
+from .liveness import Liveness
+from .rounds import Rounds
+from .slot_table import SlotTable
+
+
+class VerifierConnection:
+    """One Spark group's connection to one drafter worker.
+
+    ``allocate(bytes)`` provides staging memory once per accepted connection. A transport writes into leased staging
+    where :meth:`place` lets it: then the block of a round that dies meanwhile stays quarantined until the transport is
+    heard of again. ``direct_receive`` says that it writes without asking, at any time: then every dead round's block is
+    quarantined until :meth:`cancel_confirmed`.
+
+    ``counters`` maps the lower-case name of every error code to how often a frame, round or slot was dropped or refused
+    for it. Not thread-safe: one thread owns a connection.
+    """
+
+    def __init__(
+        self,
+        parameters: HelloParameters,
+        allocate: Callable[[int], Buffer] = aligned_memory,
+        direct_receive: bool = False,
+    ) -> None:
+        self._shared = shared = ConnectionState(parameters, VERIFIER_CONNECTION, VerifierState.IDLE)
+        self.parameters = parameters
+        self.counters = shared.counters
+        self._handshake = Handshake(shared)
+        self._liveness = Liveness(shared)
+        self._credit = ContextCredit(shared)
+        self._leases = Leases(allocate, direct_receive)
+        self._slots = SlotTable(shared, self._leases)
+        self._rounds = Rounds(shared, self._slots, self._leases)
+
+    @property
+    def state(self) -> VerifierState:
+        """Where the connection is in its life cycle."""
+        return self._shared.state
+
+    @state.setter
+    def state(self, state: VerifierState) -> None:
+        self._shared.state = state
+
+    @property
+    def negotiated(self) -> Negotiated | None:
+        """The terms of the connection; None before ACCEPT."""
+        return self._shared.negotiated
+
+    @negotiated.setter
+    def negotiated(self, terms: Negotiated | None) -> None:
+        self._shared.negotiated = terms
+
+    @property
+    def staging(self) -> Staging | None:
+        """The memory that replies land in; None before the first ACCEPT."""
+        return self._leases.staging
+
+    # What the owner asks for
+
+    def hello(self, now_ns: int, version: WireVersion | None = None) -> memoryview:
+        """Ask for a connection; also after LOST. Every slot is free afterwards, without further events.
+
+        ``version``: one of the parameters' versions, the first by default. Nothing is tried by itself: after
+        ``Rejected`` with BAD_VERSION it is the caller who may name another. With a secret, the connection answers
+        the worker's CHALLENGE by itself (see ``frames_to_send``).
+        """
+        frame = self._handshake.start(now_ns, version)
+        self._slots.retire(ErrorCode.HELLO_REQUIRED)
+        self._liveness.heard(now_ns)
+        return frame
+
+    def open(
+        self,
+        slot: int,
+        session: int,
+        *,
+        seed: int,
+        support: SupportPolicy,
+        lane: Lane,
+        draft_temperature_micro: int = 0,
+        choice: int = 0,
+        context_start: int = 0,
+        start_digest: bytes = EMPTY_DIGEST,
+        processor_version: int = 0,
+        grammar_version: int = 0,
+        stop_version: int = 0,
+    ) -> memoryview:
+        """Lease ``slot`` to ``session`` with a new generation (see :meth:`generation`).
+
+        ``seed`` is a signed 64-bit integer. ``context_start`` is the first position whose taps will be sent
+        and ``start_digest`` the prefix digest before it.
+        """
+        terms = self._handshake.require_complete()
+        require(self.state is not VerifierState.DRAINING, ErrorCode.DRAINING, "OPEN", "use another worker")
+        target = self._slots.get(slot)
+        allowed = terms.takes_lane(lane, draft_temperature_micro)
+        require(allowed, ErrorCode.LANE_MISMATCH, "OPEN.lane", "not negotiated")
+        require(
+            terms.takes(support),
+            ErrorCode.SUPPORT_OUT_OF_RANGE,
+            "OPEN.support",
+            "use a smaller policy; dense rows only where both sides offer them",
+        )
+        require(-(2**63) <= seed < 2**63, ErrorCode.BAD_FIELD, "OPEN.seed", "must be a signed 64-bit integer")
+        message = Open(
+            session,
+            seed & U64_MAX,
+            draft_temperature_micro,
+            support,
+            lane,
+            choice,
+            context_start,
+            start_digest,
+            processor_version,
+            grammar_version,
+            stop_version,
+        )
+        return self._slots.open(target, message)
+
+    def context(
+        self, slot: int, first_position: int, rows: int, taps: Buffer, token_ids: Buffer | None = None
+    ) -> ContextSend:
+        """Send target taps of committed positions, chunked, as far as the worker's credit allows.
+
+        ``taps`` is raw [rows, tap layers * tap width] of the negotiated dtype, ``token_ids`` raw int32
+        [rows]. Offer the remaining rows again after a ``CreditGranted`` event.
+        """
+        self._handshake.require_complete()
+        return self._credit.send(self._slots.get(slot), first_position, rows, taps, token_ids)
+
+    def step(self, items: Sequence[StepItem], now_ns: int, out: memoryview | None = None) -> memoryview:
+        """Ask for one proposal per item, in one frame; leases staging and starts the step deadlines.
+
+        An item that repeats its slot's unresolved one is a retry: same bytes, same lease, same deadline. The
+        frame is written to ``out`` when given, else to new memory; the return value is the frame. When a
+        check fails, nothing has changed for any item.
+        """
+        return self._rounds.step(items, now_ns, out, self._handshake.require_complete())
+
+    def commit(self, slot: int, accepted_count: int, token: int, prefix_digest: bytes) -> memoryview:
+        """Report what survived of the last round when no STEP follows soon; at most once per round.
+
+        ``token`` is the correction or bonus; ``prefix_digest`` covers every position before it.
+        """
+        self._handshake.require_complete()
+        return self._rounds.commit(self._slots.held(slot, "COMMIT"), accepted_count, token, prefix_digest)
+
+    def reset(self, slot: int, cause: Cause, context_start: int = 0, start_digest: bytes = EMPTY_DIGEST) -> memoryview:
+        """Start a new generation of the slot's session with an empty context at ``context_start``."""
+        self._handshake.require_complete()
+        target = self._slots.held(slot, "RESET")
+        message = Reset(target.session, cause, context_start, start_digest)
+        return self._slots.renew(target, message, "reset", context_start)
+
+    def cancel(self, slot: int, cause: Cause) -> memoryview:
+        """Stop the slot's round and kill its generation; the slot is dormant until ``reset`` or ``close``."""
+        self._handshake.require_complete()
+        target = self._slots.held(slot, "CANCEL")
+        return self._slots.renew(target, Cancel(target.session, cause), "cancel", 0)
+
+    def close(self, slot: int, cause: Cause = Cause.FINISHED) -> memoryview:
+        """End the session's lease on the slot. The slot may be opened again at once."""
+        self._handshake.require_complete()
+        target = self._slots.held(slot, "CLOSE")
+        return self._slots.renew(target, Close(target.session, cause), "close", 0)
+
+    def ping(self, now_ns: int) -> memoryview:
+        """A PING outside the automatic heartbeat."""
+        self._handshake.require_complete()
+        return encode_frame(self._liveness.ping(now_ns))
+
+    def stats(self) -> memoryview:
+        """Ask the worker what it holds for this connection."""
+        self._handshake.require_complete()
+        return encode_frame(Stats(self.parameters.epoch))
+
+    def generation(self, slot: int) -> int:
+        """Current generation of ``slot``, to put into STEP items."""
+        return self._slots.get(slot).generation
+
+    def reset_count(self, slot: int) -> int:
+        """Generations since OPEN: the generation field of the random number key."""
+        return self._slots.get(slot).reset_count
+
+    def context_end(self, slot: int) -> int:
+        """First position whose taps the worker does not have yet."""
+        return self._slots.get(slot).context_end
+
+    def slot_state(self, slot: int) -> SlotState:
+        """State of ``slot``."""
+        return self._slots.get(slot).state
+
+    # What the transport brings and takes
+
+    def receive(self, frame: Buffer | PlacedFrame, now_ns: int) -> list[VerifierEvent]:
+        """Take one whole received frame. Never raises for what the peer sent.
+
+        A placed frame must lie where :meth:`place` said; without that it is a frame that lacks a body.
+        """
+        written = None
+        if self._leases.write is not None or isinstance(frame, PlacedFrame):
+            written, frame = self._leases.written(frame)
+        shared, view = self._shared, byte_view(frame)
+        try:
+            prefix = read_prefix(view)
+            self._liveness.heard(now_ns)
+            if shared.state not in VERIFIER_RECEIVES.get(prefix.type, ()):
+                raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "prefix.type")
+            if prefix.slot != SLOT_NONE:
+                return self._rounds.receive(prefix, view, written)
+            if prefix.type in (MessageType.ROW, MessageType.COMPLETION):
+                raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "prefix.slot")
+            return self._on_message(shared.decode(prefix, view), now_ns)
+        except RemoteProtocolError as error:
+            shared.count(error.code)
+            return []
+
+    def _on_message(self, message: Message, now_ns: int) -> list[VerifierEvent]:
+        """Hand a message that names no slot to its part."""
+        shared = self._shared
+        if isinstance(message, Ping | Pong | Drain | Stats):
+            shared.check_epoch(message.epoch)
+        match message:
+            case Challenge():
+                return self._handshake.on_challenge(message)
+            case Reject():
+                return self._handshake.on_reject(message)
+            case Accept():
+                outcome = self._handshake.on_accept(message)
+                if isinstance(outcome, Accepted):
+                    self._credit.start(shared.terms())
+                    self._leases.start(shared.terms())
+                    self._liveness.start(now_ns)
+                return [outcome]
+            case Ping():
+                shared.queue(Pong(self.parameters.epoch, message.nonce, 0, 0))
+                return []
+            case Pong():
+                events = self._credit.grant(message.credit_limit)
+                return [*events, PongReceived(message.nonce, message.load_permille)] if message.nonce else events
+            case Drain():
+                shared.move("drain")
+                return [Draining(message.deadline_ms)]
+            case ErrorMessage():
+                return self._slots.on_error(message)
+            case Stats() if message.is_report:
+                return [StatsReceived(message)]
+        raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, message.NAME)
+
+    def place(self, view: memoryview) -> memoryview | None:
+        """Where the last body of the frame under way, whose prefix ``view`` is, shall be received.
+
+        That is memory of the block that its round has leased, as long as that body; it is asked for by a transport that
+        keeps to ``placement``. None, and nothing is counted, unless the frame can be the ROW that its slot waits for,
+        as far as its key and size tell: then it is to be received whole, as any other.
+        """
+        return self._rounds.place(view)
+
+    def cancel_confirmed(self, key: Key) -> None:
+        """The direct transport will not write for ``key`` any more: its staging may be leased again."""
+        self._leases.pool().lift_quarantine(key)
+
+    def frames_to_send(self) -> list[memoryview]:
+        """Frames that the connection wants sent by itself; call after ``receive`` and ``expire``."""
+        frames, self._shared.outbox = self._shared.outbox, []
+        return frames
+
+    # Time
+
+    def next_deadline_ns(self) -> int | None:
+        """When ``expire`` has something to do; None when nothing is pending."""
+        if self._shared.state in CONNECTED:
+            return min([self._liveness.next_deadline_ns(), *self._rounds.deadlines_ns()])
+        return self._handshake.deadline_ns if self._shared.state in GREETING else None
+
+    def expire(self, now_ns: int) -> list[VerifierEvent]:
+        """Act on every deadline up to ``now_ns``. Feed everything received to ``receive`` first."""
+        events: list[VerifierEvent] = []
+        if self._shared.state in CONNECTED:
+            events = self._rounds.expire(now_ns)
+            if now_ns < self._liveness.silence_ends_ns():
+                self._liveness.beat(now_ns)
+                return events
+        elif self._shared.state not in GREETING or now_ns < self._handshake.deadline_ns:
+            return events
+        self._shared.count(ErrorCode.PEER_SILENT)
+        return [*events, *self._slots.lose(ErrorCode.PEER_SILENT), PeerSilent(now_ns - self._liveness.heard_ns)]

@@ -1,0 +1,114 @@
+"""The verifier's context credit: how many rows of taps it may send, and the CONTEXT frames that spend it.
+
+Invariants: both figures count rows of all slots since ACCEPT, and the limit only grows, so a PONG that is lost, late or
+repeated does no harm. Spec: SPEC.md, section "CONTEXT".
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from ..bodies import describe
+from ..buffers import Buffer, byte_view
+from ..connection_state import ConnectionState
+from ..events import (
+    CreditGranted,
+    VerifierEvent,
+)
+from ..frame import encode_frame
+from ..limits import (
+    CONTEXT_CHUNK_BYTES,
+    CONTEXT_CHUNK_ROWS_MAX,
+)
+from ..messages import (
+    Context,
+)
+from ..negotiation import Negotiated
+from ..prefix import Key
+from ..registry import (
+    DTYPE_BYTES,
+    BodyKind,
+    Dtype,
+    ErrorCode,
+)
+from ..slots import (
+    VerifierSlot,
+    check_context,
+    check_owner,
+    check_session,
+    check_taps,
+    require,
+)
+from ..states import VerifierState
+
+_TOKEN_BYTES = DTYPE_BYTES[Dtype.INT32]
+
+
+@dataclass(frozen=True, slots=True)
+class ContextSend:
+    """Frames of one ``context`` call, and how many of the offered rows they carry (bounded by credit)."""
+
+    frames: tuple[memoryview, ...]
+    rows: int
+
+
+class ContextCredit:
+    """``rows_sent`` never passes ``limit``, which the drafter raises in its PONGs."""
+
+    def __init__(self, shared: ConnectionState[VerifierState]) -> None:
+        self._shared = shared
+        self.limit = 0
+        self.rows_sent = 0
+
+    def start(self, terms: Negotiated) -> None:
+        """A new connection has one whole window."""
+        self.limit, self.rows_sent = terms.context_credit_rows, 0
+
+    def grant(self, limit: int) -> list[VerifierEvent]:
+        """Take the limit of a PONG, if it is higher."""
+        if limit <= self.limit:
+            return []
+        rows, self.limit = limit - self.limit, limit
+        return [CreditGranted(rows)]
+
+    def send(
+        self, slot: VerifierSlot, first_position: int, rows: int, taps: Buffer, token_ids: Buffer | None
+    ) -> ContextSend:
+        """CONTEXT frames for as many of ``rows`` as the credit covers."""
+        terms = self._shared.terms()
+        check_session(slot, slot.session, "CONTEXT")
+        check_owner(slot, slot.session, slot.generation, "CONTEXT")
+        check_context(slot, first_position)
+        taps_view = byte_view(taps)
+        check_taps(taps_view, rows, terms, "CONTEXT")
+        tokens_view = None if token_ids is None else byte_view(token_ids)
+        if tokens_view is not None:
+            require(
+                len(tokens_view) == rows * _TOKEN_BYTES,
+                ErrorCode.WRONG_SIZE,
+                "CONTEXT.token_ids",
+                "int32 [rows]",
+            )
+        allowed = min(rows, self.limit - self.rows_sent)
+        chunk = max(1, min(CONTEXT_CHUNK_ROWS_MAX, CONTEXT_CHUNK_BYTES // terms.tap_row_bytes))
+        frames = [
+            self._context_frame(slot, start, min(chunk, allowed - start), taps_view, tokens_view)
+            for start in range(0, allowed, chunk)
+        ]
+        self.rows_sent += allowed
+        slot.context_end += allowed
+        return ContextSend(tuple(frames), allowed)
+
+    def _context_frame(
+        self, slot: VerifierSlot, start: int, rows: int, taps: memoryview, token_ids: memoryview | None
+    ) -> memoryview:
+        terms = self._shared.terms()
+        width = terms.tap_row_bytes
+        parts = [taps[start * width : (start + rows) * width]]
+        entries = width // DTYPE_BYTES[terms.tap_dtype]
+        bodies = [describe(BodyKind.TAPS, terms.tap_dtype, rows, entries, parts[0], terms.checksum)]
+        if token_ids is not None:
+            parts.append(token_ids[start * _TOKEN_BYTES : (start + rows) * _TOKEN_BYTES])
+            bodies.append(describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, parts[1], terms.checksum))
+        message = Context(slot.session, slot.context_end + start, rows, tuple(bodies))
+        return encode_frame(message, Key(slot.index, slot.generation), parts)

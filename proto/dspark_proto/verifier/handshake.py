@@ -1,0 +1,117 @@
+"""The verifier's handshake: it sends HELLO, answers a CHALLENGE, and judges ACCEPT and REJECT.
+
+Invariants: only an answer to the latest HELLO counts; with a secret, an ACCEPT counts only with a proof over this
+HELLO's nonce. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "Authentication".
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..connection_state import ConnectionState
+from ..errors import LocalProtocolError, RemoteProtocolError
+from ..events import (
+    Accepted,
+    Rejected,
+    VerifierEvent,
+)
+from ..frame import encode_frame
+from ..hello import Accept, Challenge, Hello, Reject
+from ..limits import (
+    HANDSHAKE_DEADLINE_MS,
+    NANOSECONDS_PER_MS,
+)
+from ..negotiation import Negotiated, accepted_terms, hello_message
+from ..registry import (
+    ErrorCode,
+    WireVersion,
+)
+from ..slots import (
+    require,
+)
+from ..states import VerifierState
+
+GREETING: Final = (VerifierState.HELLO_SENT, VerifierState.PROOF_SENT)
+"""States in which the handshake is under way."""
+
+CONNECTED: Final = (VerifierState.ACTIVE, VerifierState.DRAINING)
+"""States in which its terms hold."""
+
+
+class Handshake:
+    """The latest HELLO, and until when the drafter may answer it."""
+
+    def __init__(self, shared: ConnectionState[VerifierState]) -> None:
+        self._shared = shared
+        self.serial = 0
+        self.version: WireVersion = shared.parameters.versions[0]
+        self.hello: Hello | None = None
+        self.drafter_nonce = b""
+        self.deadline_ns = 0
+
+    def start(self, now_ns: int, version: WireVersion | None) -> memoryview:
+        """The frame of a new HELLO; answers to earlier ones are stale from now on."""
+        parameters = self._shared.parameters
+        version = version or parameters.versions[0]
+        known = version in parameters.versions
+        require(known, ErrorCode.BAD_VERSION, "HELLO.wire_versions", "not one of the parameters' versions")
+        nonce = b"" if parameters.authentication is None else parameters.authentication.nonce()
+        self.serial += 1
+        self.deadline_ns = now_ns + HANDSHAKE_DEADLINE_MS * NANOSECONDS_PER_MS
+        self._shared.move("hello")
+        self.version, self.drafter_nonce = version, b""
+        self.hello = hello_message(parameters, self.serial, version, nonce)
+        return encode_frame(self.hello)
+
+    def require_complete(self) -> Negotiated:
+        """The terms. Raises :class:`LocalProtocolError` HELLO_REQUIRED unless they hold now."""
+        terms = self._shared.negotiated
+        if terms is None or self._shared.state not in CONNECTED:
+            raise LocalProtocolError(ErrorCode.HELLO_REQUIRED, "connection", "complete HELLO first")
+        return terms
+
+    def on_challenge(self, message: Challenge) -> list[VerifierEvent]:
+        """Queue the HELLO again, now with a proof of the secret."""
+        self._check_hello_echo(message.verifier_epoch, message.serial)
+        authentication, hello = self._shared.parameters.authentication, self.hello
+        if authentication is None or hello is None:
+            raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "CHALLENGE")
+        self._shared.move("challenge")
+        self.drafter_nonce = message.nonce
+        self._shared.queue(authentication.proven(hello, message.nonce))
+        return []
+
+    def on_accept(self, message: Accept) -> Accepted | Rejected:
+        """Adopt the drafter's terms, unless they or its proof are wrong."""
+        self._check_hello_echo(message.verifier_epoch, message.serial)
+        try:
+            self._check_proof(message)
+            terms = accepted_terms(self._shared.parameters, message, self.version)
+        except RemoteProtocolError as error:
+            self._shared.count(error.code)
+            self._shared.move("reject")
+            return Rejected(error.code, error.where, "", "")
+        self._shared.negotiated = terms
+        self._shared.move("accept")
+        return Accepted(terms)
+
+    def on_reject(self, message: Reject) -> list[VerifierEvent]:
+        """The drafter refuses: the connection is idle again."""
+        self._check_hello_echo(message.verifier_epoch, message.serial)
+        self._shared.move("reject")
+        return [Rejected(message.code, message.field, message.verifier_value, message.drafter_value)]
+
+    def _check_hello_echo(self, epoch: int, serial: int) -> None:
+        if (epoch, serial) != (self._shared.parameters.epoch, self.serial):
+            raise RemoteProtocolError(ErrorCode.STALE_HELLO, "ACCEPT.serial")
+
+    def _check_proof(self, accept: Accept) -> None:
+        """With a secret, the ACCEPT must follow a CHALLENGE and prove that the drafter holds the secret too."""
+        authentication = self._shared.parameters.authentication
+        if authentication is None:
+            if accept.auth:
+                raise RemoteProtocolError(ErrorCode.AUTH_UNSUPPORTED, "ACCEPT.auth")
+            return
+        hello = self.hello if self._shared.state is VerifierState.PROOF_SENT else None
+        if hello is None or not authentication.drafter_is_genuine(accept, hello, self.drafter_nonce):
+            raise RemoteProtocolError(ErrorCode.AUTH_FAILED, "ACCEPT.auth")

@@ -1,0 +1,308 @@
+"""The verifier's rounds: STEP starts one, ROW and COMPLETION answer it, a fault or its deadline ends it.
+
+Invariants: a stale frame is dropped from its prefix alone; a refused reply discards the whole proposal; a proposal is
+handed out only when all of it has been checked. Spec: SPEC.md, sections "STEP", "ROW", "COMPLETION" and "COMMIT".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from ..bodies import BodyDescriptor, seal, unsealed
+from ..buffers import aligned
+from ..connection_state import ConnectionState
+from ..errors import LocalProtocolError, RemoteProtocolError
+from ..events import (
+    PeerError,
+    StepFailed,
+    StepTimedOut,
+    VerifierEvent,
+)
+from ..expected_rows import ExpectedRows
+from ..frame import encode_frame, encode_sealing_into
+from ..limits import (
+    CONTROL_BYTES_MAX,
+    NANOSECONDS_PER_MS,
+    PREFIX_BYTES,
+)
+from ..messages import (
+    STATUS_OK,
+    Commit,
+    Completion,
+    ErrorMessage,
+    Row,
+    Step,
+    StepItem,
+)
+from ..negotiation import Negotiated
+from ..placement import Write
+from ..prefix import NO_KEY, Prefix, make_key, read_prefix
+from ..registry import (
+    DTYPE_BYTES,
+    BodyKind,
+    ErrorCode,
+    MessageType,
+    Scope,
+)
+from ..replies import finish_reply, memory_of_rows, stage_placed_rows, stage_rows
+from ..rows import ReplyLayout
+from ..slots import (
+    VerifierSlot,
+    check_commit,
+    check_owner,
+    check_step,
+    check_taps,
+    require,
+)
+from ..staging import LeaseState
+from ..states import SlotState, VerifierState
+from .leases import Leases
+from .slot_table import SlotTable
+
+_DROPPED: Final = frozenset({ErrorCode.WRONG_EPOCH, ErrorCode.WRONG_SESSION, ErrorCode.DUPLICATE})
+"""Faults of a reply frame that only drop the frame; every other fault discards the whole proposal."""
+
+_FOR_A_SLOT: Final = frozenset({MessageType.ROW, MessageType.COMPLETION, MessageType.ERROR})
+
+
+class Rounds:
+    """Starts and ends rounds. A slot has at most one unresolved round, whose lease and deadline it holds."""
+
+    def __init__(self, shared: ConnectionState[VerifierState], table: SlotTable, leases: Leases) -> None:
+        self._shared = shared
+        self._table = table
+        self._leases = leases
+
+    def step(self, items: Sequence[StepItem], now_ns: int, out: memoryview | None, terms: Negotiated) -> memoryview:
+        """The STEP frame of ``items``. All of them are checked before the first round starts."""
+        slots = [self._table.get(item.slot) for item in items]
+        if len(slots) > 1 and len({slot.index for slot in slots}) < len(slots):
+            raise LocalProtocolError(ErrorCode.ROUND_UNRESOLVED, "STEP.items", "twice")
+        bodies = [_unsealed_taps(item, terms) for item in items]
+        fresh = []
+        for slot, item, body in zip(slots, items, bodies, strict=True):
+            if slot.state is SlotState.AWAITING and _is_retry(slot, item, body):
+                continue
+            check_owner(slot, item.session, item.generation, "STEP")
+            check_step(slot, item, terms)
+            fresh.append((slot, item, body))
+        pool = self._leases.pool()
+        free = pool.count(LeaseState.FREE)
+        require(len(fresh) <= free, ErrorCode.STAGING_EXHAUSTED, "STEP", "release consumed proposals")
+        frame = _step_frame(items, bodies, out)
+        deadline_ns = now_ns + terms.step_deadline_ms * NANOSECONDS_PER_MS
+        for slot, item, body in fresh:
+            slot.start_round(item, body.checksum if body else b"")
+            layout = self._shared.layout(item.depth, slot.support)
+            slot.lease = pool.take(slot.key, layout)
+            slot.expected = _expected(slot, layout, terms)
+            slot.rows_received = slot.rows_sound = 0
+            slot.deadline_ns = deadline_ns
+        return frame
+
+    def commit(self, slot: VerifierSlot, accepted_count: int, token: int, prefix_digest: bytes) -> memoryview:
+        """The COMMIT frame of the slot's last round."""
+        check_commit(slot, accepted_count, token, None)
+        last = slot.item
+        assert last is not None
+        position = last.anchor_position + accepted_count + 1
+        message = Commit(slot.session, accepted_count, token, position, prefix_digest)
+        slot.move("commit", "COMMIT")
+        slot.committed = True
+        return encode_frame(message, slot.key)
+
+    def place(self, view: memoryview) -> memoryview | None:
+        """Where in its round's block the last body of the ROW with the prefix ``view`` belongs, if it is awaited."""
+        self._leases.end_write()
+        try:
+            prefix = read_prefix(view)
+            slot = self._admit(prefix)
+        except RemoteProtocolError:
+            return None
+        memory = memory_of_rows(slot, prefix) if prefix.type is MessageType.ROW else None
+        if memory is not None:
+            assert slot.lease is not None
+            self._leases.begin_write(view, slot.lease, memory)
+        return memory
+
+    def receive(self, prefix: Prefix, view: memoryview, written: Write | None) -> list[VerifierEvent]:
+        """Take a frame that names a slot; ``written`` is the write that put its last body into staging, if any."""
+        try:
+            slot = self._admit(prefix)
+        except RemoteProtocolError as error:
+            self._shared.count(error.code)
+            return []
+        if written is None and prefix.type is MessageType.ROW and self._takes_expected_rows(slot, view):
+            return []
+        try:
+            if written is not None:
+                return self._on_placed_row(slot, prefix, view, written.memory)
+            message = self._shared.decode(prefix, view)
+            if isinstance(message, Completion):
+                return self._on_completion(slot, message)
+            if isinstance(message, Row):
+                return self._on_row(slot, message, view)
+            assert isinstance(message, ErrorMessage)
+            return self._on_slot_error(slot, prefix, message)
+        except RemoteProtocolError as error:
+            self._shared.count(error.code)
+            if error.code in _DROPPED or not self._answers(slot, prefix):
+                return []
+            return [self._end_round(slot, error)]
+
+    def deadlines_ns(self) -> list[int]:
+        """The deadlines of the unresolved rounds."""
+        return [slot.deadline_ns for slot in self._table.slots if slot.state is SlotState.AWAITING]
+
+    def expire(self, now_ns: int) -> list[VerifierEvent]:
+        """End the rounds whose deadline has come."""
+        return [
+            self._time_out(slot)
+            for slot in self._table.slots
+            if slot.state is SlotState.AWAITING and slot.deadline_ns <= now_ns
+        ]
+
+    def _admit(self, prefix: Prefix) -> VerifierSlot:
+        """The live slot of a reply, from the prefix alone."""
+        if prefix.type not in _FOR_A_SLOT:
+            raise RemoteProtocolError(ErrorCode.UNEXPECTED_MESSAGE, "prefix.slot")
+        if self._shared.negotiated is None or prefix.slot >= self._shared.negotiated.max_slots:
+            raise RemoteProtocolError(ErrorCode.SLOT_OUT_OF_RANGE, "prefix.slot")
+        slot = self._table.slots[prefix.slot]
+        if slot.expired is not None and slot.expired == prefix.key:
+            raise RemoteProtocolError(ErrorCode.LATE, "prefix.round")
+        if slot.state is SlotState.FREE:
+            raise RemoteProtocolError(ErrorCode.SLOT_NOT_OPEN, "prefix.slot")
+        if slot.generation != prefix.generation:
+            raise RemoteProtocolError(ErrorCode.STALE_GENERATION, "prefix.generation")
+        answers = slot.state is SlotState.AWAITING and slot.round == prefix.round
+        if not answers and prefix.type is not MessageType.ERROR:
+            resolved = prefix.round == slot.round
+            raise RemoteProtocolError(ErrorCode.DUPLICATE if resolved else ErrorCode.STALE_ROUND, "prefix.round")
+        return slot
+
+    @staticmethod
+    def _takes_expected_rows(slot: VerifierSlot, view: memoryview) -> bool:
+        """Whether the admitted ROW was the expected one; if not, it is to be decoded."""
+        expected, lease = slot.expected, slot.lease
+        assert expected is not None
+        assert lease is not None
+        taken = expected.take(view, slot.rows_received, lease.storage)
+        slot.rows_received += taken
+        return taken > 0
+
+    @staticmethod
+    def _answers(slot: VerifierSlot, prefix: Prefix) -> bool:
+        return slot.state is SlotState.AWAITING and slot.round == prefix.round
+
+    def _on_row(self, slot: VerifierSlot, message: Row, view: memoryview) -> list[VerifierEvent]:
+        self._check_reply_owner(slot, message.session, message.epoch)
+        stage_rows(slot, message, view)
+        return []
+
+    def _on_placed_row(
+        self, slot: VerifierSlot, prefix: Prefix, head: memoryview, body: memoryview
+    ) -> list[VerifierEvent]:
+        """:meth:`_on_row` where the last body of the frame is in its place."""
+        message = self._shared.decode(prefix, head, len(body))
+        assert isinstance(message, Row)
+        self._check_reply_owner(slot, message.session, message.epoch)
+        stage_placed_rows(slot, message, head, body, self._shared.terms().vocab_size)
+        return []
+
+    def _on_completion(self, slot: VerifierSlot, message: Completion) -> list[VerifierEvent]:
+        self._check_reply_owner(slot, message.session, message.epoch)
+        if message.status != STATUS_OK:
+            error = RemoteProtocolError(_status_code(message.status), "COMPLETION.status", scope=Scope.SLOT)
+            self._shared.count(error.code)
+            return [self._end_round(slot, error)]
+        assert self._shared.negotiated is not None
+        proposal = finish_reply(slot, message, self._shared.negotiated)
+        slot.move("reply", "COMPLETION")
+        slot.replied, slot.lease = True, None
+        return [proposal]
+
+    def _on_slot_error(self, slot: VerifierSlot, prefix: Prefix, message: ErrorMessage) -> list[VerifierEvent]:
+        if message.scope is Scope.CONNECTION:
+            return self._table.on_error(message)
+        if message.scope is Scope.FRAME or (message.scope is Scope.ROUND and not self._answers(slot, prefix)):
+            self._shared.count(message.code)
+            return [PeerError(message.code, message.scope, message.where)]
+        error = RemoteProtocolError(message.code, message.where, scope=message.scope)
+        self._shared.count(message.code)
+        if slot.state is SlotState.AWAITING:
+            return [self._end_round(slot, error)]
+        return self._table.fail_idle(slot, message.code)
+
+    def _check_reply_owner(self, slot: VerifierSlot, session: int, epoch: int) -> None:
+        self._shared.check_epoch(epoch)
+        if session != slot.session:
+            raise RemoteProtocolError(ErrorCode.WRONG_SESSION, "session")
+
+    def _end_round(self, slot: VerifierSlot, error: RemoteProtocolError) -> StepFailed:
+        """Discard the whole proposal; the slot goes on unless the error's scope is the slot or wider."""
+        generation, round_ = slot.generation, slot.round
+        fatal = error.scope >= Scope.SLOT
+        if fatal:
+            self._table.kill_generation(slot)
+        else:
+            slot.move("discard", "ROW")
+            self._leases.drop(slot)
+        return StepFailed(slot.index, slot.session, generation, round_, error.code, fatal)
+
+    def _time_out(self, slot: VerifierSlot) -> StepTimedOut:
+        self._shared.count(ErrorCode.STEP_TIMED_OUT)
+        dead = slot.key
+        self._table.kill_generation(slot)
+        slot.expired = dead
+        return StepTimedOut(slot.index, slot.session, dead.generation, slot.generation, dead.round)
+
+
+def step_room(items: Sequence[StepItem]) -> int:
+    """Bytes that hold the frame of ``items``: what ``out`` of :meth:`VerifierConnection.step` needs at most."""
+    return aligned(PREFIX_BYTES + CONTROL_BYTES_MAX) + sum([aligned(len(item.taps)) for item in items])
+
+
+def _unsealed_taps(item: StepItem, terms: Negotiated) -> BodyDescriptor | None:
+    check_taps(item.taps, item.tap_rows, terms, "STEP")
+    if not item.tap_rows:
+        return None
+    entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]
+    return unsealed(BodyKind.TAPS, terms.tap_dtype, item.tap_rows, entries, len(item.taps), terms.checksum)
+
+
+def _expected(slot: VerifierSlot, layout: ReplyLayout, terms: Negotiated) -> ExpectedRows:
+    """The ROWs that the slot's round expects; those of its last round serve again if they are the same."""
+    known = slot.expected
+    if known is None or not known.belongs_to(layout, slot.session, terms.peer_epoch):
+        return ExpectedRows(layout, slot.session, terms.peer_epoch, terms.checksum)
+    return known
+
+
+def _is_retry(slot: VerifierSlot, item: StepItem, body: BodyDescriptor | None) -> bool:
+    """Whether ``item`` repeats the slot's unresolved one, taps included."""
+    if body is not None:
+        seal(body, item.taps)
+    return slot.is_retry(item, body.checksum if body else b"")
+
+
+def _step_frame(
+    items: Sequence[StepItem], bodies: Sequence[BodyDescriptor | None], out: memoryview | None
+) -> memoryview:
+    """The frame; seals the bodies' descriptors."""
+    described = tuple([body for body in bodies if body is not None])
+    taps = [item.taps for item in items if item.tap_rows]
+    key = make_key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
+    if out is not None:
+        return out[: encode_sealing_into(out, Step, key, (tuple(items), described), taps)]
+    for body, its_taps in zip(described, taps, strict=True):
+        seal(body, its_taps)
+    return encode_frame(Step(tuple(items), described), key, taps)
+
+
+def _status_code(status: int) -> ErrorCode:
+    try:
+        return ErrorCode(status)
+    except ValueError:
+        return ErrorCode.DRAFT_FAILED

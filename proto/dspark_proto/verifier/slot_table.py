@@ -1,0 +1,126 @@
+"""The verifier's slots: which session holds each, and how a generation begins and ends.
+
+Invariant: when a round dies, its slot's generation is raised before its staging is given up, so no reply of that round
+is admitted to memory that another round has leased. Spec: SPEC.md, sections "OPEN", "RESET, CANCEL, CLOSE" and
+"Generations and leases".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ..connection_state import ConnectionState
+from ..errors import LocalProtocolError
+from ..events import (
+    PeerError,
+    SlotFailed,
+    StepFailed,
+    VerifierEvent,
+)
+from ..frame import encode_frame
+from ..messages import (
+    Cancel,
+    Close,
+    ErrorMessage,
+    Open,
+    Reset,
+)
+from ..prefix import Key
+from ..registry import (
+    ErrorCode,
+    Scope,
+)
+from ..slots import (
+    VerifierSlot,
+    check_session,
+)
+from ..states import SlotState, VerifierState
+from .leases import Leases
+
+
+class SlotTable:
+    """The slots by index. They outlive a reconnect, so that no generation is used twice."""
+
+    def __init__(self, shared: ConnectionState[VerifierState], leases: Leases) -> None:
+        self._shared = shared
+        self._leases = leases
+        self.slots = tuple(VerifierSlot(index) for index in range(shared.parameters.max_slots))
+
+    def __len__(self) -> int:
+        return len(self.slots)
+
+    def __iter__(self) -> Iterator[VerifierSlot]:
+        return iter(self.slots)
+
+    def __getitem__(self, index: int) -> VerifierSlot:
+        return self.slots[index]
+
+    def get(self, index: int) -> VerifierSlot:
+        """The slot that the caller names. Raises :class:`LocalProtocolError` beyond the negotiated number."""
+        limit = self._shared.terms().max_slots
+        if not 0 <= index < limit:
+            raise LocalProtocolError(ErrorCode.SLOT_OUT_OF_RANGE, "slot", f"must be in 0..{limit - 1}")
+        return self.slots[index]
+
+    def held(self, index: int, where: str) -> VerifierSlot:
+        """:meth:`get` for the message ``where``, which needs a slot that a session holds."""
+        slot = self.get(index)
+        check_session(slot, slot.session, where)
+        return slot
+
+    def open(self, slot: VerifierSlot, message: Open) -> memoryview:
+        """Give ``slot`` to the message's session, in a new generation; returns the frame."""
+        generation = slot.next_generation()
+        slot.move("open", "OPEN")
+        slot.begin(generation, message.context_start)
+        slot.session, slot.opened_generation = message.session, generation
+        slot.support, slot.lane = message.support, message.lane
+        return encode_frame(message, Key(slot.index, generation))
+
+    def renew(self, slot: VerifierSlot, message: Reset | Cancel | Close, action: str, context_start: int) -> memoryview:
+        """End the slot's generation, and its round if it has one; returns the frame that tells the drafter."""
+        generation = slot.next_generation()
+        slot.move(action, message.NAME)
+        slot.begin(generation, context_start)
+        self._leases.drop(slot)
+        return encode_frame(message, Key(slot.index, generation))
+
+    def kill_generation(self, slot: VerifierSlot) -> None:
+        """Bump the generation, and only then let go of the staging."""
+        slot.move("fail", "slot")
+        slot.begin(slot.generation + 1, 0)
+        self._leases.drop(slot)
+
+    def fail_idle(self, slot: VerifierSlot, code: ErrorCode) -> list[VerifierEvent]:
+        """The drafter has failed a slot that has no unresolved round."""
+        if slot.state is SlotState.DORMANT:
+            return []
+        generation = slot.generation
+        self.kill_generation(slot)
+        return [SlotFailed(slot.index, slot.session, generation, slot.generation, code)]
+
+    def on_error(self, message: ErrorMessage) -> list[VerifierEvent]:
+        """Report an ERROR that ends no single slot or round; one of the connection's scope ends them all."""
+        self._shared.count(message.code)
+        event = PeerError(message.code, message.scope, message.where)
+        if message.scope is not Scope.CONNECTION:
+            return [event]
+        return [*self.lose(message.code), event]
+
+    def lose(self, code: ErrorCode) -> list[VerifierEvent]:
+        """The connection is gone: every slot is free, every unresolved round failed."""
+        self._shared.move("lose")
+        return self.retire(code)
+
+    def retire(self, code: ErrorCode) -> list[VerifierEvent]:
+        """Free every slot; unresolved rounds fail with ``code``."""
+        events: list[VerifierEvent] = []
+        for slot in self.slots:
+            if slot.state is SlotState.FREE:
+                continue
+            if slot.state is SlotState.AWAITING:
+                events.append(StepFailed(slot.index, slot.session, slot.generation, slot.round, code, True))
+            slot.move("close", "slot")
+            slot.begin(slot.generation + 1, 0)
+            self._leases.drop(slot)
+        return events
