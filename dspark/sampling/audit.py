@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from dspark.sampling.dyadic import MASS, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
-# 2**64 over the golden ratio: multiples spread evenly, so a worker that errs in any fixed rhythm meets an audit.
+# 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws avoids the audited ones.
 _GOLDEN_STEP = 0x9E3779B97F4A7C15
 _CIRCLE = 1 << 64
 

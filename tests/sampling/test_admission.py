@@ -211,7 +211,7 @@ def test_appendix_a_global_search_is_biased_and_early_stop_is_not() -> None:
 
 @dataclass(frozen=True)
 class OnlyTokenZero:
-    """The seed's example: take the draft when it is token 0, go without it otherwise."""
+    """Take the draft when it is token 0, go without it otherwise."""
 
     def depth(self, drafted: Drafted) -> int:
         return len(drafted.tokens) if drafted.tokens[0] == 0 else 0

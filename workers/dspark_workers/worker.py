@@ -223,7 +223,7 @@ class Worker:
         try:
             for frame in self._reply(peer, item, self._draft(peer, item, block)):
                 self._send(peer, (frame,))
-                # What follows in a reply that has left in part, its COMPLETION too, does not wait for the next reply.
+                # Once part of a reply is sent, send the rest at once too: the verifier needs its COMPLETION.
                 is_large = is_large or self._outbox_bytes >= LARGE_SEND_BYTES
                 if is_large:
                     yield

@@ -1,7 +1,7 @@
 """A run: worlds one after the other until enough rounds have been completed, and the sums over them.
 
-Invariant: world w of a run is a function of (seed, w) alone, so any world can be run again without the others. Called
-by `command` and by tests; prints nothing.
+Invariant: world w of a run is a function of (seed, w) alone, so any world can be run again without the others. It
+prints nothing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Which requirement of SPEC.md an error code stands for: the way from a refusal to the sentence that was broken.
 
-Invariant: every code of the registry is here, and every anchor exists in SPEC.md (a test compares both). Called by
-``explain`` and ``replay``; checks nothing.
+Invariant: every code of the registry is here, and every anchor exists in SPEC.md (a test compares both). It checks
+nothing.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 An answer is ACCEPT, REJECT, PONG, STATS, ERROR, or a reply: its ROWs, however they were cut, and the COMPLETION.
 The comparison knows what SPEC.md fixes: echoes and sizes MUST be equal; epochs, times, load and text are the sender's
 own; the content of rows depends on the model, and is reported apart. Invariants: frames that nobody asked for (credit,
-PING, DRAIN) and unusable frames are no answers; nothing is repaired. Called by ``replay``.
+PING, DRAIN) and unusable frames are no answers; nothing is repaired.
 """
 
 from __future__ import annotations

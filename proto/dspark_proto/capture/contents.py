@@ -2,7 +2,7 @@
 
 Bodies are summarised, never dumped; text from the peer is printable ASCII by the codec's own rule. ``remarks`` finds
 what no check of a frame's form finds: a damaged or impossible row, and what a refusal in the frame means. Invariant:
-only an examined, faultless frame comes here. Called by ``explain``; judges no connection state.
+only an examined, faultless frame comes here. It judges no connection state.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 A frame is explained in the order in which a receiver trusts it: prefix, control, bodies, then remarks about meaning;
 behind the first fault nothing is decoded, and the fault is named with its code, its scope and the requirement that it
-breaks. Invariants: any bytes can be explained; output is printable ASCII whatever was received. Called by the command
-line and by tests; changes nothing.
+breaks. Invariants: any bytes can be explained; output is printable ASCII whatever was received. It changes nothing.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A rule is `ACTION,key=value,...`. Actions: delay (ms), drop, duplicate (copies),
 overtake), corrupt (where: prefix, control, body or any; fix=1 recomputes the checksums over the damage), truncate
 (keep bytes). Keys that choose: dir=up|down, type=ROW, slot, conn, nth, every, p. Invariants: chance comes from one
 seeded generator, so a seed repeats a run on the same frames; a fault says in words what it changed; a rule that cannot
-apply to a frame (no such part) leaves it alone and is not counted. Called by ``middle``; sends nothing.
+apply to a frame (no such part) leaves it alone and is not counted. It sends nothing.
 """
 
 from __future__ import annotations

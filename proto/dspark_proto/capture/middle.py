@@ -4,7 +4,7 @@ Each verifier that speaks gets its own connection to the drafter, so that routin
 rules every frame is delivered unchanged and in order; a delay holds up the frames behind it, only ``reorder`` changes
 their order; at most one rule is applied to a frame, the first that chooses it; every injected fault is counted, logged
 and noted in the capture with what was changed; queues and the number of connections are bounded; nothing is decoded
-beyond what ``checks`` decodes. One thread owns it. Called by the command line and by tests.
+beyond what ``checks`` decodes. One thread owns it.
 """
 
 from __future__ import annotations

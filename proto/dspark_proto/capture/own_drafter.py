@@ -2,8 +2,7 @@
 
 It has the captured drafter's epoch and terms, and answers each STEP with the rows that the capture holds for its key,
 so that every answer can be the same bytes again. Invariants: rows are taken only from replies that a receiver would
-have accepted in form; a STEP whose reply the capture lacks stays unanswered. Implements ``replay.Target``. Called by
-the command line and by tests.
+have accepted in form; a STEP whose reply the capture lacks stays unanswered. Implements ``replay.Target``.
 """
 
 from __future__ import annotations

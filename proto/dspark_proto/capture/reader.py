@@ -2,7 +2,7 @@
 
 Invariants: the file is foreign data; a length is held against its limit and against the bytes that are left before
 anything of that size is read. Reading stops at the first record that is not whole: after a kill that is the torn tail,
-which is normal, anything else is damage; ``ending`` says which. Called by ``explain``, ``replay`` and the command line.
+which is normal, anything else is damage; ``ending`` says which.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 Invariants: a frame is recorded after the wrapped transport has taken it, and before a received one is handed on, so
 the capture has the order that this process saw; nothing is changed, delayed or checked. A server numbers its peers in
-the order of their first frame. Implements ``ClientTransport`` and ``ServerTransport`` of ``transports.base``. Called
-by whoever wants a capture of a live connection.
+the order of their first frame. Implements ``ClientTransport`` and ``ServerTransport`` of ``transports.base``.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ Header: magic 8 B | version u16 | reserved u16 = 0 | description length u32 | de
 Record: magic 4 B | kind u8 | direction u8 | transport u8 | reserved u8 = 0 | time in ns since the start u64 |
 connection u32 | length u32 | content crc32c u32 | crc32c of these 28 bytes u32, then the content.
 All integers are little-endian. Invariants: a length is checked against its limit, and by the reader against the bytes
-that are left, before anything is read; content is data and is never executed or unpickled. Called by ``writer`` and
-``reader``; opens no file.
+that are left, before anything is read; content is data and is never executed or unpickled. It opens no file.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The verifier's frames name only its own epoch, so they can be sent again as they
 package's own drafter connection, which then gives the captured proposals (``OwnDrafter``). Invariants: a frame is sent
 when the capture has seen all answers that precede it, or when they did not come in time; a STEP that repeats earlier
 bytes must get the bytes of the first reply again (REQ-STP-7), whatever the capture holds; all else is compared as
-``answers`` says. Called by the command line and by tests; draws no random number.
+``answers`` says. It draws no random number.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 Invariants: the file is new (an existing one is never touched) and readable by its owner only, for frames hold what
 people typed; every record is one unbuffered write at the end, so that a kill tears at most the last one; above
-``max_bytes`` nothing more is recorded and ``dropped`` counts. One thread owns a writer. Called by ``recording``,
-``middle`` and the command line.
+``max_bytes`` nothing more is recorded and ``dropped`` counts. One thread owns a writer.
 """
 
 from __future__ import annotations

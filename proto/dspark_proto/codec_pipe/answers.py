@@ -12,7 +12,7 @@
 
 ``validate_row`` answers NOT_DYADIC, which is local and never travels, for a row that is whole but no distribution.
 ``state_step`` answers REFUSED for an action without an entry. Invariants: a request that is not understood is
-``unsupported``, one with a wrong argument ``BAD_REQUEST``; no request ends the testee. Called by ``testee``.
+``unsupported``, one with a wrong argument ``BAD_REQUEST``; no request ends the testee.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Suites: frames (decode and encode), refusals (decode must refuse with this code), digests, rows (validate_row), states
 (state_step), auth (prove). Invariants: what is expected comes from the files alone, except that a code's scope is the
-registry's; a suite that is not known is an error, so that no file is skipped in silence. Called by ``runner``.
+registry's; a suite that is not known is an error, so that no file is skipped in silence.
 """
 
 from __future__ import annotations

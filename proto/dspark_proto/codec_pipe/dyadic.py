@@ -4,7 +4,7 @@ A sparse row has 1 to support entries, ids strictly ascending and below the voca
 an integer count of at least 1, total exactly 2^24, the drafted token among them, and zeros beyond. A dense row has a q
 for every token instead, of which all but the drafted one may be zero. Invariants: values are compared as integers,
 never as floats with a tolerance; nothing is repaired. For tools and small replies; the serving path has its own,
-vectorised check. Called by ``answers`` and by ``capture.contents``.
+vectorised check.
 """
 
 from __future__ import annotations

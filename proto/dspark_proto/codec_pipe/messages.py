@@ -4,7 +4,7 @@ Requests are ``{"op": ..., ...}``; an answer is ``{"ok": true, "value": ..., "ca
 ``{"error_code": "BAD_PADDING", "scope": "FRAME"}`` or ``{"unsupported": true}``. Byte strings are lower-case hex;
 inside control values they are ``{"hex": "..."}``. Integers go up to 2^64 - 1 and must not pass through a float.
 Invariants: a length is held against its limit before anything is read; a nested or huge object cannot end the reader.
-Called by both ends; knows no operation.
+It knows no operation.
 """
 
 from __future__ import annotations

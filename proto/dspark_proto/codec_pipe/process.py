@@ -1,7 +1,7 @@
 """A testee process: started, asked one thing at a time with a deadline, and ended by its own process id.
 
 Invariants: a testee that hangs, floods, dies or talks nonsense costs one request and is started anew for the next; at
-most one message, and a bounded tail of stderr, is held of what it sends. Called by ``runner``; judges nothing.
+most one message, and a bounded tail of stderr, is held of what it sends. It judges nothing.
 """
 
 from __future__ import annotations

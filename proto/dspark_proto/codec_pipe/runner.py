@@ -2,8 +2,7 @@
 
 Invariants: an answer passes only when every expected key has exactly the expected value (other keys are the testee's
 own business); an operation that the testee does not support is no failure, and so is a whole testee that exits with
-127; after a few requests in a row without an answer the rest is not asked, so that a dead testee ends the run. Called
-by the command line and by the conformance harness.
+127; after a few requests in a row without an answer the rest is not asked, so that a dead testee ends the run.
 """
 
 from __future__ import annotations

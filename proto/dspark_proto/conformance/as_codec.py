@@ -1,7 +1,7 @@
 """The harness before a decoder: `CodecUnderTest` asks what it makes of one frame.
 
-The testee decodes a whole frame without any connection: prefix, control and bodies in the order of SPEC.md 4. Called by
-the codec families and by `runner`; the pipe to a decoder in another language is elsewhere.
+The testee decodes a whole frame without any connection: prefix, control and bodies in the order of SPEC.md 4. The pipe
+to a decoder in another language is elsewhere.
 """
 
 from __future__ import annotations

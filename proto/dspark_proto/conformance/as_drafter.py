@@ -2,8 +2,7 @@
 
 A `DrafterConnection` keeps the books: every frame of the testee goes through it, and whatever it refuses is the
 testee's fault. Honest answers come from it as well; a case spoils them before they are sent. What the verifier made
-of an answer shows in its next message for that slot: a commit, a STEP without one, or a new generation. Called by
-the verifier families and by `runner`.
+of an answer shows in its next message for that slot: a commit, a STEP without one, or a new generation.
 """
 
 from __future__ import annotations

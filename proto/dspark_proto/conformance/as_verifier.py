@@ -2,7 +2,7 @@
 
 Helpers do the legal thing and judge the answer by the standard; a case deviates where it wants to. "Nothing came" is
 proved by a PING, which must be answered at once and in order, not by waiting. STATS shows under which code a frame was
-dropped. Called by the drafter families and by `runner`.
+dropped.
 """
 
 from __future__ import annotations

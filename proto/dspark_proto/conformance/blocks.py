@@ -1,7 +1,7 @@
 """A whole reply, open to changes by row and column: how the harness, and the mutants, write rows that are wrong.
 
-Offsets of records are SPEC.md 7.5 written out once more; the rest follows `rows.ReplyLayout`. Called by the verifier
-families and by the mutants; never used to judge.
+Offsets of records are SPEC.md 7.5 written out once more; the rest follows `rows.ReplyLayout`. It is never used to
+judge.
 """
 
 from __future__ import annotations

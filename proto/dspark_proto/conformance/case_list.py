@@ -2,7 +2,7 @@
 
 `cases.txt` beside this module has one line for each case: id, role, level, rule and title. `python -m
 dspark_proto.conformance.case_list` adds new cases to it, and refuses when a listed one has vanished or changed; whoever
-means that edits the line by hand. Called by tests and by hand; judges no testee.
+means that edits the line by hand. It judges no testee.
 """
 
 from __future__ import annotations

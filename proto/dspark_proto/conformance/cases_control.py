@@ -1,7 +1,7 @@
 """CAN: the control profile. Every legal msgpack encoding that is not the one legal encoding here, and every field's
 range.
 
-Spec: SPEC.md 5. Called by `catalogue`.
+Spec: SPEC.md 5.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """AUT for drafters that hold a secret: proofs that are missing, wrong, replayed, reflected, or made for something else.
 
-Every case needs `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1. Called by `catalogue`.
+Every case needs `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1.
 """
 
 from __future__ import annotations

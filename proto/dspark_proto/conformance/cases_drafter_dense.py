@@ -1,6 +1,6 @@
 """ROW, OPN and HEL for drafters that offer dense rows: a value for every token, and what was agreed on before them.
 
-A drafter without DENSE_ROWS is UNSUPPORTED, but for the last two. Spec: SPEC.md 6, 7.1, 7.5. Called by `catalogue`.
+A drafter without DENSE_ROWS is UNSUPPORTED, but for the last two. Spec: SPEC.md 6, 7.1, 7.5.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """RNG for drafters, second part: every drafted token is the one that its key draws from its row.
 
 The harness knows seed, choice, generation, round and position, and the counts have travelled, so it repeats each draw.
-Rows of one entry tell nothing, so a case needs some with more. Spec: SPEC.md 10. Called by `catalogue`.
+Rows of one entry tell nothing, so a case needs some with more. Spec: SPEC.md 10.
 """
 
 from __future__ import annotations

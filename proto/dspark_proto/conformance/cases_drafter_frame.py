@@ -1,7 +1,7 @@
 """PFX, CAN and SEC for drafters: damaged and hostile frames on a live connection.
 
 A frame without a usable key is only counted; one of a live slot is answered by ERROR and ends the generation;
-either way everything else goes on. Spec: SPEC.md 4, 5, 12, 13. Called by `catalogue`.
+either way everything else goes on. Spec: SPEC.md 4, 5, 12, 13.
 """
 
 from __future__ import annotations

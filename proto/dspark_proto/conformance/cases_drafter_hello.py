@@ -1,6 +1,6 @@
 """HEL and VER for drafters: who may connect, under which terms, and what a restart looks like.
 
-Spec: SPEC.md 3, 6, 16. Called by `catalogue`.
+Spec: SPEC.md 3, 6, 16.
 """
 
 from __future__ import annotations

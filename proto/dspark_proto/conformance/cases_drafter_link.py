@@ -1,6 +1,6 @@
 """LIV, TMO and TRN for drafters: heartbeats, reports, errors, silence, and what the transport must keep apart.
 
-Spec: SPEC.md 8, 12, 14. Called by `catalogue`.
+Spec: SPEC.md 8, 12, 14.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """STP, ROW, CMT and RNG for drafters: rounds, retries, rows, commits and replay.
 
-Spec: SPEC.md 7.4 to 7.7, 10. Called by `catalogue`.
+Spec: SPEC.md 7.4 to 7.7, 10.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """TMO for drafters: which frames of a verifier are life, from when silence counts, and whose slots it ends.
 
 Over a real transport the intervals are short; cases that need exact times run in process alone (tag `slow`). Spec:
-SPEC.md 3.3, 8. Called by `catalogue`.
+SPEC.md 3.3, 8.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """OPN, CTX and GEN for drafters: leases, context and generations of a slot.
 
-Spec: SPEC.md 7.1 to 7.3, 7.8, 11. Called by `catalogue`.
+Spec: SPEC.md 7.1 to 7.3, 7.8, 11.
 """
 
 from __future__ import annotations

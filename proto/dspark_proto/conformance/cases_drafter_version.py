@@ -1,7 +1,6 @@
 """VER for drafters that speak version 1 too: whom they take, with which terms, and what their rounds look like.
 
-The facts say whether a drafter does; one that does not is UNSUPPORTED here. Spec: SPEC.md 6, 7.9, 16. Called by
-`catalogue`.
+The facts say whether a drafter does; one that does not is UNSUPPORTED here. Spec: SPEC.md 6, 7.9, 16.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """PFX for decoders: prefix and framing, one fault at a time and in the order in which faults count.
 
-Spec: SPEC.md 4. Called by `catalogue`.
+Spec: SPEC.md 4.
 """
 
 from __future__ import annotations

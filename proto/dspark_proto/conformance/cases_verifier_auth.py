@@ -1,6 +1,6 @@
 """AUT for verifiers: a drafter that does not hold the secret, or proves it for something else.
 
-All but the last two need `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1. Called by `catalogue`.
+All but the last two need `Facts.secret`; without it a testee is UNSUPPORTED. Spec: SPEC.md 6.1.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """CMT for verifiers: which rounds are committed, and with which tokens, when something happens around the reply.
 
-Spec: SPEC.md 7.6, 7.7, 12. Called by `catalogue`.
+Spec: SPEC.md 7.6, 7.7, 12.
 """
 
 from __future__ import annotations

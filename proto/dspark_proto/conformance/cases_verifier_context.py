@@ -1,7 +1,7 @@
 """CTX for verifiers: credit that is short, told late, told twice or told by another connection.
 
 The harness grants little and counts rows: its books refuse a verifier that sends more than it was granted. Spec:
-SPEC.md 7.2, 12. Called by `catalogue`.
+SPEC.md 7.2, 12.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """ROW for verifiers that ask for dense rows: the harness sends a value for every token, and spoils one thing.
 
 A verifier that opens no session of support 0 where both sides have DENSE_ROWS is UNSUPPORTED. Spec: SPEC.md 7.5, 7.6.
-Called by `catalogue`.
 """
 
 from __future__ import annotations

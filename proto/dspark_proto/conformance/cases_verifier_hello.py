@@ -1,6 +1,6 @@
 """HEL and VER for verifiers: offers, answers that must not be believed, and restarts of the drafter.
 
-Spec: SPEC.md 3, 6, 16. Called by `catalogue`.
+Spec: SPEC.md 3, 6, 16.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """STP, CTX, CMT, GEN, TMO, BUF, LIV, PFX, VER and TRN for verifiers: what the harness as a drafter can see.
 
 The books (`as_drafter`) check every frame of the verifier; these cases bring about the situations. Spec: SPEC.md 3,
-6 to 8, 11, 12. Called by `catalogue`.
+6 to 8, 11, 12.
 """
 
 from __future__ import annotations

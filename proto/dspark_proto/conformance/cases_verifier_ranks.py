@@ -2,7 +2,7 @@
 
 How ranks agree is not on the wire, and a harness with one connection cannot make one rank differ. What it sees is a
 group that speaks with two voices: a second HELLO, a round that is asked for, committed or reset by each rank for
-itself. Spec: SPEC.md 2. Called by `catalogue`.
+itself. Spec: SPEC.md 2.
 """
 
 from __future__ import annotations

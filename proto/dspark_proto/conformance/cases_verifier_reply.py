@@ -1,7 +1,6 @@
 """ROW and CMP for verifiers: the harness drafts, and spoils one thing in a reply whose checksums are otherwise right.
 
 A refused proposal shows as a round that is not committed; then the verifier must go on. Spec: SPEC.md 7.5, 7.6.
-Called by `catalogue`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """STP for verifiers: what ends a round that is under way, and what must not.
 
 Errors by code, scope and key; slots that fail beside others; replies that come late in their deadline. Spec: SPEC.md
-3.3, 7.4, 12. Called by `catalogue`.
+3.3, 7.4, 12.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """TRN and TMO for verifiers: frames that come again, at once, too early or too late, and what counts as life.
 
-Spec: SPEC.md 3, 8, 11, 14. Called by `catalogue`.
+Spec: SPEC.md 3, 8, 11, 14.
 """
 
 from __future__ import annotations

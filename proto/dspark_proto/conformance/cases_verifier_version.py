@@ -1,6 +1,6 @@
 """VER for verifiers that speak version 1 too: when they may ask for it, and what its rounds look like.
 
-A verifier without version 1 is UNSUPPORTED by all but two. Spec: SPEC.md 6, 7.9, 16. Called by `catalogue`.
+A verifier without version 1 is UNSUPPORTED by all but two. Spec: SPEC.md 6, 7.9, 16.
 """
 
 from __future__ import annotations

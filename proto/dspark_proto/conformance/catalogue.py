@@ -1,6 +1,6 @@
 """All cases, in the order of their ids, and how to choose among them.
 
-Invariant: ids are unique. Called by `runner`, `selftest` and the command line.
+Invariant: ids are unique.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The harness's clock: real for peers over a network, virtual for peers in this process.
 
-Called by `links`; time reaches the sans-IO peers as nanoseconds only.
+Time reaches the sans-IO peers as nanoseconds only.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Opening transports by name. Unavailable ones are named with the reason, never silently replaced.
-
-Called by `testees` and by the command line.
-"""
+"""Opening transports by name. Unavailable ones are named with the reason, never silently replaced."""
 
 from __future__ import annotations
 

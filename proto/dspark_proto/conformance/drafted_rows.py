@@ -1,8 +1,7 @@
 """Rows of q that the harness and the reference drafter make: who judges them is `codec_pipe.dyadic`.
 
 A row is dyadic when its float32 values are count / 2^24 with integer counts above zero, in ascending order of their
-ids, and total exactly 2^24. Spec: SPEC.md, REQ-ROW-1. Called by the reference drafter, by `as_drafter` and by the
-mutants; keeps to the standard library.
+ids, and total exactly 2^24. Spec: SPEC.md, REQ-ROW-1. It keeps to the standard library.
 """
 
 from __future__ import annotations

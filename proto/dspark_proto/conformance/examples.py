@@ -1,6 +1,6 @@
 """One valid frame of every message type, for the families that spoil frames without a connection.
 
-Called by the codec families; values are small and arbitrary.
+Values are small and arbitrary.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """What the harness must know of a testee: its compatibility fields, and what it promises beyond the standard.
 
 A drafter compares identities before it talks, so the harness has to offer its own. Facts come from a JSON file
-(`docs/guides/conformance.md` shows one) or, for the reference peers, from here. Called by `testees` and by the command
-line; never guesses a value.
+(`docs/guides/conformance.md` shows one) or, for the reference peers, from here. It never guesses a value.
 """
 
 from __future__ import annotations

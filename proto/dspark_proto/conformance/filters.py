@@ -1,7 +1,7 @@
 """Filters on the frames of a peer: the building blocks of the mutants.
 
 A filter sees each frame on its way in or out, and returns what goes on instead. Frames that do not decode pass as they
-are. Called by the mutants of both network roles; holds no bug of its own.
+are. It holds no bug of its own.
 """
 
 from __future__ import annotations

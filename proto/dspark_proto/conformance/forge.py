@@ -1,7 +1,7 @@
 """Frames that the codec would not write: one field wrong, everything around it right.
 
 Layout constants are SPEC.md 4.1, written out here once more, so that a slip in the codec's own table is found.
-Called by the families and by the mutants; never used to judge.
+It is never used to judge.
 """
 
 from __future__ import annotations

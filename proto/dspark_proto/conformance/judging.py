@@ -1,6 +1,6 @@
 """Judging a drafter's reply by the standard: every rule of ROW and COMPLETION, on the bytes that came.
 
-Called by `as_verifier`; sends nothing. Spec: SPEC.md 7.5, 7.6.
+It sends nothing. Spec: SPEC.md 7.5, 7.6.
 """
 
 from __future__ import annotations

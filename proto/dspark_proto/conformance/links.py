@@ -1,8 +1,7 @@
 """The harness's end of a connection to the testee, the same for every transport and both roles.
 
 `receive` waits on the harness's clock. With a pumped link the testee lives in this process and turns whenever the
-harness waits, on virtual time; else it is a peer on the other side of a real transport. Called by the handles
-(`as_verifier`, `as_drafter`); knows no message.
+harness waits, on virtual time; else it is a peer on the other side of a real transport. It knows no message.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The HTML report: one file, a row for each case, a column for each testee and transport, failures with a hex diff.
 
 Failures come first, then what a testee does not offer, then what passed with a remark, then the rest. Everything that
-came from the testee is escaped. Called by the command line and by tests.
+came from the testee is escaped.
 """
 
 from __future__ import annotations

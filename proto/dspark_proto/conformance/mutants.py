@@ -1,7 +1,7 @@
 """The gallery: peers with one planted bug each, which the cases must find.
 
 A mutant is a reference peer behind a shell that changes frames on their way in or out (as if the peer did not check, or
-answered wrongly), or a reference peer with one method replaced. Called by `selftest` and by tests.
+answered wrongly), or a reference peer with one method replaced.
 """
 
 from __future__ import annotations

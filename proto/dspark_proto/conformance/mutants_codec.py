@@ -1,4 +1,4 @@
-"""Decoders with one bug each. Called by `mutants`."""
+"""Decoders with one bug each."""
 
 from __future__ import annotations
 

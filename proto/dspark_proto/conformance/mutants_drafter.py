@@ -1,4 +1,4 @@
-"""Drafters with one bug each. Called by `mutants`.
+"""Drafters with one bug each.
 
 Besides those that overlook faults (`mutants_drafter_in`): outgoing filters that answer wrongly, and reference
 drafters with one method replaced. Invariant: each leaves everything else honest.

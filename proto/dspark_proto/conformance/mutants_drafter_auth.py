@@ -1,4 +1,4 @@
-"""Drafters with a secret, and one bug each in how they ask for it. Called by `mutants_drafter`."""
+"""Drafters with a secret, and one bug each in how they ask for it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drafters that draw their tokens with another number than the standard's. Called by `mutants_drafter`.
+"""Drafters that draw their tokens with another number than the standard's.
 
 Rows, replies and retries are right, and equal keys give equal proposals: only who repeats the draw can tell.
 """

@@ -1,4 +1,4 @@
-"""Drafters that overlook one kind of fault: filters before an honest drafter. Called by `mutants_drafter`."""
+"""Drafters that overlook one kind of fault: filters before an honest drafter."""
 
 from __future__ import annotations
 

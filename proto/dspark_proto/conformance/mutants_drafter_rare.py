@@ -1,7 +1,7 @@
 """Drafters whose one bug shows in a rare situation only: the third round, the hundredth RESET, a second support.
 
 They vouch for the cases that play a right conversation, which every broken drafter fails and few specific ones do.
-Called by `mutants_drafter`; as there, everything but the bug is honest.
+Everything but the bug is honest.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Drafters with one bug each in what they take for life of a verifier. Called by `mutants_drafter`."""
+"""Drafters with one bug each in what they take for life of a verifier."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Drafters with one bug each in how they speak version 1 beside version 2. Called by `mutants_drafter`."""
+"""Drafters with one bug each in how they speak version 1 beside version 2."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Verifiers with one bug each. Called by `mutants`.
+"""Verifiers with one bug each.
 
 As in `mutants_drafter`: filters before and behind the reference verifier, and a few replaced methods.
 """

@@ -1,7 +1,7 @@
 """Verifiers whose one bug shows only when something unusual happens: credit that is short, an error beside a round, a
 frame that comes again, too early or too late.
 
-Called by `mutants_verifier`; as there, everything but the bug is honest.
+Everything but the bug is honest.
 """
 
 from __future__ import annotations

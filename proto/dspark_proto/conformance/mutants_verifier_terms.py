@@ -1,6 +1,6 @@
 """Verifiers with one bug each in what they agree to: the drafter's proof, the version, dense rows.
 
-Called by `mutants_verifier`; as there, everything but the bug is honest.
+Everything but the bug is honest.
 """
 
 from __future__ import annotations

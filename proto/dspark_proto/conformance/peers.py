@@ -2,7 +2,7 @@
 
 A machine serves one connection. Hosts own a transport end, keep one machine per peer, and run in the caller's thread
 (`turn`) or in one of their own (`ThreadedHost`). The reference machines are in `reference_drafter` and
-`reference_verifier`; mutants wrap them. Called by `testees`.
+`reference_verifier`; mutants wrap them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The case record: one rule of SPEC.md, the bug that breaks it, and a script that tells the two apart.
 
 A case is written once and runs on every transport, for it only sees a handle on the testee. Ids are never reused.
-Called by the families (`cases_*`), which build cases, and by `runner`; holds no protocol logic.
+It holds no protocol logic.
 """
 
 from __future__ import annotations

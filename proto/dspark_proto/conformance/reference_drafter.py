@@ -2,7 +2,7 @@
 
 It draws every token from the row that it sends, by the key of the standard (`philox`), so that equal keys give equal
 proposals and a retry would show a second draw. As a real worker it takes every frame that has arrived before it drafts
-(in `expire`). Invariant: every STEP that arrives is answered. Called by `testees`; the mutants wrap it.
+(in `expire`). Invariant: every STEP that arrives is answered. The mutants wrap it.
 """
 
 from __future__ import annotations

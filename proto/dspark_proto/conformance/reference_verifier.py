@@ -4,7 +4,7 @@ What a third party's verifier must do while it is tested is what this one does: 
 stepping, commit accepted rounds, go on after a refused one, RESET after a lost generation, say HELLO again when the
 connection ends. Where the drafter refuses version 2 it asks for version 1, and goes back to version 2 after that
 connection; where dense rows were agreed on it asks for them. It accepts a varying number of drafts, checks that rows
-are dyadic before it uses one, and ends a session now and then. Called by `testees`; the mutants wrap it.
+are dyadic before it uses one, and ends a session now and then. The mutants wrap it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """How a careless peer overlooks a fault: each repair makes one kind of fault good before honest code sees the frame.
 
 A mutant is an honest peer behind a repair: exactly as if it did not check for that fault. Repairs take any bytes and
-change only what their fault is. Called by the mutants; never by a case.
+change only what their fault is. For mutants only, never for a case.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Reports of a run: JSON (the source of truth, see `report.schema.json`), JUnit XML, and what the process exits with.
 
-Called by the command line and by tests; judges nothing but the exit code. The HTML page is in `matrix`.
+It judges nothing but the exit code. The HTML page is in `matrix`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The requirements of SPEC.md that cases refer to: anchor -> sentence, shown with every failure.
 
 A copy of the standard's sentences, so that a report needs no file beside it; made by `python -m dspark_proto.standard
---requirements`, and a test holds it to SPEC.md. Called by `record`; decides nothing.
+--requirements`, and a test holds it to SPEC.md. It decides nothing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Runs cases against testees and collects the three verdicts of each.
 
-Nothing that a testee sends ends the run: an unforeseen exception of the harness is the verdict ERROR. Called by
-`selftest`, by the command line and by tests.
+Nothing that a testee sends ends the run: an unforeseen exception of the harness is the verdict ERROR.
 """
 
 from __future__ import annotations

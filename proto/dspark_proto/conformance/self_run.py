@@ -1,7 +1,7 @@
 """`run --self`: peers of this process under all cases of their side, in process and over transports.
 
 Over real transports testees are run beside each other, for most of a case is waiting there. A transport that is not
-available here is named with its reason. Called by the command line, which adds the product's peers, and by tests.
+available here is named with its reason.
 """
 
 from __future__ import annotations

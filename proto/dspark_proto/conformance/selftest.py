@@ -2,7 +2,7 @@
 
 A mutant vouches for a case only when it passes at least half of a sample of the cases of its role; a peer that is
 simply dead would otherwise vouch for every case. Not the whole matrix is run: for each case mutants are tried until
-one is found, those first that were found by its family. Called by the command line and by tests.
+one is found, those first that were found by its family.
 """
 
 from __future__ import annotations

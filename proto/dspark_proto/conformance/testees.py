@@ -1,7 +1,7 @@
 """Testees: how the harness gets a fresh connection to one, for each case.
 
 `InProcess` pumps a machine on virtual time, `Served` runs one in a thread behind a real transport, `RemoteDrafter` and
-`RemoteVerifier` are somebody else's processes. Called by `runner`, `selftest` and the command line.
+`RemoteVerifier` are somebody else's processes.
 """
 
 from __future__ import annotations

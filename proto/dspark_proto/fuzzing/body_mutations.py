@@ -1,7 +1,7 @@
 """Mutations of bodies and of what describes them, under checksums that are right.
 
 Each takes (rng, specimen, pool) and returns a new frame, prefix and control checksums stale. SPEC.md, section
-"Bodies". Called by ``mutator`` for specimens with bodies.
+"Bodies".
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Mutations that know offsets only: bits, bytes, cuts, growth, and the fields of the prefix.
 
-Each takes (rng, specimen, pool) and returns a new frame with stale checksums. Called by ``mutator``.
+Each takes (rng, specimen, pool) and returns a new frame with stale checksums.
 """
 
 from __future__ import annotations

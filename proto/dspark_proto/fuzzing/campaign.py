@@ -3,7 +3,7 @@
 A batch is a function of (seed, number) alone, so any batch can be repeated and jobs can share a campaign by
 taking every n-th batch. Most batches fire mutants at a pair in one state, and start with a new pair when
 enough frames have changed something; the others hold a whole conversation over a link that loses, repeats,
-reorders and bends frames. Every trial ends with a liveness probe. Called by ``dspark fuzz`` and the tests.
+reorders and bends frames. Every trial ends with a liveness probe.
 """
 
 from __future__ import annotations

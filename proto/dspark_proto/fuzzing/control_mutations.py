@@ -1,7 +1,7 @@
 """Mutations of the control block: types, lengths, encodings, fields, descriptors, and blocks made to hurt.
 
 Each takes (rng, specimen, pool) and returns a new frame whose lengths are right unless the lie is about them;
-checksums are stale. Called by ``mutator`` for specimens with elements.
+checksums are stale.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 ``conversation`` makes the calls of both callers and yields each frame; whoever drives it delivers the frame,
 or something else. Invariants: every message type but REJECT, CHALLENGE and ERROR occurs (``recorded`` adds those); slot
 BYSTANDER stays in the round that it enters at Stage IN_FLIGHT; with perfect delivery the bytes are always the
-same. A session may be under a shared secret, or of version 1; the script is one. Called by ``campaign`` and the tests.
+same. A session may be under a shared secret, or of version 1; the script is one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A careless encoder: msgpack in any legal or illegal length form, and frames with or without right checksums.
 
 The counterpart of ``canonical`` and ``frame``, which can only write what is right. Source: the msgpack
-specification (formats), SPEC.md sections "Framing" and "Checksums". Called by the mutations.
+specification (formats), SPEC.md sections "Framing" and "Checksums".
 """
 
 from __future__ import annotations

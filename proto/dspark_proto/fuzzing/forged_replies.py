@@ -1,7 +1,7 @@
 """Replies of a lying worker: every checksum right, the values arbitrary.
 
 Damage is found by checksums, so only these reach the checks behind them. SPEC.md, section "ROW" (records, row
-crc) and "COMPLETION" (reply checksum). Called by ``mutator``.
+crc) and "COMPLETION" (reply checksum).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The memory ceiling is what decoding a control block can need at worst before it is refused: msgpack opens
 1,024 nested arrays of at most 128 entries, 1 KiB each, and 4,096 one-byte values cost some 72 bytes each.
-Everything else is views of the frame. Called by ``trial``.
+Everything else is views of the frame.
 """
 
 from __future__ import annotations

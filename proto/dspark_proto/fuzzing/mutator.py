@@ -1,8 +1,7 @@
 """Choosing what to do to which frame, from a seeded generator alone.
 
 Invariant: the same generator state and pool give the same mutant; no clock, no hash order. Frames are left
-unchanged at times, so that sequences of good frames are repeated and reordered too. Called by ``campaign``
-and the tests.
+unchanged at times, so that sequences of good frames are repeated and reordered too.
 """
 
 from __future__ import annotations

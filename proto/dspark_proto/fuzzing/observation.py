@@ -1,7 +1,7 @@
 """What the fuzzer looks at between two frames: the ledgers of a connection, as plain values.
 
 Reads the connections' slots directly, for an observation through their calls would change what it observes.
-Called by ``trial``; changes nothing.
+It changes nothing.
 """
 
 from __future__ import annotations

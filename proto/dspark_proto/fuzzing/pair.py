@@ -1,8 +1,7 @@
 """Two connections in memory, and a caller of each that reacts to events as their documentation says.
 
 Invariants: ids, epochs and clocks are constants, so the same calls give the same bytes; a call that the
-ledger refuses because the link has diverged (LocalProtocolError) sends nothing. Called by ``conversation``
-and ``trial``; it judges nothing.
+ledger refuses because the link has diverged (LocalProtocolError) sends nothing. It judges nothing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Good frames taken apart: what the mutations need to know about where things are.
 
 A frame whose control cannot be taken apart (the golden refusals) has no elements and is only bent bytewise.
-Called by ``mutator`` and ``campaign``, which draws from a :class:`Pool`.
 """
 
 from __future__ import annotations

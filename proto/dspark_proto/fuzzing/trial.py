@@ -4,8 +4,7 @@ The invariants, each a kind of :class:`Escape`: ``exception`` (receive, or a cal
 raised), ``uncounted`` (a frame without any effect was not counted, REQ-ERR-1), ``damage`` (a frame with a
 broken prefix did something, REQ-PFX-3), ``bystander`` (a slot that the frame does not name changed,
 REQ-ERR-5), ``answers`` (too many, or ERROR for ERROR, REQ-ERR-3), ``limit`` (a ledger beyond a hard limit,
-REQ-LIM-1), ``memory``, ``time``, and ``liveness`` (afterwards no clean round). Called by ``campaign``, the
-tests and the atheris harness.
+REQ-LIM-1), ``memory``, ``time``, and ``liveness`` (afterwards no clean round).
 """
 
 from __future__ import annotations

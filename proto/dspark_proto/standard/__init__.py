@@ -3,7 +3,7 @@
 State tables and diagrams come from `states`, registries and limits from `registry.toml`, the compliance matrix from
 the standard's own requirements and the conformance cases, the round in bytes from both connections. Invariant: prose is
 never touched, only what stands between two markers. A tool of the source tree, not of an installed package: the
-files that it reads are beside the package. Called by hand and by tests.
+files that it reads are beside the package.
 """
 
 from __future__ import annotations

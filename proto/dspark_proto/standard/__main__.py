@@ -1,6 +1,6 @@
 """`python -m dspark_proto.standard`: exit code 1 when SPEC.md is out of date; `--write` brings it up to date.
 
-`--requirements` prints `conformance/requirements.py` instead. Called by hand and by tests; writes no other file.
+`--requirements` prints `conformance/requirements.py` instead. It writes no other file.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """State tables and diagrams of SPEC.md, from the tables in `states`.
 
 The diagrams are Mermaid; actions that lead from one state to the same other one share an arrow. Invariant: every
-entry of a table is in its diagram. Called by `document`; decides nothing about states.
+entry of a table is in its diagram. It decides nothing about states.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """SPEC.md as a document: its requirements, and its generated parts between markers.
 
 A generated part stands between `<!-- generated: NAME -->` and `<!-- end -->`. A requirement is a list item that starts
-with its anchor, `- {#REQ-ABC-1} ...`, and goes on as long as lines are indented. Called by `__main__` and by tests;
-writes no file.
+with its anchor, `- {#REQ-ABC-1} ...`, and goes on as long as lines are indented. It writes no file.
 """
 
 from __future__ import annotations

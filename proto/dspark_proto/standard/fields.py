@@ -1,6 +1,6 @@
 """How SPEC.md writes the type and range of a field, from the layouts of the code.
 
-Called by the test that compares the field tables of SPEC.md with the messages; holds no layout itself.
+It holds no layout itself.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The compliance matrix of SPEC.md: which conformance cases hold an implementation to which requirement.
 
 Cases come from `conformance/cases.txt`, requirements from the standard itself. A requirement without a case has its
-reason here, and the reason is shown only as long as there is no case. Called by `document`; runs nothing.
+reason here, and the reason is shown only as long as there is no case. It runs nothing.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The registries and limits of SPEC.md, from `registry.toml`.
 
-Called by `document`; reads the file once for each document. The values of the code are compared with the same file by a
-test, so that the three agree.
+It reads the file once for each document. The values of the code are compared with the same file by a test, so that the
+three agree.
 """
 
 from __future__ import annotations

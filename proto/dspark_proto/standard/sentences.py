@@ -1,6 +1,6 @@
 """The module `conformance/requirements.py`: the standard's sentences for reports, which have no file beside them.
 
-`python -m dspark_proto.standard --requirements` prints it. Called by `__main__` and by a test; writes no file.
+`python -m dspark_proto.standard --requirements` prints it. It writes no file.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Markdown tables. Called by the makers of the generated parts; knows nothing of the protocol."""
+"""Markdown tables. It knows nothing of the protocol."""
 
 from __future__ import annotations
 

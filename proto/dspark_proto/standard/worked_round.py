@@ -1,7 +1,7 @@
 """One round in bytes, for SPEC.md: both connections talk, and every frame is shown with what its parts mean.
 
 The pair is the smallest that shows every part: a vocabulary of 100 tokens, one tap of four floats, rows of 16 entries.
-Invariant: epochs, seed and taps are constants, so that the bytes never change on their own. Called by `document`.
+Invariant: epochs, seed and taps are constants, so that the bytes never change on their own.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Invariants: blocks have power-of-two sizes and are never freed, so that a steady state allocates nothing and a
 library that registers memory registers each once; all blocks together stay below a limit; a block whose
-transfer was never confirmed to have ended is not used again. Called by ``ucx_link``.
+transfer was never confirmed to have ended is not used again.
 """
 
 from __future__ import annotations

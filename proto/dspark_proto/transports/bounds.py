@@ -1,6 +1,6 @@
 """Bounds of the transports that keep their own queues, and counts of what ran into them.
 
-Called by ``tcp`` and ``ucx``; ZeroMQ has options of its own for the same things.
+ZeroMQ has options of its own for the same things.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 Both ends prove that they hold their secret keys, and everything is encrypted. Invariants: a worker admits the
 public keys of its list and nobody else; the secret key's file is closed to others. A key is 40 characters of
-Z85, as ZeroMQ prints them. Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 CurveZMQ, RFC 27 ZAP). Called by
-``zmq``, whose thread also answers the authentication requests.
+Z85, as ZeroMQ prints them. Spec: SPEC.md, section "ZeroMQ mapping" (RFC 26 CurveZMQ, RFC 27 ZAP). The thread of ``zmq``
+also answers the authentication requests.
 """
 
 from __future__ import annotations

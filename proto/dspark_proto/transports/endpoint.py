@@ -2,8 +2,7 @@
 
 ``tcp://host:port`` and ``ipc://path`` are ZeroMQ's own addresses, as everywhere else where ZeroMQ is used;
 ``plain+tcp://``, ``tls+tcp://`` and ``ucx://`` name the others. One scheme is one transport: nothing is
-negotiated and nothing falls back. Spec: SPEC.md, section "Transports". Called by every transport and by
-``opening``; resolves no name and opens nothing.
+negotiated and nothing falls back. Spec: SPEC.md, section "Transports". It resolves no name and opens nothing.
 """
 
 from __future__ import annotations

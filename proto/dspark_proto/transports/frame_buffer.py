@@ -7,8 +7,7 @@ is sized by it: the whole prefix (magic, crc, version, type, limits) as soon as 
 memory follows bytes that have arrived, doubling, and never the length that a prefix announces; it never exceeds the
 frame limit; a bad prefix ends the stream, for there is no way to find the next frame; nothing but the body's own bytes
 goes to its place, and nothing after its frame is whole. Frames are valid until ``recycle``; the frames before a bad
-prefix still count. Spec: SPEC.md, section "Plain TCP mapping". Called by ``stream`` for one connection; knows no
-socket.
+prefix still count. Spec: SPEC.md, section "Plain TCP mapping". It knows no socket.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 libzmq takes each message's memory with ``malloc``, and glibc maps large blocks anew and gives them back at once: the
 reply of one dense request then costs 600 page faults, more time than all copies of it. Kept in the heap, the same
 memory serves the next round. Invariants: once for a process, and only with glibc; who has set glibc's own variables
-keeps what he chose. The price: the process keeps the most that it ever held in blocks below ``KEPT_BYTES``. Called by
-``zmq`` when a link is made.
+keeps what he chose. The price: the process keeps the most that it ever held in blocks below ``KEPT_BYTES``.
 """
 
 from __future__ import annotations

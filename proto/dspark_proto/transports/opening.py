@@ -3,7 +3,7 @@
 Each transport's library is imported when its scheme is used and not before. Invariant: whatever cannot be
 opened (a library that is missing, an address that is taken or wrong, a name that does not resolve) is one
 :class:`TransportError` whose text says what to change; nothing falls back to another transport. Spec:
-SPEC.md, section "Transports". Called by the worker's server and by Spark's draft link.
+SPEC.md, section "Transports".
 """
 
 from __future__ import annotations

@@ -15,8 +15,7 @@ Every look of ``tcp`` and ``ucx`` is a call that gives the GIL up, so other thre
 Invariants: a timeout of 0 is one look; a spin is part of the timeout; a machine with one core never spins,
 for the other end would need that core (a process
 that is kept on one core of several does: its other end is elsewhere, or else its spins are few, as above).
-Called by ``tcp`` and ``ucx`` (not by ``zmq``: its two
-threads sleep for themselves, and a spin in front of them gained nothing); one thread; knows no socket.
+ZeroMQ does not spin, because its own threads would still sleep. For one thread; it knows no socket.
 """
 
 from __future__ import annotations

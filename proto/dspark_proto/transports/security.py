@@ -2,8 +2,8 @@
 
 Invariants: secrets come from files that nobody but their owner can read, never from arguments or the
 environment; an empty or short secret is an error; an address that other machines can reach is bound only
-with a protection that this transport really has. Spec: SPEC.md, section "Security considerations". Called by
-the transports, before a socket exists, and by the command line.
+with a protection that this transport really has. Spec: SPEC.md, section "Security considerations". The checks run
+before a socket exists.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Sending goes straight from the caller's buffers to the kernel; only what a slow 
 bounded queue. Receiving goes into a :class:`FrameBuffer`, whose frames are views, or straight to where that wants
 the last body of a frame. Invariants: ``send`` waits for a peer that is taking bytes, never for one that is not; a
 fault of the peer, an end of the stream or a reset closes the stream and raises nothing. Spec: SPEC.md, section
-"Plain TCP mapping". Called by ``tcp``; knows no addresses and keeps no clock of its own.
+"Plain TCP mapping". It knows no addresses and keeps no clock of its own.
 """
 
 from __future__ import annotations

@@ -239,7 +239,7 @@ class TcpServer:
             peer.heard_s, peer.is_known = time.monotonic(), True
         self.counters.bad_prefixes += stream.buffer.fault is not None
         self._settle(peer)
-        # A server's buffers have no place for bodies but themselves.
+        # Only a client receives bodies straight into staging, so here every frame is a plain view.
         return [PeerFrame(peer.name, frame) for frame in frames if isinstance(frame, memoryview)]
 
     def _settle(self, peer: _Peer) -> None:

@@ -2,7 +2,7 @@
 
 Invariants: an end is trusted when the private CA has signed its certificate, and nothing else is trusted; a
 verifier also checks that the certificate names the host that it connects to; the private key's file is closed
-to others. Spec: SPEC.md, section "TLS mapping". Called by ``tcp``; opens no connection.
+to others. Spec: SPEC.md, section "TLS mapping". It opens no connection.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ frames into a block, because UCX reads them after ``send`` has returned; it goes
 nothing else; a block is used again only after its transfer has completed, or else never; a link whose messages
 wait for more memory than there is ends. What UCX holds of messages that nobody has probed yet, those below its
 rendezvous threshold, it holds without a bound: a peer must be trusted that far. Spec: SPEC.md, section "UCX
-mapping". Called by ``ucx``; single-threaded.
+mapping". For one thread.
 """
 
 from __future__ import annotations

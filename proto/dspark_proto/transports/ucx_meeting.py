@@ -4,7 +4,7 @@ UCXX's own listener binds every interface, so ours is a plain socket where the c
 sends one fixed-size message: magic, the 64-bit tag that it wants to be sent with, and its UCX address. After
 it nothing more is said; the end of the TCP connection ends the link, at once when a process dies. Invariants:
 sizes are checked before use; an address is handed to UCX only as bytes; a tag is random, so that a late frame
-of an old link matches nothing. Spec: SPEC.md, section "UCX mapping". Called by ``ucx``; does not know UCX.
+of an old link matches nothing. Spec: SPEC.md, section "UCX mapping". It does not know UCX.
 """
 
 from __future__ import annotations

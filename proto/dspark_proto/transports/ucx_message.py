@@ -4,7 +4,7 @@ Every tagged message costs both ends 20 to 50 us, whatever is in it, so the fram
 frame has a message of its own, so that the other end can take it in while the next one comes. A head says how long
 each frame is, because a frame that is damaged must not take its neighbours with it. Invariants: frames keep their
 order, and none is cut; sizes are checked before they are used; frames begin where their own sizes, multiples of 64, put
-them. Spec: SPEC.md, section "UCX mapping". Called by ``ucx_link``; does not know UCX.
+them. Spec: SPEC.md, section "UCX mapping". It does not know UCX.
 """
 
 from __future__ import annotations
