@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import random
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
@@ -22,14 +23,16 @@ from pathlib import Path
 import torch
 from safetensors.torch import save_file
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.errors import UserError
-from dspark.models.segments import Segment
-from dspark.models.target import LockstepAttention, RaggedAttention, TargetModel
+from dspark.models.packed_target import PackedTarget
+from dspark.models.target import TargetModel
 from dspark.models.tokenizer import ChatTokenizer
+from dspark.training.writing_targets import PackedWriting, TorchWriting
 
 _MARK = "\u2603mark\u2603"
+SAVE_EVERY_S = 60.0
+"""Finished work reaches the disk at least this often."""
 
 OPENERS = (
     "What is", "What are the", "How do I", "How does", "How can", "Why do", "Why is", "Explain", "Explain how",
@@ -109,13 +112,14 @@ class CorpusWriter:
     """Generates sequences in lock step and writes shards into `directory`."""
 
     def __init__(
-        self, model: TargetModel, tokenizer: ChatTokenizer, settings: CorpusSettings, directory: Path
+        self, model: PackedTarget | TargetModel, tokenizer: ChatTokenizer, settings: CorpusSettings, directory: Path
     ) -> None:
         self._model, self._tokenizer, self._settings = model, tokenizer, settings
         self._directory = directory
         self._prefix, self._turn = template_parts(tokenizer)
         self._length = self._longest()
-        self._cache = model.new_cache(settings.rows, self._length)
+        room = (settings.rows, self._length, settings.tap_layers)
+        self._target = PackedWriting(model, *room) if isinstance(model, PackedTarget) else TorchWriting(model, *room)
         width = len(settings.tap_layers) * model.config.hidden_size
         rows = settings.rows
         self._taps = torch.zeros(rows, self._length, width, dtype=torch.bfloat16)
@@ -150,8 +154,12 @@ class CorpusWriter:
         self._write_prefix()
         rows = [self._new_row() for _ in range(self._settings.rows)]
         inputs = torch.tensor([row.forced.popleft() for row in rows])
+        saved_at = time.monotonic()
         while self.progress.answer_tokens < answer_tokens:
             inputs = self._step(rows, inputs)
+            if self._shard.meta and time.monotonic() - saved_at > SAVE_EVERY_S:
+                self._write_shard()
+                saved_at = time.monotonic()
             report(self.progress)
         if self._shard.meta:
             self._write_shard()
@@ -166,21 +174,12 @@ class CorpusWriter:
 
     @torch.inference_mode()
     def _write_prefix(self) -> None:
-        """The shared prefix is computed once and copied into every row."""
-        ids = torch.tensor(self._prefix)
-        attention = RaggedAttention(self._cache, [Segment(0, 0, self._prefix)])
-        x, taps = self._model.run_layers(ids, torch.arange(len(ids)), attention, self._settings.tap_layers)
-        hidden = self._final_norm(x)
+        """Every row begins with the same prefix."""
+        taps, hidden, logits = self._target.begin(self._prefix)
         n = len(self._prefix)
-        self._cache.keys[:, :, :, :n] = self._cache.keys[:, :1, :, :n]
-        self._cache.values[:, :, :, :n] = self._cache.values[:, :1, :, :n]
-        assert taps is not None
         self._taps[:, :n] = taps
         self._hidden[:, :n] = hidden.to(torch.float16)
-        self._lse[:, :n] = torch.logsumexp(self._model.lm_head(hidden), dim=-1)
-
-    def _final_norm(self, x: Tensor) -> Tensor:
-        return F.rms_norm(x, (x.shape[-1],), self._model.norm, self._model.config.rms_eps)
+        self._lse[:, :n] = torch.logsumexp(logits, dim=-1)
 
     def _new_row(self) -> _Row:
         opener = self._random.choice(OPENERS) if self._random.random() < 0.5 else ""
@@ -197,13 +196,8 @@ class CorpusWriter:
     @torch.inference_mode()
     def _step(self, rows: list[_Row], inputs: Tensor) -> Tensor:
         """One lock-step forward; returns the next input token of every row."""
-        span = int(self._positions.max()) + 1
-        attention = LockstepAttention(self._cache, self._positions, span)
-        x, taps = self._model.run_layers(inputs, self._positions, attention, self._settings.tap_layers)
-        hidden = self._final_norm(x)
-        logits = self._model.lm_head(hidden)
+        taps, hidden, logits = self._target.step(inputs, self._positions)
         index = torch.arange(len(rows))
-        assert taps is not None
         self._taps[index, self._positions] = taps
         self._hidden[index, self._positions] = hidden.to(torch.float16)
         self._lse[index, self._positions] = torch.logsumexp(logits, dim=-1)
@@ -293,12 +287,12 @@ def stored_taps(directory: Path) -> tuple[int, ...] | None:
 
 def _sample(logits: Tensor, temperatures: Tensor) -> Tensor:
     """One token per row of logits [rows, vocab]: argmax at temperature 0, else inverse-CDF sampling."""
-    greedy = logits.argmax(dim=-1)
-    weights = torch.softmax(logits / temperatures.clamp(min=1e-3)[:, None], dim=-1)
-    cumulative = weights.cumsum(dim=-1)
-    points = torch.rand(len(logits), 1) * cumulative[:, -1:]
-    drawn = torch.searchsorted(cumulative, points, right=True).squeeze(-1).clamp(max=logits.shape[-1] - 1)
-    return torch.where(temperatures > 0, drawn, greedy)
+    tokens = logits.numpy().argmax(axis=-1)  # ten times as fast as torch's
+    for row, (temperature, point) in enumerate(zip(temperatures.tolist(), torch.rand(len(logits)), strict=True)):
+        if temperature > 0:  # row by row, so that it stays in the processor's cache
+            cumulative = torch.softmax(logits[row] / temperature, dim=-1).cumsum_(dim=-1)
+            tokens[row] = int(torch.searchsorted(cumulative[:-1], point * cumulative[-1], right=True))
+    return torch.from_numpy(tokens)
 
 
 def tap_columns(stored: Sequence[int], wanted: Sequence[int], hidden_size: int) -> list[slice]:

@@ -19,6 +19,8 @@ from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
 from dspark.models.drafter import DrafterCheckpoint
 from dspark.models.drafter_config import DrafterConfig
+from dspark.models.packed_network import is_supported
+from dspark.models.packed_target import PackedTarget
 from dspark.models.shapes import EMBED
 from dspark.models.source import TargetSource, open_target
 from dspark.models.torch_loading import load_target
@@ -105,7 +107,11 @@ def _write_corpus(options: TrainOptions, source: TargetSource, taps: tuple[int, 
     if done.answer_tokens >= options.tokens:
         console.print(f"corpus: {done.answer_tokens:,} answer tokens are there")
         return
-    model = load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
+    model = (
+        PackedTarget(source.config, dict(source.stored()), max_positions=MAX_POSITIONS)
+        if is_supported(source.config)
+        else load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
+    )
     settings = CorpusSettings(
         tap_layers=taps,
         rows=options.rows,
@@ -116,14 +122,18 @@ def _write_corpus(options: TrainOptions, source: TargetSource, taps: tuple[int, 
 
     def report(progress: CorpusProgress) -> None:
         if ticker.due():
-            rate = (progress.answer_tokens - done.answer_tokens) / ticker.elapsed
-            left = (options.tokens - progress.answer_tokens) / max(rate, 1e-9)
-            console.print(
-                f"corpus: {progress.answer_tokens:,} of {options.tokens:,} answer tokens, "
-                f"{rate:.0f}/s, {left / 60:.0f} min left"
-            )
+            console.print(corpus_line(progress, done, options, ticker.elapsed))
 
     CorpusWriter(model, source.tokenizer(), settings, directory).run(options.tokens, report)
+
+
+def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptions, seconds: float) -> str:
+    """Progress of the corpus. Only finished conversations count, so there is no rate before a batch of them is."""
+    line = f"corpus: {now.answer_tokens:,} of {options.tokens:,} answer tokens"
+    if now.sequences - before.sequences < options.rows:
+        return f"{line}, {options.rows} conversations under way"
+    rate = (now.answer_tokens - before.answer_tokens) / seconds
+    return f"{line}, {rate:.0f}/s, {max(0, options.tokens - now.answer_tokens) / rate / 60:.0f} min left"
 
 
 def initial_checkpoint(directory: Path, target: DecoderConfig) -> DrafterCheckpoint:
