@@ -14,6 +14,7 @@ It raises nothing of its own.
 
 from __future__ import annotations
 
+from ctypes import addressof, c_char
 from typing import Any
 
 import numpy as np
@@ -87,6 +88,22 @@ def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
         _at(values), rows, length, wanted, _at(scratch), room, _at(chosen), _at(found)
     )
     return None if refused else (chosen, found)
+
+
+def sparse_row(logits: Array, temperature: float, wanted: int) -> tuple[Int32s, Int64s] | None:
+    """Places and counts of the row of the ``wanted`` largest logits float32[n]. Declines as ``top`` does."""
+    library, length = native.choice().library, logits.size
+    if library is None or logits.dtype != np.float32 or logits.ndim != 1 or length > _LONGEST:
+        return None
+    if not (1 <= wanted <= length // (_GROUP + 1) and 0 < temperature < np.inf):
+        return None
+    room = max(length // _GROUP, wanted * (_GROUP + 1))
+    logits, scratch = _plain(logits), np.empty(3 * room, np.uint64)
+    places, counts = np.empty(wanted, np.int32), np.empty(wanted, np.int64)
+    kept = library.dspark_sparse_row(
+        _at(logits), length, temperature, wanted, _at(scratch), room, _at(places), _at(counts)
+    )
+    return None if kept < 0 else (places[:kept], counts[:kept])
 
 
 def allocate(weights: Array, mass: int) -> Int64s | None:
@@ -168,5 +185,7 @@ def _plain(array: Array) -> Array:
 
 
 def _at(array: Array) -> int:
-    address: int = array.ctypes.data
-    return address
+    """Where a contiguous array begins. numpy's own way takes four times as long, and a round asks dozens of times."""
+    if array.flags.writeable and array.size:
+        return addressof(c_char.from_buffer(array.data))
+    return int(array.ctypes.data)

@@ -8,11 +8,11 @@
  * - A function answers, or refuses with -1. It never explains: the caller asks numpy why, so that there is one
  *   set of error messages. Outputs are meaningless after a refusal.
  * - Nothing is allocated and nothing is kept: the caller passes outputs and scratch, and the sizes that are
- *   written below with every function are the caller's promise. Stack use is below 32 KiB.
+ *   written below with every function are the caller's promise. Stack use is below 64 KiB.
  * - Time is linear in the input whatever the values are.
  * - Every float operation is rounded once: no multiplication is fused with an addition and no sum of floats is
- *   reordered (the build sets -ffp-contract=off, and there is no -ffast-math). So the AVX2 clone and the default
- *   one agree, and so do machines.
+ *   reordered (the build sets -ffp-contract=off, and there is no -ffast-math). So all clones
+ *   agree, and so do machines.
  * - Foreign floats are judged by their bits before they are converted: no conversion can overflow, and a
  *   thread that flushes subnormals to zero still refuses them. Each one is read once.
  *
@@ -23,7 +23,7 @@
 #include "rows.h"
 
 /* Raised with every change of a signature: a library that was built before such a change is not used. */
-#define INTERFACE 2
+#define INTERFACE 3
 
 enum {
     GROUP = 32,      /* values whose largest stands for them in the first pass of top-k */
@@ -468,4 +468,30 @@ VECTOR EXPORT int64_t dspark_draw(const int64_t *counts, int64_t length, int64_t
         reached += inside;
     }
     return REFUSED;
+}
+
+/* --- a whole sparse row --------------------------------------------------------------------------------- */
+
+/* The row of the `wanted` likeliest of logits [length] at a temperature > 0: selection, softmax and allocation in one call.
+ *
+ * wanted <= SHORT; else sizes and scratch as for dspark_top_rows. Out: places and counts [wanted]. Returns how many of them
+ * are set, or -1. */
+EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double temperature, int64_t wanted,
+                                 uint64_t *scratch, int64_t room, int32_t *places, int64_t *counts)
+{
+    int64_t found, chosen[SHORT];
+    float likeliest[SHORT];
+    double weights[SHORT];
+    if (wanted > SHORT || dspark_top_rows(logits, 1, length, wanted, scratch, room, chosen, &found) < 0 || found < 1)
+        return REFUSED;
+    for (int64_t i = 0; i < found; i++)
+        if (rank_of(likeliest[i] = logits[chosen[i]]) >= RANK_OF_INF)
+            return REFUSED;
+    softmax64(likeliest, found, temperature, weights);
+    if (dspark_allocate_rows(weights, 1, found, MASS, counts, scratch, places) < 0)
+        return REFUSED;
+    found = dspark_drop_zeros(counts, found, places);
+    for (int64_t i = 0; i < found; i++)
+        places[i] = (int32_t)chosen[places[i]];
+    return found;
 }

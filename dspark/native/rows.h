@@ -7,9 +7,9 @@
 
 #define EXPORT __attribute__((visibility("default")))
 
-/* One binary for every x86-64: the loader takes the AVX2 clone where the CPU has it. It needs glibc's ifunc. */
+/* One binary for every x86-64: the loader takes the widest clone that the CPU can run. It needs glibc's ifunc. */
 #if defined(__x86_64__) && defined(__GLIBC__) && defined(__GNUC__) && !defined(DSPARK_NO_CLONES)
-#define VECTOR __attribute__((target_clones("avx2", "default")))
+#define VECTOR __attribute__((target_clones("avx512f", "avx2", "default")))
 #else
 #define VECTOR
 #endif
@@ -18,6 +18,9 @@ enum {
     REFUSED = -1,
     BLOCK = 256 /* elements that a vector loop hands to the next loop through the first-level cache */
 };
+
+/* weights = the softmax of finite logits at a temperature > 0, as dspark/sampling/apportionment.py has it. */
+void softmax64(const float *logits, int64_t length, double temperature, double *weights);
 
 #define RANK_OF_MINUS_INF (-0x7F800001)
 #define RANK_OF_INF 0x7F800000

@@ -135,6 +135,17 @@ static double weigh(const float *logits, int64_t length, Scale scale, int64_t *s
     return sum + weigh(logits + left, length - left, scale, slots + left);
 }
 
+void softmax64(const float *logits, int64_t length, double temperature, double *weights)
+{
+    float peak = logits[0];
+    for (int64_t i = 1; i < length; i++)
+        peak = logits[i] > peak ? logits[i] : peak;
+    weigh_chunk(logits, length, (Scale){peak, temperature}, weights);
+    const double total = pairwise_sum(weights, length);
+    for (int64_t i = 0; i < length; i++)
+        weights[i] /= total;
+}
+
 /* --- tickets -------------------------------------------------------------------------------------------- */
 
 #define TOTAL ((int64_t)1 << 60)

@@ -98,6 +98,8 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     Raises:
         RowError: ``not_finite``, ``zero_mass``, ``temperature`` or ``support``.
     """
+    if made := kernels.sparse_row(logits, temperature, support):
+        return Row(made[0] if ids is None else ids.take(made[0]), made[1])
     check_draft(logits, temperature)
     _check_support(support)
     if temperature == 0:
@@ -182,6 +184,8 @@ def draw(row: Row, u24: int) -> int:
     """The token of a 24-bit uniform integer: first cumulative count strictly above it, ids ascending."""
     if not 0 <= u24 < MASS:
         raise ValueError(f"u24={u24} is outside [0, 2**24)")
+    if len(row) == 1:
+        return int(row.ids[0])
     place = kernels.draw(row.counts, u24) if len(row) >= _LONG_ROW else None
     if place is None:
         place = int(row.counts.cumsum().searchsorted(u24, side="right"))

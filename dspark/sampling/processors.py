@@ -26,10 +26,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import Float32s, Float64s, Int64s, cool, softmax64, top_indices
+from dspark.sampling.dyadic import Float32s, Float64s, Int64s, cool, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.logit_edits import EditState, PolicyError
-from dspark.sampling.tickets import one_hot_tickets, target_tickets, tickets_from_weights
+from dspark.sampling.tickets import one_hot_tickets, target_tickets
 
 __all__ = ["LogitsError", "NothingLeftError", "PolicyError", "SamplingPolicy", "greedy_token", "process", "target_row"]
 
@@ -98,10 +98,7 @@ def process(logits: Float32s, policy: SamplingPolicy, state: EditState | None = 
     peak = _checked_peak(logits)
     if policy.temperature == 0:
         return _keep(np.zeros(logits.size), np.flatnonzero(logits == peak)[:1])
-    # Shift before dividing: a tiny temperature would overflow otherwise.
-    scaled = np.subtract(logits, peak, dtype=np.float64)
-    if policy.temperature != 1.0:
-        cool(scaled, policy.temperature)
+    scaled = _scaled(logits, peak, policy.temperature)
     survivors = _survivors(logits, scaled, policy)
     return scaled if survivors is None else _keep(scaled, survivors)
 
@@ -110,7 +107,7 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
     """Tickets int64[V] of one position: the p of acceptance, residual, bonus and target-only sampling.
 
     Equal, ticket for ticket, to ``target_tickets(process(logits, policy, state))``; rows that min_p, top_k and top_p
-    leave alone are made in C where it is there, and without the intermediate array where it is not.
+    leave alone are made in C where it is there, and of the others only the survivors are weighed.
 
     Raises:
         LogitsError: NaN, +inf, or no finite logit.
@@ -121,10 +118,14 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
     tickets = None if policy.truncates else kernels.target_row(logits, policy.temperature)
     if tickets is not None:
         return tickets
-    _checked_peak(logits)
-    if policy.truncates or logits.min() == -np.inf:
-        return target_tickets(process(logits, policy))
-    return tickets_from_weights(softmax64(logits, policy.temperature))
+    scaled = _scaled(logits, _checked_peak(logits), policy.temperature)
+    survivors = _survivors(logits, scaled, policy)
+    if survivors is None:
+        return target_tickets(scaled)
+    survivors.sort()  # sums are taken in the order of ids
+    tickets = np.zeros(logits.size, np.int64)
+    tickets[survivors] = target_tickets(scaled[survivors])
+    return tickets
 
 
 def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
@@ -132,6 +133,14 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
     logits = _edited(logits, state)
     _checked_peak(logits)
     return int(logits.argmax())
+
+
+def _scaled(logits: Float32s, peak: np.floating, temperature: float) -> Float64s:
+    # Shift before dividing: a tiny temperature would overflow otherwise.
+    scaled: Float64s = np.subtract(logits, peak, dtype=np.float64)
+    if temperature != 1.0:
+        cool(scaled, temperature)
+    return scaled
 
 
 def _edited(logits: Float32s, state: EditState | None) -> Float32s:

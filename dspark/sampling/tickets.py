@@ -23,12 +23,14 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from dspark.native import kernels
 from dspark.sampling.dyadic import MASS, Float64s, Int64s, Row, softmax64
 
 TOTAL = 1 << 60
 
 # FP64 normalisation is off by about 2**-52 of the total; 2**-36 leaves room for summation order.
 _RELATIVE_SLACK_BITS = 36
+_SHORT = 512
 
 
 class TicketError(ValueError):
@@ -147,9 +149,13 @@ def pick(masses: Int64s, u64: int, grid: Grid = STANDARD) -> int:
     Raises:
         TicketError: the masses sum to zero, which no rejection can produce in exact arithmetic.
     """
-    cumulative = masses.cumsum()
-    total = int(cumulative[-1])
+    total = int(masses.sum())
     if total <= 0:
         raise TicketError("nothing to pick from: the masses sum to zero")
-    chosen = int(u64) * total // grid.coin
-    return int(cumulative.searchsorted(chosen, side="right"))
+    return first_above(masses, int(u64) * total // grid.coin)
+
+
+def first_above(masses: Int64s, bound: int) -> int:
+    """The first id whose cumulative mass is above ``bound``. One early-ending scan beats a cumulative sum of all."""
+    place = kernels.draw(masses, bound) if masses.size > _SHORT and masses.dtype == np.int64 else None
+    return int(masses.cumsum().searchsorted(bound, side="right")) if place is None else place

@@ -1,7 +1,7 @@
 /* One pass of the network: embedding, blocks, taps and head, for any number of rows of any number of requests.
  *
- * Included once for each set of instructions by a step_*.c, which defines CODE as the name of the result. All members of the
- * team run `pass_work`: each computes its share of the columns and meets the others where it needs theirs.
+ * Included once for each set of instructions by a step_*.c, which defines CODE as the name of the result. A pass is a
+ * series of stages (`run_layers`); in each, every member of the team computes its share of the columns or rows.
  *
  * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other rows
  * nor the number of threads change the order of any sum.
@@ -13,8 +13,23 @@
 
 typedef struct { int64_t slot, position; } place;
 
-/* A member of the team with its view of the scratch memory. */
+typedef struct member member;
+typedef void stage(const member *);
+
+/* Rows of x to be normed: the `chosen` ones or all. `plain` gets the values too, unless it is NULL. */
 typedef struct {
+    const float *weight;
+    int64_t count;
+    const matrix *readers[4];
+    const int32_t *chosen;
+    float *plain;
+} norming;
+
+/* A member of the team: the stage at hand, and its view of the scratch memory. */
+struct member {
+    stage *work;
+    int64_t layer, tap;
+    norming norm;
     const network *n;
     const key_values *c;
     const pass *p;
@@ -25,29 +40,37 @@ typedef struct {
     float *query; /* [kv_heads, rows, heads of a group, head_dim] */
     place *places;
     activations normed, attended, between;
+    char *own_memory; /* of all members, `own_bytes` each */
+    size_t own_bytes;
     /* its own */
     activations few_normed;
     float *line;    /* [hidden] */
     float *weights; /* of attention, a tile of rows */
-} member;
+};
 
-/* Returns the bytes that this member and those before it need. */
-static size_t lay_out(member *me, void *base)
+static size_t lay_out_own(member *me, void *base)
+{
+    arena a = {.base = base};
+    me->few_normed = take_rows(&a, TILE, me->n->hidden);
+    me->line = take(&a, me->n->hidden * 4);
+    me->weights = take(&a, TILE * stride_of(up(me->n->positions, COLUMNS)) * 4);
+    return a.used;
+}
+
+/* Returns the bytes that the team needs. */
+static size_t lay_out(member *me, int members)
 {
     const network *n = me->n;
     const pass *p = me->p;
-    arena a = {.base = base};
+    arena a = {.base = p->scratch};
     me->x = take(&a, p->rows * n->hidden * 4);
     me->query = take(&a, p->rows * n->heads * n->head_dim * 4);
     me->places = take(&a, p->rows * (int64_t)sizeof(place));
     me->normed = take_rows(&a, p->rows > p->logit_count ? p->rows : p->logit_count, n->hidden);
     me->attended = take_rows(&a, p->rows, n->heads * n->head_dim);
     me->between = take_rows(&a, p->rows, me->from ? me->from->taps_to_hidden.inputs : n->intermediate);
-    for (int i = 0; i <= me->number; i++) {
-        me->few_normed = take_rows(&a, TILE, n->hidden);
-        me->line = take(&a, n->hidden * 4);
-        me->weights = take(&a, TILE * stride_of(up(n->positions, COLUMNS)) * 4);
-    }
+    me->own_bytes = lay_out_own(me, NULL);
+    me->own_memory = take(&a, members * (int64_t)me->own_bytes);
     return a.used;
 }
 
@@ -69,7 +92,7 @@ INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs)
         for (int64_t column = mine.begin; column < mine.end; column += (unit)) \
             for (int64_t row = first, rows; (rows = least(TILE, least(all_rows, first + chunk) - row)) > 0; row += TILE)
 
-/* Memory would be idle while members meet: the first weights of the next product travel meanwhile. */
+/* Memory would be idle between stages: the first weights of the next product travel meanwhile. */
 INLINE void fetch_share(const member *me, const matrix *next, int64_t unit)
 {
     const char *from = panel_at(next, share_of(me, next->outputs, unit).begin);
@@ -77,22 +100,29 @@ INLINE void fetch_share(const member *me, const matrix *next, int64_t unit)
         __builtin_prefetch(from + i, 0, 2);
 }
 
-/* RMS norm of `count` rows of x, the `chosen` ones or all, for `readers`; `plain` gets the values too, unless it is NULL.
- * For a few rows each member does all of it, which is quicker than a meeting. */
-static activations normalise(const member *me, const float *weight, const int32_t *chosen, int64_t count, float *plain,
-                             const matrix *const *readers)
+static void norm_rows(const member *me, range rows, float *plain, const activations *out)
 {
     const int64_t width = me->n->hidden;
-    const int few = count <= TILE;
-    const activations out = wanted(few ? &me->few_normed : &me->normed, readers);
-    const range rows = few ? (range){0, count} : share_of(me, count, TILE);
     for (int64_t r = rows.begin; r < rows.end; r++) {
-        float *line = plain && !(few && me->number) ? plain + r * width : me->line;
-        rms_norm(me->x + (chosen ? chosen[r] : r) * width, weight, width, (float)me->n->epsilon, line);
-        activate(&out, r, 0, line, width);
+        float *line = plain ? plain + r * width : me->line;
+        rms_norm(me->x + (me->norm.chosen ? me->norm.chosen[r] : r) * width, me->norm.weight, width, (float)me->n->epsilon, line);
+        activate(out, r, 0, line, width);
     }
-    if (!few)
-        dspark_team_meet();
+}
+
+static void normalise_many(const member *me)
+{
+    const activations out = wanted(&me->normed, me->norm.readers);
+    norm_rows(me, share_of(me, me->norm.count, TILE), me->norm.plain, &out);
+}
+
+/* The stage's normed rows. A few are normed by each member for itself, which is quicker than a stage more. */
+static activations normed_rows(const member *me)
+{
+    if (me->norm.count > TILE)
+        return me->normed;
+    const activations out = wanted(&me->few_normed, me->norm.readers);
+    norm_rows(me, (range){0, me->norm.count}, me->number ? NULL : me->norm.plain, &out);
     return out;
 }
 
@@ -104,16 +134,16 @@ static void rotate(const network *n, int64_t position, int64_t first, const floa
         store(out + i, fused(load(x + i), load(cosine + i), neighbours(load(x + i)) * load(sine + i)) * scale);
 }
 
-/* Queries, keys and values of rows normed by `norm`; context rows have no queries. */
-static void project(const member *me, int64_t l, const float *norm)
+/* Queries, keys and values; context rows have no queries. */
+static void project(const member *me)
 {
     const network *n = me->n;
-    const layer *at = n->layers + l;
+    const layer *at = n->layers + me->layer;
     const int64_t hd = n->head_dim, group = n->heads / n->kv_heads, all_rows = me->p->rows;
     const int64_t keys_from = me->from ? 0 : at->q.outputs, values_from = keys_from + at->k.outputs;
     const int64_t unit = at->q_norm || me->c->scales ? hd : COLUMNS; /* norms and scales need whole heads */
     const float query_scale = 1 / sqrtf((float)hd);
-    const activations normed = normalise(me, norm, NULL, all_rows, NULL, (const matrix *[]){&at->q, &at->k, &at->v, NULL});
+    const activations normed = normed_rows(me);
     EACH_TILE(values_from + at->v.outputs, unit, all_rows, n->hidden) {
         const matrix *m = column < keys_from ? &at->q : column < values_from ? &at->k : &at->v;
         const float *head_norm = m == &at->q ? at->q_norm : m == &at->k ? at->k_norm : NULL;
@@ -134,7 +164,7 @@ static void project(const member *me, int64_t l, const float *norm)
                 rotate(n, to.position, dim, parts[r], unit, query_scale, me->query + (first_query + (row + r) * group) * hd + dim);
                 continue;
             }
-            const kept_head kept = head_at(n, me->c, l, to.slot, head);
+            const kept_head kept = head_at(n, me->c, me->layer, to.slot, head);
             if (m == &at->k)
                 rotate(n, to.position, dim, parts[r], unit, 1, parts[r]);
             (m == &at->k ? keep_key : keep_value)(&kept, to.position, dim, parts[r], unit);
@@ -143,13 +173,13 @@ static void project(const member *me, int64_t l, const float *norm)
 }
 
 /* Some query rows of a segment and a kv head, ordered by position, then by head within the group. */
-static void attend(const member *me, int64_t l, const segment *s, int64_t kv, range queries)
+static void attend(const member *me, const segment *s, int64_t kv, range queries)
 {
     const network *n = me->n;
     const int64_t hd = n->head_dim;
     const int group = (int)(n->heads / n->kv_heads);
-    const activations attended = WANTED(&me->attended, &n->layers[l].out);
-    const kept_head kept = head_at(n, me->c, l, s->slot, kv);
+    const activations attended = WANTED(&me->attended, &n->layers[me->layer].out);
+    const kept_head kept = head_at(n, me->c, me->layer, s->slot, kv);
     const float *first = me->query + (kv * me->p->rows + s->first_row) * group * hd;
     for (int q = (int)queries.begin, rows; q < queries.end; q += rows) {
         const int left = (int)queries.end - q;
@@ -166,7 +196,7 @@ static void attend(const member *me, int64_t l, const segment *s, int64_t kv, ra
 
 /* Long segments are dealt out in turns, because their rows grow longer. Many short ones are dealt by kv heads, so that keys
  * and values are read once; few are cut evenly. */
-static void attend_all(const member *me, int64_t l)
+static void attend_all(const member *me)
 {
     const network *n = me->n;
     const int64_t group = n->heads / n->kv_heads, piece = group * TILE;
@@ -179,12 +209,13 @@ static void attend_all(const member *me, int64_t l)
             if (many || s->count > 2 * TILE * me->members) {
                 for (int64_t q = 0; q < of_head; q += piece)
                     if (dealt++ % me->members == me->number)
-                        attend(me, l, s, kv, (range){q, least(of_head, q + piece)});
+                        attend(me, s, kv, (range){q, least(of_head, q + piece)});
             } else {
                 const int64_t before = kv * of_head;
-                attend(me, l, s, kv, (range){mine.begin - least(mine.begin, before), least(of_head, mine.end - before)});
+                attend(me, s, kv, (range){mine.begin - least(mine.begin, before), least(of_head, mine.end - before)});
             }
     }
+    fetch_share(me, &n->layers[me->layer].out, COLUMNS);
 }
 
 /* out [all_rows, outputs rounded up to BLOCK] = a @ m^T, plus `base` of that shape unless it is NULL. */
@@ -203,9 +234,10 @@ static void multiply(const member *me, const matrix *m, const activations *a, in
 }
 
 /* silu(gate) * up for this member's blocks, which are then ready for the next product. */
-static void expand(const member *me, const layer *at)
+static void expand(const member *me)
 {
-    const activations normed = normalise(me, at->post_norm, NULL, me->p->rows, NULL, (const matrix *[]){&at->gate, &at->up, NULL});
+    const layer *at = me->n->layers + me->layer;
+    const activations normed = normed_rows(me);
     const activations between = WANTED(&me->between, &at->down);
     EACH_TILE(me->n->intermediate, BLOCK, me->p->rows, me->n->hidden) {
         _Alignas(64) float block[TILE][BLOCK];
@@ -219,10 +251,11 @@ static void expand(const member *me, const layer *at)
         for (int r = 0; r < rows; r++)
             activate(&between, row + r, column, block[r], BLOCK);
     }
+    fetch_share(me, &at->down, COLUMNS);
 }
 
 /* The residual stream behind a tapped layer, rounded to bf16. */
-static void tap(const member *me, int64_t index)
+static void tap(const member *me)
 {
     const int64_t width = me->n->hidden;
     const range rows = share_of(me, me->p->rows, 1);
@@ -230,50 +263,33 @@ static void tap(const member *me, int64_t index)
         for (int64_t i = 0; i < width; i += LANES) {
             const ints bits = (ints)load(me->x + row * width + i), nan = (bits & 0x7fffffff) > 0x7f800000;
             const ints rounded = (bits & ~nan) + 0x7fff + ((bits >> 16) & 1);
-            to_shorts(me->p->taps + (row * me->p->tap_count + index) * width + i, (rounded | ((bits | 0x400000) & nan)) >> 16);
+            to_shorts(me->p->taps + (row * me->p->tap_count + me->tap) * width + i, (rounded | ((bits | 0x400000) & nan)) >> 16);
         }
 }
 
+static void add_attended(const member *me)
+{
+    const layer *at = me->n->layers + me->layer;
+    multiply(me, &at->out, &me->attended, me->p->rows, me->x, me->x);
+    fetch_share(me, &at->gate, BLOCK);
+}
+
+static void add_expanded(const member *me) { multiply(me, &me->n->layers[me->layer].down, &me->between, me->p->rows, me->x, me->x); }
+
 static void predict(const member *me)
 {
-    const network *n = me->n;
-    const pass *p = me->p;
-    const activations normed = normalise(me, n->norm, p->logit_rows, p->logit_count, p->hidden, (const matrix *[]){&n->head, NULL});
-    multiply(me, &n->head, &normed, p->logit_count, NULL, p->logits);
+    const activations normed = normed_rows(me);
+    multiply(me, &me->n->head, &normed, me->p->logit_count, NULL, me->p->logits);
 }
 
-static void run_layers(const member *me)
+static void embed(const member *me)
 {
-    const network *n = me->n;
-    const pass *p = me->p;
-    const range rows = share_of(me, p->rows, 1);
+    const range rows = share_of(me, me->p->rows, 1);
     for (int64_t row = rows.begin; row < rows.end; row++)
-        read_column(&n->embedding, p->tokens[row], me->x + row * n->hidden);
-    dspark_team_meet();
-    for (int64_t l = 0, taps = 0; l < n->layer_count; l++) {
-        const layer *at = n->layers + l;
-        project(me, l, at->input_norm);
-        dspark_team_meet();
-        attend_all(me, l);
-        fetch_share(me, &at->out, COLUMNS);
-        dspark_team_meet();
-        multiply(me, &at->out, &me->attended, p->rows, me->x, me->x);
-        fetch_share(me, &at->gate, BLOCK);
-        dspark_team_meet();
-        expand(me, at);
-        fetch_share(me, &at->down, COLUMNS);
-        dspark_team_meet();
-        multiply(me, &at->down, &me->between, p->rows, me->x, me->x);
-        dspark_team_meet();
-        if (taps < p->tap_count && p->tap_layers[taps] == l)
-            tap(me, taps++);
-    }
-    if (p->logit_count)
-        predict(me);
+        read_column(&me->n->embedding, me->p->tokens[row], me->x + row * me->n->hidden);
 }
 
-/* Keys and values of every layer from the target's taps. */
-static void extend_context(const member *me)
+static void read_taps(const member *me)
 {
     const matrix *m = &me->from->taps_to_hidden;
     const activations taps = WANTED(&me->between, m);
@@ -285,33 +301,72 @@ static void extend_context(const member *me)
                 store(block + i, (floats)(widened(me->from->taps + row * m->inputs + first + i) << 16));
             activate(&taps, row, first, block, BLOCK);
         }
-    dspark_team_meet();
-    multiply(me, m, &taps, me->p->rows, NULL, me->x);
-    for (int64_t l = 0; l < me->n->layer_count; l++) {
-        dspark_team_meet();
-        project(me, l, me->from->norm);
-    }
 }
 
-static void pass_work(void *context, int number, int members)
+static void mix_taps(const member *me) { multiply(me, &me->from->taps_to_hidden, &me->between, me->p->rows, NULL, me->x); }
+
+static void do_share(void *team, int number, int members)
 {
-    member me = *(const member *)context;
+    member me = *(const member *)team;
     me.number = number;
     me.members = members;
-    lay_out(&me, me.p->scratch);
-    for (const segment *s = me.p->segments; number == 0 && s < me.p->segments + me.p->segment_count; s++)
-        for (int64_t i = 0; i < s->count; i++)
-            me.places[s->first_row + i] = (place){s->slot, s->start + i};
-    (me.from ? extend_context : run_layers)(&me);
+    lay_out_own(&me, me.own_memory + (size_t)number * me.own_bytes);
+    me.work(&me);
+}
+
+static void run(member *team, stage *work)
+{
+    team->work = work;
+    dspark_team_share(do_share, team);
+}
+
+static void run_normed(member *team, stage *work, norming norm)
+{
+    team->norm = norm;
+    if (norm.count > TILE)
+        run(team, normalise_many);
+    run(team, work);
+}
+
+static void run_layers(member *team)
+{
+    const network *n = team->n;
+    const pass *p = team->p;
+    run(team, embed);
+    for (const layer *at = n->layers; team->layer < n->layer_count; team->layer++, at++) {
+        run_normed(team, project, (norming){at->input_norm, p->rows, .readers = {&at->q, &at->k, &at->v}});
+        run(team, attend_all);
+        run(team, add_attended);
+        run_normed(team, expand, (norming){at->post_norm, p->rows, .readers = {&at->gate, &at->up}});
+        run(team, add_expanded);
+        for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
+            run(team, tap);
+    }
+    if (p->logit_count)
+        run_normed(team, predict, (norming){n->norm, p->logit_count, {&n->head}, p->logit_rows, p->hidden});
+}
+
+/* Keys and values of every layer from the target's taps. */
+static void extend_context(member *team)
+{
+    run(team, read_taps);
+    run(team, mix_taps);
+    for (const layer *at = team->n->layers; team->layer < team->n->layer_count; team->layer++, at++)
+        run_normed(team, project, (norming){team->from->norm, team->p->rows, .readers = {&at->k, &at->v}});
 }
 
 static size_t run_pass(const network *n, const key_values *c, const pass *p, const tapped *from, int threads)
 {
-    member last = {.n = n, .c = c, .p = p, .from = from, .number = threads - 1};
-    const size_t needed = lay_out(&last, NULL);
+    member team = {.n = n, .c = c, .p = p, .from = from};
+    const size_t needed = lay_out(&team, threads);
     if (needed > (size_t)p->scratch_bytes)
         return needed;
-    dspark_team_run(pass_work, &last, threads);
+    for (const segment *s = p->segments; s < p->segments + p->segment_count; s++)
+        for (int64_t i = 0; i < s->count; i++)
+            team.places[s->first_row + i] = (place){s->slot, s->start + i};
+    dspark_team_begin(threads);
+    (from ? extend_context : run_layers)(&team);
+    dspark_team_end();
     return 0;
 }
 

@@ -106,10 +106,12 @@ typedef struct {
     int64_t scratch_bytes, rows;
 } product;
 
-/* Runs `work(context, member, members)` in every member of the process's team, the caller being member 0. */
+/* Between `begin` and `end` the process's team belongs to the caller and stays awake; a second caller waits. `share` returns
+ * when `work(context, number, members)` has run once for every number, in whichever thread. `run` is all three. */
+void dspark_team_begin(int members);
+void dspark_team_share(void (*work)(void *, int, int), void *context);
+void dspark_team_end(void);
 void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
-/* Waits until every member of the running team has come here. */
-void dspark_team_meet(void);
 
 /* The code for one set of instructions. `run` and `multiply` return 0, or do nothing and return the bytes of scratch memory
  * that they need. */

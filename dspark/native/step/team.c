@@ -1,12 +1,14 @@
-/* One team of threads for a process: its members look for work a moment before they sleep.
+/* One team of threads for a process. A job is cut into shares, one for each member, and the caller is member 0.
  *
- * A pass meets some hundred times, far too often to sleep each time. Who has looked for longer than an even share of work
- * takes sleeps all the same: the other member has lost its core to somebody else, worker and verifier share the same
- * cores, and a thread that spins or yields in a busy system waits for whole time slices.
- * A second caller waits until the first one's work is done.
+ * The cores belong to others too: to the endpoint's thread, to the worker, to clients. So nobody waits for a member that has
+ * not begun: the caller takes over every share that is still free when its own is done. A pass has some hundred jobs, far
+ * too many to sleep between them, so threads look for a moment before they sleep.
  */
+#define _GNU_SOURCE
 #include <pthread.h>
+#include <sched.h>
 #include <stdatomic.h>
+#include <time.h>
 
 #include "step.h"
 
@@ -17,77 +19,78 @@
 #endif
 
 #define MOST_MEMBERS 64
-/* Looks before a thread sleeps: some 20 microseconds for the next job, 100 for the others of this one. */
-#define LOOKS_FOR_WORK 1000
-#define LOOKS_FOR_OTHERS 5000
+/* How long a thread looks before it sleeps: about twice what waking it costs. */
+#define PATIENCE_NS 200000
 
-static pthread_mutex_t caller = PTHREAD_MUTEX_INITIALIZER; /* held while the team works */
-static pthread_mutex_t sleeping = PTHREAD_MUTEX_INITIALIZER;
-static pthread_cond_t woken = PTHREAD_COND_INITIALIZER;
-static _Atomic int sleepers;
-static int started = 1;
+enum { IDLE, OFFERED, TAKEN };
 
-static void (*job)(void *, int, int);
-static void *job_context;
-static int job_members;
-/* Number of the job times 256, plus its members: whoever is not among them must not mistake one job for the next. */
-static _Alignas(64) _Atomic unsigned job_word;
-static _Alignas(64) _Atomic unsigned meeting;
-static _Alignas(64) _Atomic int arrived;
-static unsigned first_seen[MOST_MEMBERS];
+typedef struct {
+    _Alignas(128) _Atomic int state; /* of its share */
+    _Atomic int sleepers;            /* the member, waiting for a share; the caller, waiting for its end */
+    void (*work)(void *, int, int);
+    void *context;
+    int members;
+    pthread_mutex_t lock;
+    pthread_cond_t changed;
+    pthread_t thread;
+} seat;
 
-/* Returns the word's value once it is not `old` any more. */
-static unsigned await_change(_Atomic unsigned *word, unsigned old, int looks)
+static pthread_mutex_t caller = PTHREAD_MUTEX_INITIALIZER; /* held from `begin` to `end` */
+static seat seats[MOST_MEMBERS];
+static int started = 1, at_work, callers_core = -1;
+static _Alignas(128) _Atomic int in_session;
+
+static int64_t now_ns(void)
 {
-    for (; looks > 0; looks--) {
-        const unsigned now = atomic_load_explicit(word, memory_order_acquire);
-        if (now != old)
-            return now;
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * 1000000000LL + now.tv_nsec;
+}
+
+/* May return early: a member that wakes to find its share gone should look for the next one, not sleep again. */
+static void await_state(seat *s, int wanted)
+{
+    for (int64_t until = 0, looks = 1; atomic_load_explicit(&in_session, memory_order_relaxed); looks++) {
+        if (atomic_load_explicit(&s->state, memory_order_acquire) == wanted)
+            return;
+        if (looks % 64 == 0 && now_ns() > (until = until ? until : now_ns() + PATIENCE_NS))
+            break;
         RELAX();
     }
-    pthread_mutex_lock(&sleeping);
-    atomic_fetch_add(&sleepers, 1);
-    while (atomic_load(word) == old)
-        pthread_cond_wait(&woken, &sleeping);
-    atomic_fetch_sub(&sleepers, 1);
-    pthread_mutex_unlock(&sleeping);
-    return atomic_load(word);
+    pthread_mutex_lock(&s->lock);
+    atomic_fetch_add(&s->sleepers, 1);
+    if (atomic_load(&s->state) != wanted)
+        pthread_cond_wait(&s->changed, &s->lock);
+    atomic_fetch_sub(&s->sleepers, 1);
+    pthread_mutex_unlock(&s->lock);
 }
 
-/* Both this store and the look at `sleepers` are in one order with those of `await_change`: one of the two sees the other. */
-static void change(_Atomic unsigned *word, unsigned value)
+/* This store and the look at `sleepers` are in one order with those of `await_state`: one of the two sees the other. */
+static void announce(seat *s, int state)
 {
-    atomic_store(word, value);
-    if (atomic_load(&sleepers) == 0)
+    atomic_store(&s->state, state);
+    if (atomic_load(&s->sleepers) == 0)
         return;
-    pthread_mutex_lock(&sleeping);
-    pthread_cond_broadcast(&woken);
-    pthread_mutex_unlock(&sleeping);
+    pthread_mutex_lock(&s->lock); /* by then the sleeper really waits */
+    pthread_mutex_unlock(&s->lock);
+    pthread_cond_broadcast(&s->changed);
 }
 
-void dspark_team_meet(void)
+/* Do a seat's share unless somebody else has taken it. */
+static void try_share(seat *s)
 {
-    const int members = job_members;
-    const unsigned now = atomic_load_explicit(&meeting, memory_order_relaxed);
-    if (members == 1)
+    int expected = OFFERED;
+    if (atomic_load(&s->state) != OFFERED || !atomic_compare_exchange_strong(&s->state, &expected, TAKEN))
         return;
-    if (atomic_fetch_add_explicit(&arrived, 1, memory_order_acq_rel) == members - 1) {
-        atomic_store_explicit(&arrived, 0, memory_order_relaxed);
-        change(&meeting, now + 1);
-    } else {
-        await_change(&meeting, now, LOOKS_FOR_OTHERS);
-    }
+    s->work(s->context, (int)(s - seats), s->members);
+    announce(s, IDLE);
 }
 
-static void *member(void *number)
+static void *member(void *own)
 {
-    const int me = (int)(intptr_t)number;
-    for (unsigned seen = first_seen[me];;) {
-        seen = await_change(&job_word, seen, LOOKS_FOR_WORK);
-        if (me < (int)(seen % 256)) {
-            job(job_context, me, (int)(seen % 256));
-            dspark_team_meet();
-        }
+    for (;;) {
+        await_state(own, OFFERED);
+        try_share(own);
     }
     return NULL;
 }
@@ -96,11 +99,7 @@ static void *member(void *number)
 static void forget(void)
 {
     started = 1;
-    atomic_store(&arrived, 0);
-    atomic_store(&sleepers, 0);
     pthread_mutex_init(&caller, NULL);
-    pthread_mutex_init(&sleeping, NULL);
-    pthread_cond_init(&woken, NULL);
 }
 
 /* Members that there are after trying to have `members`. */
@@ -109,28 +108,67 @@ static int recruit(int members)
     static int watched;
     if (!watched)
         watched = !pthread_atfork(NULL, NULL, forget);
-    while (started < members) {
-        pthread_t thread;
-        first_seen[started] = atomic_load_explicit(&job_word, memory_order_relaxed);
-        if (pthread_create(&thread, NULL, member, (void *)(intptr_t)started))
+    for (; started < members; started++) {
+        seat *s = seats + started;
+        *s = (seat){.lock = PTHREAD_MUTEX_INITIALIZER, .changed = PTHREAD_COND_INITIALIZER};
+        if (pthread_create(&s->thread, NULL, member, s))
             break;
-        pthread_detach(thread);
-        started++;
+        pthread_detach(s->thread);
+        callers_core = -1;
     }
     return members < started ? members : started;
 }
 
-void dspark_team_run(void (*work)(void *, int, int), void *context, int members)
+/* Where no core is idle at that instant, Linux wakes a thread beside its waker and leaves both there for milliseconds. */
+static void keep_off_callers_core(void)
+{
+#ifdef __linux__
+    cpu_set_t others;
+    const int core = sched_getcpu();
+    if (core == callers_core)
+        return;
+    callers_core = core;
+    if (core < 0 || sched_getaffinity(0, sizeof others, &others) || CPU_COUNT(&others) < 2)
+        return;
+    CPU_CLR(core, &others);
+    for (int i = 1; i < started; i++)
+        pthread_setaffinity_np(seats[i].thread, sizeof others, &others);
+#endif
+}
+
+void dspark_team_begin(int members)
 {
     pthread_mutex_lock(&caller);
-    members = members < 1 ? 1 : members > MOST_MEMBERS ? MOST_MEMBERS : members;
-    members = recruit(members);
-    job = work;
-    job_context = context;
-    job_members = members;
-    if (members > 1)
-        change(&job_word, (atomic_load(&job_word) / 256 + 1) * 256 + (unsigned)members);
-    work(context, 0, members);
-    dspark_team_meet();
+    at_work = recruit(members < 1 ? 1 : members > MOST_MEMBERS ? MOST_MEMBERS : members);
+    atomic_store(&in_session, 1);
+}
+
+void dspark_team_share(void (*work)(void *, int, int), void *context)
+{
+    seat *const end = seats + at_work;
+    if (at_work > 1)
+        keep_off_callers_core();
+    for (seat *s = seats + 1; s < end; s++) {
+        s->work = work, s->context = context, s->members = at_work;
+        announce(s, OFFERED);
+    }
+    work(context, 0, at_work);
+    for (seat *s = seats + 1; s < end; s++)
+        try_share(s);
+    for (seat *s = seats + 1; s < end; s++)
+        while (atomic_load(&s->state) != IDLE)
+            await_state(s, IDLE);
+}
+
+void dspark_team_end(void)
+{
+    atomic_store(&in_session, 0);
     pthread_mutex_unlock(&caller);
+}
+
+void dspark_team_run(void (*work)(void *, int, int), void *context, int members)
+{
+    dspark_team_begin(members);
+    dspark_team_share(work, context);
+    dspark_team_end();
 }
