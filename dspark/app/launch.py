@@ -49,7 +49,13 @@ class LocalWorker:
     """
 
     def __init__(
-        self, arguments: Sequence[str], *, restart: bool, log: Callable[[str], None] = print, name: str = "worker"
+        self,
+        arguments: Sequence[str],
+        *,
+        restart: bool,
+        log: Callable[[str], None] = print,
+        name: str = "worker",
+        scheme: str = "tcp",
     ) -> None:
         self._arguments = list(arguments)
         self._restart = restart
@@ -62,7 +68,7 @@ class LocalWorker:
         self._ready = threading.Event()
         self._was_ready = False
         self._tail: list[str] = []
-        self.endpoint = f"tcp://127.0.0.1:{free_port()}"
+        self.endpoint = f"{scheme}://127.0.0.1:{free_port()}"
         self.restarts = 0
 
     @property

@@ -21,6 +21,12 @@ def _dtype(value: str) -> str:
     return value
 
 
+def _kv_cache_dtype(value: str) -> str:
+    if value not in ("auto", "int8"):
+        raise typer.BadParameter("use 'auto' or 'int8'")
+    return value
+
+
 def _quantization(value: str) -> str:
     if value not in ("none", "int8", "int4"):
         raise typer.BadParameter("use 'none', 'int8' or 'int4'")
@@ -50,6 +56,14 @@ Quantization = Annotated[
         callback=_quantization,
         help="'int8' or 'int4' quantises a target in bf16, fp16 or fp32 while it is loaded (packed dtypes only); "
         "'none' leaves it as it is.",
+    ),
+]
+KvCacheDtype = Annotated[
+    str,
+    typer.Option(
+        callback=_kv_cache_dtype,
+        help="The target's keys and values: 'auto' is f16 beside packed weights, else --dtype; 'int8' halves their "
+        "memory (packed dtypes only).",
     ),
 ]
 Threads = Annotated[int | None, typer.Option(min=1, help="OpenMP threads of each role; default one per core.")]

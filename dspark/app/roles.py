@@ -161,7 +161,8 @@ def local_workers(
     arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
     arguments += ["--drafter", str(resolved.directory)]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
-    workers = [launch.LocalWorker(arguments, restart=restart, log=log, name=name) for name in names]
+    # ZeroMQ's own threads would have to be woken four times a round, on cores that are busy.
+    workers = [launch.LocalWorker(arguments, restart=restart, log=log, name=name, scheme="plain+tcp") for name in names]
     log("starting the drafter worker" + (" in its own process" if count == 1 else f"s, {count} processes"))
     try:
         for worker in workers:

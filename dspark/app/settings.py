@@ -25,7 +25,7 @@ class Machine:
     """
 
     TITLE: ClassVar[str] = "Model and machine"
-    TARGET_ONLY: ClassVar[tuple[str, ...]] = ("quantization",)
+    TARGET_ONLY: ClassVar[tuple[str, ...]] = ("quantization", "kv_cache_dtype")
 
     target: options.Target = "embedded"
     device: options.Device = "cpu"
@@ -34,6 +34,7 @@ class Machine:
     slots: Annotated[int, Option(min=1, max=256, help="Requests that decode at once.")] = 8
     max_context: options.MaxContext = 2048
     quantization: options.Quantization = "none"
+    kv_cache_dtype: options.KvCacheDtype = "auto"
     digest_whole_files: Annotated[
         bool,
         Option(

@@ -170,6 +170,14 @@ class PackedNetwork:
         taps = np.ascontiguousarray(taps)
         self._call(cache, step_library.Tapped(fc, norm, taps.ctypes.data))
 
+    def read_weights(self) -> int:
+        """Read as many bytes of the panels as a pass does, and compute nothing; returns how many."""
+        embedding, size = self._network.embedding, self.panels.size
+        if embedding.panels != self._network.head.panels:
+            size -= embedding.outputs * embedding.column_bytes
+        self.panels.native.dspark_step_read(self.panels.base, size, self.threads)
+        return size
+
     def vector(self, name: str, paired: bool = False) -> int:
         """Address of a vector in fp32, which stays alive as long as this. paired: of rotary heads."""
         tensor = self._stored[name]

@@ -15,7 +15,7 @@ from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.models.stored_tensor import StoredTensor
 
-_NARROW = frozenset({"out", "gate", "up", "down"})
+_NARROW = frozenset({"out", "gate", "up", "down", "head"})
 """Products whose activations may have 8 bits. Those of queries, keys and values are a seventh of the work and cause
 half of what the logits lose by it: they keep 16."""
 
@@ -24,8 +24,8 @@ class PackedTarget:
     """A loaded target. Not thread-safe: the engine thread owns it. Results are valid until the next pass.
 
     stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
-    activations of 8 bits where the weights have 4 or 5, which moves logits by some 3 percent (else by 0.1).
-    threads: of a pass; by default `step_library.threads()`.
+    activations of 8 bits where that is quicker, which moves logits by some 3 percent (else by 0.1).
+    threads: of a pass; by default `step_library.threads()`. kv_in_bytes: keys and values of 8 bits.
     """
 
     def __init__(
@@ -37,11 +37,12 @@ class PackedTarget:
         instructions: str | None = None,
         narrow: bool = True,
         threads: int | None = None,
+        kv_in_bytes: bool = False,
     ) -> None:
         if reason := obstacle(config, max_positions):
             raise ModelConfigError(reason)
         check_target(config, stored)
-        self.config = config
+        self.config, self._kv_in_bytes = config, kv_in_bytes
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
         self._network = PackedNetwork(
@@ -58,7 +59,11 @@ class PackedTarget:
         self._network.forget_file()
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
-        return PackedCache(self.config, slots, length)
+        return PackedCache(self.config, slots, length, in_bytes=self._kv_in_bytes)
+
+    def read_weights(self) -> int:
+        """See `PackedNetwork.read_weights`."""
+        return self._network.read_weights()
 
     def forward(
         self,

@@ -77,12 +77,13 @@ class Panels:
                 raise ModelConfigError(f"{name} is stored in GGUF format {kind}, which is not supported")
             self._offsets[name] = size
             size += matrix_bytes + -matrix_bytes % _LINE
+        self.size = size
         self.memory = anonymous_memory(size + _HUGE_PAGE)
         if hasattr(mmap, "MADV_HUGEPAGE"):
             with suppress(OSError):  # a kernel without them
                 self.memory.madvise(mmap.MADV_HUGEPAGE)
-        self._base = address_of(self.memory)
-        self._base += -self._base % _HUGE_PAGE
+        self.base = address_of(self.memory)
+        self.base += -self.base % _HUGE_PAGE
 
     def forget_file(self) -> None:
         """Every matrix is packed: the file's own bytes are not needed any more."""
@@ -97,7 +98,7 @@ class Panels:
         if heads and not tensor.paired:
             data = data.reshape(heads, 2, rows // heads // 2, -1).transpose(0, 2, 1, 3).reshape(rows, -1)
         data = np.ascontiguousarray(data)
-        matrix = step_library.Matrix(self._base + self._offsets[name], narrow=narrow, outputs=rows, inputs=inputs)
+        matrix = step_library.Matrix(self.base + self._offsets[name], narrow=narrow, outputs=rows, inputs=inputs)
         self.native.dspark_step_pack(self.code, matrix, kind, data.ctypes.data, data.shape[1], step_library.threads())
         return matrix
 

@@ -30,30 +30,36 @@ def load_for_serving(
     device: str,
     dtype: str,
     quantization: str = quantize.NONE,
+    kv_cache_dtype: str = "auto",
     max_positions: int | None = None,
     threads: int | None = None,
 ) -> tuple[Target, str]:
     """The target and the dtype that it runs in: fp32 where packed weights were asked for and cannot be used.
 
-    quantization: 'none', or 'int8' or 'int4' for a target in floats. Raises ModelConfigError where that cannot be.
+    quantization: 'none', or 'int8' or 'int4' for a target in floats. kv_cache_dtype: 'auto' or 'int8'.
+    Raises ModelConfigError where they cannot be had.
     """
     packed = dtype in (PACKED, PACKED16)
-    if quantization != quantize.NONE and not packed:
-        raise ModelConfigError(
-            f"--quantization {quantization} does not go with --dtype {dtype}: use --dtype packed or packed16"
-        )
+    kv_in_bytes = kv_cache_dtype == "int8"
+    needs_packed = "--kv-cache-dtype int8" if kv_in_bytes else None
+    if quantization != quantize.NONE:
+        needs_packed = f"--quantization {quantization}"
+    if needs_packed and not packed:
+        raise ModelConfigError(f"{needs_packed} does not go with --dtype {dtype}: use --dtype packed or packed16")
     obstacle = native_support.obstacle(source.config, max_positions) if packed else None
     if packed and obstacle is None:
         stored = source.stored()
         if quantization != quantize.NONE:
             stored = quantize.quantized(stored, quantization)
-        narrow = dtype == PACKED
-        target = PackedTarget(source.config, dict(stored), max_positions=max_positions, narrow=narrow, threads=threads)
+        target = PackedTarget(
+            source.config, dict(stored), max_positions=max_positions, narrow=dtype == PACKED, threads=threads,
+            kv_in_bytes=kv_in_bytes,
+        )
         source.close()
         return target, dtype
-    if quantization != quantize.NONE:
+    if needs_packed:
         raise ModelConfigError(
-            f"--quantization {quantization}: this target cannot run from packed weights, because {obstacle}: "
+            f"{needs_packed}: this target cannot run from packed weights, because {obstacle}: "
             "leave the option out"
         )
     if packed:

@@ -22,6 +22,7 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import accumulate
@@ -125,6 +126,12 @@ class StepCurve:
         left, right = self._rows[place - 1], self._rows[place]
         below, above = self._seconds[place - 1], self._seconds[place]
         return below + (above - below) * (rows - left) / (right - left)
+
+    def plus(self, each_step: Number, each_row: Number) -> StepCurve:
+        """This curve with more seconds, none of them negative, for each step and for each of its rows."""
+        longer = copy(self)
+        longer._seconds = [s + each_step + each_row * rows for rows, s in zip(self._rows, self._seconds, strict=True)]
+        return longer
 
     def steps_per_second(self, rows: int) -> Number:
         """SPS(rows)."""

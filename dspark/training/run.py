@@ -19,7 +19,7 @@ from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
 from dspark.models.drafter import DrafterCheckpoint
 from dspark.models.drafter_config import DrafterConfig
-from dspark.models.packed_network import is_supported
+from dspark.models.native_support import obstacle
 from dspark.models.packed_target import PackedTarget
 from dspark.models.shapes import EMBED
 from dspark.models.source import TargetSource, open_target
@@ -109,7 +109,7 @@ def _write_corpus(options: TrainOptions, source: TargetSource, taps: tuple[int, 
         return
     model = (
         PackedTarget(source.config, dict(source.stored()), max_positions=MAX_POSITIONS)
-        if is_supported(source.config)
+        if obstacle(source.config, MAX_POSITIONS) is None
         else load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
     )
     settings = CorpusSettings(

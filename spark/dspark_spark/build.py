@@ -45,6 +45,7 @@ class SparkSettings:
     device: str = "cpu"
     dtype: str = "fp32"
     quantization: str = "none"
+    kv_cache_dtype: str = "auto"
     threads: int = 2
     draft_deadline_ms: int = 1000
     security: Security = NO_SECURITY
@@ -91,6 +92,7 @@ def build(settings: SparkSettings) -> Spark:
         device=settings.device,
         dtype=settings.dtype,
         quantization=settings.quantization,
+        kv_cache_dtype=settings.kv_cache_dtype,
         max_positions=length,
         threads=settings.threads,
     )
@@ -102,6 +104,7 @@ def build(settings: SparkSettings) -> Spark:
         "torch": metadata.version("torch"),
         "dtype": dtype,
         "quantization": settings.quantization,
+        "kv_cache_dtype": settings.kv_cache_dtype,
         "device": settings.device,
         "num_speculative_tokens": drafter.depth if drafter else 0,
         "q_semantics": "dyadic24-standard-v1" if drafter else None,

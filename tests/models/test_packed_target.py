@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import multiprocessing
 import weakref
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
 import torch
+from gguf import GGMLQuantizationType
 
+from dspark.lab.bench import step
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models import step_library
+from dspark.models.config import ModelConfigError
 from dspark.models.gguf_source import GgufFile
 from dspark.models.packed_target import PackedTarget
 from dspark.models.segments import Segment
@@ -152,3 +156,41 @@ def test_a_child_process_has_a_team_of_its_own(source: TargetSource) -> None:
         assert answer.get() == wanted
     finally:
         torch.set_num_threads(before)
+
+
+@pytest.mark.parametrize("kv_in_bytes", [False, True])
+@pytest.mark.parametrize("kind", ["F16", "BF16", "Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1"])
+def test_a_block_among_sixteen_has_the_bits_of_its_rows_alone(source, kind, kv_in_bytes) -> None:
+    wanted = int(GGMLQuantizationType[kind])
+    stored = {name: replace(t, packed_kind=wanted) if len(t.shape) == 2 else t for name, t in source.stored()}
+    for instructions in step_library.usable_instructions():
+        model = PackedTarget(source.config, stored, instructions=instructions, kv_in_bytes=kv_in_bytes)
+        cache = model.new_cache(17, 64)
+        alone = [model.forward(cache, [Segment(16, i, TOKENS[i : i + 1])]).logits.tobytes() for i in range(48)]
+        model.forward(cache, [Segment(slot, 0, TOKENS[: 24 + slot]) for slot in range(16)], logit_rows=())
+        blocks = [Segment(slot, 24 + slot, TOKENS[24 + slot :][: 1 + slot % 6]) for slot in range(16)]
+        rows = [alone[block.start + i] for block in blocks for i in range(len(block.tokens))]
+        assert model.forward(cache, blocks).logits.tobytes() == b"".join(rows)
+
+
+def test_keys_and_values_of_eight_bits_move_logits_a_little(source) -> None:
+    models = [load_for_serving(source, device="cpu", dtype=PACKED, kv_cache_dtype=kv)[0] for kv in ("auto", "int8")]
+    halves, in_bytes = (model.forward(model.new_cache(2, 128), [Segment(1, 0, TOKENS)]).logits for model in models)
+    assert 0 < (halves - in_bytes).std() < 0.03 * halves.std()
+    with pytest.raises(ModelConfigError, match="--kv-cache-dtype int8 does not go with --dtype fp32"):
+        load_for_serving(source, device="cpu", dtype="fp32", kv_cache_dtype="int8")
+
+
+def test_logits_of_a_row_that_is_not_there_are_refused(source) -> None:
+    model = packed(source)
+    with pytest.raises(ValueError, match="row outside the 2"):
+        model.forward(model.new_cache(1, 8), [Segment(0, 0, (1, 2))], logit_rows=[2])
+
+
+def test_the_benchmark_of_steps_reads_the_weights_that_a_pass_reads(source) -> None:
+    model = packed(source)
+    matrices = {name: t.data.nbytes for name, t in source.stored() if len(t.shape) == 2}
+    looked_up = 0 if source.config.tied_embeddings else matrices["model.embed_tokens.weight"]
+    assert model.read_weights() == pytest.approx(sum(matrices.values()) - looked_up, rel=0.02)
+    result = step.run(model, context=8, turns=1)
+    assert {"ms, 1 row(s)", "ms, 16 requests", "ratio_step_to_reading"} <= set(result)

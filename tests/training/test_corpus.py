@@ -12,6 +12,8 @@ from safetensors.torch import load_file
 
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import write_target
+from dspark.models import step_library
+from dspark.models.packed_target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.source import open_target
 from dspark.models.tokenizer import ChatTokenizer
@@ -19,6 +21,7 @@ from dspark.models.torch_loading import load_target
 from dspark.training.corpus import (
     OPENERS,
     CorpusProgress,
+    CorpusWriter,
     _sample,
     read_progress,
     stored_taps,
@@ -182,3 +185,16 @@ def test_sampling_follows_the_temperature() -> None:
 
 def test_tap_columns() -> None:
     assert tap_columns((2, 8, 14), (2, 14), 10) == [slice(0, 10), slice(20, 30)]
+
+
+@pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+def test_a_packed_target_writes_the_rows_of_torchs_network(tmp_path: Path) -> None:
+    source = open_target(str(write_target(tmp_path / "target", head_dim=32, scale=0.12)))
+    model = PackedTarget(source.config, dict(source.stored()))
+    CorpusWriter(model, source.tokenizer(), SETTINGS, tmp_path / "corpus").run(200, quiet)
+    network = load_target(source, device="cpu", dtype=torch.float32)
+    for s in Corpus(tmp_path / "corpus", SETTINGS.tap_layers).training:
+        fed = [Segment(0, 0, s.tokens[:-1].tolist())]
+        fresh = network.forward(network.new_cache(1, len(s.tokens)), fed, tap_layers=SETTINGS.tap_layers)
+        torch.testing.assert_close(s.taps.float(), fresh.taps.float(), rtol=2**-6, atol=0.03)
+        torch.testing.assert_close(s.lse, torch.logsumexp(fresh.logits, -1), rtol=0, atol=0.02)

@@ -118,3 +118,23 @@ def test_sampled_rows_are_laws_with_the_bias_in_them(chain: MarkovChain) -> None
     others = [int(i) for i in without.ids if i != target and with_bias.count(int(i))]
     before, after = (np.array([row.count(i) for i in others], float) for row in (without, with_bias))
     np.testing.assert_allclose(before / before.sum(), after / after.sum(), rtol=1e-2, atol=1e-5)
+
+
+@pytest.mark.parametrize("policy", [DraftPolicy(0.0, 1, Lane.GREEDY), DraftPolicy(1.0, 16, Lane.RATIO)])
+def test_a_long_repetition_is_drafted_beyond_the_draft_vocabulary_but_not_beyond_the_targets(chain, policy) -> None:
+    outside = next(i for i in range(288) if i not in set(chain._ids.tolist()))
+    base, keys = torch.zeros(2, len(chain._ids)), Keys(seed=1, generation=0, round=1)
+    proposal = chain.sample(base, 7, 6, policy, keys, history(4, 5, 7, outside, 4, 5))
+    assert (proposal.tokens[0], proposal.rows[0].count(outside)) == (outside, 1 << 24)
+    assert chain.sample(base, 7, 6, policy, keys, history(4, 5, 7, 10**6, 4, 5)).tokens[0] in chain._ids
+
+
+def test_a_clear_lead_raises_the_confidence_of_a_cold_draft_only(chain) -> None:
+    def confidence(lead, temperature):
+        base, hidden = torch.zeros(1, len(chain._ids)), torch.zeros(1, chain._network.config.hidden_size)
+        base[0, 3], base[0, 4] = 50 + lead, 50
+        policy = DraftPolicy(temperature, 16, Lane.RATIO)
+        return chain.sample(base, 7, 2, policy, Keys(seed=1, generation=0, round=1), hidden=hidden).confidences[0]
+
+    assert confidence(20, 0.2) > confidence(0, 0.2)
+    assert confidence(20, 1.0) == confidence(0, 1.0)

@@ -5,17 +5,18 @@ j - 1, so rows are built left to right. The draw uses the proposal domain of the
 whoever holds the row and the key can repeat it. Where only ids are wanted (every lane but ratio), the row of the draw
 stays here and a one-entry row of the drafted token is sent: a true statement about it, whatever law it came from.
 
-Each position's confidence is read from the head before its token is drawn, and from nothing that the draw decides: the
+Each position's confidence comes from the head and the logits, and from nothing that its own draw decides: the
 verifier may stop a round at it (`dspark.sampling.admission`).
 
-Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`): at
-temperature 0 it is taken, above it is only made likelier, because a sampled text repeats itself less.
+Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`): a large
+one in a cold text, a small one in a sampled text, which repeats itself less. Where the draft vocabulary lacks that
+token, as it does most names, a long match drafts it outright.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from math import tanh
+from math import log1p, tanh
 from typing import Any
 
 import numpy as np
@@ -25,12 +26,19 @@ from dspark.sampling.dyadic import Row, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, Lane, SupportPolicy
 from dspark_workers.drafter import Drafter
-from dspark_workers.history import TokenHistory
+from dspark_workers.history import LONGEST, TokenHistory
 
-GREEDY_COPY_BIAS = 30.0
+COLD = 0.5
+"""Below this temperature a text mostly takes the likeliest token."""
+COLD_COPY_BIAS = {2: 4.0, 3: 10.0}
 SAMPLED_COPY_BIAS = {2: 1.0, 3: 3.0}
 """Added to the logit of a repetition's next token, by the length of the match, before the draft temperature (chosen on
 held-out texts)."""
+COLD_OFFSET, COLD_HEAD, COLD_LEAD = -1.4, 0.55, 1.5
+"""The confidence head is trained for temperature 1 and knows nothing of repetitions. In a cold text the lead of the
+best logit over the second says more: a logistic fit of both, on texts that the shipped drafter was not trained on."""
+OUTRIGHT_LOGIT = 1.0
+"""Of the confidence in a repetition that is drafted outright: three of four are accepted."""
 MATCH_SUPPORT = 64
 """Entries of the row behind an ids-only draft; it does not travel."""
 
@@ -52,6 +60,11 @@ class DraftPolicy:
         """One-entry rows of tokens that are drawn: only the ratio lane looks at rows."""
         return self.lane is not Lane.RATIO
 
+    @property
+    def cold(self) -> bool:
+        """The match lane drafts coldly for texts of any temperature."""
+        return self.temperature < COLD and self.lane is not Lane.MATCH
+
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
@@ -68,6 +81,7 @@ class MarkovChain:
     def __init__(self, network: Drafter, draft_ids: Any) -> None:
         self._network = network
         self._ids = np.asarray(draft_ids, dtype=np.int32)
+        self._places = {token: place for place, token in enumerate(self._ids.tolist())}
 
     def sample(
         self,
@@ -91,32 +105,25 @@ class MarkovChain:
         rows: list[Row] = []
         confidences: list[int] = []
         for j in range(len(base)):
-            confidences.append(self._confidence(hidden, j, text[-1]))
-            logits = self._network.step_logits(base[j], text[-1])
-            if history is not None:
-                self._favour(logits, history.continuation(text), policy)
-            word = keys.draw24(Domain.PROPOSAL, anchor_position + 1 + j)
-            row = self._row(logits, policy, word)
+            head = None if hidden is None else self._network.confidence_logit(hidden[j], text[-1])
+            word = keys.draw24(Domain.PROPOSAL, anchor_position + 1 + j) if policy.temperature else 0
+            repeated, matched = (history.continuation(text) if history else None) or (-1, 0)
+            if matched == LONGEST and self._is_beyond_drafter(repeated):
+                row, belief = greedy_row(repeated), None if head is None else OUTRIGHT_LOGIT
+            else:
+                logits = self._network.step_logits(base[j], text[-1])
+                if repeated in self._places:
+                    logits[self._places[repeated]] += (COLD_COPY_BIAS if policy.cold else SAMPLED_COPY_BIAS)[matched]
+                row = self._row(logits, policy, word)
+                belief = _cold_belief(head, logits) if policy.cold and head is not None else head
+            confidences.append(CONFIDENCE_MAX if belief is None else round(CONFIDENCE_MAX * (1 + tanh(belief / 2)) / 2))
             tokens.append(draw(row, word))
             text.append(tokens[-1])
             rows.append(row)
         return Proposal(tokens, rows, confidences)
 
-    def _confidence(self, hidden: Any, position: int, previous: int) -> int:
-        """Of the draft at `position`, from its hidden row and the token before it; certain without a head."""
-        logit = None if hidden is None else self._network.confidence_logit(hidden[position], previous)
-        if logit is None:
-            return CONFIDENCE_MAX
-        return round(CONFIDENCE_MAX * (1 + tanh(logit / 2)) / 2)
-
-    def _favour(self, logits: np.ndarray, match: tuple[int, int] | None, policy: DraftPolicy) -> None:
-        """Add the copy bias to the next token of a repetition, where the draft vocabulary has it."""
-        if match is None:
-            return
-        token, length = match
-        place = int(self._ids.searchsorted(token))
-        if place < len(self._ids) and self._ids[place] == token:
-            logits[place] += SAMPLED_COPY_BIAS[length] if policy.temperature > 0 else GREEDY_COPY_BIAS
+    def _is_beyond_drafter(self, token: int) -> bool:
+        return token not in self._places and 0 <= token < self._network.config.vocab_size
 
     def _row(self, logits: np.ndarray, policy: DraftPolicy, word: int) -> Row:
         """The row to send; the drafted token is its draw under `word`."""
@@ -127,3 +134,10 @@ class MarkovChain:
         if policy.support == SupportPolicy.DENSE:
             return dense_row(logits, self._ids, policy.temperature, self._network.config.vocab_size)
         return sparse_row(logits, self._ids, policy.temperature, policy.support)
+
+
+def _cold_belief(head: float, logits: np.ndarray) -> float:
+    """Logit of the confidence in the likeliest token. The logits are used up."""
+    best = logits.argmax()
+    peak, logits[best] = float(logits[best]), -np.inf
+    return COLD_OFFSET + COLD_HEAD * head + COLD_LEAD * log1p(peak - float(logits[logits.argmax()]))

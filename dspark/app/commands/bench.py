@@ -15,17 +15,20 @@ from dspark.app.options import (
     Device,
     Dtype,
     Json,
+    KvCacheDtype,
     MaxContext,
     Quantization,
     Speculative,
     Target,
     Threads,
 )
+from dspark.app.settings import Decoding
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command("spec")(bench_spec)
+    app.command("step")(bench_step)
     app.command("rows")(bench_rows)
     app.command("wire")(bench_wire)
     app.command("overlap")(bench_overlap)
@@ -48,11 +51,14 @@ def bench_spec(
     threads: Threads = None,
     prompts: Annotated[int, typer.Option(min=1, help="Held-out prompts to use, in order.")] = 24,
     prompt_set: Annotated[
-        PromptSet, typer.Option(help="'self': held-out instructions of the training corpus; 'people': written by hand.")
+        PromptSet, typer.Option(help="'self': held-out instructions of the training corpus; 'people': everyday tasks.")
     ] = PromptSet.SELF,
     max_tokens: Annotated[int, typer.Option(min=8, help="Tokens per answer.")] = 128,
     max_context: MaxContext = 1024,
     copy: Copy = True,
+    adaptive_depth: Annotated[
+        bool, typer.Option("--adaptive-depth/--fixed-depth", help="Depths as `dspark serve` chooses them, or full.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """Speculative against target-only decoding: same engine, interleaved, warm, T = 0 and T = 1."""
@@ -63,10 +69,34 @@ def bench_spec(
     with roles.local_worker(machine, speculative, restart=False, log=log, copy=copy) as worker:
         if worker is None:
             raise typer.BadParameter("without a drafter there is nothing to compare")
-        built = roles.build_spark(machine, speculative, worker.endpoint, 5000)
+        decoding = Decoding(speculative, 5000, adaptive_depth=adaptive_depth)
+        built = roles.load_spark(machine, decoding, worker=worker.endpoint)
         worker.wait_ready()
         result = benchmark.run(built, benchmark.BenchOptions(prompts, max_tokens, prompt_set.value), log)
     typer.echo(benchmark.as_json(result) if as_json else benchmark.as_table(result))
+
+
+def bench_step(
+    target: Target = "embedded",
+    dtype: Dtype = "auto",
+    quantization: Quantization = "none",
+    kv_cache_dtype: KvCacheDtype = "auto",
+    threads: Threads = None,
+    context: Annotated[int, typer.Option(min=1, help="Positions before the rows of a pass.")] = 64,
+    turns: Annotated[int, typer.Option(min=1, help="Interleaved turns; medians are over these.")] = 40,
+    as_json: Json = False,
+) -> None:
+    """Passes of the target from packed weights, by their rows, against a plain reading of the weights."""
+    machine = roles.prepare_machine(target, "cpu", dtype, threads, 1, 16, quantization)
+    from dspark.lab.bench import step
+    from dspark.models.serving import load_for_serving
+    from dspark.models.source import open_target
+
+    model, _ = load_for_serving(
+        open_target(target), device="cpu", dtype=machine.dtype, quantization=quantization,
+        kv_cache_dtype=kv_cache_dtype, max_positions=context + max(step.ROWS),
+    )
+    typer.echo(step.shown(step.run(model, context, turns), as_json=as_json))
 
 
 def bench_rows(

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from dspark.app import roles
-from dspark.app.options import Device, Dtype, Json, Quantization, Target, Threads
+from dspark.app.options import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
 
 
 def perplexity(
@@ -16,6 +16,7 @@ def perplexity(
     device: Device = "cpu",
     dtype: Dtype = "auto",
     quantization: Quantization = "none",
+    kv_cache_dtype: KvCacheDtype = "auto",
     threads: Threads = None,
     text: Annotated[
         Path | None, typer.Option(help="UTF-8 text to predict; default one that ships with dspark.")
@@ -27,7 +28,9 @@ def perplexity(
     roles.check_device(device)
     from dspark.lab.bench import perplexity as measure
 
-    result = measure.run(target, device=device, dtype=machine.dtype, quantization=quantization, text=text)
+    result = measure.run(
+        target, device=device, dtype=machine.dtype, quantization=quantization, kv_cache_dtype=kv_cache_dtype, text=text
+    )
     typer.echo(measure.as_json(result) if as_json else measure.as_table(result))
 
 

@@ -1,8 +1,8 @@
 """Prompts for benchmarks and greedy comparisons, none of which the shipped drafter was trained on.
 
 `SELF_WRITTEN` are held-out instructions of the drafter's own corpus: the target wrote them, like those that it was
-trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are written by hand:
-what people ask, which is another distribution and the harder one.
+trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are model-written
+after what people ask, which is another distribution and the harder one.
 """
 
 from __future__ import annotations

@@ -118,7 +118,6 @@ class Prompts:
                 "temperature": case.temperature,
                 **WHOLE_LAW,
                 "ignore_eos": True,
-                "seed": number,
             }
             for number in numbers
         ]

@@ -39,7 +39,9 @@ class Result:
     seconds: float
 
 
-def run(target: str, *, device: str, dtype: str, quantization: str, text: Path | None = None) -> Result:
+def run(
+    target: str, *, device: str, dtype: str, quantization: str, kv_cache_dtype: str = "auto", text: Path | None = None
+) -> Result:
     """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used."""
     source = open_target(target)
     path = text or OWN_TEXT
@@ -47,7 +49,10 @@ def run(target: str, *, device: str, dtype: str, quantization: str, text: Path |
     if len(ids) < 2:
         raise UserError(f"--text {path} has fewer than two tokens: give a longer text")
     window = min(WINDOW, source.config.max_context)
-    model, used = load_for_serving(source, device=device, dtype=dtype, quantization=quantization, max_positions=window)
+    model, used = load_for_serving(
+        source, device=device, dtype=dtype, quantization=quantization, kv_cache_dtype=kv_cache_dtype,
+        max_positions=window,
+    )
     started = time.perf_counter()
     losses = list(surprisals(model, ids, window))
     seconds = time.perf_counter() - started

@@ -61,3 +61,21 @@ EXPORT size_t dspark_step_markov(int instructions, const matrix *table, int64_t 
     step_codes[instructions]->read_column(table, previous, (float *)p->x);
     return dspark_step_product(instructions, p, threads);
 }
+
+static void read_share(void *weights, int number, int members)
+{
+    const matrix *m = weights;
+    const int64_t half = m->outputs * m->column_bytes / members / 2;
+    const volatile char *from = (const char *)m->panels + 2 * half * number;
+    for (int64_t i = 0; i < half; i += 64) /* two streams keep more lines under way than one */
+        for (const volatile char *line = from + i; line < from + 2 * half; line += half) {
+            __builtin_prefetch((const char *)line + 2048);
+            (void)*line;
+        }
+}
+
+/* Bring every line of a piece of memory to a core and do nothing else: what no pass over it can beat. */
+EXPORT void dspark_step_read(void *memory, int64_t bytes, int threads)
+{
+    dspark_team_run(read_share, &(matrix){memory, .outputs = 1, .column_bytes = bytes}, threads);
+}

@@ -9,9 +9,8 @@ rule sees them in the order in which they were made.
 Because times of this machine enter, the depths of two runs differ: a seeded text of the ratio lane is then no longer
 the same twice, its law is. Texts of the match and greedy lanes do not depend on depth.
 
-Acceptance estimates fade towards an optimistic prior, so that a depth that was given up is tried again. Where drafting
-does not pay at all it rests: the target is quicker alone. A few rounds then try it again, ever more rarely, so that
-speculation costs next to nothing where it gains nothing.
+Acceptance estimates fade towards an optimistic prior, so that a depth that was given up is tried again. Whether to
+draft at all is not estimated but measured (`rest`).
 
 It never sees a token or a row of the round at hand.
 
@@ -30,6 +29,7 @@ from statistics import median
 from dspark.models.segments import Segment, Target
 from dspark.sampling.admission import FixedBudget, Load, StepCurve, admit, best_budget, expected_tokens, survivals
 from dspark_proto import Lane
+from dspark_spark.engine.rest import DraftAccount
 
 logger = logging.getLogger(__name__)
 
@@ -39,14 +39,14 @@ PRIOR_RATE, PRIOR_WEIGHT = 0.8, 4.0
 """Acceptance of a position that nothing is known of, and how many observations that guess is worth."""
 LANE_WEIGHT = 8.0
 """How many observations of a request its lane's rate is worth."""
-LEARNING_ROUNDS = 16
-"""Rounds that draft before anything may rest: acceptance and times are guesses until then."""
-TRIAL_ROUNDS, TRIAL_KEEP = 4, 0.1
-"""Rounds of a trial after a rest, and what is left of older observations when it begins."""
+TRIAL_KEEP = 0.1
+"""What is left of older observations when a trial begins."""
 RECENT = 5
-"""Measurements of drafting that count; the median of them, for the first one also warms the worker up."""
-FIRST_REST, LONGEST_REST = 128, 4096
-"""Turns between trials: twice as many after each that changed nothing."""
+"""Measurements of drafting that count; the median of them."""
+PROFILED_ROWS, SWEEPS = 16, 3
+"""Beyond these rows time is taken to grow evenly until steps say otherwise; each size is profiled this often."""
+REDRAWN_AFTER = 8
+"""Observations before a curve is made again: making one takes a percent of a small model's step."""
 TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
 """Weight of a new measurement in the running means: of all times, and of one size relative to the others."""
 
@@ -88,10 +88,19 @@ class StepTimes:
 
     def __init__(self, most_rows: int, measure: Callable[[int], float]) -> None:
         self._most_rows = most_rows
-        self._profile = StepCurve({rows: measure(rows) for rows in _profile_points(most_rows)})
-        self._scale = 0.0
+        points = _profile_points(min(most_rows, PROFILED_ROWS))
+        # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
+        sweeps = [{rows: measure(rows) for rows in points} for _ in range(SWEEPS)]
+        self._profile = self._curve = StepCurve({rows: min(sweep[rows] for sweep in sweeps) for rows in points})
+        self._scale, self._news = 0.0, 0
         self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
-        self.curve = self._profile
+
+    @property
+    def curve(self) -> StepCurve:
+        if self._news >= REDRAWN_AFTER:
+            self._curve = StepCurve({n: self._profiled(n) * self._scale * share for n, share in self._shape.items()})
+            self._news = 0
+        return self._curve
 
     def observe(self, rows: int, seconds: float) -> None:
         """A step of `rows` rows took `seconds`; larger steps than the profile's are left out."""
@@ -99,10 +108,11 @@ class StepTimes:
             return
         place = self._shape.get(rows, 1.0)
         ratio = seconds / self._profiled(rows)
+        self._news += 1 if self._scale else REDRAWN_AFTER
         self._scale = self._scale or ratio  # the profile ran on an empty context: its scale is a guess
+        ratio = min(ratio, 2 * place * self._scale)  # a stall is no news about steps
         self._scale += TIME_WEIGHT * (ratio / place - self._scale)
         self._shape[rows] = place + SHAPE_WEIGHT * (ratio / self._scale - place)
-        self.curve = StepCurve({n: self._profiled(n) * self._scale * share for n, share in self._shape.items()})
 
     def _profiled(self, rows: int) -> float:
         return float(self._profile.seconds(rows))
@@ -118,42 +128,24 @@ def _profile_points(most_rows: int) -> list[int]:
     return sorted(points)
 
 
-@dataclass
-class Rest:
-    """Turns in which drafting would cost more than it brings, and when to try it all the same."""
+@dataclass(frozen=True, slots=True)
+class TurnTimes:
+    """A turn without prefill: rows of its pass, tokens that came of them, and seconds. draft_s: None without drafts."""
 
-    resting: bool = False
-    _turns: int = 0
-    _pause: int = FIRST_REST
-    _rounds_left: int = LEARNING_ROUNDS
-    _paid: int = 0
+    rows: int
+    tokens: int
+    verify_s: float
+    sample_s: float
+    draft_s: float | None
 
-    def end(self) -> None:
-        """Drafting pays in this turn. Only when it goes on to do so are later rests short again."""
-        self.resting, self._turns = False, 0
-        self.take_round()
-        self._paid += 1
-        if self._paid >= FIRST_REST:
-            self._pause = FIRST_REST
 
-    def is_over(self) -> bool:
-        """Called in a turn in which drafting does not pay, by all that is known: whether a new trial begins."""
-        self._paid = 0
-        if self._rounds_left:
-            return False
-        self.resting = True
-        self._turns += 1
-        if self._turns < self._pause:
-            return False
-        self._turns, self._rounds_left, self._pause = 0, TRIAL_ROUNDS, min(2 * self._pause, LONGEST_REST)
-        return True
+@dataclass(slots=True)
+class LoadKind:
+    """What is known of one kind of load: of about so many requests, in these lanes. row_s: sampling, per row."""
 
-    def take_round(self) -> bool:
-        """Whether this turn drafts to learn something."""
-        if not self._rounds_left:
-            return False
-        self._rounds_left -= 1
-        return True
+    account: DraftAccount
+    draft_times: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
+    row_s: float = 0.0
 
 
 class DepthPlanner:
@@ -162,10 +154,23 @@ class DepthPlanner:
     def __init__(self, depth: int, most_rows: int, measure: Callable[[int], float]) -> None:
         self._depth, self._most_rows, self._measure = depth, most_rows, measure
         self._times: StepTimes | None = None
-        self._draft_times: deque[float] = deque(maxlen=RECENT)
         self._lanes: dict[Lane, AcceptanceHistory] = {}
         self._requests: dict[int, AcceptanceHistory] = {}
-        self._rest = Rest()
+        self._kinds: dict[tuple[int, frozenset[Lane]], LoadKind] = {}
+        self._kind, self._decoding = LoadKind(DraftAccount(1)), 1
+
+    def begin(self, decoding: int, lanes: frozenset[Lane]) -> bool:
+        """A turn of so many requests begins, of which some can draft, in these lanes; whether they should."""
+        key = (decoding.bit_length(), lanes)
+        if key not in self._kinds:
+            self._kinds[key] = LoadKind(DraftAccount(decoding))
+        self._kind, self._decoding = self._kinds[key], decoding
+        account = self._kind.account
+        if account.resting and account.pass_turn():
+            logger.info("drafting is tried again")
+            for history in (*map(self._lane, lanes), *self._requests.values()):
+                history.fade(TRIAL_KEEP)
+        return not account.resting
 
     def plan(self, limits: Mapping[int, tuple[Lane, int]], rows: int) -> dict[int, int]:
         """Depth by slot.
@@ -174,55 +179,22 @@ class DepthPlanner:
             limits: every decoding request: its lane, and how many drafts it could take (0 when it cannot draft).
             rows: rows of the step without drafts, those of the decoding requests included.
         """
-        if not self._rest.resting:
-            self._fade(limits)
+        if self._kind.account.resting or not any(limit for _, limit in limits.values()):
+            return dict.fromkeys(limits, 0)
+        self._fade(limits)
         rates = [self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()]
         load = Load(len(limits), rows)
-        budget = self._budget(rates, load, self._draft_s)
-        if any(rates):
-            budget, rates = self._after_rest(budget, rates, limits, load)
+        budget = best_budget([survivals(r) for r in rates], load, self.curve)
         return dict(zip(limits, admit(FixedBudget(budget), rates, load), strict=True))
-
-    def _budget(self, rates: Sequence[Sequence[float]], load: Load, draft_s: float) -> int:
-        return best_budget([survivals(r) for r in rates], load, self.curve, draft_s)
-
-    def _after_rest(
-        self, budget: int, rates: list[list[float]], limits: Mapping[int, tuple[Lane, int]], load: Load
-    ) -> tuple[int, list[list[float]]]:
-        """The budget and the rates behind it: the plan's own, or those of a trial where nothing pays."""
-        rested = self._rest.resting
-        if budget:
-            self._rest.end()
-            if rested:
-                logger.info("drafting pays again")
-            return budget, rates
-        if self._rest.is_over():
-            self._fade(limits, TRIAL_KEEP)
-        if self._rest.resting and not rested:
-            self._say_why(rates, load)
-        if not self._rest.take_round():
-            return 0, rates
-        # Acceptance and the drafter's time are what it is to find out: only the step itself can make it pointless.
-        hopeful = [[PRIOR_RATE] * len(r) for r in rates]
-        return self._budget(hopeful, load, 0.0), hopeful
-
-    def _say_why(self, rates: Sequence[Sequence[float]], load: Load) -> None:
-        accepted = max(r[0] for r in rates if r)
-        logger.info(
-            "drafting rests, the target is quicker alone: its step takes %.1f ms, with a draft more %.1f; drafts cost "
-            "%.1f ms, and %.0f %% of the first ones are accepted",
-            1e3 * self.curve.seconds(load.rows), 1e3 * self.curve.seconds(load.rows + 1),
-            1e3 * self._draft_s, 100 * accepted,
-        )  # fmt: skip
 
     @property
     def curve(self) -> StepCurve:
-        """Step times as they are known now."""
-        return self._step_times().curve
+        """Times of whole rounds by their rows, as they are known now: drafting, the pass and sampling."""
+        return self._step_times().curve.plus(self._draft_s, self._kind.row_s)
 
     def expected_tokens(self, slot: int, lane: Lane, depth: int) -> float:
         """Tokens that a round of this depth is expected to commit."""
-        return float(expected_tokens(survivals(self._rates(slot, lane)[:depth])))
+        return float(expected_tokens(survivals(self._rates(slot, lane)[:depth]))) if depth else 1.0
 
     def judged(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
         """The outcome of a request's round."""
@@ -233,16 +205,29 @@ class DepthPlanner:
         """The slot's request is over."""
         self._requests.pop(slot, None)
 
-    def timed(self, rows: int, step_s: float, draft_s: float | None) -> None:
-        """A turn of decoding requests alone: rows and seconds of its step; seconds of drafting, None without."""
-        self._step_times().observe(rows, step_s)
-        if draft_s is not None:
-            self._draft_times.append(draft_s)
+    def timed(self, turn: TurnTimes) -> None:
+        """Learn from the turn's times, and book what its drafts have gained."""
+        times, kind = self._step_times(), self._kind
+        times.observe(turn.rows, turn.verify_s)
+        if turn.draft_s is None or kind.account.resting:
+            return
+        row_s = turn.sample_s / turn.rows
+        if kind.account.warm:
+            kind.draft_times.append(turn.draft_s)
+            kind.row_s += TIME_WEIGHT * (row_s - kind.row_s)
+        alone_s = float(times.curve.seconds(self._decoding)) + self._decoding * row_s
+        kind.account.book(turn.tokens / self._decoding - (turn.draft_s + turn.verify_s + turn.sample_s) / alone_s)
+        if kind.account.resting:
+            logger.info(
+                "drafting rests for %d request(s), the target is quicker alone: its step takes %.1f ms, a round with "
+                "one draft each %.1f, of which drafting %.1f, and too few drafts are accepted to make up for that",
+                self._decoding, 1e3 * alone_s, 1e3 * self.curve.seconds(2 * self._decoding), 1e3 * self._draft_s,
+            )
 
     @property
     def _draft_s(self) -> float:
         """What drafting costs a turn; nothing as long as nobody knows."""
-        return median(self._draft_times) if self._draft_times else 0.0
+        return median(self._kind.draft_times) if self._kind.draft_times else 0.0
 
     def warm_up(self) -> None:
         """Profile steps before the first request comes, in the thread that runs the model."""
@@ -253,12 +238,12 @@ class DepthPlanner:
             self._times = StepTimes(self._most_rows, self._measure)
         return self._times
 
-    def _fade(self, limits: Mapping[int, tuple[Lane, int]], keep: float = KEEP) -> None:
+    def _fade(self, limits: Mapping[int, tuple[Lane, int]]) -> None:
         """These requests and their lanes forget a little; a lane that nobody uses remembers."""
         for lane in {lane for lane, _ in limits.values()}:
-            self._lane(lane).fade(keep)
+            self._lane(lane).fade()
         for slot in limits:
-            self._request(slot).fade(keep)
+            self._request(slot).fade()
 
     def _rates(self, slot: int, lane: Lane) -> list[float]:
         usual = self._lane(lane).rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
@@ -272,15 +257,12 @@ class DepthPlanner:
 
 
 def forward_timer(model: Target) -> Callable[[int], float]:
-    """Measures one forward pass over `rows` rows in a cache of its own: the faster of two, after one to warm up."""
+    """Measures one forward pass over at most PROFILED_ROWS rows, in a cache of its own."""
+    cache = model.new_cache(1, PROFILED_ROWS)
 
     def seconds(rows: int) -> float:
-        cache = model.new_cache(1, rows)
-        times = []
-        for _ in range(3):
-            started = time.perf_counter()
-            model.forward(cache, [Segment(0, 0, (0,) * rows)], logit_rows=list(range(rows)))
-            times.append(time.perf_counter() - started)
-        return min(times[1:])
+        started = time.perf_counter()
+        model.forward(cache, [Segment(0, 0, (0,) * rows)], logit_rows=list(range(rows)))
+        return time.perf_counter() - started
 
     return seconds

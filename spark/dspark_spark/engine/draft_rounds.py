@@ -26,7 +26,10 @@ class DraftRounds:
 
     def start(self, decoding: list[Sequence], prefilling: list[tuple[Sequence, int]], tally: Tally) -> list[GroupRound]:
         """Start a round for requests that have none under way; returns the rounds to verify in this turn."""
-        groups = self._groups.choose(sum(self._depth_limit(s) > 0 for s in decoding))
+        lanes = [s.lane for s in decoding if self._depth_limit(s)]
+        if lanes and self._planner is not None and not self._planner.begin(len(decoding), frozenset(lanes)):
+            lanes = []  # drafting rests: two groups would only read the weights twice
+        groups = self._groups.choose(len(lanes))
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
         for members in next_groups(idle, len(busy), groups):
@@ -60,7 +63,8 @@ class DraftRounds:
             else:
                 reasons[sequence.slot] = reason
         replies = self._link.step(list(asked.values())) if asked and self._link is not None else None
-        return GroupRound(batch, asked, reasons, replies, tokens, self._planner.curve if self._planner else None)
+        curve = self._planner.curve if self._planner and asked else None
+        return GroupRound(batch, asked, reasons, replies, tokens, curve)
 
     def _plan(self, batch: Batch) -> dict[int, int]:
         """Depths by slot when they are adaptive, else none: fixed before any draw, from earlier rounds only."""

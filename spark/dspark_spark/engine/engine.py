@@ -29,7 +29,7 @@ from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta
 from dspark_spark.engine.batch import Batch, prefill_chunks
-from dspark_spark.engine.depth import DepthPlanner, forward_timer
+from dspark_spark.engine.depth import DepthPlanner, TurnTimes, forward_timer
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.early_stop import cut_proposals
@@ -232,7 +232,8 @@ class Engine:
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
         if self.planner is not None and turn.outcomes and not batch.prefilling:
             drafting_s = sum(laps.get(name, 0.0) for name in DRAFTING_LAPS) if turn.asked else None
-            self.planner.timed(batch.decode_rows(), laps["verify"] + laps["sample"], drafting_s)
+            tokens = sum(outcome.accepted + 1 for outcome in turn.outcomes)
+            self.planner.timed(TurnTimes(batch.decode_rows(), tokens, laps["verify"], laps["sample"], drafting_s))
         self._report(laps)
         return Stage.ADMIT
 

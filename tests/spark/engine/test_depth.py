@@ -19,6 +19,7 @@ from dspark_spark.engine.depth import (
     AcceptanceHistory,
     DepthPlanner,
     StepTimes,
+    TurnTimes,
     _profile_points,
     forward_timer,
 )
@@ -160,28 +161,60 @@ def test_the_budget_goes_to_the_requests_whose_drafts_survive() -> None:
     assert planned[0] > planned[1]
 
 
-def test_a_slow_drafter_is_not_asked_and_is_tried_again_when_it_is_quick() -> None:
-    made = after(flat, accepted=DEPTH)
-    for _ in range(200):
-        made.timed(5, 0.010, 0.200)
-    assert made.plan({0: (Lane.RATIO, DEPTH)}, 1) == {0: 0}
-    for _ in range(200):
-        made.timed(5, 0.010, 0.001)
-    assert made.plan({0: (Lane.RATIO, DEPTH)}, 1) == {0: DEPTH}
-
-
 def dear(rows: int) -> float:
     return 0.010 + 0.004 * rows
 
 
+def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, requests=1):
+    """Depths of so many turns on a machine whose steps are `dear`, and their speed against the target alone."""
+    depths, tokens, seconds = [], 0, 0.0
+    for _ in range(count):
+        made.begin(requests, frozenset({lane}))
+        planned = made.plan(dict.fromkeys(range(requests), (lane, DEPTH)), requests)
+        for slot, depth in planned.items():
+            made.judged(slot, lane, depth, min(depth, accepted))
+        rows, got = requests + sum(planned.values()), sum(1 + min(depth, accepted) for depth in planned.values())
+        made.timed(TurnTimes(rows, got, dear(rows), 0.0, draft_s if rows > requests else None))
+        depths.append(planned[0])
+        tokens, seconds = tokens + got, seconds + dear(rows) + draft_s * (rows > requests)
+    return depths, tokens / seconds * dear(requests) / requests
+
+
+@pytest.mark.parametrize("requests", [1, 4, 16])
+@pytest.mark.parametrize(("accepted", "draft_s"), [(0, 0.001), (0, 0.01), (1, 0.015), (DEPTH, 0.08)])
+def test_drafting_that_gains_nothing_costs_a_percent(requests, accepted, draft_s) -> None:
+    assert turns(planner(dear, 16), 6000, accepted=accepted, draft_s=draft_s, requests=requests)[1] > 0.985
+
+
+def test_a_slow_drafter_is_not_asked_and_is_tried_again_when_it_is_quick() -> None:
+    made = planner(dear)
+    assert turns(made, 20, draft_s=0.2)[0][-10:] == [0] * 10
+    assert turns(made, 400)[0][-100:] == [DEPTH] * 100
+
+
+def test_one_stall_does_not_stop_drafting() -> None:
+    made = planner(dear)
+    turns(made, 3)
+    turns(made, 1, draft_s=5.0)
+    assert min(turns(made, 20)[0]) > 0
+
+
+def test_each_kind_of_load_rests_by_itself() -> None:
+    made = planner(dear, 4)
+    assert turns(made, 30, draft_s=0.2)[0][-1] == 0
+    assert turns(made, 30, lane=Lane.GREEDY)[0][-1] == DEPTH
+    assert turns(made, 30, requests=4)[0][-1] == DEPTH
+    assert turns(made, 1)[0] == [0]
+
+
+def test_drafts_that_are_paid_for_count_in_the_time_of_a_round() -> None:
+    made = planner(dear)
+    turns(made, 10, draft_s=0.007)
+    assert made.curve.seconds(2) == pytest.approx(dear(2) + 0.007)
+
+
 def test_drafting_that_does_not_pay_rests_and_is_tried_ever_more_rarely() -> None:
-    made = after(dear, accepted=0)
-    tried = []
-    for turn in range(6000):
-        depth = made.plan({0: (Lane.RATIO, DEPTH)}, 1)[0]
-        if depth:
-            tried.append(turn)
-            made.judged(0, Lane.RATIO, depth, 0)
+    tried = [turn for turn, depth in enumerate(turns(planner(dear), 6000, accepted=0, draft_s=0.01)[0]) if depth]
     trials = [turn for before, turn in pairwise([-9, *tried]) if turn > before + 1]
     pauses = [later - earlier for earlier, later in pairwise(trials)]
     assert len(trials) >= 4
@@ -190,11 +223,9 @@ def test_drafting_that_does_not_pay_rests_and_is_tried_ever_more_rarely() -> Non
 
 
 def test_drafting_that_pays_again_comes_back() -> None:
-    made = after(dear, accepted=0)
-    depths = []
-    for _ in range(1500):
-        depths.append(made.plan({0: (Lane.RATIO, DEPTH)}, 1)[0])
-        made.judged(0, Lane.RATIO, depths[-1], depths[-1])
+    made = planner(dear)
+    turns(made, 60, accepted=0, draft_s=0.01)
+    depths, _ = turns(made, 1500)
     assert depths[0] == 0
     assert min(depths[-200:]) == DEPTH
 
@@ -206,10 +237,9 @@ def test_where_no_acceptance_would_pay_nothing_is_tried() -> None:
 
 def test_the_log_says_why_drafting_rests(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "dspark_spark.engine.depth"):
-        made = after(dear, accepted=0, rounds=200)
-        made.timed(2, 0.018, 0.007)
+        turns(planner(dear), 200, accepted=0, draft_s=0.007)
     assert len(caplog.records) == 1
-    assert "the target is quicker alone: its step takes 14.0 ms, with a draft more 18.0" in caplog.text
+    assert "the target is quicker alone: its step takes 14.0 ms, a round with one draft each 25.0" in caplog.text
 
 
 def test_a_lane_that_nobody_uses_remembers() -> None:
@@ -288,7 +318,7 @@ def test_the_engine_measures_itself(parts: Parts) -> None:
     made = rig.engine.core.planner
     assert made is not None
     assert made._times is not None
-    assert made._draft_s > 0
+    assert any(kind.draft_times for kind in made._kinds.values())
     assert set(made._times._shape) >= set(_profile_points(4 * (DEPTH + 1)))
     assert made._times._scale > 0
     rig.check_idle()

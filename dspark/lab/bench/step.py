@@ -1,0 +1,52 @@
+"""`dspark bench step`: passes of a packed target by their rows, beside a plain reading of its weights, in turns."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from functools import partial
+from statistics import median
+
+from dspark.errors import UserError
+from dspark.models.packed_target import PackedTarget
+from dspark.models.packed_weights import best_instructions
+from dspark.models.segments import Segment, Target
+
+ROWS = (1, 2, 4, 6)
+STREAMS = 16
+READING = "reading the weights"
+
+
+def run(model: Target, context: int, turns: int) -> dict[str, object]:
+    """Median milliseconds of each kind of pass behind `context` positions. Raises UserError for a target on torch."""
+    if not isinstance(model, PackedTarget):
+        raise UserError("this measures the pass from packed weights: use --dtype packed and a target that has it")
+    if context + max(ROWS) > model.config.max_context:
+        raise UserError(f"--context {context}: use {model.config.max_context - max(ROWS)} or less for this target")
+    forward = partial(model.forward, model.new_cache(STREAMS, context + max(ROWS)))
+    for slot in range(STREAMS):
+        forward([Segment(slot, 0, [token % model.config.vocab_size for token in range(context)])], logit_rows=())
+    cases: dict[str, Callable[[], object]] = {
+        READING: model.read_weights,
+        **{f"{rows} row(s)": partial(forward, [Segment(0, context, range(rows))]) for rows in ROWS},
+        f"{STREAMS} requests": partial(forward, [Segment(slot, context, (slot,)) for slot in range(STREAMS)]),
+    }
+    timed = [{name: _milliseconds(case) for name, case in cases.items()} for _ in range(turns)]
+    return {
+        "instructions": best_instructions(),
+        "context": context,
+        "weights_mb": round(model.read_weights() / 1e6, 1),
+        **{f"ms, {name}": round(median(turn[name] for turn in timed), 2) for name in cases},
+        "ratio_step_to_reading": round(median(turn["1 row(s)"] / turn[READING] for turn in timed), 3),
+    }
+
+
+def _milliseconds(work: Callable[[], object]) -> float:
+    started = time.perf_counter()
+    work()
+    return 1e3 * (time.perf_counter() - started)
+
+
+def shown(result: dict[str, object], *, as_json: bool) -> str:
+    return json.dumps(result, indent=1) if as_json else "\n".join(f"{key:26}{value}" for key, value in result.items())

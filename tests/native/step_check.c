@@ -1,0 +1,88 @@
+/* The packed pass without Python, for processors that are only emulated: a small random network in every format, by every
+ * usable set of instructions. Prints a line for each: instructions, format, narrow, the logits' relative distance from the
+ * plain code's, and whether rows kept their bits in passes of every size. */
+#include <math.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "step.h"
+
+int dspark_step_instructions(void);
+int64_t dspark_step_matrix_bytes(int, int64_t, int64_t);
+void dspark_step_pack(int, matrix *, int, const uint8_t *, size_t, int);
+
+enum { WIDTH = 256, HEAD = 64, ROWS = 36, LENGTH = 64, VOCABULARY = 64 };
+
+/* GGUF's number; bytes and weights of a block; where its scales lie, and the high byte that keeps them small. */
+typedef struct { int stored, bytes, weights, scales_at, scales, high; } format;
+static const format formats[] = {
+    {0, 4, 1, 2, 1, 0x3c},       {1, 2, 1, 0, 1, 0x24},       {30, 2, 1, 0, 1, 0x3c},       {8, 34, 32, 0, 1, 0x0c},
+    {2, 18, 32, 0, 1, 0x1c},     {3, 20, 32, 0, 2, 0x18},     {6, 22, 32, 0, 1, 0x18},      {7, 24, 32, 0, 2, 0x14},
+    {12, 144, 256, 0, 2, 0x04},  {13, 176, 256, 0, 2, 0x02},  {14, 210, 256, 208, 1, 0x01},
+};
+
+static matrix random_matrix(int code, const format *f, int narrow, int outputs)
+{
+    static uint8_t rows[WIDTH * WIDTH * 4];
+    const int row_bytes = WIDTH / f->weights * f->bytes;
+    for (int i = 0; i < outputs * row_bytes; i++)
+        rows[i] = (uint8_t)rand();
+    for (int block = 0; block < outputs * row_bytes; block += f->bytes)
+        for (int s = 0; s < f->scales; s++)
+            rows[block + f->scales_at + 2 * s + 1] = (uint8_t)(f->high | (rand() & 0x80));
+    matrix m = {calloc(dspark_step_matrix_bytes(f->stored, outputs, WIDTH), 1), .narrow = narrow, outputs, WIDTH};
+    dspark_step_pack(code, &m, f->stored, rows, row_bytes, 2);
+    return m;
+}
+
+static void run(int code, const network *n, const key_values *c, int start, int rows, float *logits)
+{
+    static int32_t counting[ROWS];
+    for (int i = 0; i < ROWS; i++)
+        counting[i] = i;
+    pass p = {counting + start, &(segment){0, start, 0, rows}, .logit_rows = counting, .logits = logits + start * VOCABULARY,
+              .rows = rows, .segment_count = 1, .logit_count = rows};
+    while ((p.scratch_bytes = step_codes[code]->run(n, c, &p, NULL, 1 + (rows + 1) % 3)))
+        p.scratch = aligned_alloc(64, p.scratch_bytes);
+    free(p.scratch);
+}
+
+static int same_in_pieces(int code, const format *f, int narrow, float *logits)
+{
+    static float ones[WIDTH], cosine[LENGTH * HEAD], sine[LENGTH * HEAD], scales[4 * LENGTH], pieces[ROWS * VOCABULARY];
+    static uint16_t keys[2 * LENGTH * HEAD], values[2 * LENGTH * HEAD];
+    for (int i = 0; i < LENGTH * HEAD; i++)
+        ones[i % WIDTH] = 1, cosine[i] = cosf(i / 2), sine[i] = sinf(i / 2) * (i % 2 ? 1 : -1);
+    srand(1);
+    layer one = {.input_norm = ones, .post_norm = ones};
+    matrix *const all[] = {&one.k, &one.v, &one.q, &one.out, &one.gate, &one.up, &one.down};
+    for (int i = 0; i < 7; i++)
+        *all[i] = random_matrix(code, f, narrow, i < 2 ? 2 * HEAD : WIDTH);
+    const matrix tied = random_matrix(code, f, narrow, VOCABULARY);
+    const network n = {&one, ones, cosine, sine, tied, tied, 1, WIDTH, 4, 2, HEAD, WIDTH, VOCABULARY, LENGTH, 0, 1e-5};
+    const key_values c = {(char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH};
+    run(code, &n, &c, 0, ROWS, logits);
+    for (int start = 0, rows = 1; start < ROWS; start += rows++)
+        run(code, &n, &c, start, rows, pieces);
+    return !memcmp(pieces, logits, sizeof pieces);
+}
+
+int main(void)
+{
+    static float plain[ROWS * VOCABULARY], logits[ROWS * VOCABULARY];
+    for (const format *f = formats; f < formats + sizeof formats / sizeof *f; f++)
+        for (int narrow = 0; narrow < 2; narrow++) {
+            same_in_pieces(0, f, narrow, plain);
+            for (int code = 1; code < 8; code++) {
+                if (!(dspark_step_instructions() >> code & 1))
+                    continue;
+                const int same = same_in_pieces(code, f, narrow, logits);
+                double apart = 0, size = 0;
+                for (int i = 0; i < ROWS * VOCABULARY; i++)
+                    apart += pow(logits[i] - plain[i], 2), size += pow(plain[i], 2);
+                printf("%d %d %d %g %d\n", code, f->stored, narrow, sqrt(apart / size), same);
+            }
+        }
+    return 0;
+}

@@ -1,0 +1,46 @@
+"""The packed pass for processors that this machine is not, against the plain code. Each build takes a minute."""
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from dspark.models.step_library import INSTRUCTIONS, usable_instructions
+from tests.native.compiler import NATIVE
+
+pytestmark = pytest.mark.slow
+HERE = Path(__file__).parent
+ARM_COMPILER, ARM_EMULATOR = "aarch64-linux-gnu-gcc", "qemu-aarch64"
+
+
+def built(folder, *compiler):
+    sources = [HERE / "step_check.c", *(NATIVE / "step").glob("*.c")]
+    flags = ["-std=gnu11", "-O2", "-ffp-contract=off", "-Wall", "-Werror", "-Wno-psabi", f"-I{NATIVE / 'step'}"]
+    subprocess.run([*compiler, *flags, *sources, "-lm", "-lpthread", "-o", folder / "check"], check=True)
+    return folder / "check"
+
+
+def instructions_that_agree(*command):
+    lines = [line.split() for line in subprocess.check_output(command, text=True).splitlines()]
+    for code, stored, narrow, distance, same_bits in lines:
+        assert float(distance) < (0.03 if narrow == "1" else 0.001), (code, stored, narrow)
+        assert same_bits == "1", (code, stored, narrow)
+    return {INSTRUCTIONS[int(line[0])] for line in lines}
+
+
+@pytest.mark.skipif(
+    not (shutil.which(ARM_COMPILER) and shutil.which(ARM_EMULATOR)),
+    reason="needs Debian's gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user",
+)
+def test_arm(tmp_path):
+    program = built(tmp_path, ARM_COMPILER, "-static")
+    usable = {"max": {"neon_dotprod", "neon_i8mm"}, "neoverse-n1": {"neon_dotprod"}, "cortex-a53": set()}
+    for cpu, wanted in usable.items():
+        assert instructions_that_agree(ARM_EMULATOR, "-cpu", cpu, program) == wanted
+
+
+@pytest.mark.skipif("avx512" not in usable_instructions(), reason="needs AVX-512")
+def test_vnni(tmp_path):
+    program = built(tmp_path, "gcc", "-D_GNU_SOURCE=", "-include", HERE / "emulated_vnni.h")
+    assert instructions_that_agree(program) == {"avx2", "avx512", "avx512_vnni"}
