@@ -365,6 +365,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     """Step times that were measured since then would tell how many drafts of the other group survived."""
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
+    monkeypatch.setattr("dspark_spark.engine.depth.REDRAWN_AFTER", 1)
     planner = rig.engine.core.planner
     assert planner is not None
     known: list[object] = []  # curves at STEPs, in order
@@ -374,11 +375,11 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     def note_ask(batch: Batch, tally: Any) -> GroupRound:
         round_ = ask(batch, tally)
         if round_.asked:
-            known.append(planner.curve)
+            known.append(planner.curve.seconds(3))
         return round_
 
     def note_cut(curve: object, batch: Batch, proposals: dict[int, Any]) -> dict[int, Any]:
-        used.append(curve)
+        used.append(curve.seconds(3))
         return proposals
 
     monkeypatch.setattr(rig.engine.core.rounds, "_ask", note_ask)
@@ -386,8 +387,8 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     monkeypatch.setattr(DepthPlanner, "plan", lambda self, limits, rows: {s: min(2, d) for s, (_, d) in limits.items()})
     rig.finish(*[rig.ask(PROMPT[i:], max_tokens=12) for i in range(4)])
     assert len(used) > 6
-    assert all(curve is asked for curve, asked in zip(used, known, strict=False))
-    assert len(set(map(id, known))) > 4  # and it changed all the time
+    assert all(curve == asked for curve, asked in zip(used, known, strict=False))
+    assert len(set(known)) > 4  # and it changed all the time
 
 
 # -- who goes with whom ------------------------------------------------------------------------------------------
