@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from enum import StrEnum
 from typing import Annotated
@@ -73,7 +74,7 @@ def bench_spec(
         built = roles.load_spark(machine, decoding, worker=worker.endpoint)
         worker.wait_ready()
         result = benchmark.run(built, benchmark.BenchOptions(prompts, max_tokens, prompt_set.value), log)
-    typer.echo(benchmark.as_json(result) if as_json else benchmark.as_table(result))
+    typer.echo(json.dumps(result, indent=1) if as_json else benchmark.as_table(result))
 
 
 def bench_step(
@@ -107,7 +108,7 @@ def bench_rows(
     from dspark.lab.bench import rows as row_benchmark
 
     result = row_benchmark.run(rounds)
-    typer.echo(row_benchmark.as_json(result) if as_json else row_benchmark.as_table(result))
+    typer.echo(json.dumps(result, indent=1) if as_json else row_benchmark.as_table(result))
 
 
 def bench_wire(
@@ -127,7 +128,7 @@ def bench_wire(
     result = wire_benchmark.run(
         turns, chosen, trace=trace_allocations, log=lambda text: print(text, file=sys.stderr, flush=True)
     )
-    typer.echo(wire_benchmark.as_json(result) if as_json else wire_benchmark.as_table(result))
+    typer.echo(json.dumps(result, indent=1) if as_json else wire_benchmark.as_table(result))
 
 
 def bench_overlap(
@@ -153,7 +154,7 @@ def bench_overlap(
         result = overlap.run(
             lambda address: roles.build_spark(machine, speculative, address, 5000), worker.endpoint, options, log
         )
-    typer.echo(overlap.as_json(result) if as_json else overlap.as_table(result))
+    typer.echo(json.dumps(result, indent=1) if as_json else overlap.as_table(result))
 
 
 def bench_acceptance(
@@ -172,4 +173,4 @@ def bench_acceptance(
     log = (lambda text: print(text, file=sys.stderr, flush=True)) if as_json else roles.say
     options = acceptance_curve.CurveOptions(prompts, max_tokens, prompt_set.value)
     result = acceptance_curve.run(acceptance_curve.load_pair(machine.target, speculative), options, log)
-    typer.echo(acceptance_curve.as_json(result) if as_json else acceptance_curve.as_table(result))
+    typer.echo(json.dumps(result, indent=1) if as_json else acceptance_curve.as_table(result))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import sys
 from enum import StrEnum
@@ -54,7 +55,7 @@ def peers(
         serve_arguments=shlex.split(serve_args), peer_arguments=shlex.split(peer_args),
     )  # fmt: skip
     result = peers_benchmark.run(options, lambda text: print(text, file=sys.stderr, flush=True))
-    typer.echo(peers_report.as_json(result) if as_json else peers_report.as_table(result))
+    typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))
 
 
 def register(bench: typer.Typer) -> None:

@@ -16,7 +16,6 @@ after rejections, where drafting is harder: compare widths here, and take tokens
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -274,10 +273,6 @@ def match_survival(p: Sequence[Float64s], rows: Sequence[Row], tokens: Sequence[
 
 
 # -- output ------------------------------------------------------------------------------------------------------------
-
-
-def as_json(result: dict[str, object]) -> str:
-    return json.dumps(result, indent=1)
 
 
 def as_table(result: dict[str, object]) -> str:

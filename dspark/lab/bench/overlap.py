@@ -1,7 +1,7 @@
 """`dspark bench overlap`: one group of requests against two, over links of different length.
 
 One engine, one worker process, and between them a relay process that adds a delay to every round trip
-(`dspark.lab.bench.link_delay`). For each delay and each number of concurrent requests: warm-ups with each arrangement,
+(`dspark.lab.relay`). For each delay and each number of concurrent requests: warm-ups with each arrangement,
 in which the choosing one also learns, then repetitions in which one group, two groups and the choice take turns, each
 answering the same prompts to the same length at temperature 0. Texts are the same in all arrangements, which is
 checked, so that times alone differ. Ratios are taken inside a repetition, in which drift of the machine cancels;
@@ -12,7 +12,6 @@ It changes the arrangement between answers, while no request runs.
 
 from __future__ import annotations
 
-import json
 import queue
 import socket
 import statistics
@@ -22,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dspark.lab.bench.held_out import PROMPT_SETS
-from dspark.lab.bench.link_delay import DelayedLink
+from dspark.lab.relay import DelayedLink
 from dspark_spark.build import Spark
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, GenerateRequest, SamplingParams
 
@@ -211,10 +210,6 @@ def _result(spark: Spark, cells: list[Cell], options: OverlapOptions, hop_us: fl
             here = [ratio for cell in cells if cell.delay_ms == delay for ratio in cell.ratios(name)]
             result[f"speedup_{name}_{delay:g}ms"] = round(statistics.median(here), 3)
     return result
-
-
-def as_json(result: dict[str, object]) -> str:
-    return json.dumps(result, indent=1)
 
 
 def as_table(result: dict[str, object]) -> str:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+
+from dspark.lab.bench.report import spread
 
 OWN, OWN_ALONE = "dspark", "dspark, target alone"
 NOTABLE_CORES = 0.1
@@ -88,7 +89,7 @@ def _add_case(
     best = max(peers, key=lambda name: _median_rate(turns[name]))
     ratios = [ours.rate / theirs.rate for ours, theirs in zip(turns[own], turns[best], strict=True)]
     result[f"ratio_{case}"] = round(statistics.median(ratios), 3)
-    quartiles[f"ratio_{case}"] = [round(quartile, 3) for quartile in _quartiles(ratios)]
+    quartiles[f"ratio_{case}"] = spread(ratios)
     for prefix, name in (("", own), ("peer_", best)):
         result[f"{prefix}tok_s_{case}"] = round(_median_rate(turns[name]), 2)
         result[f"{prefix}ttft_ms_{case}"] = round(1000 * statistics.median(turn.first_s for turn in turns[name]), 1)
@@ -97,16 +98,6 @@ def _add_case(
 
 def _median_rate(turns: Sequence[Turn]) -> float:
     return statistics.median(turn.rate for turn in turns)
-
-
-def _quartiles(values: list[float]) -> list[float]:
-    """First and third."""
-    low, _, high = statistics.quantiles(values, n=4) if len(values) > 1 else values * 3
-    return [low, high]
-
-
-def as_json(result: Mapping[str, object]) -> str:
-    return json.dumps(result, indent=1)
 
 
 def as_table(result: Mapping[str, object]) -> str:

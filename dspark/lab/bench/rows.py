@@ -11,7 +11,6 @@ model, opens no connection and judges nothing.
 
 from __future__ import annotations
 
-import json
 import statistics
 import time
 from collections.abc import Callable, Sequence
@@ -20,6 +19,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from dspark import native
+from dspark.lab.bench.report import spread
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
 from dspark.sampling.dyadic import (
     MASS,
@@ -192,22 +192,11 @@ def _report(
         for unit, values in samples.items():
             key = f"{kernel.figure}_{unit}_{kernel.case}"
             result[key] = round(statistics.median(values), 3)
-            quartiles[key] = [round(quartile, 3) for quartile in _quartiles(values)]
+            quartiles[key] = spread(values)
 
 
 def _ratios(above: Sequence[float], below: Sequence[float]) -> list[float]:
     return [a / b for a, b in zip(above, below, strict=True)]
-
-
-def _quartiles(values: Sequence[float]) -> list[float]:
-    if len(values) == 1:
-        return [values[0]] * 2
-    low, _, high = statistics.quantiles(values, n=4)
-    return [low, high]
-
-
-def as_json(result: dict[str, object]) -> str:
-    return json.dumps(result, indent=1)
 
 
 def as_table(result: dict[str, object]) -> str:

@@ -8,7 +8,6 @@ machine cancels.
 
 from __future__ import annotations
 
-import json
 import queue
 import statistics
 import time
@@ -16,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dspark.lab.bench.held_out import PROMPT_SETS
+from dspark.lab.bench.report import three_quartiles
 from dspark_spark.build import Spark
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, GenerateRequest, SamplingParams
 
@@ -159,7 +159,7 @@ def _result(
             f"target_only_tok_s_{name}": round(plain.tok_s, 2),
             f"speedup_{name}": round(spec.tok_s / plain.tok_s, 3),
             f"speedup_median_{name}": round(statistics.median(ratios), 3),
-            f"speedup_quartiles_{name}": [round(q, 3) for q in _quartiles(ratios)],
+            f"speedup_quartiles_{name}": three_quartiles(ratios),
             f"tokens_per_step_{name}": round(_tokens_per_step(spec, prompts), 3),
             f"acceptance_per_position_{name}": [round(n / max(1, spec.rounds), 3) for n in spec.accepted_at],
             f"target_only_step_ms_{name}": _step_ms(plain),
@@ -174,10 +174,6 @@ def _result(
     return result
 
 
-def _quartiles(values: list[float]) -> list[float]:
-    return statistics.quantiles(values, n=4) if len(values) > 1 else values * 3
-
-
 def _step_ms(arm: ArmTotals) -> float:
     return round(1000 * sum(arm.stages.values()) / arm.turns, 2)
 
@@ -186,10 +182,6 @@ def _stages_ms(arm: ArmTotals) -> dict[str, float]:
     """Mean milliseconds of each stage per turn of the loop; `total` is their sum."""
     stages = {name: round(1000 * value / arm.turns, 3) for name, value in arm.stages.items()}
     return {**stages, "total": round(sum(stages.values()), 3)}
-
-
-def as_json(result: dict[str, object]) -> str:
-    return json.dumps(result, indent=1)
 
 
 def as_table(result: dict[str, object]) -> str:

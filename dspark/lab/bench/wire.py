@@ -14,7 +14,6 @@ model and judges nothing.
 from __future__ import annotations
 
 import gc
-import json
 import socket
 import statistics
 import time
@@ -24,6 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 
+from dspark.lab.bench.report import spread
 from dspark.lab.bench.wire_peers import (
     DEPTH,
     SIZES,
@@ -287,9 +287,8 @@ def _report(
     samples |= {f"{part}_us": [getattr(one, part) * 1e6 for one in series.rounds] for part in _PARTS}
     for unit, values in samples.items():
         key = f"{layout}_{unit}_{series.transport}_{requests}"
-        low, _, high = statistics.quantiles(values, n=4)
         result[key] = round(statistics.median(values), 3)
-        quartiles[key] = [round(low, 3), round(high, 3)]
+        quartiles[key] = spread(values)
 
 
 def _trace(result: dict[str, object], key: str, verifier: Verifier) -> None:
@@ -317,10 +316,6 @@ def _trace(result: dict[str, object], key: str, verifier: Verifier) -> None:
 def _held_bytes() -> int:
     gc.collect()
     return tracemalloc.get_traced_memory()[0]
-
-
-def as_json(result: dict[str, object]) -> str:
-    return json.dumps(result, indent=1)
 
 
 def as_table(result: dict[str, object]) -> str:

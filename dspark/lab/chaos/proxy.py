@@ -4,7 +4,7 @@
 
 Reads commands from standard input and answers each on standard output, one JSON object a line; ends at the end of its
 input. Commands: ``rule`` (switch a rule on: `action` and the fields of `capture.faults.Rule`), ``clear`` (all rules
-off), ``cut`` (`how`: see `relay`), ``ask`` (STATS of every connection), ``counts``. Every answer holds all counters.
+off), ``cut`` (`how`: see `Relay`), ``ask`` (STATS of every connection), ``counts``. Every answer holds all counters.
 
 Invariants: without a rule every frame passes unchanged and in order; what was done to how many frames is counted where
 it was done. After a cut the man in the middle is replaced, so that dead connections hold nothing.
@@ -24,7 +24,7 @@ from collections import Counter
 from typing import Any
 
 from dspark.lab.chaos.probe import StatsProbe
-from dspark.lab.chaos.relay import Relay
+from dspark.lab.relay import RelayThread
 from dspark_proto.capture import Direction, Fault, Middle, Rule
 from dspark_proto.capture.faults import Action
 from dspark_proto.transports import ClientTransport, open_client, open_server
@@ -46,12 +46,12 @@ class Proxy:
         self._probes: list[StatsProbe] = []
         self._middle = self._new_middle()
         self._replaced: list[tuple[Middle, float]] = []
-        self._relay = Relay(_port(self._middle))
+        self._sockets = RelayThread(_port(self._middle))
 
     @property
     def endpoint(self) -> str:
         """Where verifiers connect to."""
-        return f"tcp://127.0.0.1:{self._relay.port}"
+        return f"tcp://127.0.0.1:{self._sockets.port}"
 
     def _new_middle(self) -> Middle:
         self._probes = []
@@ -110,9 +110,9 @@ class Proxy:
     def _cut(self, how: str) -> None:
         old = self._middle
         self._middle = self._new_middle()
-        self._relay.target_port = _port(self._middle)
+        self._sockets.relay.target = ("127.0.0.1", _port(self._middle))
         self._replaced.append((old, time.monotonic() + REPLACED_AFTER_S))
-        self._relay.cut(how)
+        self._sockets.cut(how)
 
     def _counts(self) -> dict[str, Any]:
         middles = [self._middle, *(middle for middle, _ in self._replaced)]
@@ -121,8 +121,8 @@ class Proxy:
             "harmed": dict(self._harmed),
             "passed": self._passed_before + sum(middle.passed for middle in middles),
             "undeliverable": self._undeliverable_before + sum(middle.undeliverable for middle in middles),
-            "accepted": self._relay.accepted,
-            "cut": dict(self._relay.cut_connections),
+            "accepted": self._sockets.relay.accepted,
+            "cut": dict(self._sockets.cut_connections),
             "reports": len(reports),
             "slots_open": sum(report.slots_open for report in reports),
         }
@@ -131,7 +131,7 @@ class Proxy:
         """End everything."""
         for middle in [self._middle, *(middle for middle, _ in self._replaced)]:
             middle.close()
-        self._relay.close()
+        self._sockets.close()
 
 
 def _port(middle: Middle) -> int:

@@ -26,7 +26,7 @@ def test_two_prompts(tiny_pair: TinyPair, tiny_worker: LocalWorker) -> None:
     log: list[str] = []
     result = speculation.run(spark, BenchOptions(2, 24), log.append)
     assert set(result) >= KEYS
-    assert json.loads(speculation.as_json(result)) == result
+    assert json.loads(json.dumps(result)) == result
     drafted, verified, accepted = (result[k] for k in ("drafted", "verified", "accepted"))
     assert 0 < accepted <= verified <= drafted  # type: ignore[operator]
     for name in ("t0", "t1"):

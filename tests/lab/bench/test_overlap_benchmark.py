@@ -16,8 +16,8 @@ import pytest
 from dspark.app import roles
 from dspark.app.launch import LocalWorker
 from dspark.lab.bench import overlap
-from dspark.lab.bench.link_delay import CHUNK_BYTES, READY_PREFIX, DelayedLink, Relay
 from dspark.lab.bench.overlap import ARRANGEMENTS, Answers, Cell, OverlapOptions
+from dspark.lab.relay import CHUNK_BYTES, READY_PREFIX, DelayedLink, Relay
 from tests.conftest import TinyPair
 
 
@@ -84,7 +84,7 @@ def test_bytes_pass_unchanged_and_late(far: FarEnd) -> None:
 def test_half_of_the_delay_in_each_direction(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a clock that stands still: nothing leaves before it is due, in order, also when the delay shrinks."""
     now = 100.0
-    monkeypatch.setattr("dspark.lab.bench.link_delay.time.perf_counter", lambda: now)
+    monkeypatch.setattr("dspark.lab.relay.time.perf_counter", lambda: now)
     with socket.create_server(("127.0.0.1", 0)) as server:
         relay = Relay(("127.0.0.1", server.getsockname()[1]), delay_ms=20.0)
         near = socket.create_connection(("127.0.0.1", relay.port))
@@ -92,7 +92,7 @@ def test_half_of_the_delay_in_each_direction(monkeypatch: pytest.MonkeyPatch) ->
         far = server.accept()[0]
         far.setblocking(False)
         near.sendall(b"a")
-        monkeypatch.setattr("dspark.lab.bench.link_delay.select.select", _at_once(len(relay._lanes)))
+        monkeypatch.setattr("dspark.lab.relay.select.select", _at_once(len(relay._lanes)))
         _turn_until(relay, lambda: len(relay._lanes[0].chunks) == 1)
         assert relay._lanes[0].chunks[0] == (pytest.approx(100.010), b"a")
         relay.delay_ms = 0.0
@@ -146,7 +146,7 @@ def test_a_far_end_that_is_not_there_is_a_closed_connection() -> None:
 
 def test_the_relay_ends_with_its_starter() -> None:
     relay = subprocess.Popen(
-        [sys.executable, "-m", "dspark.lab.bench.link_delay", "127.0.0.1:9"],
+        [sys.executable, "-m", "dspark.lab.relay", "127.0.0.1:9"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
     )  # fmt: skip
     assert relay.stdout is not None
@@ -174,7 +174,7 @@ def test_two_delays(tiny_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: 
         return engines[0]
 
     result = overlap.run(build, tiny_worker.endpoint, options, log.append)
-    assert json.loads(overlap.as_json(result)) == result
+    assert json.loads(json.dumps(result)) == result
     places = [f"{delay}ms_n{n}" for delay in (0, 5) for n in (1, 3)]
     for place in places:
         rates = [result[f"tok_s_{name}_{place}"] for name in ARRANGEMENTS]

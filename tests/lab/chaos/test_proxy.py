@@ -13,7 +13,7 @@ from dspark.lab.bench.wire_peers import Layout
 from dspark.lab.chaos import proxy_handle
 from dspark.lab.chaos.processes import process_state
 from dspark.lab.chaos.proxy_handle import ProxyError, ProxyHandle
-from dspark.lab.chaos.relay import Relay
+from dspark.lab.relay import RelayThread
 from dspark_proto import VerifierConnection
 from dspark_proto.frame import encode_frame
 from dspark_proto.messages import Ping, Stats
@@ -147,10 +147,10 @@ def test_a_stopped_proxy_is_an_error_and_its_late_answer_is_not_the_next_ones(
     assert proxy.counts()["passed"] == before + 2
 
 
-def relayed() -> tuple[Relay, socket.socket, socket.socket]:
+def relayed() -> tuple[RelayThread, socket.socket, socket.socket]:
     """A relay, the socket that connected to it, and the far end of that connection."""
     with socket.create_server(("127.0.0.1", 0)) as far_end:
-        relay = Relay(far_end.getsockname()[1])
+        relay = RelayThread(far_end.getsockname()[1])
         near = socket.create_connection(("127.0.0.1", relay.port), timeout=10)
         far, _ = far_end.accept()
         far.settimeout(10)
@@ -168,6 +168,16 @@ def test_a_reset_is_a_reset() -> None:
         with pytest.raises(ConnectionResetError):
             near.recv(10)
         assert far.recv(10) == b""
+    relay.close()
+
+
+def test_a_peer_that_does_not_read_holds_up_no_cut_and_loses_no_byte() -> None:
+    relay, near, far = relayed()
+    payload = bytes(range(251)) * 100_000  # more than the kernel's buffers take
+    with near, far, far.makefile("rb") as arrived:
+        near.sendall(payload)
+        assert relay.cut("half_close") == 1
+        assert arrived.read(len(payload)) == payload
     relay.close()
 
 

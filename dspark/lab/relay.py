@@ -1,24 +1,22 @@
-"""A TCP relay that holds every byte up for a while: a long link on one machine, for measurements.
+"""A TCP relay on loopback that delays bytes or cuts connections: a long or a bad link on one machine.
 
-It runs as a process of its own and passes bytes as they are, so it serves any transport over TCP, encrypted or not.
-Both directions are delayed by half of what is added to a round trip. Nothing is dropped, changed or reordered; bytes
-that arrive later leave later, also when the delay is made shorter in between.
+It passes bytes unchanged and in order, so it serves any transport over TCP, encrypted or not. One `select` waits for
+the next arrival or departure, because an asyncio loop rounds a delay of 0.1 ms up to a whole one.
 
-One thread waits for the next arrival or the next departure, whichever is first, so that at zero delay a hop costs two
-system calls and a wake-up (`dspark bench overlap` measures what it adds). It reads a new delay, in milliseconds of a
-round trip, from each line of its standard input, and ends when that closes: with whoever started it.
-
-Started by `DelayedLink`; called by `dspark bench overlap` and tests. A man in the middle that knows frames, and harms
-them, is `dspark_proto.capture`.
+`DelayedLink` runs a relay in a process, which reads a new delay from each line of its standard input and ends when
+that closes. `RelayThread` runs one in a thread. `dspark_proto.capture` has the man in the middle that harms frames.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import socket
+import struct
 import subprocess
 import sys
+import threading
 import time
 from collections import deque
 from dataclasses import dataclass, field
@@ -28,6 +26,9 @@ LANE_CHUNKS_MAX = 4096
 """A direction with more chunks under way is not read from until some have left."""
 READY_PREFIX = "delay ready "
 START_TIMEOUT_S = 30.0
+CUTS = ("reset", "half_close")
+_NO_LINGER = struct.pack("ii", 1, 0)
+"""SO_LINGER on, zero seconds: closing sends RST."""
 
 
 @dataclass(slots=True, eq=False)
@@ -38,6 +39,7 @@ class _Lane:
     sink: socket.socket
     chunks: deque[tuple[float, bytes]] = field(default_factory=deque)
     open: bool = True
+    sink_is_full: bool = False
 
 
 class Relay:
@@ -45,10 +47,11 @@ class Relay:
 
     def __init__(self, target: tuple[str, int], delay_ms: float = 0.0) -> None:
         """`delay_ms` is added to a round trip: half of it in each direction."""
-        self._target = target
+        self.target = target
+        self.accepted = 0
         self.delay_ms = delay_ms
         self._listener = socket.create_server(("127.0.0.1", 0))
-        self._lanes: list[_Lane] = []
+        self._lanes: list[_Lane] = []  # two for each connection, first the one from the side that connected
 
     @property
     def port(self) -> int:
@@ -58,10 +61,10 @@ class Relay:
     def turn(self, *others: int) -> list[int]:
         """Wait for bytes or for a departure; returns those descriptors of `others` that are ready."""
         reading = {lane.source: lane for lane in self._lanes if lane.open and len(lane.chunks) < LANE_CHUNKS_MAX}
-        due = min((lane.chunks[0][0] for lane in self._lanes if lane.chunks), default=None)
+        due = min((lane.chunks[0][0] for lane in self._lanes if lane.chunks and not lane.sink_is_full), default=None)
         wait_s = None if due is None else max(0.0, due - time.perf_counter())
         watched: list[socket.socket | int] = [self._listener, *reading, *others]
-        ready, _, _ = select.select(watched, [], [], wait_s)
+        ready, _, _ = select.select(watched, [lane.sink for lane in self._lanes if lane.sink_is_full], [], wait_s)
         for one in ready:
             if one is self._listener:
                 self._accept()
@@ -72,15 +75,32 @@ class Relay:
         self._sweep()
         return [one for one in ready if one in others]
 
+    def cut(self, how: str) -> int:
+        """Send RST ("reset") or FIN ("half_close") to every side that connected; returns how many there were."""
+        connections = list(zip(self._lanes[::2], self._lanes[1::2], strict=True))
+        for up, down in connections:
+            with contextlib.suppress(OSError):
+                if how == "reset":
+                    up.source.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+                else:
+                    up.source.shutdown(socket.SHUT_WR)
+            for lane in (up, down) if how == "reset" else (down,):
+                lane.open = False
+                lane.chunks.clear()
+        self._sweep()
+        return len(connections)
+
     def _accept(self) -> None:
         near, _ = self._listener.accept()
+        self.accepted += 1
         try:
-            far = socket.create_connection(self._target)
+            far = socket.create_connection(self.target)
         except OSError:
             near.close()  # as if the far end had refused
             return
         for end in (near, far):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            end.setblocking(False)  # a peer that does not read must not hold up the others, or a cut
         self._lanes += [_Lane(near, far), _Lane(far, near)]
 
     def _read(self, lane: _Lane) -> None:
@@ -94,13 +114,18 @@ class Relay:
 
     def _deliver(self, lane: _Lane) -> None:
         """Send what is due; an empty chunk is the end of the stream."""
+        lane.sink_is_full = False
         try:
             while lane.chunks and lane.chunks[0][0] <= time.perf_counter():
-                _, data = lane.chunks.popleft()
-                if data:
-                    lane.sink.sendall(data)
-                else:
+                due, data = lane.chunks[0]
+                if not data:
                     lane.sink.shutdown(socket.SHUT_WR)
+                elif (sent := lane.sink.send(data)) < len(data):
+                    lane.chunks[0] = (due, data[sent:])
+                    continue
+                lane.chunks.popleft()
+        except BlockingIOError:
+            lane.sink_is_full = True
         except OSError:
             lane.open = False
             lane.chunks.clear()
@@ -120,13 +145,47 @@ class Relay:
             lane.source.close()
 
 
+class RelayThread:
+    """A relay to a loopback port, in a thread of its own. `relay.target` may be set anew at any time."""
+
+    def __init__(self, target_port: int) -> None:
+        self.relay = Relay(("127.0.0.1", target_port))
+        self.port = self.relay.port
+        self.cut_connections = dict.fromkeys(CUTS, 0)
+        self._caller, self._commands = socket.socketpair()
+        self._thread = threading.Thread(target=self._run, name="relay", daemon=True)
+        self._thread.start()
+
+    def cut(self, how: str) -> int:
+        """`Relay.cut`, done by the relay's thread. Raises KeyError for a `how` that is not in `CUTS`."""
+        before = self.cut_connections[how]
+        self._caller.sendall(bytes([CUTS.index(how)]))
+        self._caller.recv(1)
+        return self.cut_connections[how] - before
+
+    def close(self) -> None:
+        self._caller.close()
+        self._thread.join(5)
+
+    def _run(self) -> None:
+        with self._commands, contextlib.closing(self.relay):
+            while True:
+                if not self.relay.turn(self._commands.fileno()):
+                    continue
+                if not (command := self._commands.recv(1)):
+                    return
+                how = CUTS[command[0]]
+                self.cut_connections[how] += self.relay.cut(how)
+                self._commands.sendall(command)
+
+
 class DelayedLink:
     """A relay in a process of its own. `endpoint` is where to connect to; use it as a context manager."""
 
     def __init__(self, endpoint: str) -> None:
         """`endpoint`: tcp://host:port of the far end."""
         scheme, _, address = endpoint.rpartition("://")
-        command = [sys.executable, "-m", "dspark.lab.bench.link_delay", address]
+        command = [sys.executable, "-m", "dspark.lab.relay", address]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdout is not None
         line = self._process.stdout.readline().strip()
