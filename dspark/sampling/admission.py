@@ -2,7 +2,7 @@
 
 Purpose: a longer round costs verify rows and may bring tokens; which drafts to verify may depend on what is known, and
 in the ``ratio`` lane only on what was fixed *before* the draft in question was drawn. That is built into the interface
-here: a stopping rule gets a value object without the draft, a free rule gets everything and is refused in that lane.
+here: a stopping rule gets a value object without the draft.
 
 Invariants:
 
@@ -28,8 +28,6 @@ from fractions import Fraction
 from itertools import accumulate
 from operator import mul
 from typing import Protocol, TypeAlias
-
-from dspark_proto import Lane
 
 Number: TypeAlias = float | Fraction
 """Serving uses floats; proofs pass fractions through the same code."""
@@ -79,24 +77,6 @@ class StoppingRule(Protocol):
 
     def admits(self, visible: Visible) -> bool:
         """Whether this draft is verified; False ends the round of its request."""
-        ...
-
-
-@dataclass(frozen=True, slots=True)
-class Drafted:
-    """A proposal with its drafts, for rules of the lanes whose output does not depend on drafts."""
-
-    tokens: tuple[int, ...]
-    confidences: tuple[Number, ...]
-    history: tuple[PastRound, ...]
-    load: Load
-
-
-class FreeRule(Protocol):
-    """A rule for the ``match`` and ``greedy`` lanes; it may read the drafts."""
-
-    def depth(self, drafted: Drafted) -> int:
-        """How many of the drafts are verified; cut to what there is."""
         ...
 
 
@@ -231,17 +211,6 @@ def _candidate(
     if not 0 <= confidence <= 1:
         raise ValueError(f"confidence {confidence} of request {request}, position {position + 1}, is not in [0, 1]")
     return -(survival * confidence), position + 1, request
-
-
-def free_depth(rule: FreeRule, drafted: Drafted, lane: Lane) -> int:
-    """Depth under a rule that may read the drafts.
-
-    Raises:
-        ValueError: in the ``ratio`` lane, where such a rule changes the law of the text.
-    """
-    if lane is Lane.RATIO:
-        raise ValueError("a rule that reads drafts is biased in the ratio lane; use a stopping rule")
-    return max(0, min(rule.depth(drafted), len(drafted.tokens)))
 
 
 def survivals(confidences: Iterable[Number]) -> list[Number]:

@@ -4,7 +4,7 @@ A proof is HMAC-SHA256 under the secret of: the prover's role, what the link is 
 for the drafter's proof the ACCEPT, each preceded by its length so that no two lists give the same bytes. Roles make a
 proof worthless as the other side's, nonces make it worthless another time. Invariants: comparison takes the same time
 wherever two proofs differ; the secret is in no message and no repr; nothing here draws a number. Spec: SPEC.md,
-section "Authentication" (RFC 2104). Called by both connections; the caller provides secret and nonces.
+section "Authentication" (RFC 2104). The caller provides secret and nonces.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Body descriptors: what a frame's bodies hold, under the control checksum.
 
-Spec: SPEC.md, section "Bodies". Called by ``messages``, ``frame`` and both connections.
+Spec: SPEC.md, section "Bodies".
 """
 
 from __future__ import annotations

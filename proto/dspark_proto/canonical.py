@@ -2,7 +2,7 @@
 
 msgpack has no canonical form, and its decoders accept overlong encodings. The profile allows arrays, unsigned
 integers, byte strings and ASCII strings only, in their shortest forms, at most three arrays deep; the decoder
-re-encodes and compares. Spec: SPEC.md, section "Control profile". Called by ``frame`` and ``hello``.
+re-encodes and compares. Spec: SPEC.md, section "Control profile".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Memory: views in ``ContextArrived`` and in ``StepArrived`` items point into the received buffer and live as
 long as it does; views in ``ProposalReady`` point into leased staging and live until the lease is released.
-Called by ``verifier`` and ``drafter``, which build them; holds no logic.
+It holds no logic.
 """
 
 from __future__ import annotations

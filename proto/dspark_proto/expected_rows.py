@@ -4,8 +4,8 @@ The layout, the session and the worker's epoch fix every byte of a ROW's control
 control of each is written once, for as long as these stay, and a ROW that arrives is compared with it, its bodies are
 checked and copied to their places in one call of the compiled codec. Invariants: what is taken here is exactly what
 ``frame`` and ``replies`` would accept, and all else is left to them, which find the reason; a worker that cuts its rows
-into other frames is served by them too. Spec: SPEC.md, section "ROW". Called by ``VerifierConnection``, which has
-admitted the frame's prefix before.
+into other frames is served by them too. Spec: SPEC.md, section "ROW". The caller has already admitted the frame's
+prefix.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ invalid record cannot exist; ``values`` and ``from_values`` are the two directio
 in the layouts, hence they hold before anything is sized from a field. Records of the round path also have a
 ``TABLE``: the same layout for the compiled codec, which does both directions for valid records; what it does not
 accept is done again here, where the reason is found. Spec: SPEC.md, section "Field kinds".
-Called by ``messages`` and ``hello``; never touches bytes.
+It never touches bytes.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 A frame is prefix and control, zero-padded together to a multiple of 64 bytes, then each body, zero-padded to
 a multiple of 64 bytes; so every body starts aligned within the frame. Trust flows prefix -> control ->
 bodies: each part is checked before the next is sized. Encoding writes into one preallocated buffer; decoding
-returns views into the received one. Spec: SPEC.md, section "Framing". Called by both connections; knows no
-connection state.
+returns views into the received one. Spec: SPEC.md, section "Framing". It knows no connection state.
 """
 
 from __future__ import annotations

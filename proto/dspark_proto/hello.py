@@ -3,7 +3,7 @@
 The compatibility fields travel as one opaque byte string with its SHA-256: a receiver compares hashes first
 and decodes the contents only to name the first field that differs. Capacities are negotiated by the minimum
 rule. Invariants: nothing is allocated before ACCEPT; no field is silently upgraded or downgraded; every
-deadline is positive and bounded. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT". Called by both connections.
+deadline is positive and bounded. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT".
 """
 
 from __future__ import annotations

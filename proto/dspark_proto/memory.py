@@ -2,8 +2,7 @@
 
 Invariant: zeroed, and with the compiled codec at a multiple of 64, like the frames and bodies within it. A copy between
 ends that lie differently in their cache lines takes four to fifteen times as long on some CPUs, the kernel's copies
-included, and a large ``bytearray`` always lies 16 bytes beyond. Called by both connections, by ``staging`` and by
-whoever receives frames; keeps nothing.
+included, and a large ``bytearray`` always lies 16 bytes beyond. It keeps nothing.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 The key (slot, generation, round) of a message is in the frame's prefix and is not repeated here, except in
 STEP, whose items each carry their own. No drafted value is in any record of this module: tokens and entry
 counts travel in the RECORDS body and checksums as fixed-size byte strings, so a reply's length never depends
-on what was drafted. Spec: SPEC.md, section "Messages". Called by ``frame`` and both connections; HELLO and
-its kin are in ``hello``.
+on what was drafted. Spec: SPEC.md, section "Messages". HELLO and its kin are in ``hello``.
 """
 
 from __future__ import annotations

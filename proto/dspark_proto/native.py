@@ -3,8 +3,7 @@
 Purpose: find the extension module that the build made from ``codec.c`` and check that it belongs to this code.
 Invariants: the decision falls once, at import; ``DSPARK_NATIVE=0`` in the environment forces Python; without the
 extension everything works, slower, with equal bytes, results and errors. C does valid input only and leaves the rest
-to Python, by None, False or 0, so each error has one source. Called by ``fields``, ``prefix``, ``rows``, ``checksums``,
-``digest``, ``memory`` and ``events``; it builds nothing.
+to Python, by None, False or 0, so each error has one source. It builds nothing.
 """
 
 from __future__ import annotations

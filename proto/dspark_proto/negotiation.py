@@ -2,8 +2,7 @@
 
 Invariants: the compatibility hash is compared before its contents are decoded; capacities follow the minimum
 rule, so nothing is upgraded or downgraded silently; a verifier accepts no version but the one that it asked
-for, no term above its offer and no size but its own. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT". Called by
-both connections; sends nothing.
+for, no term above its offer and no size but its own. Spec: SPEC.md, section "HELLO, ACCEPT, REJECT". It sends nothing.
 """
 
 from __future__ import annotations

@@ -6,8 +6,8 @@ is known of the frame then is its key and its size; all else is checked when it 
 so what a frame that is refused leaves there harms nobody. Invariants: a transport has one such write under way, and
 until that frame is whole it hands out no other and asks about no other; so whatever the connection gets next, the frame
 itself or the first one of a new stream, confirms that nothing is written any more. A round that dies before that leaves
-its block quarantined until then. Spec: SPEC.md, sections "Staging and leases" and "Plain TCP mapping". Called by
-``verifier``, and by the transport for the types; checks nothing of what was written.
+its block quarantined until then. Spec: SPEC.md, sections "Staging and leases" and "Plain TCP mapping". It checks
+nothing of what was written.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Layout, little-endian: magic 4 | major 1 | minor 1 | type 1 | flags 1 | control 
 reserved u16 | body length u64 | generation u64 | slot u32 | round u32 | control crc32c u32 | prefix crc32c
 u32. Invariant: a prefix that ``read_prefix`` returns is undamaged and inside the hard limits, so a caller may
 drop a stale frame, or size a receive, from it alone, before any control byte is decoded. Spec: SPEC.md,
-section "Prefix". Called by ``frame`` and by both connections; never looks at control or bodies.
+section "Prefix". It never looks at control or bodies.
 """
 
 from __future__ import annotations

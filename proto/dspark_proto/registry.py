@@ -2,7 +2,7 @@
 
 Invariant: every value equals its entry in ``proto/registry.toml``, the single source (a test compares them in
 both directions). The toml is not read at run time, so an installed package does not need it.
-Spec: SPEC.md, section "Registries". Called by every module of the core; calls nothing.
+Spec: SPEC.md, section "Registries". It calls nothing.
 """
 
 from __future__ import annotations

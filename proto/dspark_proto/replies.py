@@ -3,7 +3,7 @@
 Invariant: no row is visible to anyone before the whole reply has been validated. Body checksums are checked
 on the received bytes, and in place where a transport has received a body straight into the block; the reply
 checksum and the row crcs are checked on what is staged, so damage on the way into staging is found too.
-Spec: SPEC.md, sections "ROW" and "COMPLETION". Called by ``VerifierConnection`` only.
+Spec: SPEC.md, sections "ROW" and "COMPLETION".
 """
 
 from __future__ import annotations

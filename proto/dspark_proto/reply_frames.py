@@ -4,7 +4,7 @@ Of a ROW nothing changes from round to round but its key, its rows and their che
 of a layout are encoded once, like every other frame, into the slot's storage; a reply then writes its rows where they
 travel, and the key, the checksums and the crcs that cover them over the old ones. Invariants: nothing is allocated for
 frames or rows after the first reply of a session; every byte is what ``encode_frame_into`` would have written. Spec:
-SPEC.md, section "ROW". Called by ``DrafterConnection``, which owns the storage.
+SPEC.md, section "ROW". The caller owns the storage.
 """
 
 from __future__ import annotations

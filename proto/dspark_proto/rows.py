@@ -7,7 +7,7 @@ count 2^24, the record's token. A record is token i32 | entries u32 | row crc32c
 confidence u32 (units of 2^-24); the crc covers the record without itself, then the row's ids, then its q.
 The block's size depends on depth, support and vocabulary only. Checked here: sizes, ranges of token, entries and
 confidence, crcs. Whether the values are a dyadic row (order, sum, support) is semantic and belongs to the sampler's
-package, on the views handed out. Spec: SPEC.md, section "ROW". Called by both connections.
+package, on the views handed out. Spec: SPEC.md, section "ROW".
 """
 
 from __future__ import annotations
@@ -131,27 +131,6 @@ def body_shapes(row_count: int, support: int, vocab_size: int = 0) -> tuple[Body
     if not support:
         return records, q
     return records, (BodyKind.IDS, Dtype.INT32, row_count, support, row_count * support * ENTRY_BYTES), q
-
-
-def write_reply(
-    block: memoryview,
-    layout: ReplyLayout,
-    tokens: Sequence[int],
-    entries: Sequence[int],
-    ids: Buffer,
-    q: Buffer,
-    confidences: Sequence[int] | None = None,
-) -> None:
-    """Fill ``block`` with a reply: ``ids`` and ``q`` are the raw arrays, ``confidences`` None for no opinion.
-
-    Where ids and values are implied, the arrays must be what is implied. Raises :class:`LocalProtocolError`
-    WRONG_SIZE or BAD_ROW_RECORD.
-    """
-    ids_view, q_view, columns = checked_arrays(layout, tokens, entries, ids, q, confidences)
-    records, ids_part = block[: layout.ids_offset], block[layout.ids_offset : layout.q_offset]
-    q_part = block[layout.q_offset : layout.total_bytes]
-    ids_part[:], q_part[:] = ids_view, q_view
-    write_records(records, ids_part, q_part, layout, columns)
 
 
 def checked_arrays(

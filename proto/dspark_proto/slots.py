@@ -3,7 +3,7 @@
 Both sides keep the same ledger and apply the same checks; the verifier reports a broken rule as local misuse,
 the drafter as the peer's fault. Invariants: a slot's generation never decreases while the connection object
 lives, a round is used at most once per generation, and context rows are contiguous. Spec: SPEC.md, sections
-"STEP" and "Generations". Called by ``verifier`` and ``drafter``; sends nothing.
+"STEP" and "Generations". It sends nothing.
 """
 
 from __future__ import annotations

@@ -3,8 +3,7 @@
 Invariants: all memory is taken once, when the connection is accepted, in blocks of the negotiated maximum; a
 block is in exactly one state; it returns to FREE only when its last consumer has released it, or when a
 quarantine is lifted; a quarantined block is never leased. Nothing allocates block memory after construction.
-Spec: SPEC.md, section "Staging and leases". Called by ``VerifierConnection`` and, through leases, by its
-consumers.
+Spec: SPEC.md, section "Staging and leases".
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each table maps state -> action -> next state. A missing key is the protocol error: for an action of the local
 caller a LocalProtocolError, for a received message a counted drop. Spec: SPEC.md, section "Life cycle" (its
-tables show the same rows). Called by ``verifier``, ``drafter`` and ``slots``.
+tables show the same rows).
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from wire_pairs import Pair, connect, parameters, reply_arrays, taps
+from wire_pairs import Pair, connect, parameters, reply_arrays, taps, write_reply
 
 from dspark_proto import (
     Cause,
@@ -43,7 +43,7 @@ from dspark_proto.limits import PREFIX_BYTES, VOCAB_MAX
 from dspark_proto.messages import Completion, Message, Ping, Reset, Row, Step
 from dspark_proto.prefix import _TABLE, Prefix, frame_bytes, read_prefix_plainly, rewrite_key, write_prefix
 from dspark_proto.registry import MessageType
-from dspark_proto.rows import check_reply_plainly, write_reply
+from dspark_proto.rows import check_reply_plainly
 
 codec: Any = native.codec
 built = pytest.mark.skipif(codec is None, reason="the compiled codec is not built, or DSPARK_NATIVE=0")

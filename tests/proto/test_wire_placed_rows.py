@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 from test_wire_dense import dense_arrays
-from wire_pairs import reply_arrays
+from wire_pairs import reply_arrays, write_reply
 
 from dspark_proto import Checksum
 from dspark_proto.checksums import body_checksum
 from dspark_proto.native import codec
-from dspark_proto.rows import ReplyLayout, placed_rows_are_sound, write_reply
+from dspark_proto.rows import ReplyLayout, placed_rows_are_sound
 
 
 @pytest.mark.skipif(codec is None, reason="in one pass by the compiled codec alone")

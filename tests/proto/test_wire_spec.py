@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import ast
+import json
 import re
 from pathlib import Path
 
@@ -104,12 +104,9 @@ def test_every_must_of_the_prose_stands_in_a_requirement() -> None:
         assert rest - len(re.findall(rf"\b{word}\b", inside)) == apart, word
 
 
-def test_the_sentences_become_a_module(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_sentences_are_printed_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--requirements"]) == 0
-    module = ast.parse(capsys.readouterr().out)
-    (assignment,) = (node for node in module.body if isinstance(node, ast.AnnAssign))
-    assert assignment.value is not None
-    assert ast.literal_eval(assignment.value) == {one.anchor: one.sentence for one in REQUIREMENTS}
+    assert json.loads(capsys.readouterr().out) == {one.anchor: one.sentence for one in REQUIREMENTS}
 
 
 def test_requirements_that_are_cited_exist() -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import xxhash
-from wire_pairs import VOCAB, connect, reply_arrays
+from wire_pairs import VOCAB, connect, reply_arrays, write_reply
 
 from dspark_proto import (
     CONFIDENCE_MAX,
@@ -28,7 +28,7 @@ from dspark_proto import (
 from dspark_proto.memory import aligned_memory
 from dspark_proto.native import codec
 from dspark_proto.registry import BodyKind
-from dspark_proto.rows import check_reply, write_reply
+from dspark_proto.rows import check_reply
 
 KEY = Key(1, 2, 3)
 LAYOUT = ReplyLayout(2, 4)

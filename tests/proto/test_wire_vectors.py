@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from wire_pairs import write_reply
 
 from dspark_proto import (
     ErrorCode,
@@ -18,7 +19,7 @@ from dspark_proto import (
     prefix_digest,
 )
 from dspark_proto.messages import Row
-from dspark_proto.rows import RowRecords, check_reply, write_reply
+from dspark_proto.rows import RowRecords, check_reply
 
 ROOT = Path(__file__).parents[2] / "proto"
 

@@ -1,7 +1,9 @@
 """A second decoder of v2 frames, written from proto/SPEC.md alone: it imports nothing of the package.
 
-Only struct, xxhash (for XXH3-64 and the test of body checksums) and what is below: its own CRC32C table, its own subset
-of msgpack, its own tables of fields. `decode` returns a plain dictionary or raises `Fault` with the code's name;
+It has its own CRC32C table, subset of msgpack and check of rows. The table of fields is that of the example
+`plain_codec`, which is as independent of the package.
+
+`decode` returns a plain dictionary or raises `Fault` with the code's name;
 `read_rows` does the same for a block of q rows. The golden vectors hold it and the package's codec to each other.
 """
 
@@ -12,50 +14,12 @@ from itertools import pairwise
 from typing import Any
 
 import xxhash
+from plain_codec import FIELDS, NAMES
 
-U8, U16, U32, U64 = 2**8 - 1, 2**16 - 1, 2**32 - 1, 2**64 - 1
-INT31, MIB64 = 2**31 - 1, 2**26
+U32, MIB64 = 2**32 - 1, 2**26
 PREFIX = struct.Struct("<4sBBBBIHHQQIIII")
 
-# A field is (lowest, highest) for an unsigned integer, a set of ids, ("bin", least, most), ("text", most), or
-# ("list", least, most, fields of an item), where an item of one field stands for itself.
-SESSION = EPOCH = NONCE = (0, U64)
-DIGEST = ("bin", 8, 8)
-HASH = ("bin", 32, 32)
-TEXT = ("text", 96)
-CAUSE, LANE, SUPPORT, CHECKSUM = set(range(1, 8)), {1, 2, 3}, {0, 1, 16, 32, 64, 256}, {1, 2}
-CODES = {*range(1, 14), *range(32, 44), *range(64, 86), *range(96, 104)}
-CAPACITIES = [(1, 1024), (1, 32), (1, 256), (2, 1024), (1, 2**24), (1, 600_000), (1, 600_000)]
-BODY = [{1, 2, 3, 4, 5}, {0, 1, 2, 3}, (0, 4096), (0, MIB64), (0, MIB64), CHECKSUM, DIGEST]
-BODIES = ("list", 0, 32, BODY)
-ITEM = [
-    SESSION, (0, 1023), (0, 2**63 - 1), (0, U32), (0, INT31), (0, INT31), DIGEST, (1, 32), LANE, (0, U32), (0, 255),
-    (0, INT31), (0, INT31), (0, 4096),
-]  # fmt: skip
-MESSAGES: dict[int, tuple[str, list[Any]]] = {
-    1: ("HELLO", [("list", 1, 8, [(0, U16)]), HASH, ("bin", 1, 1024), EPOCH, (0, U32), *CAPACITIES, (1, U16), (0, U32),
-                  (0, U64), ("bin", 0, 64)]),
-    2: ("ACCEPT", [(0, U16), HASH, EPOCH, EPOCH, (0, U32), *CAPACITIES, CHECKSUM, (0, U32), (0, U32), (0, U64),
-                   ("bin", 0, 32)]),
-    3: ("REJECT", [EPOCH, EPOCH, (0, U32), CODES, TEXT, TEXT, TEXT]),
-    4: ("CHALLENGE", [EPOCH, EPOCH, (0, U32), HASH]),
-    16: ("OPEN", [SESSION, (0, U64), (0, 100_000_000), SUPPORT, LANE, (0, 255), (0, INT31), DIGEST, *[(0, U32)] * 3]),
-    17: ("CONTEXT", [SESSION, (0, INT31), (1, 4096), BODIES]),
-    18: ("STEP", [("list", 1, 32, ITEM), BODIES]),
-    19: ("ROW", [SESSION, EPOCH, (0, 31), (1, 32), (1, 32), (0, 256), {1, 2, 3}, BODIES]),
-    20: ("COMPLETION", [SESSION, EPOCH, (0, INT31), (0, U32), DIGEST, (0, U8), (0, 32), (0, U32), DIGEST, (0, U32)]),
-    21: ("COMMIT", [SESSION, (0, 32), (0, INT31), (0, INT31), DIGEST]),
-    22: ("RESET", [SESSION, CAUSE, (0, INT31), DIGEST]),
-    23: ("CANCEL", [SESSION, CAUSE]),
-    24: ("CLOSE", [SESSION, CAUSE]),
-    32: ("PING", [EPOCH, NONCE]),
-    33: ("PONG", [EPOCH, NONCE, (0, 1000), (0, U64)]),
-    34: ("DRAIN", [EPOCH, (1, 600_000)]),
-    35: ("ERROR", [CODES, {1, 2, 3, 4, 5}, SESSION, TEXT]),
-    36: ("STATS", [EPOCH, (0, 1), (0, 1024), (0, 1024), (0, 1024), (0, U64), ("list", 0, 128, [CODES, (0, U64)])]),
-}  # fmt: skip
-
-
+WITH_BODIES = {"CONTEXT", "STEP", "ROW"}
 HEADS = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4,
          0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}  # fmt: skip
 
@@ -145,25 +109,6 @@ class Reader:
             raise Fault("NONCANONICAL") from None
 
 
-def fits(value: Any, rule: Any) -> bool:
-    if isinstance(rule, set):
-        return type(value) is int and value in rule
-    if rule[0] == "bin":
-        return isinstance(value, bytes) and rule[1] <= len(value) <= rule[2]
-    if rule[0] == "text":
-        return isinstance(value, str) and len(value) <= rule[1] and all(" " <= one <= "~" for one in value)
-    if rule[0] == "list":
-        _, least, most, item = rule
-        if not isinstance(value, list) or not least <= len(value) <= most:
-            return False
-        return all(fits(one, item[0]) if len(item) == 1 else fit_all(one, item) for one in value)
-    return type(value) is int and rule[0] <= value <= rule[1]
-
-
-def fit_all(values: Any, rules: list[Any]) -> bool:
-    return isinstance(values, list) and len(values) == len(rules) and all(map(fits, values, rules))
-
-
 def decode(frame: bytes) -> dict[str, Any]:
     """{type, key, control, bodies} of a whole frame, in the order of the specification. Raises Fault."""
     need(len(frame) >= 48, "WRONG_SIZE")
@@ -172,7 +117,7 @@ def decode(frame: bytes) -> dict[str, Any]:
     need(magic == b"DSPK", "BAD_MAGIC")
     need(prefix_crc == crc32c(frame[:44]), "BAD_PREFIX_CRC")
     need(major == 2, "BAD_VERSION")
-    need(kind in MESSAGES, "UNKNOWN_TYPE")
+    need(kind in NAMES, "UNKNOWN_TYPE")
     need(flags == 0 and reserved == 0, "RESERVED_NOT_ZERO")
     need(1 <= length <= 4096 and count <= 32 and body_bytes <= MIB64, "LIMIT_EXCEEDED")
     need(body_bytes % 64 == 0 and (body_bytes == 0) == (count == 0), "WRONG_SIZE")
@@ -182,10 +127,10 @@ def decode(frame: bytes) -> dict[str, Any]:
     reader = Reader(packed)
     control = reader.value(3)
     need(isinstance(control, list) and reader.at == len(packed), "NONCANONICAL")
-    name, rules = MESSAGES[kind]
-    need(fit_all(control, rules), "BAD_FIELD")
+    name = NAMES[kind]
+    need(FIELDS[name](control), "BAD_FIELD")
     need(not any(frame[48 + length : align(48 + length)]), "BAD_PADDING")
-    described = control[-1] if rules[-1] is BODIES else []
+    described = control[-1] if name in WITH_BODIES else []
     sizes = [one[4] for one in described]
     need(len(sizes) == count and sum(map(align, sizes)) == body_bytes, "BAD_DESCRIPTOR")
     bodies, at = [], align(48 + length)

@@ -30,6 +30,7 @@ from dspark_proto import (
 from dspark_proto.bodies import describe
 from dspark_proto.messages import ErrorMessage, Step
 from dspark_proto.registry import BodyKind
+from dspark_proto.rows import checked_arrays, write_records
 
 VOCAB = 1000
 SESSION = 77
@@ -205,3 +206,12 @@ def forged(pair: Pair, **changes: Any) -> memoryview:
     item = replace(pair.item(1), **changes)
     body = describe(BodyKind.TAPS, Dtype.BF16, 1, 24, item.taps, Checksum.XXH3_64)
     return encode_frame(Step((item,), (body,)), Key(item.slot, item.generation, item.round), [item.taps])
+
+
+def write_reply(block, layout, tokens, entries, ids, q, confidences=None):
+    """Fill `block` with a reply as it lies in staging."""
+    ids_view, q_view, columns = checked_arrays(layout, tokens, entries, ids, q, confidences)
+    records, ids_part = block[: layout.ids_offset], block[layout.ids_offset : layout.q_offset]
+    q_part = block[layout.q_offset : layout.total_bytes]
+    ids_part[:], q_part[:] = ids_view, q_view
+    write_records(records, ids_part, q_part, layout, columns)

@@ -34,7 +34,6 @@ from dspark.lab.proof.admission_laws import (
 )
 from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, proposals, verdict_law
 from dspark.sampling.admission import (
-    Drafted,
     EarlyStop,
     FixedBudget,
     FixedDepth,
@@ -47,12 +46,10 @@ from dspark.sampling.admission import (
     admit,
     best_budget,
     expected_tokens,
-    free_depth,
     survivals,
 )
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import Draws, Verdict, verify_match
-from dspark_proto import Lane
 
 from .test_seed_regressions import APPENDIX_A, DRAFT, TARGET, admitted_law, first_token
 
@@ -209,16 +206,9 @@ def test_appendix_a_global_search_is_biased_and_early_stop_is_not() -> None:
 # -- rules that read drafts ------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
-class OnlyTokenZero:
+def free_cut(drafts: Prefix) -> int:
     """Take the draft when it is token 0, go without it otherwise."""
-
-    def depth(self, drafted: Drafted) -> int:
-        return len(drafted.tokens) if drafted.tokens[0] == 0 else 0
-
-
-def free_cut(drafts: Prefix, lane: Lane = Lane.MATCH) -> int:
-    return free_depth(OnlyTokenZero(), Drafted(drafts, (), (), ALONE), lane)
+    return len(drafts) if drafts[0] == 0 else 0
 
 
 @pytest.mark.parametrize("vocab", [2, 3, 4])
@@ -236,21 +226,6 @@ def test_a_free_rule_gives_three_quarters_in_the_ratio_lane_and_a_half_in_the_ma
         for verdict, share in verdict_law(run, grid.coin).items():
             law[(*kept[: verdict.accepted], verdict.token)[0]] += share / vocab
     assert law == [Fraction(1, vocab)] * vocab
-
-
-def test_free_rules_are_refused_in_the_ratio_lane() -> None:
-    with pytest.raises(ValueError, match="ratio"):
-        free_cut((0, 1), Lane.RATIO)
-    assert [free_cut((0, 1), lane) for lane in (Lane.MATCH, Lane.GREEDY)] == [2, 2]
-
-
-@pytest.mark.parametrize(("asked", "given"), [(-3, 0), (1, 1), (9, 2)])
-def test_a_free_rule_cannot_ask_for_more_than_there_is(asked: int, given: int) -> None:
-    class Asks:
-        def depth(self, drafted: Drafted) -> int:
-            return asked
-
-    assert free_depth(Asks(), Drafted((4, 5), (), (), ALONE), Lane.GREEDY) == given
 
 
 # -- two requests ----------------------------------------------------------------------------------------------

@@ -1,23 +1,23 @@
 """`python -m dspark_proto.standard`: exit code 1 when SPEC.md is out of date; `--write` brings it up to date.
 
-`--requirements` prints `conformance/requirements.py` instead. It writes no other file.
+`--requirements` prints `conformance/requirements.json` instead. It writes no other file.
 """
 
 from __future__ import annotations
 
+import json
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 from .document import SPECIFICATION, requirements, written
-from .sentences import requirements_module
 
 
 def main(arguments: Sequence[str], path: Path = SPECIFICATION) -> int:
     """Compare ``path`` with what it should be, or write it."""
     old = path.read_text("utf-8")
     if "--requirements" in arguments:
-        print(requirements_module(requirements(old)), end="")
+        print(json.dumps({rule.anchor: rule.sentence for rule in requirements(old)}, indent=1))
         return 0
     new = written(old)
     if "--write" in arguments:

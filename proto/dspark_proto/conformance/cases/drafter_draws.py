@@ -1,0 +1,105 @@
+"""RNG for drafters, second part: every drafted token is the one that its key draws from its row.
+
+The harness knows seed, choice, generation, round and position, and the counts have travelled, so it repeats each draw.
+Rows of one entry tell nothing, so a case needs some with more. Spec: SPEC.md 10.
+"""
+
+from __future__ import annotations
+
+from ...codec_pipe.dyadic import read_rows
+from ...philox import DrawKey, drawn
+from ...registry import Lane, SupportPolicy
+from ...rows import ReplyLayout
+from ..as_verifier import DrafterUnderTest
+from ..judging import Reply, SlotBook
+from ..record import Family, Role
+from ..verdicts import Unmet
+from .drafter_dense import connect_dense
+
+RNG = Family("RNG", Role.DRAFTER)
+_ROUNDS = 16
+"""A wrong number often draws the right token: the likeliest. So many rounds leave no room for luck."""
+
+
+def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: Reply) -> int:
+    """Draw every token of a reply again. Returns how many rows had a choice. Raises `Unmet` for a wrong token."""
+    item, choices = reply.item, 0
+    layout = ReplyLayout(item.depth, int(book.support), t.facts.compatibility.vocab_size)
+    for index, row in enumerate(read_rows(reply.block, layout)):
+        position = item.anchor_position + 1 + index
+        key = DrawKey(book.seed, position, item.round, item.generation - book.opened, book.choice)
+        right = drawn(row.ids, row.counts, key.uniform())
+        if row.token != right:
+            raise Unmet(
+                f"token {right} at position {position}, which u = {key.uniform()} draws from its row",
+                f"token {row.token}; the key is {key}",
+                actual_frame=reply.frames[0],
+            )
+        choices += sum(count > 0 for count in row.counts) > 1
+    return choices
+
+
+def _connect(t: DrafterUnderTest) -> None:
+    t.hello()
+    _has_rows(t)
+
+
+def _has_rows(t: DrafterUnderTest) -> None:
+    t.require(bool(t.facts.compatibility.lanes & 1 << (Lane.RATIO - 1)), "the ratio lane")
+
+
+def _draw_rounds(t: DrafterUnderTest, slot: int = 0, rounds: int = _ROUNDS) -> None:
+    choices = sum(repeat_draws(t, t.slots[slot], t.round(slot, accept=n % 3)) for n in range(rounds))
+    t.require(choices > 0, "rows of more than one entry")
+
+
+@RNG.case(6, "every token is drawn from its row by its key", "REQ-RNG-4", "another word, shift, domain or position")
+def by_key(t: DrafterUnderTest) -> None:
+    _connect(t)
+    t.open(seed=0x0123_4567_89AB_CDEF, lane=Lane.RATIO)
+    _draw_rounds(t)
+
+
+@RNG.case(7, "the whole seed and the choice are in the key", "REQ-RNG-4", "half a seed, or halves that are swapped")
+def whole_seed(t: DrafterUnderTest) -> None:
+    _connect(t)
+    for seed, choice in ((1, 0), (2**32, 0), (2**64 - 1, 1), (2**63, 255)):
+        t.open(seed=seed, choice=choice, lane=Lane.RATIO)
+        _draw_rounds(t, rounds=6)
+        t.close()
+
+
+@RNG.case(8, "generations are counted from OPEN in the key", "REQ-RNG-1", "resets that are counted instead")
+def generations(t: DrafterUnderTest) -> None:
+    _connect(t)
+    for _ in range(5):
+        t.new_generation()
+    t.open(seed=99, lane=Lane.RATIO)
+    _draw_rounds(t, rounds=4)
+    for skipped in (0, 3):
+        for _ in range(skipped):
+            t.new_generation()
+        t.reset()
+        _draw_rounds(t, rounds=6)
+
+
+@RNG.case(9, "items of one STEP are drawn each by its own key", "REQ-RNG-4", "one key for a whole batch")
+def batch(t: DrafterUnderTest) -> None:
+    _connect(t)
+    t.require(t.terms.max_slots > 1, "two slots")
+    for slot in (0, 1):
+        t.open(slot, seed=1000 + slot, prompt=4 + slot, lane=Lane.RATIO)
+    choices = 0
+    for _ in range(_ROUNDS // 2):
+        items = [t.item(slot) for slot in (0, 1)]
+        t.step(*items)
+        choices += sum(repeat_draws(t, t.slots[reply.item.slot], reply) for reply in t.replies(*items))
+    t.require(choices > 0, "rows of more than one entry")
+
+
+@RNG.case(10, "dense rows are drawn from in the same way", "REQ-RNG-4", "another draw for dense rows")
+def dense(t: DrafterUnderTest) -> None:
+    connect_dense(t)
+    _has_rows(t)
+    t.open(seed=7, support=SupportPolicy.DENSE, lane=Lane.RATIO)
+    _draw_rounds(t, rounds=8)
