@@ -267,7 +267,7 @@ class PoolRig(Rig):
 
     def link_of(self, index: int) -> DraftLink:
         """The link over `wires[index]`."""
-        return next(w.link for w in self.pool._workers if w.link._client is self.wires[index])
+        return next(w.link for w in self.pool._workers if w.link._channel.client is self.wires[index])
 
     def member(self, wire: Wire, drafter: str = "") -> Member:
         """What makes the pool use `wire`; its address is "memory N", N its place among the wires."""
@@ -333,7 +333,7 @@ def build_pool_rig(
 def check_link_idle(link: DraftLink) -> None:
     """No lease, no round, no staging, no slot, and nothing that a link had to survive."""
     assert link.failures == 0, link.last_error
-    assert (link._leases, link._by_wire, link._rounds) == ({}, {}, {})
+    assert (link._slots.leases, link._slots.by_wire, link._rounds.awaited) == ({}, {}, {})
     staging = link._connection.staging
     assert staging is None or all(lease.state.value == "free" for lease in staging.leases)
     if link.up:

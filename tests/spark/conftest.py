@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dspark_spark.drafting import link_state
+from dspark_spark.drafting.link import handshake
 from tests.conftest import TinyPair
 from tests.rig import Parts, Rig, build_rig, load_parts
 
@@ -22,5 +22,5 @@ def rig(parts: Parts) -> Rig:
 @pytest.fixture
 def retry_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A link that was lost comes back in the same turn. Modules that want it for all their tests say so at the top."""
-    monkeypatch.setattr(link_state, "RETRY_S", 0.0)
+    monkeypatch.setattr(handshake, "RETRY_S", 0.0)
     monkeypatch.setattr("dspark_spark.drafting.leases.LOSS_PAUSE_S", 0.0)

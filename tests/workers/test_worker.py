@@ -32,7 +32,8 @@ from dspark_proto import (
 )
 from dspark_proto.transports.base import PeerFrame
 from dspark_spark.drafting.proposals import Proposal, audit_proposal, read_proposal
-from dspark_workers.worker import STALE_NS, STRANGER_NS, Worker
+from dspark_workers.leases import STALE_NS
+from dspark_workers.worker import STRANGER_NS, Worker
 from tests.conftest import TinyPair
 from tests.rig import Parts, load_parts
 

@@ -12,11 +12,9 @@ worker: what it cannot do it refuses, and counts. A worker that drains finishes 
 
 from __future__ import annotations
 
-import sys
 import time
 import traceback
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
 from functools import singledispatchmethod
 from typing import Any
 
@@ -45,55 +43,15 @@ from dspark_proto import (
 from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
 from dspark_workers.chain import DraftPolicy, MarkovChain, Proposal
 from dspark_workers.drafter import Drafter
-from dspark_workers.history import TokenHistory
-from dspark_workers.slots import ContextFullError, DraftSlots
+from dspark_workers.leases import Lease, Leases, Peer
+from dspark_workers.report import WorkerCounters, log
+from dspark_workers.slots import DraftSlots
 
 Block = tuple[Any, Any]
 """Base logits and hidden rows of one request, in the drafter's own arrays."""
 MICRO = 1_000_000
 STRANGER_NS = 60_000_000_000
 """A peer that holds no accepted connection is forgotten after this time without a frame."""
-STALE_NS = 5_000_000_000
-"""A verifier silent for this long (it pings every second) loses its state slots when another one needs them."""
-
-
-@dataclass(slots=True)
-class Lease:
-    """What a live wire slot maps to: how its request drafts, its text, and the state slot that it owns, if it has one.
-
-    history: the committed tokens, None when copying is off. drafted: position of the first draft of the last round, and
-    its drafts. Without a state slot (none was free, or the context outgrew it) steps are refused; RESET tries again.
-    """
-
-    policy: DraftPolicy
-    seed: int
-    choice: int
-    history: TokenHistory | None = None
-    state_slot: int | None = None
-    drafted: tuple[int, list[int]] = (0, [])
-
-
-@dataclass(slots=True)
-class Peer:
-    """One verifier: its connection, its leases by wire slot, and when it was heard last."""
-
-    name: bytes
-    connection: DrafterConnection
-    heard_ns: int
-    leases: dict[int, Lease] = field(default_factory=dict)
-
-
-@dataclass(slots=True)
-class WorkerCounters:
-    """Totals since start; `draft_ns` is time inside drafting, link excluded."""
-
-    rounds: int = 0
-    drafted_tokens: int = 0
-    context_rows: int = 0
-    draft_ns: int = 0
-    failed_steps: int = 0
-    stolen_slots: int = 0
-    unsent_messages: int = 0
 
 
 class Worker:
@@ -115,9 +73,8 @@ class Worker:
         self.peers: dict[bytes, Peer] = {}
         self._state = DraftSlots(network, slots, length)
         self._chain = MarkovChain(network, draft_ids)
-        self._copy = copy
         self._network = network
-        self._free = list(range(slots))
+        self._leases = Leases(self._state, self.peers, self.counters, copy)
         self._pending: list[tuple[Peer, StepItem]] = []
         self._started_ns = 0
         self._draining = False
@@ -134,7 +91,7 @@ class Worker:
     @property
     def free_slots(self) -> int:
         """State slots that no request holds."""
-        return len(self._free)
+        return len(self._leases.free)
 
     def receive(self, arrivals: Iterable[PeerFrame], now_ns: int) -> None:
         """Feed frames; steps wait until `draft_pending`."""
@@ -145,7 +102,7 @@ class Worker:
                 self.peers[arrival.peer] = peer
             peer.heard_ns = now_ns
             # All verifiers' slots count: each of them compares workers by it, and sees only its own leases.
-            peer.connection.load_permille = 1000 * (self._state.slots - len(self._free)) // self._state.slots
+            peer.connection.load_permille = 1000 * (self._state.slots - len(self._leases.free)) // self._state.slots
             for event in peer.connection.receive(arrival.frame, now_ns):
                 self._on(event, peer, now_ns)
             self._send(peer, peer.connection.frames_to_send())
@@ -158,7 +115,7 @@ class Worker:
             self._send(peer, peer.connection.frames_to_send())
             accepted = peer.connection.state in (DrafterState.ACTIVE, DrafterState.DRAINING)
             if not accepted and now_ns - peer.heard_ns >= STRANGER_NS:
-                self._forget(peer)
+                self._leases.forget(peer)
 
     def draft_pending(self) -> None:
         """Draft every step that has arrived, as one batch, and queue the replies."""
@@ -171,7 +128,7 @@ class Worker:
         Whoever empties it then has large replies travel while the rest of them, and other steps' drafts, are made.
         """
         pending, self._pending = self._pending, []
-        live = [(p, i, s) for p, i in pending if (s := self._state_slot(p, i.slot)) is not None]
+        live = [(p, i, s) for p, i in pending if (s := self._leases.state_slot(p, i.slot)) is not None]
         if not live:
             return
         try:
@@ -235,7 +192,7 @@ class Worker:
 
     def _fail(self, peer: Peer, item: StepItem) -> None:
         """Refuse a step because of the exception at hand."""
-        _log(f"slot {item.slot} round {item.round}:\n{traceback.format_exc()}")
+        log(f"slot {item.slot} round {item.round}:\n{traceback.format_exc()}")
         self._refuse(peer, item)
 
     def _refuse(self, peer: Peer, item: StepItem) -> None:
@@ -295,25 +252,25 @@ class Worker:
 
     @_on.register
     def _(self, event: HelloReceived, peer: Peer, now_ns: int) -> None:
-        self._release_all(peer)
+        self._leases.release_all(peer)
         if self._draining:
             self._send(peer, [peer.connection.reject(ErrorCode.DRAINING)])
         elif event.code is None:
             self._send(peer, [peer.connection.accept(now_ns)])
         else:
-            _log(f"refused a verifier: {event.code.counter}: {event.mismatch}")
+            log(f"refused a verifier: {event.code.counter}: {event.mismatch}")
             self._send(peer, [peer.connection.reject()])
 
     @_on.register
     def _(self, event: SlotOpened, peer: Peer, now_ns: int) -> None:
-        self._release(peer, event.slot)
+        self._leases.release(peer, event.slot)
         policy = DraftPolicy(event.draft_temperature_micro / MICRO, int(event.support), event.lane)
         peer.leases[event.slot] = Lease(policy, event.seed, event.choice)
-        self._place(peer, event.slot, event.context_start, now_ns)
+        self._leases.place(peer, event.slot, event.context_start, now_ns)
 
     @_on.register
     def _(self, event: SlotReset, peer: Peer, now_ns: int) -> None:
-        self._place(peer, event.slot, event.context_start, now_ns)
+        self._leases.place(peer, event.slot, event.context_start, now_ns)
 
     @_on.register
     def _(self, event: ContextArrived, peer: Peer, now_ns: int) -> None:
@@ -321,14 +278,14 @@ class Worker:
         lease = peer.leases.get(event.slot)
         if lease is not None and lease.history is not None and event.token_ids is not None:
             lease.history.record(event.first_position, np.frombuffer(event.token_ids, dtype="<i4").tolist())
-        self._extend(peer, event.slot, event.first_position, event.rows, event.taps)
+        self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps)
 
     @_on.register
     def _(self, event: StepArrived, peer: Peer, now_ns: int) -> None:
         if not self._pending:
             self._started_ns = time.perf_counter_ns()
         for item in event.items:
-            if self._extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps):
+            if self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps):
                 self._pending.append((peer, item))
             else:
                 self._refuse(peer, item)
@@ -337,87 +294,16 @@ class Worker:
     def _(self, event: SlotCancelled, peer: Peer, now_ns: int) -> None:
         # The slot stays leased and may be reset; its state is free for others until then.
         if event.slot in peer.leases:
-            self._vacate(peer.leases[event.slot])
+            self._leases.vacate(peer.leases[event.slot])
 
     @_on.register
     def _(self, event: SlotClosed, peer: Peer, now_ns: int) -> None:
-        self._release(peer, event.slot)
+        self._leases.release(peer, event.slot)
 
     @_on.register
     def _(self, event: PeerSilent, peer: Peer, now_ns: int) -> None:
         # A verifier that comes back is a new connection with a new name; this one's leases are free again.
-        self._forget(peer)
-
-    # -- state slots -------------------------------------------------------------------------------------------
-
-    def _state_slot(self, peer: Peer, slot: int) -> int | None:
-        lease = peer.leases.get(slot)
-        return None if lease is None else lease.state_slot
-
-    def _place(self, peer: Peer, slot: int, context_start: int, now_ns: int) -> None:
-        """Give the lease an empty state slot, if there is one; else its steps are refused until the next RESET."""
-        lease = peer.leases.get(slot)
-        if lease is None:
-            return
-        lease.history, lease.drafted = TokenHistory() if self._copy else None, (0, [])
-        if context_start:
-            lease.history = None  # it would be as long as the positions that are missing
-            self._vacate(lease)  # a context that does not start at 0 is beyond this worker: it keeps whole contexts
-            return
-        if lease.state_slot is None:
-            if not self._free:
-                self._steal(now_ns)
-            lease.state_slot = self._free.pop() if self._free else None
-        if lease.state_slot is not None:
-            self._state.open(lease.state_slot)
-
-    def _steal(self, now_ns: int) -> None:
-        """Take the state slots of the verifier that has been silent longest; it can RESET if it ever comes back."""
-        holders = [p for p in self.peers.values() if any(x.state_slot is not None for x in p.leases.values())]
-        victim = min(holders, key=lambda p: p.heard_ns, default=None)
-        if victim is None or now_ns - victim.heard_ns < STALE_NS:
-            return
-        for lease in victim.leases.values():
-            self.counters.stolen_slots += lease.state_slot is not None
-            self._vacate(lease)
-
-    def _extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer) -> bool:
-        """Append context rows; a slot that cannot take them is given up (its steps are refused until RESET)."""
-        lease = peer.leases.get(slot)
-        if lease is None or lease.state_slot is None:
-            return False
-        if rows == 0:
-            return True
-        try:
-            values = np.frombuffer(taps, dtype="<u2").reshape(rows, -1)
-            self._state.extend(lease.state_slot, first, values)
-        except ContextFullError as error:
-            _log(str(error))
-        except Exception:  # see the invariants: a failing request costs itself only
-            _log(f"context of slot {slot}:\n{traceback.format_exc()}")
-        else:
-            self.counters.context_rows += rows
-            return True
-        self._vacate(lease)
-        return False
-
-    def _vacate(self, lease: Lease) -> None:
-        if lease.state_slot is not None:
-            self._free.append(lease.state_slot)
-            lease.state_slot = None
-
-    def _release(self, peer: Peer, slot: int) -> None:
-        lease = peer.leases.pop(slot, None)
-        if lease is not None:
-            self._vacate(lease)
-
-    def _release_all(self, peer: Peer) -> None:
-        for slot in list(peer.leases):
-            self._release(peer, slot)
-
-    def _forget(self, peer: Peer) -> None:
-        self._release_all(peer)
-        self.peers.pop(peer.name, None)
+        self._leases.forget(peer)
 
 
 def _tell(lease: Lease, item: StepItem) -> None:
@@ -428,8 +314,3 @@ def _tell(lease: Lease, item: StepItem) -> None:
         first, drafts = lease.drafted
         lease.history.record(first, drafts[: item.accepted_count])
     lease.history.record(item.anchor_position, [item.anchor_token])
-
-
-def _log(text: str) -> None:
-    """Standard error: standard output belongs to whoever runs the worker."""
-    print(f"dspark worker: {text}", file=sys.stderr, flush=True)

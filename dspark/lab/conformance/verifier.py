@@ -122,7 +122,7 @@ class Requests:
         """Staging blocks that no round under way owns."""
         staging = self.link._connection.staging
         taken = 0 if staging is None else sum(lease.state.value != "free" for lease in staging.leases)
-        return {"blocks": taken - len(self.link._rounds)}
+        return {"blocks": taken - len(self.link._rounds.awaited)}
 
     def _begin(self, slot: int, sort: int) -> _Request:
         self._sessions += 1

@@ -207,9 +207,9 @@ def _leak_at_close() -> list[Change]:
 
 def _unsent_close() -> list[Change]:
     def release(self: DraftLink, lease: Any) -> None:
-        self._leases.pop(lease.slot, None)
-        self._forget(lease.slot)
-        self._vacate(lease)
+        self._slots.leases.pop(lease.slot, None)
+        self._rounds.forget(lease.slot)
+        self._slots._vacate(lease)
 
     return [(DraftLink, "release", release)]
 

@@ -34,10 +34,9 @@ from dspark.lab.sim.watch import ModelWatch
 from dspark.lab.sim.worker import ToyWorker
 from dspark_proto import Compatibility, Dtype, HelloParameters, LeaseState, MessageType, SlotState, SupportPolicy
 from dspark_proto.limits import SILENT_HEARTBEATS
-from dspark_spark.drafting.draft_link import QUARANTINE_MAX_S
 from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
-from dspark_spark.drafting.link_state import RETRY_MAX_S
+from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
 from dspark_spark.drafting.pool_members import REST_MAX_S, Member
 from dspark_spark.ranks.agreement import Decision, RankMessage
 

@@ -34,8 +34,9 @@ from collections.abc import Callable, Sequence
 
 from dspark.sampling.philox import Keys
 from dspark_proto import ProposalReady
-from dspark_spark.drafting.draft_link import PROBE_MS, DraftLink
+from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerStatus
+from dspark_spark.drafting.link.liveness import PROBE_MS
 from dspark_spark.drafting.pool_members import Member, PoolWorker, Seat
 
 SLICE_MS = 2

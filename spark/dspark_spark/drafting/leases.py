@@ -59,6 +59,16 @@ class DraftLease:
     asked_ns: int | None = None
     lost_ns: int | None = None
 
+    def open_slot(self) -> int:
+        """`wire` of a lease that is open."""
+        assert self.wire is not None
+        return self.wire
+
+    def raw_taps(self, first: int) -> memoryview | bytes:
+        """The bytes of the known taps from position `first` on, without a copy."""
+        rows = self.taps[first : self.known]
+        return rows.data.cast("B") if len(rows) else b""
+
     def worker_lost(self, now: int) -> None:
         """Its worker is gone: from here, or from the round that was not answered, until the next proposal."""
         if self.lost_ns is None:

@@ -12,6 +12,9 @@ from dspark_proto import conformance as harness
 from dspark_proto.conformance import Behaviour, CaseResult, Closure, Residue, Role
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftLease, DraftRequest
+from dspark_spark.drafting.link.handshake import Handshake
+from dspark_spark.drafting.link.rounds import Rounds
+from dspark_spark.drafting.link.slot_table import SlotTable
 from dspark_spark.drafting.proposals import Proposal, read_proposal
 
 PARTS = VerifierParts(DraftLink, DraftLease, DraftRequest, read_proposal)
@@ -95,32 +98,32 @@ def test_a_block_that_is_never_released_is_found() -> None:
 
 
 def test_a_link_that_does_not_reset_a_lost_generation_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DraftLink, "_renew", lambda self, lease: None)
+    monkeypatch.setattr(SlotTable, "_renew", lambda self, lease: None)
     assert failed(run("DSP2-TMO-100")) == ["DSP2-TMO-100"]
 
 
 def test_a_link_that_commits_every_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = DraftLink._item
+    honest = Rounds._item
 
-    def committing(self: DraftLink, request: DraftRequest) -> Any:
+    def committing(self: Rounds, request: DraftRequest) -> Any:
         item = honest(self, request)
         return replace(item, accepted_count=0) if request.round > 1 else item
 
-    monkeypatch.setattr(DraftLink, "_item", committing)
+    monkeypatch.setattr(Rounds, "_item", committing)
     assert failed(run("DSP2-CMT-100")) == ["DSP2-CMT-100"]
 
 
 def test_a_link_that_stays_with_version_1_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = DraftLink._say_hello
+    honest = Handshake.say_hello
 
-    def stubborn(self: DraftLink, now: int) -> None:
+    def stubborn(self: Handshake, now: int) -> None:
         self._version = 1
         honest(self, now)
 
-    monkeypatch.setattr(DraftLink, "_say_hello", stubborn)
+    monkeypatch.setattr(Handshake, "say_hello", stubborn)
     assert failed(run("DSP2-VER-118")) == ["DSP2-VER-118"]
 
 
 def test_a_link_that_raises_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DraftLink, "_take", lambda self, event: 1 // 0)
+    monkeypatch.setattr(Rounds, "take", lambda self, event: 1 // 0)
     assert failed(run("DSP2-ROW-300")) == ["DSP2-ROW-300"]

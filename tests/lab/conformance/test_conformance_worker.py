@@ -25,7 +25,7 @@ def test_the_worker_passes_every_case(testee: harness.Testee) -> None:
 
 
 def test_a_worker_that_takes_cancel_for_close_is_found(testee: harness.Testee, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Worker, "_place", lambda *arguments: None)  # RESET finds nothing to renew
+    monkeypatch.setattr("dspark_workers.leases.Leases.place", lambda *_: None)  # RESET finds nothing to renew
     results = harness.run(testee, harness.select(harness.Role.DRAFTER, ("DSP2-GEN-010",)))
     assert [r.case.id for r in results if not r.good] == ["DSP2-GEN-010"]
 

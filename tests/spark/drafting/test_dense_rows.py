@@ -30,13 +30,13 @@ def rig_of(parts: Parts, support: int, *, offered: bool = True) -> Rig:
 def supports(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> set[int]:
     """Support of every proposal that the engine takes, as it goes on."""
     seen: set[int] = set()
-    take = rig.link._take
+    take = rig.link._rounds.take
 
-    def note(event: ProposalReady) -> None:
+    def note(event: ProposalReady) -> bool:
         seen.add(event.support)
-        take(event)
+        return take(event)
 
-    monkeypatch.setattr(rig.link, "_take", note)
+    monkeypatch.setattr(rig.link._rounds, "take", note)
     return seen
 
 
@@ -122,7 +122,7 @@ def test_where_the_worker_does_not_offer_them_requests_stay_target_only(parts: P
 
 
 def test_a_reconnect_keeps_dense_rows(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_spark.drafting.link_state.RETRY_S", 0.0)
+    monkeypatch.setattr("dspark_spark.drafting.link.handshake.RETRY_S", 0.0)
     rig = rig_of(parts, 0)
     seen = supports(rig, monkeypatch)
     reader = rig.ask(PROMPT, **HOT)
@@ -139,7 +139,7 @@ def test_a_lease_may_ask_for_dense_rows(parts: Parts) -> None:
     rig = rig_of(parts, 0)
     rig.ask(PROMPT, **HOT)
     rig.turns(2)
-    leases: list[DraftLease] = list(rig.link._leases.values())
+    leases: list[DraftLease] = list(rig.link._slots.leases.values())
     assert [lease.support for lease in leases] == [0]
     assert leases[0].open
     rig.engine.stop()

@@ -43,13 +43,13 @@ def test_resets_reconnects_and_repeated_steps_are_audited_under_the_right_key(ri
     for fault in (None, "reset", "reset", "reopen", None, "reconnect", "reset", None, "repeat"):
         rig.turns(4)
         if fault == "reset":
-            rig.link._lose(0)
+            rig.link._slots.lose(0)
         elif fault == "reopen":
-            rig.link._leases[0].losses = 2
-            rig.link._lose(0)
+            rig.link._slots.leases[0].losses = 2
+            rig.link._slots.lose(0)
         elif fault == "reconnect":
             rig.wire.replace_worker(rig.parts.worker(step_deadline_ms=600_000))
-            rig.link._down("test")
+            rig.link._events.down("test")
         elif fault == "repeat":
             rig.wire.up = lambda frame: [frame, frame]
     rig.finish(reader)

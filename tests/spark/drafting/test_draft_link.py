@@ -12,9 +12,9 @@ import pytest
 
 from dspark.sampling import dyadic
 from dspark_proto import ErrorCode, LocalProtocolError, MessageType, SlotState
-from dspark_spark.drafting import link_state
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
+from dspark_spark.drafting.link import handshake
 from dspark_spark.engine.engine import EngineSettings
 from tests.rig import Parts, Reader, Rig, build_rig, type_of
 
@@ -87,9 +87,9 @@ def test_a_worker_that_comes_late_is_found_and_seeded(rig: Rig, undisturbed: lis
 
 
 def test_hello_is_repeated_ever_more_rarely(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_state, "RETRY_S", 0.5)
+    monkeypatch.setattr(handshake, "RETRY_S", 0.5)
     now = 1_000_000_000_000
-    monkeypatch.setattr(rig.link, "_now_ns", lambda: now)
+    monkeypatch.setattr(rig.link._channel, "now_ns", lambda: now)
     rig.wire.up = drop
     sent = []
     for tick in range(100):
@@ -189,7 +189,7 @@ def test_a_worker_that_stays_late_is_asked_less_and_less(
 def test_pauses_double_and_are_bounded(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dspark_spark.drafting.leases.LOSS_PAUSE_S", 0.2)
     start(rig)
-    lease = rig.link._leases[0]
+    lease = rig.link._slots.leases[0]
     pauses = []
     for losses in (0, 1, 2, 3, 4, 5, 6, 60):
         lease.losses = losses
@@ -326,11 +326,11 @@ def test_a_slot_failure_between_rounds_does_not_carry_the_old_commit_over(
 ) -> None:
     """After RESET the worker knows no round, so the outcome of the last one must not travel with the next STEP."""
     reader = start(rig)
-    lease = rig.link._leases[0]
+    lease = rig.link._slots.leases[0]
     assert lease.replied
     slot = rig.link._connection._slots[0]
     for event in rig.link._connection._slots.fail_idle(slot, ErrorCode.DRAFT_FAILED):
-        rig.link._on(event)
+        rig.link._events._on(event)
     assert slot.state is SlotState.DORMANT
     rig.finish(reader)
     assert reader.ids == undisturbed
@@ -392,7 +392,7 @@ def test_a_lost_slot_can_be_released(parts: Parts, monkeypatch: pytest.MonkeyPat
     start(rig, name="gone")
     rig.wire.frozen = True
     rig.turns(3)
-    assert rig.link._leases[0].lost
+    assert rig.link._slots.leases[0].lost
     rig.engine.cancel("gone")
     rig.turns(1)
     rig.wire.thaw()
@@ -489,7 +489,7 @@ def test_more_engine_slots_than_the_worker_has(parts: Parts) -> None:
     assert not any(d.from_draft[0] for r in readers[2:] for d in r.deltas)
     waited = rig.labelled("target_only_steps_total")["no_lease"]
     rig.turns(2)
-    assert {lease.slot: lease.wire for lease in rig.link._leases.values()} == {2: 0, 3: 1}
+    assert {lease.slot: lease.wire for lease in rig.link._slots.leases.values()} == {2: 0, 3: 1}
     rig.finish(*readers)
     assert all(r.last.stats.accepted > 0 for r in readers)
     assert rig.labelled("target_only_steps_total")["no_lease"] <= waited + 2
@@ -544,8 +544,8 @@ def test_a_draining_worker_gets_its_slots_back_and_its_successor_is_found(
     rig.turns(1)
     assert rig.wire.sent.count(MessageType.HELLO) == hellos  # not asked while it leaves
     rig.wire.replace_worker(rig.parts.worker(step_deadline_ms=600_000))
-    assert rig.link._next_hello_ns > time.monotonic_ns()
-    rig.link._next_hello_ns = 0  # its deadline has passed
+    assert rig.link._handshake.next_hello_ns > time.monotonic_ns()
+    rig.link._handshake.next_hello_ns = 0  # its deadline has passed
     rig.finish(reader)
     assert reader.ids == undisturbed
     assert rig.link.reconnects == 1
@@ -569,15 +569,15 @@ def test_a_lost_close_does_not_poison_the_slot(rig: Rig, undisturbed: list[int])
 
 def test_a_reply_that_is_read_late_accuses_the_process_that_made_it(rig: Rig) -> None:
     reader = start(rig)
-    (lease,) = rig.link._leases.values()
-    accused = rig.link._epoch()
+    (lease,) = rig.link._slots.leases.values()
+    accused = rig.link._channel.epoch()
     rig.wire.replace_worker(rig.parts.worker(step_deadline_ms=600_000))
-    rig.link._down("test")
+    rig.link._events.down("test")
     while not rig.link.up:
         rig.link.pump()
     rig.link.invalid(lease, "a row that came before")
     assert rig.link.up
-    assert rig.link._quarantine == {accused} != {rig.link._epoch()}
+    assert rig.link._handshake.quarantine == {accused} != {rig.link._channel.epoch()}
     assert rig.link.discards == {"invalid_row": 1}
     rig.finish(reader)
     rig.check_idle()

@@ -52,7 +52,7 @@ def test_shares_follow_capacity(parts: Parts) -> None:
     rig = build_pool_rig(parts, workers, settings=settings)
     readers = start(rig, 8, max_tokens=20)
     assert rig.leases() == [2, 6]
-    assert {lease.wire for lease in rig.link_of(0)._leases.values()} == {0, 1}  # none is lost to engine slot numbers
+    assert {lease.wire for lease in rig.link_of(0)._slots.leases.values()} == {0, 1}  # not the engine's slot numbers
     rig.finish(*readers)
     assert all(reader.last.stats.accepted > 0 for reader in readers)
     rig.check_idle()
@@ -61,12 +61,12 @@ def test_shares_follow_capacity(parts: Parts) -> None:
 def test_what_other_verifiers_hold_counts(parts: Parts) -> None:
     """PONG says how full a worker is; a worker that another Spark group fills is taken last."""
     rig = build_pool_rig(parts, heartbeat_ms=60_000)
-    rig.wires[0].worker._free = [0]  # others hold three of its four slots
+    rig.wires[0].worker._leases.free = [0]  # others hold three of its four slots
     links = [rig.link_of(0), rig.link_of(1)]
 
     def ping() -> list[float]:
         for link in links:
-            link._tell(link._connection.ping, time.monotonic_ns())
+            link._channel.tell(link._connection.ping, time.monotonic_ns())
         rig.turns(1)
         return [link.others_load for link in links]
 
@@ -74,7 +74,7 @@ def test_what_other_verifiers_hold_counts(parts: Parts) -> None:
     readers = start(rig, 3, max_tokens=20)
     assert rig.leases() == [0, 3]
     assert ping() == [0.75, 0.0]  # the pool's own leases are not others'
-    rig.wires[0].worker._free = [0, 1, 2, 3]
+    rig.wires[0].worker._leases.free = [0, 1, 2, 3]
     rig.finish(*readers)
     rig.check_idle()
 
@@ -441,7 +441,7 @@ def test_a_quarantined_process_is_not_believed_at_another_address(
 def test_a_liar_that_is_restarted_again_and_again_is_asked_ever_more_rarely(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dspark_spark.drafting.link_state.RETRY_S", 0.5)
+    monkeypatch.setattr("dspark_spark.drafting.link.handshake.RETRY_S", 0.5)
     rig = build_pool_rig(parts, 1)
     link = rig.link_of(0)
     start(rig, 1)
@@ -451,7 +451,7 @@ def test_a_liar_that_is_restarted_again_and_again_is_asked_ever_more_rarely(
         link.up = True
         link.invalid(lease, "planted")
         link.invalid(lease, "planted")  # another row of the same round: the same lie
-        pauses.append(round((link._next_hello_ns - time.monotonic_ns()) / 1e9))
+        pauses.append(round((link._handshake.next_hello_ns - time.monotonic_ns()) / 1e9))
     assert pauses == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 

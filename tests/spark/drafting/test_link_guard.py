@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from dspark_spark.drafting.link_guard import Reopening
+from dspark_spark.drafting.link.guard import Reopening
 from tests.pool_helpers import TOKENS, check_text, prompts, start
 from tests.rig import Parts, Wire, build_pool_rig, build_rig
 

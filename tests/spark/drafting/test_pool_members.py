@@ -152,8 +152,8 @@ def test_no_draw_is_repeated_under_a_used_key_whatever_workers_take_part(
             kill(wire)
         elif fault % 4 == 2:
             for link in (rig.link_of(0), rig.link_of(1)):
-                for lease in link._leases.values():
-                    link._lose(lease.wire or 0)
+                for lease in link._slots.leases.values():
+                    link._slots.lose(lease.wire or 0)
         else:
             rig.wires[0].connected = rig.wires[1].connected = True
     for wire in rig.wires:
@@ -255,7 +255,7 @@ def test_commits_that_are_lost_doubled_or_overtaken_by_a_reset_change_no_text(
     elif change == "twice":
         wire.up = lambda frame: [frame, frame]
     else:
-        rig.link_of(0)._lose(0)
+        rig.link_of(0)._slots.lose(0)
     rig.turns(1)
     wire.up = lambda frame: [frame]
     at = marks(readers)

@@ -42,7 +42,7 @@ def test_the_worker_knows_the_whole_text(rig: Rig, monkeypatch: pytest.MonkeyPat
 
 
 def test_without_copying_the_worker_keeps_no_text(rig: Rig) -> None:
-    rig.wire.worker._copy = False
+    rig.wire.worker._leases.copy = False
     rig.ask(PROMPT)
     rig.turns(4)
     leases = list(rig.wire.worker.peers[rig.wire.peer].leases.values())

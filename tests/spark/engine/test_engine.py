@@ -199,11 +199,11 @@ def test_no_random_number_is_drawn_twice(rig: Rig, monkeypatch: pytest.MonkeyPat
     for fault in (None, "reset", None, "reconnect", None, "reset"):
         rig.turns(5)
         if fault == "reset":
-            rig.link._lose(0)
+            rig.link._slots.lose(0)
         elif fault == "reconnect":
             rig.wire.replace_worker(rig.parts.worker())
-            rig.link._down("test")
-            rig.link._next_hello_ns = 0
+            rig.link._events.down("test")
+            rig.link._handshake.next_hello_ns = 0
     rig.finish(reader)
     generations = {key[0].generation for key in drawn if key[1] is Domain.PROPOSAL}  # type: ignore[attr-defined]
     assert generations == {0, 1}

@@ -207,10 +207,10 @@ def test_neighbours_in_the_batch_do_not_change_the_text(rig: Rig, parts: Parts) 
 def faults(rig: Rig) -> Iterator[None]:
     """One fault after the other, for as long as somebody asks."""
     while True:
-        rig.link._lose(0)
+        rig.link._slots.lose(0)
         yield
         rig.wire.replace_worker(rig.parts.worker(step_deadline_ms=600_000))
-        rig.link._down("test")
+        rig.link._events.down("test")
         yield
         rig.wire.down = _lose_completions
         yield

@@ -186,7 +186,7 @@ def test_cancel_with_drafts_under_way_and_the_slot_in_use_again(rig: Rig, parts:
     readers = [rig.ask(PROMPT[i:], max_tokens=60, name=f"n{i}") for i in range(4)]
     rig.turns(4)
     waiting = rig.engine.core.rounds.under_way[0].batch.decoding[0][0]
-    assert waiting.slot in rig.link._rounds
+    assert waiting.slot in rig.link._rounds.awaited
     rig.engine.cancel(waiting.request.request_id)
     other = rig.ask([9, 8, 7], max_tokens=20)
     rig.engine.turn()
@@ -232,12 +232,12 @@ def test_a_worker_that_dies_with_both_groups_asked(rig: Rig, parts: Parts) -> No
     lost = sum(sizes(rig))
     before = [len(r.deltas) for r in readers]
     rig.wire.replace_worker(rig.parts.worker())
-    rig.link._down("test")
+    rig.link._events.down("test")
     rig.turns(3)
     assert all(len(r.deltas) - b >= 1 for r, b in zip(readers, before, strict=True))
     assert lost == 2
     drafted = [r.last.stats.drafted if r.finish else 0 for r in readers]
-    rig.link._next_hello_ns = 0
+    rig.link._handshake.next_hello_ns = 0
     rig.finish(*readers)
     assert all(r.last.stats.drafted > d for r, d in zip(readers, drafted, strict=True))
     assert rig.link.reconnects == 1
@@ -252,7 +252,7 @@ def test_replies_that_came_before_the_link_went_down_count(rig: Rig) -> None:
     rig.turns(4)
     rig.link.pump()
     assert len(rig.engine.core.rounds.under_way[0].replies.ready) == 2  # type: ignore[union-attr]
-    rig.link._down("test")
+    rig.link._events.down("test")
     before = rig.total("spec_decode_num_verified_tokens_total")
     rig.engine.turn()
     assert rig.total("spec_decode_num_verified_tokens_total") > before
@@ -340,7 +340,7 @@ def test_stop_with_a_round_under_way(rig: Rig) -> None:
     staging = rig.link._connection.staging
     assert staging is not None
     assert all(lease.state.value == "free" for lease in staging.leases)
-    assert rig.link._rounds == {}
+    assert rig.link._rounds.awaited == {}
     assert rig.total("spec_decode_num_drafts_total") == sum(r.last.stats.rounds for r in readers) + 2
 
 

@@ -1,0 +1,88 @@
+"""A link's connection and the transport under it: every frame to the worker leaves here.
+
+Invariant: a frame that the connection has booked is sent, or the link goes down, so the ledgers of the two sides never
+differ unnoticed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from dspark_proto import (
+    LocalProtocolError,
+    VerifierConnection,
+)
+from dspark_proto.transports.base import ClientTransport
+from dspark_spark.drafting.link.guard import Reopening
+
+
+class Channel:
+    """`up` while the worker's ACCEPT holds. `down(cause)` ends the whole link; `connect` opens another transport."""
+
+    def __init__(
+        self,
+        address: str,
+        connection: VerifierConnection,
+        client: ClientTransport,
+        connect: Callable[[], ClientTransport],
+        now_ns: Callable[[], int],
+        down: Callable[[str], None],
+    ) -> None:
+        self.address = address
+        self.connection = connection
+        self.now_ns = now_ns
+        self.down = down
+        self.up = False
+        self.last_error: str | None = None
+        self._connect = connect
+        self._use(client)
+
+    def send(self, frames: Sequence[memoryview]) -> bool:
+        """Send, or go down: what a slot was told must have left, or the two ledgers would differ."""
+        if self.up and self.client.send(frames):
+            return True
+        self.down("send_failed")
+        return False
+
+    def tell(self, make: Callable[..., memoryview], *arguments: object) -> bool:
+        """Build a frame and send it; False, and down, when either fails."""
+        try:
+            frame = make(*arguments)
+        except LocalProtocolError as error:
+            return self.refused(error)
+        return self.send([frame])
+
+    def refused(self, error: LocalProtocolError) -> bool:
+        """Our own side refused a frame: the two ledgers differ, which calls for a fresh start and not a dead engine."""
+        self.last_error = f"the link started over: {error}"
+        self.down("refused_locally")
+        return False
+
+    def epoch(self) -> int | None:
+        """The worker process that accepted last."""
+        negotiated = self.connection.negotiated
+        return None if negotiated is None else negotiated.peer_epoch
+
+    def trouble(self) -> str | None:
+        """Why there is no connection, where the transport knows."""
+        trouble: str | None = getattr(self.client, "trouble", None)
+        return trouble and f"no connection to {self.address}: {trouble}"
+
+    def give_up_client(self, pause_s: float) -> None:
+        """Close a transport that is not to be trusted any more, and have another one opened after a pause."""
+        if isinstance(self.client, Reopening):
+            return
+        with suppress(Exception):  # it may be what has failed
+            self.client.close()
+        self._use(Reopening(self._connect, pause_s))
+
+    def take_client(self) -> None:
+        """Use the transport that has been opened meanwhile, if one has."""
+        opened = self.client.taken() if isinstance(self.client, Reopening) else None
+        if opened is not None:
+            self._use(opened)
+
+    def _use(self, client: ClientTransport) -> None:
+        client.place = self.connection.place
+        self.client: ClientTransport = client

@@ -1,0 +1,82 @@
+"""Sends the context of a link's leases as far as the worker's credit goes, and notices when credit stays away.
+
+The credit of a CONTEXT frame that was lost never comes back, so a link that is granted too little for too long starts
+over. The worker may only be slow, so the same process gets twice the time after each new start.
+"""
+
+from __future__ import annotations
+
+from array import array
+
+from dspark_proto import (
+    LocalProtocolError,
+)
+from dspark_proto.limits import NANOSECONDS_PER_MS, SILENT_HEARTBEATS
+from dspark_spark.drafting.leases import DraftLease
+from dspark_spark.drafting.link.channel import Channel
+
+
+class ContextCredit:
+    """Watches the credit; the connection counts it."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self.starvations = 0  # new starts for lack of credit, with this worker process
+        self._starved_ns: int | None = None  # since when there has been too little
+        self._granted = 0  # rows granted since then
+        self._starves = False
+
+    def reset(self) -> None:
+        """The connection has ended, and its lack of credit with it."""
+        self._starved_ns, self._starves = None, False
+
+    def granted(self, rows: int) -> None:
+        """The worker has raised its limit by `rows`."""
+        self._granted += rows
+
+    def check(self) -> None:
+        """End the link if it has waited too long for credit."""
+        if self._starves:
+            self.starvations += 1
+            self._channel.down("no_credit")
+
+    def feed(self, lease: DraftLease) -> None:
+        """Send all rows that the worker lacks, if it holds the lease."""
+        if self._channel.up and lease.open and not lease.lost:
+            self.send(lease, keep=0)
+
+    def send(self, lease: DraftLease, keep: int) -> bool:
+        """Send all but the last `keep` rows as CONTEXT; True when at most `keep` rows are left for the STEP."""
+        wire = lease.open_slot()
+        end = self._channel.connection.context_end(wire)
+        while lease.known - end > keep:
+            ids = array("i", lease.tokens[end : lease.known])
+            try:
+                sent = self._channel.connection.context(
+                    wire, end, len(ids), lease.raw_taps(end), memoryview(ids).cast("B")
+                )
+            except LocalProtocolError as error:
+                return self._channel.refused(error)
+            if not sent.rows:
+                return self._starve()
+            # One frame a message: a message has a bounded number of parts.
+            if not all(self._channel.send([frame]) for frame in sent.frames):
+                return False
+            end += sent.rows
+            if lease.known - end <= keep:
+                self._starved_ns = None
+        return True
+
+    def _starve(self) -> bool:
+        """Note that there is no credit, and whether that has lasted too long. Always False."""
+        now, negotiated = self._channel.now_ns(), self._channel.connection.negotiated
+        assert negotiated is not None
+        if self._starved_ns is None:
+            self._starved_ns, self._granted = now, 0
+        patience_ms = SILENT_HEARTBEATS * negotiated.heartbeat_ms * 2 ** min(8, self.starvations)
+        if now - self._starved_ns <= patience_ms * NANOSECONDS_PER_MS:
+            return False
+        # `check` ends the link later: the engine is choosing the leases of a STEP now, and needs them to stay open.
+        self._starves = self._granted < negotiated.context_credit_rows
+        self._starved_ns = None
+        return False

@@ -1,0 +1,121 @@
+"""Gives arriving frames and the time to a link's connection, and each of its events to the parts that it concerns."""
+
+from __future__ import annotations
+
+from dspark_proto import (
+    Accepted,
+    CreditGranted,
+    Draining,
+    ErrorCode,
+    PeerError,
+    PeerSilent,
+    PongReceived,
+    ProposalReady,
+    Rejected,
+    Scope,
+    SlotFailed,
+    StepFailed,
+    StepTimedOut,
+    VerifierEvent,
+    VerifierState,
+)
+from dspark_proto.limits import NANOSECONDS_PER_MS
+from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.link.credit import ContextCredit
+from dspark_spark.drafting.link.handshake import Handshake
+from dspark_spark.drafting.link.liveness import Liveness
+from dspark_spark.drafting.link.rounds import Rounds
+from dspark_spark.drafting.link.slot_table import SlotTable
+
+
+class Dispatcher:
+    """Also the one place where a link comes up and goes down, since that concerns every part."""
+
+    def __init__(
+        self,
+        channel: Channel,
+        handshake: Handshake,
+        credit: ContextCredit,
+        slots: SlotTable,
+        rounds: Rounds,
+        liveness: Liveness,
+    ) -> None:
+        self._channel = channel
+        self._handshake = handshake
+        self._credit = credit
+        self._slots = slots
+        self._rounds = rounds
+        self._liveness = liveness
+        self._last_epoch: int | None = None
+
+    def receive(self, timeout_ms: int) -> bool:
+        """Take what arrives within `timeout_ms`; True when there was something."""
+        frames = self._channel.client.poll(timeout_ms)
+        for frame in frames:
+            for event in self._channel.connection.receive(frame, self._channel.now_ns()):
+                self._on(event)
+        self._flush()
+        return bool(frames)
+
+    def expire(self) -> None:
+        """Let the connection's timers run."""
+        for event in self._channel.connection.expire(self._channel.now_ns()):
+            self._on(event)
+        self._flush()
+
+    def down(self, cause: str) -> None:
+        """Discard what was awaited; the next handshake starts over. Harmless when the link is down already."""
+        self._rounds.discard_all(cause)
+        self._handshake.ended(cause)
+        self._credit.reset()
+        self._slots.vacate_all()
+
+    def _accepted(self) -> None:
+        if not self._handshake.accepted():
+            return
+        if self._channel.epoch() != self._last_epoch:  # a new process is not blamed for the old one's slowness
+            self._last_epoch = self._channel.epoch()
+            self._liveness.late_rounds = self._credit.starvations = 0
+        self._liveness.others_load = 0.0
+        self._slots.open_waiting()
+
+    def _flush(self) -> None:
+        frames = self._channel.connection.frames_to_send()
+        if frames and self._channel.up:
+            self._channel.send(frames)
+        elif frames and self._channel.connection.state is VerifierState.PROOF_SENT:
+            self._handshake.prove(frames)
+
+    def _on(self, event: VerifierEvent) -> None:
+        match event:
+            case Accepted():
+                self._accepted()
+            case Rejected():
+                self._handshake.rejected(event)
+            case ProposalReady():
+                self._handshake.answered |= self._rounds.take(event)
+            case StepFailed() | SlotFailed() if event.code is ErrorCode.SLOT_BUSY:
+                # The worker holds the slot for a request that is over: a CLOSE was lost. HELLO frees every slot.
+                self.down("slot_busy")
+            case StepFailed():
+                self._rounds.discard(event.slot, event.code.counter)
+                if event.needs_reset:
+                    self._slots.lose(event.slot)
+            case StepTimedOut():
+                self._rounds.count_late(event.slot)
+                self._rounds.discard(event.slot, "late")
+                self._slots.lose(event.slot)
+            case SlotFailed():
+                self._slots.lose(event.slot)
+            case PongReceived():
+                # What we hold ourselves is known better than a PONG that may be a second old.
+                own = len(self._slots.by_wire) / max(1, self._slots.capacity)
+                self._liveness.others_load = max(0.0, event.load_permille / 1000 - own)
+            case CreditGranted():
+                self._credit.granted(event.rows)
+            case PeerSilent():
+                self.down("silent")
+            case PeerError() if event.scope is Scope.CONNECTION:
+                self.down("peer_error")
+            case Draining():
+                self._handshake.leaves_ns = self._channel.now_ns() + event.deadline_ms * NANOSECONDS_PER_MS

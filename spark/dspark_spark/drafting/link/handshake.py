@@ -1,0 +1,109 @@
+"""When a link says HELLO, in which version, and whose ACCEPT it believes.
+
+A handshake asks for the first version of the parameters, and for the next one only after a worker has refused the
+version before. The pause before a HELLO grows with each one that got no answer, each connection that answered no round,
+and each worker process that was quarantined.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dspark_proto import (
+    ErrorCode,
+    Rejected,
+)
+from dspark_spark.drafting.leases import NS, WorkerState
+from dspark_spark.drafting.link.channel import Channel
+
+RETRY_S, RETRY_MAX_S = 0.5, 2.0
+QUARANTINE_MAX_S = 60.0
+
+
+def pause_ns(failures: int, longest_s: float) -> int:
+    """`RETRY_S`, doubled with every failure in a row."""
+    return int(NS * min(longest_s, RETRY_S * 2 ** min(8, failures)))
+
+
+class Handshake:
+    """Brings the channel up and down. quarantine: epochs of worker processes that sent invalid content."""
+
+    def __init__(self, channel: Channel, quarantine: set[int]) -> None:
+        self._channel = channel
+        self.quarantine = quarantine
+        self.reconnects = 0
+        self.next_hello_ns = 0
+        self.leaves_ns: int | None = None  # while the worker drains: when to look for its successor
+        self.answered = True  # whether the worker has answered a round since its ACCEPT
+        self._version = 0
+        self._hellos_unanswered = self._fruitless = self._quarantines = 0
+        self._was_up = self._has_left = False
+
+    @property
+    def state(self) -> WorkerState:
+        """`late` is for the pool to say: it depends on how long a worker has rested."""
+        if self._channel.up:
+            return "up" if self.leaves_ns is None else "draining"
+        if self._has_left and self._channel.now_ns() < self.next_hello_ns:
+            return "draining"
+        return "quarantined" if self._channel.epoch() in self.quarantine else "connecting"
+
+    def say_hello(self, now: int) -> None:
+        """Send HELLO and plan the next one, after a pause: each HELLO makes the answer to the one before it stale."""
+        version = self._channel.connection.parameters.versions[self._version]
+        sent = self._channel.client.send([self._channel.connection.hello(now, version)])
+        self.next_hello_ns = now + pause_ns(self._hellos_unanswered, RETRY_MAX_S)
+        self._hellos_unanswered += sent
+        self._channel.last_error = self._channel.trouble() or self._channel.last_error
+
+    def prove(self, frames: Sequence[memoryview]) -> None:
+        """Send the answer to a CHALLENGE, and put off the next HELLO, which would void it."""
+        self._channel.client.send(frames)
+        self.next_hello_ns = self._channel.now_ns() + int(RETRY_MAX_S * NS)
+
+    def rejected(self, event: Rejected) -> None:
+        """No connection. Only a refused version, and a configuration that allows another one, is a reason to go on."""
+        values = f": ours {event.local!r}, theirs {event.peer!r}" if event.local or event.peer else ""
+        self._channel.last_error = f"the worker refused: {event.code.counter}: {event.field}{values}"
+        following = self._version + 1
+        if event.code is ErrorCode.BAD_VERSION and following < len(self._channel.connection.parameters.versions):
+            self._version, self.next_hello_ns = following, 0
+        else:
+            self._version = 0
+
+    def accepted(self) -> bool:
+        """Bring the channel up; False, and it stays down, when the worker process is in quarantine."""
+        self._version = 0
+        if self._channel.epoch() in self.quarantine:
+            return False
+        self._channel.up, self._channel.last_error = True, None
+        self.reconnects += self._was_up
+        self._was_up = True
+        self.leaves_ns, self._has_left, self.answered = None, False, False
+        self._hellos_unanswered = 0
+        return True
+
+    def ended(self, cause: str) -> None:
+        """Mark the channel down and, if it was up, plan the next HELLO."""
+        channel = self._channel
+        if channel.up:
+            self._fruitless = 0 if self.answered else self._fruitless + 1
+            self.next_hello_ns = channel.now_ns() + pause_ns(self._fruitless, RETRY_MAX_S)
+            channel.last_error = channel.last_error or f"the link to {channel.address} went down: {cause}"
+        channel.up, self.leaves_ns = False, None
+
+    def leave(self, until_ns: int) -> None:
+        """End the link to a worker that drains, and look for its successor from `until_ns` on."""
+        self._channel.down("draining")
+        self.next_hello_ns, self._has_left = until_ns, True
+
+    def distrust(self, epoch: int, reason: str) -> None:
+        """Quarantine a worker process, and end the link unless its successor is there already."""
+        self.quarantine.add(epoch)
+        channel = self._channel
+        if epoch != channel.epoch():
+            return
+        self._quarantines += channel.up
+        channel.last_error = f"the worker is quarantined: {reason}; restart it"
+        channel.down("quarantined")
+        self.next_hello_ns = channel.now_ns() + pause_ns(self._quarantines, QUARANTINE_MAX_S)

@@ -1,0 +1,151 @@
+"""The rounds that a link has under way: it asks with a STEP, and books each proposal as ready or as discarded.
+
+Invariants: every awaited proposal ends as ready or as one count in `discards`; no round of a lease is asked for twice,
+which keeps every draw under a key of its own (see `draft_pool`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from dspark_proto import (
+    ProposalReady,
+    StepItem,
+)
+from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT, STEP_ITEMS_MAX
+from dspark_proto.memory import aligned_memory
+from dspark_proto.verifier import step_room
+from dspark_spark.drafting.leases import NS, DraftRequest, DraftRound
+from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.link.liveness import Liveness
+from dspark_spark.drafting.link.slot_table import SlotTable
+
+
+class Rounds:
+    """Several rounds may be under way, for different slots."""
+
+    def __init__(self, channel: Channel, slots: SlotTable, liveness: Liveness, deadline_ms: int) -> None:
+        self._channel = channel
+        self._slots = slots
+        self._liveness = liveness
+        self._deadline_ms = deadline_ms
+        self.discards: Counter[str] = Counter()
+        self.respeculations: list[float] = []
+        # By the engine's slot: the round that awaits it, and the reset count and worker process of its last STEP.
+        self.awaited: dict[int, DraftRound] = {}
+        self.resets: dict[int, int] = {}
+        self.asked_epochs: dict[int, int | None] = {}
+        self._late: set[DraftRound] = set()  # rounds under way that are counted in `late_rounds`
+        self._step_memory = memoryview(b"")
+
+    def ask(self, requests: Sequence[DraftRequest], round_: DraftRound) -> None:
+        """Add the requests to `round_` and send their STEP."""
+        now = self._channel.now_ns()
+        round_.until_ns = max(round_.until_ns, now + self._deadline_ms * NANOSECONDS_PER_MS)
+        self._liveness.probed_ns = now
+        fresh = [r for r in requests if self._await(r, round_)]
+        for start in range(0, len(fresh), STEP_ITEMS_MAX):
+            if self._channel.up:
+                items = [self._item(r) for r in fresh[start : start + STEP_ITEMS_MAX]]
+                self._channel.tell(self._channel.connection.step, items, now, self._memory_for(items))
+
+    def serves(self, round_: DraftRound) -> bool:
+        """Whether the round waits for this worker."""
+        return any(awaited is round_ for awaited in self.awaited.values())
+
+    def take(self, event: ProposalReady) -> bool:
+        """Give a proposal to its round; False, and its staging is released, when no round awaits it."""
+        lease = self._slots.by_wire.get(event.slot)
+        round_ = None if lease is None else self.forget(lease.slot)
+        if lease is None or round_ is None:
+            event.lease.release()
+            return False
+        round_.ready[lease.slot] = event
+        lease.losses, lease.replied = 0, True
+        self._liveness.answered()
+        if lease.lost_ns is not None:
+            self.respeculations.append((self._channel.now_ns() - lease.lost_ns) / NS)
+        lease.asked_ns = lease.lost_ns = None
+        return True
+
+    def discard(self, wire: int, cause: str) -> None:
+        """This round's proposal is gone."""
+        lease = self._slots.by_wire.get(wire)
+        if lease is not None and self.forget(lease.slot) is not None:
+            self.discards[cause] += 1
+
+    def discard_all(self, cause: str) -> None:
+        """Every awaited proposal is gone."""
+        for slot in list(self.awaited):
+            self.forget(slot)
+            self.discards[cause] += 1
+
+    def count_late(self, wire: int) -> None:
+        """One more late round, however many requests waited in it."""
+        lease = self._slots.by_wire.get(wire)
+        round_ = None if lease is None else self.awaited.get(lease.slot)
+        if round_ is not None and round_ not in self._late:
+            self._late.add(round_)
+            self._liveness.late_rounds += 1
+
+    def expire(self, now: int) -> None:
+        """End the link if a round is still awaited after its deadline, though the connection's timers have run."""
+        if any(now >= round_.until_ns for round_ in self.awaited.values()):
+            for wire in self._slots.by_wire:
+                self.count_late(wire)
+            self._channel.down("step_deadline")
+
+    def forget(self, slot: int) -> DraftRound | None:
+        """Stop awaiting the slot's proposal; returns the round that awaited it."""
+        round_ = self.awaited.pop(slot, None)
+        if round_ is not None:
+            round_.waiting.discard(slot)
+        if not self.awaited:
+            self._late.clear()
+        return round_
+
+    def _await(self, request: DraftRequest, round_: DraftRound) -> bool:
+        """Expect the request's proposal, unless its round was asked for before: its keys are used, at any worker."""
+        lease = request.lease
+        if request.round <= lease.asked_round:
+            self.discards["round_used"] += 1
+            return False
+        lease.asked_round = request.round
+        if lease.asked_ns is None:
+            lease.asked_ns = self._liveness.probed_ns
+        self.awaited[lease.slot] = round_
+        round_.waiting.add(lease.slot)
+        return True
+
+    def _item(self, request: DraftRequest) -> StepItem:
+        lease = request.lease
+        wire = lease.open_slot()
+        end = self._channel.connection.context_end(wire)
+        self.resets[lease.slot] = self._channel.connection.reset_count(wire)
+        self.asked_epochs[lease.slot] = self._channel.epoch()
+        accepted = request.accepted_count if lease.replied else None
+        lease.replied = False
+        return StepItem(
+            session=lease.session,
+            slot=wire,
+            generation=self._channel.connection.generation(wire),
+            round=request.round,
+            anchor_token=request.anchor_token,
+            anchor_position=request.anchor_position,
+            prefix_digest=lease.digest,
+            depth=request.depth,
+            lane=lease.lane,
+            accepted_count=NO_COMMIT if accepted is None else accepted,
+            commit_token=request.commit_token,
+            tap_first=end,
+            tap_rows=lease.known - end,
+            taps=lease.raw_taps(end),
+        )
+
+    def _memory_for(self, items: Sequence[StepItem]) -> memoryview:
+        """Memory of a STEP frame, the same for every round: a send is done with it when it returns."""
+        room = step_room(items)
+        if len(self._step_memory) < room:
+            self._step_memory = aligned_memory(2 * room)
+        return self._step_memory

@@ -1,0 +1,143 @@
+"""Which lease of a link holds which slot of the wire, and how a slot comes back after its generation died.
+
+The engine names a request by its own slot. On the wire each lease takes the lowest slot that is free there, so that a
+worker with fewer slots than the engine is used whole; a lease that finds none waits until one is given back. A lease
+that the agreed version has no place for stays closed: its request is target-only.
+
+A round that is late or fails loses only its slot: the slot is reset and re-seeded, at once the first time, after a
+growing pause when it keeps happening, so that a slow worker does not cost a deadline per token.
+"""
+
+from __future__ import annotations
+
+from dspark_proto import (
+    Cause,
+    LocalProtocolError,
+    SupportPolicy,
+)
+from dspark_spark.drafting.leases import DraftLease
+from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.link.credit import ContextCredit
+from dspark_spark.drafting.link.handshake import Handshake
+
+MICRO = 1_000_000
+
+
+class SlotTable:
+    """`leases` by the engine's slot; `by_wire` has those that are open, by the slot of the wire."""
+
+    def __init__(self, channel: Channel, handshake: Handshake, credit: ContextCredit) -> None:
+        self._channel = channel
+        self._handshake = handshake
+        self._credit = credit
+        self.leases: dict[int, DraftLease] = {}
+        self.by_wire: dict[int, DraftLease] = {}
+        self.generation_bumps = 0
+
+    @property
+    def capacity(self) -> int:
+        """Requests that the worker takes from this link; 0 while it is not there."""
+        negotiated = self._channel.connection.negotiated
+        return negotiated.max_slots if self._channel.up and negotiated else 0
+
+    @property
+    def room(self) -> int:
+        """Further requests that the worker takes now."""
+        return self.capacity - len(self.by_wire) if self._handshake.leaves_ns is None else 0
+
+    def takes(self, lease: DraftLease) -> bool:
+        """Whether the agreed version has a place for the lease."""
+        terms = self._channel.connection.negotiated
+        if not self._channel.up or terms is None:
+            return False
+        temperature = round(lease.temperature * MICRO)
+        return terms.takes(SupportPolicy(lease.support)) and terms.takes_lane(lease.lane, temperature)
+
+    def add(self, lease: DraftLease) -> None:
+        """Take a lease for a request; it is opened at the worker as soon as the link is up."""
+        self.leases[lease.slot] = lease
+        lease.ready_ns = 0
+        self._open(lease)
+
+    def remove(self, lease: DraftLease) -> None:
+        """The lease's request is over."""
+        self.leases.pop(lease.slot, None)
+        self.close(lease, Cause.FINISHED)
+
+    def open_waiting(self) -> None:
+        """Open the leases that have no slot, as far as there is room."""
+        if self.room and len(self.by_wire) < len(self.leases):
+            for lease in [lease for lease in self.leases.values() if lease.wire is None]:
+                self._open(lease)
+
+    def close(self, lease: DraftLease, cause: Cause) -> None:
+        """Give the lease's slot back; another lease may take it at once, in its next generation."""
+        if lease.open and self._channel.up:
+            self._channel.tell(self._channel.connection.close, lease.wire, cause)
+        self._vacate(lease)
+
+    def lose(self, wire: int) -> None:
+        """The slot's generation is dead; `revive` resets it when its pause is over."""
+        lease = self.by_wire.get(wire)
+        if lease is None:
+            return
+        self.generation_bumps += 1
+        lease.lost, lease.replied = True, False
+        lease.losses += 1
+        lease.retry_ns = self._channel.now_ns() + lease.pause_ns()
+
+    def revive(self, now: int) -> None:
+        """Renew and re-seed lost slots that are due; each then rests once more while the worker takes the context."""
+        for lease in self.leases.values():
+            if self._channel.up and lease.lost and now >= lease.retry_ns:
+                lease.lost = False
+                lease.ready_ns = now + lease.pause_ns()
+                self._renew(lease)
+
+    def vacate_all(self) -> None:
+        """The connection has ended: every lease waits for a slot of the next one."""
+        self.generation_bumps += len(self.by_wire)
+        for lease in self.leases.values():
+            if lease.wire is not None:
+                lease.worker_lost(self._channel.now_ns())
+            self._vacate(lease)
+            lease.losses = lease.ready_ns = 0
+
+    def _open(self, lease: DraftLease) -> None:
+        """Give the lease the lowest free slot of the wire; without one it is target-only until there is one."""
+        if not self.room or lease.misfit:
+            return
+        wire = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
+        lease.replied = False
+        try:
+            frame = self._channel.connection.open(
+                wire,
+                lease.session,
+                seed=lease.seed,
+                support=SupportPolicy(lease.support),
+                lane=lease.lane,
+                draft_temperature_micro=round(lease.temperature * MICRO),
+            )
+        except LocalProtocolError as error:
+            # The worker negotiated less than this lease needs (support, lane): the request stays target-only.
+            self._channel.last_error, lease.misfit = str(error), True
+            return
+        lease.wire, self.by_wire[wire] = wire, lease
+        lease.open = True
+        if self._channel.send([frame]):
+            self._credit.feed(lease)
+
+    def _vacate(self, lease: DraftLease) -> None:
+        if lease.wire is not None:
+            del self.by_wire[lease.wire]
+        lease.wire = None
+        lease.open = lease.lost = lease.replied = lease.misfit = False
+
+    def _renew(self, lease: DraftLease) -> None:
+        """RESET the slot. After a second loss OPEN it anew: a worker that missed the first OPEN ignores RESET."""
+        if lease.losses < 2:
+            if self._channel.tell(self._channel.connection.reset, lease.wire, Cause.ROUND_TIMED_OUT):
+                self._credit.feed(lease)
+            return
+        self.close(lease, Cause.ROUND_TIMED_OUT)
+        self._open(lease)

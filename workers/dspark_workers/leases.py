@@ -1,0 +1,135 @@
+"""Which request of which verifier owns which of the drafter's state slots.
+
+Invariants: a state slot is free or belongs to one lease; a lease that finds none, or whose context cannot be extended,
+has none until its next RESET, and no other lease suffers from that.
+"""
+
+from __future__ import annotations
+
+import traceback
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from dspark_proto import (
+    Buffer,
+    DrafterConnection,
+)
+from dspark_workers.chain import DraftPolicy
+from dspark_workers.history import TokenHistory
+from dspark_workers.report import WorkerCounters, log
+from dspark_workers.slots import ContextFullError, DraftSlots
+
+STALE_NS = 5_000_000_000
+"""A verifier silent for this long (it pings every second) loses its state slots when another one needs them."""
+
+
+@dataclass(slots=True)
+class Lease:
+    """What a live wire slot maps to: how its request drafts, its text, and the state slot that it owns, if it has one.
+
+    history: the committed tokens, None when copying is off. drafted: position of the first draft of the last round, and
+    its drafts. Without a state slot (none was free, or the context outgrew it) steps are refused; RESET tries again.
+    """
+
+    policy: DraftPolicy
+    seed: int
+    choice: int
+    history: TokenHistory | None = None
+    state_slot: int | None = None
+    drafted: tuple[int, list[int]] = (0, [])
+
+
+@dataclass(slots=True)
+class Peer:
+    """One verifier: its connection, its leases by wire slot, and when it was heard last."""
+
+    name: bytes
+    connection: DrafterConnection
+    heard_ns: int
+    leases: dict[int, Lease] = field(default_factory=dict)
+
+
+class Leases:
+    """Shares the slots of `state` among the leases of `peers`. `copy`: leases keep a history of their tokens."""
+
+    def __init__(self, state: DraftSlots, peers: dict[bytes, Peer], counters: WorkerCounters, copy: bool) -> None:
+        self._state = state
+        self._peers = peers
+        self._counters = counters
+        self.copy = copy
+        self.free = list(range(state.slots))
+
+    def state_slot(self, peer: Peer, slot: int) -> int | None:
+        """The state slot behind a slot of the wire, if there is one."""
+        lease = peer.leases.get(slot)
+        return None if lease is None else lease.state_slot
+
+    def place(self, peer: Peer, slot: int, context_start: int, now_ns: int) -> None:
+        """Give the lease an empty state slot, if there is one; else its steps are refused until the next RESET."""
+        lease = peer.leases.get(slot)
+        if lease is None:
+            return
+        lease.history, lease.drafted = TokenHistory() if self.copy else None, (0, [])
+        if context_start:
+            lease.history = None  # it would be as long as the positions that are missing
+            self.vacate(lease)  # a context that does not start at 0 is beyond this worker: it keeps whole contexts
+            return
+        if lease.state_slot is None:
+            if not self.free:
+                self._steal(now_ns)
+            lease.state_slot = self.free.pop() if self.free else None
+        if lease.state_slot is not None:
+            self._state.open(lease.state_slot)
+
+    def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer) -> bool:
+        """Append context rows; a slot that cannot take them is given up (its steps are refused until RESET)."""
+        lease = peer.leases.get(slot)
+        if lease is None or lease.state_slot is None:
+            return False
+        if rows == 0:
+            return True
+        try:
+            values = np.frombuffer(taps, dtype="<u2").reshape(rows, -1)
+            self._state.extend(lease.state_slot, first, values)
+        except ContextFullError as error:
+            log(str(error))
+        except Exception:  # see the invariants: a failing request costs itself only
+            log(f"context of slot {slot}:\n{traceback.format_exc()}")
+        else:
+            self._counters.context_rows += rows
+            return True
+        self.vacate(lease)
+        return False
+
+    def vacate(self, lease: Lease) -> None:
+        """Free the lease's state slot; the lease stays."""
+        if lease.state_slot is not None:
+            self.free.append(lease.state_slot)
+            lease.state_slot = None
+
+    def release(self, peer: Peer, slot: int) -> None:
+        """End the lease of a slot of the wire."""
+        lease = peer.leases.pop(slot, None)
+        if lease is not None:
+            self.vacate(lease)
+
+    def release_all(self, peer: Peer) -> None:
+        """End every lease of a verifier."""
+        for slot in list(peer.leases):
+            self.release(peer, slot)
+
+    def forget(self, peer: Peer) -> None:
+        """Keep nothing of a verifier that is gone."""
+        self.release_all(peer)
+        self._peers.pop(peer.name, None)
+
+    def _steal(self, now_ns: int) -> None:
+        """Take the state slots of the verifier that has been silent longest; it can RESET if it ever comes back."""
+        holders = [p for p in self._peers.values() if any(x.state_slot is not None for x in p.leases.values())]
+        victim = min(holders, key=lambda p: p.heard_ns, default=None)
+        if victim is None or now_ns - victim.heard_ns < STALE_NS:
+            return
+        for lease in victim.leases.values():
+            self._counters.stolen_slots += lease.state_slot is not None
+            self.vacate(lease)
