@@ -38,7 +38,8 @@ check: setup
 
 CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.py placement.py rounds.py slots.py) \
 	$(addprefix tests/proto/test_wire_,staging.py v1.py) tests/proto/test_philox.py \
-	$(wildcard tests/proto/test_wire_coverage_*.py)
+	$(addprefix tests/proto/test_wire_,expected_rows.py rare_frames.py reply_storage.py streamed_replies.py) \
+	tests/proto/test_drafter_parts.py tests/proto/test_verifier_parts.py
 
 # Every line and branch of the protocol's core, with the compiled codec and without it.
 coverage: setup

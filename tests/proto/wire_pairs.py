@@ -28,7 +28,7 @@ from dspark_proto import (
     prefix_digest,
 )
 from dspark_proto.bodies import describe
-from dspark_proto.messages import ErrorMessage, Step
+from dspark_proto.messages import ErrorMessage, Open, Step
 from dspark_proto.registry import BodyKind
 from dspark_proto.rows import checked_arrays, write_records
 
@@ -208,8 +208,16 @@ def forged(pair: Pair, **changes: Any) -> memoryview:
     return encode_frame(Step((item,), (body,)), Key(item.slot, item.generation, item.round), [item.taps])
 
 
-def write_reply(block, layout, tokens, entries, ids, q, confidences=None):
-    """Fill `block` with a reply as it lies in staging."""
+OPEN = Open(SESSION, 5, 0, SupportPolicy.K32, Lane.RATIO, 0, 0, digest_of(), 0, 0, 0)
+
+
+def first_item(slot: int = 0) -> StepItem:
+    """The first round of a slot that got `OPEN` and no context."""
+    return StepItem(SESSION, slot, 1, 1, ANCHOR, 0, digest_of(), depth=5, lane=Lane.RATIO)
+
+
+def write_reply(block, layout, tokens, entries, ids, q, confidences=None) -> None:
+    """Fill a staging block as the ROWs of this reply would."""
     ids_view, q_view, columns = checked_arrays(layout, tokens, entries, ids, q, confidences)
     records, ids_part = block[: layout.ids_offset], block[layout.ids_offset : layout.q_offset]
     q_part = block[layout.q_offset : layout.total_bytes]

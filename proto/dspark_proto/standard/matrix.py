@@ -21,7 +21,7 @@ _INSIDE: Final = "cannot be seen from outside"
 
 REASONS: Final[dict[str, str]] = {
     "REQ-LIF-5": "about pauses between connections, of which a case sees one",
-    "REQ-PFX-10": "tests/proto/test_wire_coverage_drafter.py for the drafter, the cases of REQ-LIF-1 for the verifier",
+    "REQ-PFX-10": "tests/proto/test_wire_rare_frames.py for the drafter, the cases of REQ-LIF-1 for the verifier",
     "REQ-FRM-2": "a format: the cases of REQ-FRM-1, REQ-FRM-3, REQ-FRM-4 and REQ-CRC-3 fail a body in another place",
     "REQ-FRM-5": "each check has cases of its own; their order is that of the vectors in proto/vectors/refusals.json",
     "REQ-CTX-7": "the cases of REQ-CTX-4 and REQ-PNG-1 hold both sides to it from outside",

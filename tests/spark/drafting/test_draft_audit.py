@@ -70,7 +70,7 @@ def test_a_reset_after_the_reply_does_not_change_the_key_of_that_reply(
 
     def lose_then_return(self: DraftLink, round_: DraftRound) -> Any:
         ready = collect(self, round_)
-        self._lose(0)
+        self._slots.lose(0)
         self._revive(1 << 62)
         return ready
 
