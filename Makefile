@@ -14,7 +14,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup serve chat test check coverage bench installed prove clean
+.PHONY: setup serve chat test check coverage ci bench installed prove clean
 
 setup: $(READY)
 
@@ -46,6 +46,9 @@ coverage: setup
 	$(BIN)/coverage run -m pytest $(CORE_TESTS)
 	DSPARK_NATIVE=0 $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
 	$(BIN)/coverage report
+
+# What continuous integration runs.
+ci: check test coverage
 
 bench: setup
 	$(BIN)/dspark bench spec

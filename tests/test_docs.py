@@ -22,7 +22,7 @@ from tests.conftest import RunningEndpoint, TinyPair
 from tests.stand_in_peer import stand_in
 
 ROOT = Path(__file__).resolve().parent.parent
-DOCUMENTS = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 DSPARK = [sys.executable, "-m", "dspark.cli"]
 
 
@@ -248,3 +248,19 @@ def test_every_documented_command_has_a_runner() -> None:
 def test_documented_command(line: str, tiny_pair: TinyPair, tiny_endpoint: RunningEndpoint, tmp_path: Path) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     RUNNERS[command_of(line)](line, tiny_pair, tiny_endpoint, tmp_path)
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_source_paths_and_linked_headings_exist(document: Path) -> None:
+    text = document.read_text("utf-8")
+    paths = re.findall(r"`((?:dspark\w*|proto|workers|spark|tests|deploy|docs)/[\w./*-]*)`", text)
+    assert [path for path in paths if not any(ROOT.glob(path))] == []
+    for page, anchor in re.findall(r"\]\(([\w./-]*)#([\w-]+)\)", text):
+        headings = re.findall(r"^#+ (.*)", (document.parent / (page or document.name)).read_text("utf-8"), re.M)
+        assert anchor in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
+
+
+def test_the_readme_links_to_every_page() -> None:
+    readme = (ROOT / "README.md").read_text("utf-8")
+    pages = [str(page.relative_to(ROOT)) for page in DOCUMENTS[1:] if page.parent.name != "reports"]
+    assert [page for page in pages if f"({page})" not in readme] == []
