@@ -35,14 +35,18 @@ for it are ours.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import accumulate
+
+import numpy as np
 
 from dspark.native import kernels
 from dspark.sampling.dyadic import Int64s, Row, RowError, RowFault
 from dspark.sampling.philox import Domain
-from dspark.sampling.tickets import STANDARD, Grid, ResidualIdentityError, TicketError, pick
+from dspark.sampling.tickets import STANDARD, Grid, ResidualIdentityError, TicketError, first_above, pick
 from dspark.sampling.verify import Draws, Kind, Verdict
 
 __all__ = ["verify_block"]
@@ -78,7 +82,9 @@ class Branch:
         Raises:
             ResidualIdentityError: p or q has a wrong total.
         """
-        cumulative = self.tickets.cumsum()
+        behind = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
+        # Tickets up to and with each supported id, and last of all their total.
+        cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], behind))).cumsum()
         if int(cumulative[-1]) != self.grid.total or int(self.row.counts.sum()) != self.grid.mass:
             raise ResidualIdentityError(f"p holds {cumulative[-1]} tickets and q {self.row.counts.sum()} counts")
         mass = self.weight * self.grid.total - self._going_on
@@ -86,18 +92,10 @@ class Branch:
             raise TicketError("nothing to pick from: every draft behind this prefix is kept")
         chosen = u64 * mass // self.grid.coin
         # Outside the support masses are w a: there the cumulative tickets serve, less what supported ids below gave.
-        given = 0
-        ids = self.row.ids
-        for token, share, ticket, below in zip(
-            ids.tolist(), self._shares, self.tickets[ids].tolist(), cumulative[ids].tolist(), strict=True
-        ):
-            above = self.weight * below - given
-            if chosen < above - self.weight * ticket:
-                break
-            if chosen < above - share:
-                return int(token)
-            given += share
-        return int(cumulative.searchsorted((chosen + given) // self.weight, side="right"))
+        given = [0, *accumulate(self._shares)]
+        entries = range(len(self.row))
+        passed = bisect_right(entries, chosen, key=lambda i: self.weight * int(cumulative[i]) - given[i + 1])
+        return first_above(self.tickets, (chosen + given[passed]) // self.weight)
 
     def _weight_with(self, ticket: int, count: int) -> int:
         return min(self.grid.total, self.weight * ticket // (self.grid.scale * count))

@@ -39,6 +39,8 @@ Values = NDArray[np.floating]
 # Width and range of the buckets of top_p; 64 nats below the maximum a weight is 1e-28.
 _BUCKETS_PER_NAT = 64.0
 _LAST_BUCKET = 64 * 64
+_FAR = 18.0  # nats below the peak
+_ROUNDING = 1e-9  # far more than a sum of weights can be off by
 
 
 class LogitsError(ValueError):
@@ -118,7 +120,10 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
     tickets = None if policy.truncates else kernels.target_row(logits, policy.temperature)
     if tickets is not None:
         return tickets
-    scaled = _scaled(logits, _checked_peak(logits), policy.temperature)
+    peak = _checked_peak(logits)
+    if _peak_fills_nucleus(logits, peak, policy):
+        return one_hot_tickets(logits.size, int(logits.argmax()))
+    scaled = _scaled(logits, peak, policy.temperature)
     survivors = _survivors(logits, scaled, policy)
     if survivors is None:
         return target_tickets(scaled)
@@ -133,6 +138,15 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
     logits = _edited(logits, state)
     _checked_peak(logits)
     return int(logits.argmax())
+
+
+def _peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPolicy) -> bool:
+    """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell."""
+    if policy.top_p >= 1 or policy.temperature >= 1:
+        return False
+    near = logits[logits >= peak - np.float32(_FAR * policy.temperature)]
+    mass = np.exp(_scaled(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _FAR)
+    return bool(mass * policy.top_p < 1 - _ROUNDING)
 
 
 def _scaled(logits: Float32s, peak: np.floating, temperature: float) -> Float64s:
@@ -202,6 +216,10 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     weights = np.array(logits, dtype=np.float64)
     exponentiate(weights)
     wanted = top_p * weights.sum()
+    # Tokens so light that all of them together could not matter take no part in the search.
+    lightest = (1 - top_p - _ROUNDING) / (2 * logits.size)
+    heavy = np.flatnonzero(weights >= lightest)
+    logits, weights = logits.take(heavy), weights[heavy]
     depths = logits * -_BUCKETS_PER_NAT
     buckets = np.minimum(depths, _LAST_BUCKET, out=depths).astype(np.intp)
     reached = np.bincount(buckets, weights=weights).cumsum()
@@ -211,4 +229,4 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     inside = np.flatnonzero(buckets == edge)
     ranked = inside[np.argsort(-logits[inside], kind="stable")]
     needed = int(weights[ranked].cumsum().searchsorted(wanted)) + 1
-    return np.concatenate((np.flatnonzero(buckets < edge), ranked[:needed]))
+    return heavy.take(np.concatenate((np.flatnonzero(buckets < edge), ranked[:needed])))

@@ -399,3 +399,14 @@ def test_rows_before_a_draft_that_the_grammar_refuses_have_states() -> None:
 def test_edits_out_of_range_are_refused_by_name(field: str, values: dict[str, Any]) -> None:
     with pytest.raises(PolicyError, match=field):
         first_state(LogitEdits(**values), [1], 8)
+
+
+@pytest.mark.parametrize("temperature", [1e-30, 0.05, 0.2, 0.7, 1.0])
+@pytest.mark.parametrize("top_p", [0.1, 0.5, 0.9, 0.999])
+def test_the_shortcuts_of_top_p_keep_the_nucleus_of_a_full_sort(temperature, top_p) -> None:
+    for logits in np.random.default_rng(5).normal(0, 2, (40, 3000)).astype(np.float32):
+        order = np.argsort(-logits, kind="stable")
+        mass = np.exp((logits[order].astype(np.float64) - logits.max()) / temperature).cumsum()
+        nucleus = order[: mass.searchsorted(top_p * mass[-1]) + 1]
+        tickets = target_row(logits, SamplingPolicy(temperature, top_p=top_p))
+        assert np.flatnonzero(tickets).tolist() == sorted(nucleus)

@@ -185,7 +185,10 @@ class DepthPlanner:
         rates = [self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()]
         load = Load(len(limits), rows)
         budget = best_budget([survivals(r) for r in rates], load, self.curve)
-        return dict(zip(limits, admit(FixedBudget(budget), rates, load), strict=True))
+        depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
+        # Greedy drafts cost the worker little, and their confidences tell good rounds from bad ones: so more are asked
+        # for than pay on average, and the early stop spends rows only on those that will hold.
+        return {slot: min(limit, 2 * paid) if lane is Lane.GREEDY else paid for (slot, (lane, limit)), paid in depths}
 
     @property
     def curve(self) -> StepCurve:
