@@ -39,6 +39,7 @@ Values = NDArray[np.floating]
 # Width and range of the buckets of top_p; 64 nats below the maximum a weight is 1e-28.
 _BUCKETS_PER_NAT = 64.0
 _LAST_BUCKET = 64 * 64
+_COLD = 0.5
 _FAR = 18.0  # nats below the peak
 _ROUNDING = 1e-9  # far more than a sum of weights can be off by
 
@@ -142,7 +143,7 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
 
 def _peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPolicy) -> bool:
     """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell."""
-    if policy.top_p >= 1 or policy.temperature >= 1:
+    if policy.top_p >= 1 or policy.temperature > _COLD:
         return False
     near = logits[logits >= peak - np.float32(_FAR * policy.temperature)]
     mass = np.exp(_scaled(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _FAR)

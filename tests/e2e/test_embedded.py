@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
@@ -33,7 +36,13 @@ class Served:
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Served]:
-    command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--fixed-depth"]
+    with serving() as running:
+        yield running
+
+
+@contextmanager
+def serving(*options: str) -> Iterator[Served]:
+    command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--fixed-depth", *options]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT)
     assert process.stdout is not None
     lines = []
@@ -44,9 +53,11 @@ def served() -> Iterator[Served]:
     else:
         raise AssertionError("".join(lines))
     url = lines[-1].split()[1]
-    yield Served(url, OpenAI(base_url=f"{url}/v1", api_key="none", timeout=300, max_retries=0), process.pid)
-    process.terminate()
-    process.communicate(timeout=30)
+    try:
+        yield Served(url, OpenAI(base_url=f"{url}/v1", api_key="none", timeout=300, max_retries=0), process.pid)
+    finally:
+        process.terminate()
+        process.communicate(timeout=30)
 
 
 def metric(served: Served, name: str) -> float:
@@ -112,6 +123,21 @@ def test_greedy_answers_do_not_change_with_speculation(served: Served) -> None:
 def test_fifty_greedy_answers_do_not_change_with_speculation(served: Served) -> None:
     assert len(PROMPTS) == 50
     compare_greedy(served, PROMPTS, 128)
+
+
+# DSPARK_TEST_GGUFS names a folder with this model in other formats, as llama-quantize writes them.
+GGUFS = sorted(Path(folder).glob("*.gguf")) if (folder := os.environ.get("DSPARK_TEST_GGUFS")) else []
+FORMATS = {"kv-int8": ["--kv-cache-dtype", "int8"], **{file.stem: ["--target", str(file)] for file in GGUFS}}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", FORMATS)
+def test_fifty_greedy_answers_are_the_same_with_drafts_and_among_sixteen_without(name: str) -> None:
+    with serving("--slots", "16", "--served-model-name", MODEL, *FORMATS[name]) as running:
+        with ThreadPoolExecutor(16) as clients:
+            plain = list(clients.map(lambda prompt: answer(running, prompt, 32, False), PROMPTS))
+        assert [answer(running, prompt, 32, True) for prompt in PROMPTS] == plain
+        assert metric(running, "dspark:spec_decode_num_accepted_tokens_total") > 200
 
 
 def compare_greedy(served: Served, prompts: tuple[str, ...], max_tokens: int) -> None:
