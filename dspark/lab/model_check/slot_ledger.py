@@ -95,22 +95,18 @@ class SlotLedger:
         self.goals = frozenset(goals)
         self._bounds = generations, rounds, reconnects
         self._without = frozenset(without)
-        self._pairs, self._tokens, self._events, self._memory = Numbers(), Numbers(), Numbers(), Numbers()
-        self._frames, self._items, self._laws = Numbers(), Numbers(), Numbers()
+        self._pairs, self._tokens, self._events, self._laws = Numbers(), Numbers(), Numbers(), Numbers()
         self._changes: dict[Hashable, Change | None] = {}
         self._verdicts: dict[Hashable, tuple[int, str]] = {}
         self._checker = TraceChecker()
-        self._added, self._dropped = [0] * 5, [0] * 5
-        self._drawn_token = 0
-        self._pair = LivePair(verifier, drafter, self._origin)
-        self._pair.connect()
+        self._actions = _Actions(verifier, drafter)
 
     def initial(self) -> Hashable:
         """Connected, nothing open."""
-        for event in self._pair.events():
+        for event in self._actions.pair.events():
             self._checker.feed(event)
         laws = self._laws.number(self._checker.freeze())
-        return World(self._pairs.number(self._pair.save()), self._tokens.number(_START), laws)
+        return World(self._pairs.number(self._actions.pair.save()), self._tokens.number(_START), laws)
 
     def steps(self, state: Hashable) -> Iterator[Step]:
         """Every transition that both ends allow; what changes nothing is left out."""
@@ -173,24 +169,22 @@ class SlotLedger:
         return self._changes[key]
 
     def _tried(self, world: World, name: str, argument: int) -> Change | None:
-        self._pair.load(self._pairs.value(world.pair))
-        self._context = self._tokens.value(world.tokens)
-        self._added, self._dropped = [0] * 5, [0] * 5
+        self._actions.pair.load(self._pairs.value(world.pair))
         before: list[Event] = []
         try:
             if name == "restart":
-                self._pair.restart(EPOCHS[1])
+                self._actions.pair.restart(EPOCHS[1])
                 before.append(Event(Kind.RESTARTED, WORKER))
-            _ACTIONS[name](self, argument)
+            self._actions.run(name, argument, self._tokens.value(world.tokens))
         except LocalProtocolError:
             return None
         return Change(
-            self._pairs.number(self._pair.save()),
-            self._tokens.number(self._context),
+            self._pairs.number(self._actions.pair.save()),
+            self._tokens.number(self._actions.context),
             int(name in ("reconnect", "restart")),
-            self._events.number((*before, *self._pair.events())),
-            tuple(self._added),
-            tuple(self._dropped),
+            self._events.number((*before, *self._actions.pair.events())),
+            tuple(self._actions.added),
+            tuple(self._actions.dropped),
         )
 
     def _apply(self, world: World, change: Change) -> tuple[World, str]:
@@ -208,45 +202,64 @@ class SlotLedger:
         """What the ledgers went through; then a late write by every transport, and a look by every consumer."""
         checker = self._checker
         checker.thaw(self._laws.value(laws))
-        users = [Event(Kind.WROTE, VERIFIER, *self._memory.value(number)) for number in bits(writers)]
-        users += [Event(Kind.READ, VERIFIER, *self._memory.value(number)) for number in bits(consumers)]
+        users = [Event(Kind.WROTE, VERIFIER, *self._actions.memory.value(number)) for number in bits(writers)]
+        users += [Event(Kind.READ, VERIFIER, *self._actions.memory.value(number)) for number in bits(consumers)]
         broken = next(filter(None, map(checker.feed, (*self._events.value(events), *users))), "")
         return self._laws.number(checker.freeze()), broken
 
     def _label(self, name: str, argument: int) -> str:
         if name in ("to worker", "to verifier"):
-            prefix = read_prefix(memoryview(self._frames.value(argument)))
+            prefix = read_prefix(memoryview(self._actions.frames.value(argument)))
             return f"{prefix.type.name} g{prefix.generation} r{prefix.round} {name}"
         if name in ("answer", "fail"):
-            item = self._items.value(argument)
+            item = self._actions.items.value(argument)
             return f"worker: {name} g{item.generation} r{item.round}"
         if name in ("release", "stop"):
-            _, generation, round_, block = self._memory.value(argument)
+            _, generation, round_, block = self._actions.memory.value(argument)
             return f"{name} block {block} of g{generation} r{round_}"
         return name
 
-    # Actions: they run the production code and note what it hands out
+
+class _Actions:
+    """Runs one action on the production code, and notes in ``added`` and ``dropped`` what it hands out and uses up.
+
+    ``context`` has the tokens so far; ``frames``, ``items`` and ``memory`` number what the masks stand for.
+    """
+
+    def __init__(self, verifier: type[VerifierConnection], drafter: type[DrafterConnection]) -> None:
+        self.frames, self.items, self.memory = Numbers(), Numbers(), Numbers()
+        self.context: tuple[int, ...] = _START
+        self.added, self.dropped = [0] * 5, [0] * 5
+        self._drawn_token = 0
+        self.pair = LivePair(verifier, drafter, self._origin)
+        self.pair.connect()
+
+    def run(self, name: str, argument: int, context: tuple[int, ...]) -> None:
+        """Raises LocalProtocolError when an end refuses the action."""
+        self.context = context
+        self.added, self.dropped = [0] * 5, [0] * 5
+        _ACTIONS[name](self, argument)
 
     def _open(self, _: int) -> None:
-        session = 70 + self._pair.slot.generation
-        self._send(self._pair.verifier.open(0, session, seed=1, support=SupportPolicy.K1, lane=Lane.RATIO))
-        self._context = _START
+        session = 70 + self.pair.slot.generation
+        self._send(self.pair.verifier.open(0, session, seed=1, support=SupportPolicy.K1, lane=Lane.RATIO))
+        self.context = _START
 
     def _reset(self, _: int) -> None:
-        self._send(self._pair.verifier.reset(0, Cause.ROUND_TIMED_OUT))
-        self._context = _START
+        self._send(self.pair.verifier.reset(0, Cause.ROUND_TIMED_OUT))
+        self.context = _START
 
     def _cancel(self, _: int) -> None:
-        self._send(self._pair.verifier.cancel(0, Cause.CLIENT_GONE))
+        self._send(self.pair.verifier.cancel(0, Cause.CLIENT_GONE))
 
     def _close(self, _: int) -> None:
-        self._send(self._pair.verifier.close(0))
+        self._send(self.pair.verifier.close(0))
 
     def _deadline(self, _: int) -> None:
-        self._pair.verifier.expire(STEP_DEADLINE_NS)
+        self.pair.verifier.expire(STEP_DEADLINE_NS)
 
     def _step(self, _: int, accepted_count: int = NO_COMMIT) -> None:
-        slot, tokens = self._pair.slot, self._context
+        slot, tokens = self.pair.slot, self.context
         anchor, rows = len(tokens) - 1, len(tokens) - 1 - slot.context_end
         item = StepItem(
             slot.session,
@@ -264,77 +277,77 @@ class SlotLedger:
             tap_rows=rows,
             taps=bytes(rows * TAP_ROW_BYTES),
         )
-        self._send(self._pair.verifier.step([item], 0))
+        self._send(self.pair.verifier.step([item], 0))
         if slot.lease is not None:
-            self._added[_WRITERS] = 1 << self._block(slot.lease, slot.key)
+            self.added[_WRITERS] = 1 << self._block(slot.lease, slot.key)
 
     def _step_with_commit(self, _: int) -> None:
         self._step(0, accepted_count=1)
 
     def _commit(self, _: int) -> None:
-        tokens = self._context
-        self._send(self._pair.verifier.commit(0, 1, tokens[-1], prefix_digest(tokens[:-1])))
+        tokens = self.context
+        self._send(self.pair.verifier.commit(0, 1, tokens[-1], prefix_digest(tokens[:-1])))
 
     def _reconnect(self, _: int) -> None:
         """A transport delivers in order per sender (REQ-TRN-1): no frame overtakes the HELLO."""
-        self._pair.connect()
-        self._dropped[_UP] = _ALL
+        self.pair.connect()
+        self.dropped[_UP] = _ALL
 
     def _restart(self, _: int) -> None:
         self._reconnect(0)
-        self._dropped[_WORK] = _ALL
+        self.dropped[_WORK] = _ALL
 
     def _answer(self, number: int) -> None:
-        item = self._items.value(number)
-        token = EPOCHS.index(self._pair.worker) * 64 + item.generation * 8 + item.round
-        self._answered(number, self._pair.reply(item, token))
+        item = self.items.value(number)
+        token = EPOCHS.index(self.pair.worker) * 64 + item.generation * 8 + item.round
+        self._answered(number, self.pair.reply(item, token))
 
     def _fail(self, number: int) -> None:
-        self._answered(number, self._pair.drafter.fail(self._items.value(number)))
+        self._answered(number, self.pair.drafter.fail(self.items.value(number)))
 
     def _answered(self, number: int, frames: Iterable[Buffer]) -> None:
-        self._dropped[_WORK] = 1 << number
-        self._added[_DOWN] = self._sent(frames)
+        self.dropped[_WORK] = 1 << number
+        self.added[_DOWN] = self._sent(frames)
 
     def _to_worker(self, number: int) -> None:
-        for event in self._pair.drafter.receive(self._frames.value(number), 0):
+        for event in self.pair.drafter.receive(self.frames.value(number), 0):
             if isinstance(event, StepArrived):
-                self._added[_WORK] = sum(1 << self._items.number(item) for item in event.items)
-        self._added[_DOWN] = self._sent(self._pair.drafter.frames_to_send())
+                self.added[_WORK] = sum(1 << self.items.number(item) for item in event.items)
+        self.added[_DOWN] = self._sent(self.pair.drafter.frames_to_send())
 
     def _to_verifier(self, number: int) -> None:
-        for event in self._pair.verifier.receive(self._frames.value(number), 0):
+        for event in self.pair.verifier.receive(self.frames.value(number), 0):
             if isinstance(event, ProposalReady):
                 self._drawn_token = event.tokens[0]
-                self._context = (*self._context, self._drawn_token, 1)
+                self.context = (*self.context, self._drawn_token, 1)
                 key = Key(event.slot, event.generation, event.round)
                 user = 1 << self._block(event.lease, key)
-                self._dropped[_WRITERS] = self._added[_CONSUMERS] = user
+                self.dropped[_WRITERS] = self.added[_CONSUMERS] = user
 
     def _release(self, number: int) -> None:
         self._lease(number).release()
-        self._dropped[_CONSUMERS] = 1 << number
+        self.dropped[_CONSUMERS] = 1 << number
 
     def _stop(self, number: int) -> None:
-        slot, generation, round_, _block = self._memory.value(number)
-        self._pair.verifier.cancel_confirmed(Key(slot, generation, round_))
-        self._dropped[_WRITERS] = 1 << number
+        slot, generation, round_, _block = self.memory.value(number)
+        self.pair.verifier.cancel_confirmed(Key(slot, generation, round_))
+        self.dropped[_WRITERS] = 1 << number
 
     def _send(self, frame: Buffer) -> None:
-        self._added[_UP] = self._sent([frame])
+        self.added[_UP] = self._sent([frame])
 
     def _sent(self, frames: Iterable[Buffer]) -> int:
         mask = 0
         for frame in frames:
-            mask |= 1 << self._frames.number(bytes(frame))
+            mask |= 1 << self.frames.number(bytes(frame))
         return mask
 
     def _block(self, lease: Lease, key: Key) -> int:
-        return self._memory.number((key.slot, key.generation, key.round, self._pair.leases.index(lease)))
+        return self.memory.number((key.slot, key.generation, key.round, self.pair.leases.index(lease)))
 
     def _lease(self, number: int) -> Lease:
-        block: int = self._memory.value(number)[3]
-        return self._pair.leases[block]
+        block: int = self.memory.value(number)[3]
+        return self.pair.leases[block]
 
     def _origin(self, _slot: VerifierSlot) -> tuple[int, int, Hashable]:
         """Under what the reply that has just been accepted was drawn: its token says so."""
@@ -342,21 +355,21 @@ class SlotLedger:
         return *divmod(rest, 8), EPOCHS[epoch]
 
 
-_ACTIONS: Final[dict[str, Callable[[SlotLedger, int], None]]] = {
-    "OPEN": SlotLedger._open,
-    "RESET": SlotLedger._reset,
-    "CANCEL": SlotLedger._cancel,
-    "CLOSE": SlotLedger._close,
-    "deadline": SlotLedger._deadline,
-    "STEP": SlotLedger._step,
-    "STEP with commit": SlotLedger._step_with_commit,
-    "COMMIT": SlotLedger._commit,
-    "reconnect": SlotLedger._reconnect,
-    "restart": SlotLedger._restart,
-    "answer": SlotLedger._answer,
-    "fail": SlotLedger._fail,
-    "to worker": SlotLedger._to_worker,
-    "to verifier": SlotLedger._to_verifier,
-    "release": SlotLedger._release,
-    "stop": SlotLedger._stop,
+_ACTIONS: Final[dict[str, Callable[[_Actions, int], None]]] = {
+    "OPEN": _Actions._open,
+    "RESET": _Actions._reset,
+    "CANCEL": _Actions._cancel,
+    "CLOSE": _Actions._close,
+    "deadline": _Actions._deadline,
+    "STEP": _Actions._step,
+    "STEP with commit": _Actions._step_with_commit,
+    "COMMIT": _Actions._commit,
+    "reconnect": _Actions._reconnect,
+    "restart": _Actions._restart,
+    "answer": _Actions._answer,
+    "fail": _Actions._fail,
+    "to worker": _Actions._to_worker,
+    "to verifier": _Actions._to_verifier,
+    "release": _Actions._release,
+    "stop": _Actions._stop,
 }

@@ -82,12 +82,12 @@ class TraceChecker:
 
     def __init__(self) -> None:
         self.places: dict[Hashable, PlaceRecord] = {}
-        self.groups: dict[Hashable, GroupRecord] = {}
+        self._staging, self._ranks = _StagingRules(self._place), _RankRules()
         self.drawn: dict[Hashable, set[Hashable]] = {}
         rules: dict[int, Callable[[Event], str]] = {
             **dict.fromkeys(_RENEWALS, self._renewed),
             **dict.fromkeys(_SAME_GENERATION, self._ended_here),
-            **dict.fromkeys(_BLOCK_ACTIONS, self._block_moved),
+            **dict.fromkeys(_BLOCK_ACTIONS, self._staging.block_moved),
             Kind.CONNECTED: self._connected,
             Kind.LOST: self._lost,
             Kind.OPENED: self._opened,
@@ -99,14 +99,14 @@ class TraceChecker:
             Kind.COMMITTED: self._committed,
             Kind.ENDED: self._ended,
             Kind.RESTARTED: self._restarted,
-            Kind.LEASED: self._leased,
-            Kind.RETAINED: self._retained,
-            Kind.RELEASED: self._released,
-            Kind.WROTE: self._wrote,
-            Kind.READ: self._read,
-            Kind.FORMED: self._formed,
-            Kind.APPLIED: self._applied,
-            Kind.RESOLVED: self._resolved,
+            Kind.LEASED: self._staging.leased,
+            Kind.RETAINED: self._staging.retained,
+            Kind.RELEASED: self._staging.released,
+            Kind.WROTE: self._staging.wrote,
+            Kind.READ: self._staging.read,
+            Kind.FORMED: self._ranks.formed,
+            Kind.APPLIED: self._ranks.applied,
+            Kind.RESOLVED: self._ranks.resolved,
         }
         self._rules = [rules.get(number, _unknown) for number in range(max(Kind) + 1)]
 
@@ -122,7 +122,7 @@ class TraceChecker:
         )
         groups = tuple(
             (name, group.epoch, group.ranks, group.resolved, tuple(sorted(group.applied.items())))
-            for name, group in self.groups.items()
+            for name, group in self._ranks.groups.items()
         )
         return places, groups, tuple((session, frozenset(keys)) for session, keys in self.drawn.items())
 
@@ -133,7 +133,7 @@ class TraceChecker:
             name: PlaceRecord(epoch, {i: SlotRecord(*v) for i, v in slots}, {i: BlockRecord(*v) for i, v in blocks})
             for name, epoch, slots, blocks in places
         }
-        self.groups = {
+        self._ranks.groups = {
             name: GroupRecord(epoch, ranks, resolved, dict(applied)) for name, epoch, ranks, resolved, applied in groups
         }
         self.drawn = {session: set(keys) for session, keys in drawn}
@@ -150,13 +150,6 @@ class TraceChecker:
         if slot is None:
             slot = slots[event[2]] = SlotRecord()
         return slot
-
-    def _block(self, event: Event) -> BlockRecord:
-        blocks = self._place(event).blocks
-        block = blocks.get(event[5])
-        if block is None:
-            block = blocks[event[5]] = BlockRecord()
-        return block
 
     # Connections
 
@@ -251,16 +244,28 @@ class TraceChecker:
         self.drawn.pop(event.value, None)
         return ""
 
-    # Staging
 
-    def _leased(self, event: Event) -> str:
+class _StagingRules:
+    """A block is leased, written and read only by its key. ``place`` finds the side that an event belongs to."""
+
+    def __init__(self, place: Callable[[Event], PlaceRecord]) -> None:
+        self._place = place
+
+    def _block(self, event: Event) -> BlockRecord:
+        blocks = self._place(event).blocks
+        block = blocks.get(event[5])
+        if block is None:
+            block = blocks[event[5]] = BlockRecord()
+        return block
+
+    def leased(self, event: Event) -> str:
         block = self._block(event)
         if block.state is not LeaseState.FREE:
             return f"the block is {block.state.value} for {block.key}"
         block.state, block.key, block.consumers = LeaseState.LEASED, event[2:5], 0
         return ""
 
-    def _block_moved(self, event: Event) -> str:
+    def block_moved(self, event: Event) -> str:
         block = self._block(event)
         following = LEASE[block.state].get(_BLOCK_ACTIONS[event.kind])
         if following is None or block.key != event[2:5]:
@@ -268,42 +273,47 @@ class TraceChecker:
         block.state, block.consumers = following, 1
         return ""
 
-    def _retained(self, event: Event) -> str:
+    def retained(self, event: Event) -> str:
         block = self._block(event)
         block.consumers += 1
-        return self._read(event)
+        return self.read(event)
 
-    def _released(self, event: Event) -> str:
+    def released(self, event: Event) -> str:
         block = self._block(event)
-        reason = self._read(event)
+        reason = self.read(event)
         block.consumers -= 1
         if block.consumers == 0 and not reason:
             block.state = LEASE[block.state]["drain"]
         return reason
 
-    def _wrote(self, event: Event) -> str:
+    def wrote(self, event: Event) -> str:
         block = self._block(event)
         written = block.state is LeaseState.LEASED or block.state is LeaseState.QUARANTINED
         if not written or block.key != event[2:5]:
             return f"a write into memory that is {block.state.value} for {block.key}"
         return ""
 
-    def _read(self, event: Event) -> str:
+    def read(self, event: Event) -> str:
         block = self._block(event)
         if block.state is not LeaseState.FILLED or block.key != event[2:5]:
             return f"a consumer of memory that is {block.state.value} for {block.key}"
         return ""
 
-    # Ranks
 
-    def _formed(self, event: Event) -> str:
+class _RankRules:
+    """A step is resolved only after every other rank has applied the same decision."""
+
+    def __init__(self) -> None:
+        self.groups: dict[Hashable, GroupRecord] = {}
+
+    def formed(self, event: Event) -> str:
         group = self.groups.setdefault(event.place, GroupRecord())
         if event.generation <= group.epoch:
             return f"epoch {group.epoch} was formed before"
         self.groups[event.place] = GroupRecord(event.generation, cast(int, event.value))
         return ""
 
-    def _applied(self, event: Event) -> str:
+    def applied(self, event: Event) -> str:
         group = self.groups.setdefault(event.place, GroupRecord())
         if event.generation < group.epoch or event.round <= group.resolved:
             return ""  # a rank that has not heard yet; nobody waits for it
@@ -314,7 +324,7 @@ class TraceChecker:
         group.applied[event.slot] = event.value
         return ""
 
-    def _resolved(self, event: Event) -> str:
+    def resolved(self, event: Event) -> str:
         group = self.groups.setdefault(event.place, GroupRecord())
         if (event.generation, event.round) != (group.epoch, group.resolved + 1):
             return f"the group is at epoch {group.epoch}, step {group.resolved + 1}"

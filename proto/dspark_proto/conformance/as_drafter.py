@@ -89,29 +89,12 @@ class HonestReply:
         return bytes(encode_frame(replace(self.completion, **changes), key or self.key))
 
 
-class VerifierUnderTest(Remarks):
-    """See the module."""
+class Traffic:
+    """Frames to and from the testee, and how long to wait for them."""
 
     def __init__(self, link: Link, facts: Facts) -> None:
         self.link = link
         self.facts = facts
-        self.step_ms = FAST_MS if isinstance(link.clock, VirtualClock) else REAL_MS
-        self.epoch = next(_EPOCHS)
-        self.left = False
-        self.suits: Callable[[StepItem], bool] = lambda item: True
-        self.hello: Hello | None = None
-        self.hello_frame = b""
-        self.grants_credit = True
-        self.answers_pings = True
-        self.log: list[Frame] = []
-        self._book: DrafterConnection | None = None
-        self._steps: list[StepItem] = []
-        self._outcomes: dict[Key, Outcome] = {}
-        self._replied: dict[int, Key] = {}
-        self._agreed: dict[str, Any] = {}
-        self._heard = False
-
-    # Plain traffic
 
     def send(self, *frames: Buffer) -> None:
         """Whole frames, in order."""
@@ -132,10 +115,44 @@ class VerifierUnderTest(Remarks):
         """How many connections have spoken to the harness so far."""
         return len(getattr(self.link, "peers", ()))
 
+    def until(self, timeout_ms: int | None, what: str) -> Iterator[None]:
+        """Loop until the deadline; a verifier that only sends PINGs does not hold the harness up."""
+        limit_ms = self.facts.deadline_ms if timeout_ms is None else timeout_ms
+        end_ns = self.link.clock.now_ns() + limit_ms * NS_PER_MS
+        while self.link.clock.now_ns() <= end_ns:
+            yield
+        raise TimedOut(f"{what} did not come")
+
+
+class StandInDrafter:
+    """The drafter process that the testee sees: it connects, restarts, and books every frame.
+
+    ``steps`` are the items without an answer, ``replied`` the answered round of each slot, and ``outcomes`` what the
+    testee has made of such rounds.
+    """
+
+    def __init__(self, wire: Traffic) -> None:
+        self._wire = wire
+        self.link, self.facts = wire.link, wire.facts
+        self.step_ms = FAST_MS if isinstance(wire.link.clock, VirtualClock) else REAL_MS
+        self.epoch = next(_EPOCHS)
+        self.left = False
+        self.hello: Hello | None = None
+        self.hello_frame = b""
+        self.grants_credit = True
+        self.answers_pings = True
+        self.log: list[Frame] = []
+        self._book: DrafterConnection | None = None
+        self.steps: list[StepItem] = []
+        self.outcomes: dict[Key, Outcome] = {}
+        self.replied: dict[int, Key] = {}
+        self._agreed: dict[str, Any] = {}
+        self._heard = False
+
     def await_hello(self, timeout_ms: int = _HELLO_MS) -> Hello:
         """The testee's next HELLO; anything before it belongs to the connection that ended."""
         while True:
-            raw = self.next_raw(timeout_ms, "HELLO")
+            raw = self._wire.next_raw(timeout_ms, "HELLO")
             try:
                 message = decode_frame(raw).message
             except ProtocolError as error:
@@ -146,7 +163,7 @@ class VerifierUnderTest(Remarks):
                 return message
 
     def _forget(self) -> None:
-        self._steps, self._outcomes, self._replied, self.log = [], {}, {}, []
+        self.steps, self.outcomes, self.replied, self.log = [], {}, {}, []
         self.left = False
 
     def parameters(self, hello: Hello, **changes: Any) -> HelloParameters:
@@ -175,11 +192,11 @@ class VerifierUnderTest(Remarks):
         self._book = DrafterConnection(self.parameters(hello, **changes))
         self._greet(self.hello_frame)
         while challenges := self._book.frames_to_send():
-            self.send(*challenges)
+            self._wire.send(*challenges)
             self.await_hello()
             self._greet(self.hello_frame)
         frame = bytes(self._book.accept(0))
-        self.send(*before(hello), frame)
+        self._wire.send(*before(hello), frame)
         message = decode_frame(frame).message
         assert isinstance(message, Accept)
         return message
@@ -194,10 +211,14 @@ class VerifierUnderTest(Remarks):
         """Behave as a drafter that was restarted: the testee must say HELLO again."""
         self.hello = None
         self.epoch = next(_EPOCHS) if self.left else self.epoch
-        self.say(ErrorMessage(ErrorCode.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
+        self._wire.say(ErrorMessage(ErrorCode.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection"))
         return self.await_hello()
 
-    # The books
+    def again(self) -> None:
+        """A testee that has left gets a new process to talk to."""
+        if self.left:
+            self.epoch = next(_EPOCHS)
+            self.connect(**self._agreed)
 
     @property
     def book(self) -> DrafterConnection:
@@ -207,7 +228,7 @@ class VerifierUnderTest(Remarks):
 
     def pump(self, timeout_ms: int | None = None, what: str = "a frame") -> Frame:
         """Take one frame into the books; returns it. Raises :class:`Unmet` for a frame that breaks a rule."""
-        raw = self.next_raw(timeout_ms, what)
+        raw = self._wire.next_raw(timeout_ms, what)
         before = dict(self.book.counters)
         events = self.book.receive(raw, self.link.clock.now_ns())
         for code in ErrorCode:
@@ -224,92 +245,9 @@ class VerifierUnderTest(Remarks):
         if not self.answers_pings:
             outgoing = [one for one in outgoing if one[6] != MessageType.PONG]
         if outgoing:
-            self.send(*outgoing)
+            self._wire.send(*outgoing)
         self.log.append(frame)
         return frame
-
-    def _on_hello(self, hello: Hello, raw: bytes) -> None:
-        """The testee begins again. Before it has said anything else, its HELLO crossed our ACCEPT; after that it has
-        left, with every round unresolved.
-        """
-        self.hello, self.hello_frame = hello, raw
-        if not self._heard:
-            self.connect(**self._agreed)
-            return
-        self.left = True
-        for slot in list(self._replied):
-            self._resolve(slot, Outcome.LEFT)
-        self._steps = []
-
-    def _again(self) -> None:
-        """A testee that has left gets a new process to talk to."""
-        if self.left:
-            self.epoch = next(_EPOCHS)
-            self.connect(**self._agreed)
-
-    def _on(self, event: DrafterEvent) -> None:
-        match event:
-            case ContextArrived() if self.grants_credit:
-                self.book.context_consumed(event.rows)
-            case StepArrived():
-                for item in event.items:
-                    outcome = Outcome.PASSED_OVER if item.accepted_count == NO_COMMIT else Outcome.COMMITTED
-                    self._resolve(item.slot, outcome)
-                    self._steps.append(item)
-            case SlotCommitted():
-                self._resolve(event.slot, Outcome.COMMITTED)
-            case SlotReset() | SlotCancelled():
-                self._resolve(event.slot, Outcome.NEW_GENERATION)
-                self.drop_steps(event.slot)
-            case SlotClosed():
-                self._resolve(event.slot, Outcome.CLOSED)
-                self.drop_steps(event.slot)
-            case SlotOpened():
-                pass
-
-    def _resolve(self, slot: int, outcome: Outcome) -> None:
-        key = self._replied.pop(slot, None)
-        if key is not None:
-            self._outcomes[key] = outcome
-
-    def drop_steps(self, slot: int) -> None:
-        """Items of ``slot`` that have not been answered will not be."""
-        self._steps = [item for item in self._steps if item.slot != slot]
-
-    def until(self, timeout_ms: int | None, what: str) -> Iterator[None]:
-        """Loop until the deadline; a verifier that only sends PINGs does not hold the harness up."""
-        limit_ms = self.facts.deadline_ms if timeout_ms is None else timeout_ms
-        end_ns = self.link.clock.now_ns() + limit_ms * NS_PER_MS
-        while self.link.clock.now_ns() <= end_ns:
-            yield
-        raise TimedOut(f"{what} did not come")
-
-    def await_step(self, slot: int | None = None) -> StepItem:
-        """The next STEP item that has not been answered, of ``slot`` when given, else one that suits the case; others
-        get honest replies.
-        """
-        for _ in self.until(None, "a STEP"):
-            for item in self._steps:
-                if item.slot == slot or (slot is None and self.suits(item)):
-                    self._steps.remove(item)
-                    return item
-            for item in self._steps:
-                self.answer(item)
-            self._steps = []
-            self.pump(what="a STEP")
-        raise AssertionError("the loop ends by a result or by TimedOut")
-
-    def two_steps(self) -> tuple[StepItem, StepItem]:
-        """Rounds of two slots that have not been answered. Skips the case on a verifier that has one at a time."""
-        for _ in range(_ATTEMPTS):
-            first = self.await_step()
-            self.drain_frames(BESIDE_MS)
-            second = next((item for item in self._steps if item.slot != first.slot), None)
-            if second is not None:
-                self._steps.remove(second)
-                return first, second
-            self.answer(first)
-        raise Unsupported("rounds of two slots at a time")
 
     def drain_frames(self, quiet_ms: int) -> None:
         """Take frames until none but heartbeats comes for ``quiet_ms``."""
@@ -332,50 +270,141 @@ class VerifierUnderTest(Remarks):
         except TimedOut:
             return
 
+    def waiting(self) -> list[StepItem]:
+        """Items that have not been answered."""
+        return list(self.steps)
+
+    def drop_steps(self, slot: int) -> None:
+        """Items of ``slot`` that have not been answered will not be."""
+        self.steps = [item for item in self.steps if item.slot != slot]
+
+    def _on_hello(self, hello: Hello, raw: bytes) -> None:
+        """The testee begins again. Before it has said anything else, its HELLO crossed our ACCEPT; after that it has
+        left, with every round unresolved.
+        """
+        self.hello, self.hello_frame = hello, raw
+        if not self._heard:
+            self.connect(**self._agreed)
+            return
+        self.left = True
+        for slot in list(self.replied):
+            self._resolve(slot, Outcome.LEFT)
+        self.steps = []
+
+    def _on(self, event: DrafterEvent) -> None:
+        match event:
+            case ContextArrived() if self.grants_credit:
+                self.book.context_consumed(event.rows)
+            case StepArrived():
+                for item in event.items:
+                    outcome = Outcome.PASSED_OVER if item.accepted_count == NO_COMMIT else Outcome.COMMITTED
+                    self._resolve(item.slot, outcome)
+                    self.steps.append(item)
+            case SlotCommitted():
+                self._resolve(event.slot, Outcome.COMMITTED)
+            case SlotReset() | SlotCancelled():
+                self._resolve(event.slot, Outcome.NEW_GENERATION)
+                self.drop_steps(event.slot)
+            case SlotClosed():
+                self._resolve(event.slot, Outcome.CLOSED)
+                self.drop_steps(event.slot)
+            case SlotOpened():
+                pass
+
+    def _resolve(self, slot: int, outcome: Outcome) -> None:
+        key = self.replied.pop(slot, None)
+        if key is not None:
+            self.outcomes[key] = outcome
+
+
+class ContextCredit:
+    """Withholds and grants credit by hand."""
+
+    def __init__(self, wire: Traffic, peer: StandInDrafter) -> None:
+        self._wire = wire
+        self._peer = peer
+
     @property
     def rows_sent(self) -> int:
         """CONTEXT rows of the connection."""
-        return self.book._credit.rows_received
+        return self._peer.book._credit.rows_received
 
     def grant(self) -> None:
         """Use up the context that has arrived, which grants credit."""
         self.take_in()
-        self.send(*self.book.frames_to_send())
+        self._wire.send(*self._peer.book.frames_to_send())
 
     def take_in(self, rows: int | None = None) -> int:
         """Use up ``rows`` of the context that has arrived, or all; returns the total of credit, which is not told."""
-        if self.left:
+        if self._peer.left:
             raise Unsupported("patience without credit")
-        arrived = self.book._credit.rows_received - self.book._credit.rows_consumed
-        self.book.context_consumed(arrived if rows is None else min(rows, arrived))
-        return self.book._credit.limit()
+        arrived = self._peer.book._credit.rows_received - self._peer.book._credit.rows_consumed
+        self._peer.book.context_consumed(arrived if rows is None else min(rows, arrived))
+        return self._peer.book._credit.limit()
 
     def starve(self, rows: int) -> None:
         """Connect with a credit of ``rows``, grant no more, and let the verifier use it up."""
-        self.grants_credit = False
-        self.connect(context_credit_rows=rows)
+        self._peer.grants_credit = False
+        self._peer.connect(context_credit_rows=rows)
         self.await_context()
 
     def await_context(self) -> None:
         """Take frames until the verifier has sent what context it can."""
         try:
-            for _ in self.until(None, "CONTEXT"):
+            for _ in self._wire.until(None, "CONTEXT"):
                 if self.rows_sent:
                     break
-                self.pump(what="CONTEXT")
+                self._peer.pump(what="CONTEXT")
         except TimedOut:
             return
-        self.drain_frames(QUIET_MS)
+        self._peer.drain_frames(QUIET_MS)
 
     def unbounded_credit(self) -> None:
         """From now on the books take any number of rows; the total that they tell is 2^40."""
-        if self.left:
+        if self._peer.left:
             raise Unsupported("patience without credit")
-        self.book._credit.rows_consumed = 2**40 - self.book._shared.terms().context_credit_rows
+        self._peer.book._credit.rows_consumed = 2**40 - self._peer.book._shared.terms().context_credit_rows
 
-    def waiting(self) -> list[StepItem]:
-        """Items that have not been answered."""
-        return list(self._steps)
+
+class VerifierUnderTest(Remarks):
+    """Answers rounds and judges what becomes of them; the rest is in ``wire``, ``peer`` and ``credit``."""
+
+    def __init__(self, link: Link, facts: Facts) -> None:
+        self.link = link
+        self.facts = facts
+        self.wire = Traffic(link, facts)
+        self.peer = StandInDrafter(self.wire)
+        self.credit = ContextCredit(self.wire, self.peer)
+        self.suits: Callable[[StepItem], bool] = lambda item: True
+
+    # Answers
+
+    def await_step(self, slot: int | None = None) -> StepItem:
+        """The next STEP item that has not been answered, of ``slot`` when given, else one that suits the case; others
+        get honest replies.
+        """
+        for _ in self.wire.until(None, "a STEP"):
+            for item in self.peer.steps:
+                if item.slot == slot or (slot is None and self.suits(item)):
+                    self.peer.steps.remove(item)
+                    return item
+            for item in self.peer.steps:
+                self.answer(item)
+            self.peer.steps = []
+            self.peer.pump(what="a STEP")
+        raise AssertionError("the loop ends by a result or by TimedOut")
+
+    def two_steps(self) -> tuple[StepItem, StepItem]:
+        """Rounds of two slots that have not been answered. Skips the case on a verifier that has one at a time."""
+        for _ in range(_ATTEMPTS):
+            first = self.await_step()
+            self.peer.drain_frames(BESIDE_MS)
+            second = next((item for item in self.peer.steps if item.slot != first.slot), None)
+            if second is not None:
+                self.peer.steps.remove(second)
+                return first, second
+            self.answer(first)
+        raise Unsupported("rounds of two slots at a time")
 
     def rows_for(self, item: StepItem, shift: int = 0) -> list[DraftedRow]:
         """Honest rows: two entries where the support allows it."""
@@ -390,20 +419,20 @@ class VerifierUnderTest(Remarks):
 
     def support_of(self, item: StepItem) -> SupportPolicy:
         """What the item's slot asked for."""
-        return self.book._slots[item.slot].support
+        return self.peer.book._slots[item.slot].support
 
     def _size(self, item: StepItem) -> tuple[int, int]:
         """Vocabulary size and support of a reply to ``item``."""
-        return self.book.parameters.compatibility.vocab_size, int(self.support_of(item))
+        return self.peer.book.parameters.compatibility.vocab_size, int(self.support_of(item))
 
     def honest(self, item: StepItem, rows: Sequence[DraftedRow] | None = None) -> HonestReply:
         """A right reply to ``item``, booked as sent."""
         vocab_size, support = self._size(item)
         packed = pack(rows or self.rows_for(item), support, vocab_size)
-        frames = self.book.reply(item, packed.tokens, packed.entries, packed.ids, packed.q)
+        frames = self.peer.book.reply(item, packed.tokens, packed.entries, packed.ids, packed.q)
         if len(frames) != 2:
             raise Unsupported("the round ended before it was answered")
-        self._replied[item.slot] = Key(item.slot, item.generation, item.round)
+        self.peer.replied[item.slot] = Key(item.slot, item.generation, item.round)
         row, completion = decode_frame(bytes(frames[0])), decode_frame(bytes(frames[1]))
         assert isinstance(row.message, Row)
         assert isinstance(completion.message, Completion)
@@ -413,41 +442,41 @@ class VerifierUnderTest(Remarks):
     def answer(self, item: StepItem) -> HonestReply:
         """Send a right reply."""
         reply = self.honest(item)
-        self.send(*reply.frames)
+        self.wire.send(*reply.frames)
         return reply
 
-    # Judging
+    # Verdicts
 
     def outcome(self, item: StepItem, timeout_ms: int | None = None) -> Outcome:
         """What becomes of an answered round. Rounds of other slots that were asked for before get honest replies: a
         verifier may wait for them before it goes on.
         """
         key = Key(item.slot, item.generation, item.round)
-        beside = {one.slot for one in self._steps} - {item.slot}
+        beside = {one.slot for one in self.peer.steps} - {item.slot}
         what = "the verifier's next message for the slot"
-        for _ in self.until(timeout_ms, what):
-            if key in self._outcomes:
+        for _ in self.wire.until(timeout_ms, what):
+            if key in self.peer.outcomes:
                 break
-            for one in [one for one in self._steps if one.slot in beside]:
+            for one in [one for one in self.peer.steps if one.slot in beside]:
                 beside.discard(one.slot)
-                self._steps.remove(one)
+                self.peer.steps.remove(one)
                 self.answer(one)
-            self.pump(timeout_ms, what)
-        return self._outcomes[key]
+            self.peer.pump(timeout_ms, what)
+        return self.peer.outcomes[key]
 
     def lost(self, item: StepItem) -> Outcome:
         """What becomes of a round that gets no whole answer; other slots' rounds may have ended with it."""
-        outcome = self.outcome(item, 5 * self.step_ms + self.facts.deadline_ms)
-        self.drain_frames(0)
+        outcome = self.outcome(item, 5 * self.peer.step_ms + self.facts.deadline_ms)
+        self.peer.drain_frames(0)
         return outcome
 
     def attempt(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> Outcome:
         """Answer the next round with what ``spoil`` makes of a right reply. A session that ends just then is no
         answer."""
-        self._again()
+        self.peer.again()
         for _ in range(_ATTEMPTS):
             item = self.await_step()
-            self.send(*spoil(self.honest(item)))
+            self.wire.send(*spoil(self.honest(item)))
             outcome = self.outcome(item)
             if outcome is not Outcome.CLOSED:
                 return outcome
@@ -473,7 +502,7 @@ class VerifierUnderTest(Remarks):
         """The generation must end, and the slot must serve again after RESET."""
         for _ in range(_ATTEMPTS):
             item = self.await_step()
-            self.send(*spoil(self.honest(item)))
+            self.wire.send(*spoil(self.honest(item)))
             outcome = self.outcome(item)
             self._expect(outcome, Outcome.NEW_GENERATION, Outcome.CLOSED)
             if outcome is Outcome.NEW_GENERATION:
@@ -491,20 +520,20 @@ class VerifierUnderTest(Remarks):
 
     def answers(self, nonce: int) -> None:
         """PING must be answered; a testee that has left is given a drafter to talk to first."""
-        self.say(Ping(self.epoch, nonce))
-        for _ in self.until(None, "a PONG"):
-            message = self.pump(what="a PONG").message
+        self.wire.say(Ping(self.peer.epoch, nonce))
+        for _ in self.wire.until(None, "a PONG"):
+            message = self.peer.pump(what="a PONG").message
             if isinstance(message, Pong) and message.nonce == nonce:
                 return
-            if self.left:
-                self._again()
+            if self.peer.left:
+                self.peer.again()
                 self.await_step()
-                self.say(Ping(self.epoch, nonce))
+                self.wire.say(Ping(self.peer.epoch, nonce))
 
     def pong(self, nonce: int) -> Pong:
         """Wait for the PONG with this nonce."""
-        for _ in self.until(None, "a PONG"):
-            message = self.pump(what="a PONG").message
+        for _ in self.wire.until(None, "a PONG"):
+            message = self.peer.pump(what="a PONG").message
             if isinstance(message, Pong) and message.nonce == nonce:
                 return message
         raise AssertionError("the loop ends by a result or by TimedOut")

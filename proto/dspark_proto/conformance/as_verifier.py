@@ -63,24 +63,14 @@ SESSION = 1000
 PROMPT = 4
 
 
-class DrafterUnderTest(Remarks):
-    """See the module."""
+class Traffic:
+    """Frames to and from the testee. ``epoch`` is the harness's own, ``credit_limit`` the testee's latest."""
 
-    def __init__(self, link: Link, facts: Facts, another: Callable[[], Link | None] = lambda: None) -> None:
+    def __init__(self, link: Link, facts: Facts) -> None:
         self.link = link
         self.facts = facts
-        self.opened: list[Link] = []
-        self._another = another
         self.epoch = EPOCH
-        self.serial = 0
-        self.accept: Accept | None = None
-        self.slots: dict[int, SlotBook] = {}
         self.credit_limit = 0
-        self._nonce = 1000
-        self._generation = 0
-        self._sessions = SESSION
-
-    # Plain traffic
 
     def send(self, *frames: Buffer) -> None:
         """Whole frames, in order."""
@@ -104,26 +94,15 @@ class DrafterUnderTest(Remarks):
         end_ns = self.link.clock.now_ns() + self.facts.deadline_ms * NS_PER_MS
         while self.link.clock.now_ns() <= end_ns:
             raw = self.next_raw(what=what)
-            frame = self._decoded(raw)
+            frame = self.decoded(raw)
             message = frame.message
             if isinstance(message, Ping):
                 self.say(Pong(self.epoch, message.nonce, 0, 0))
             elif isinstance(message, Pong) and message.nonce == 0:
-                self._note_credit(message)
+                self.note_credit(message)
             else:
                 return frame, raw
         raise TimedOut(f"{what} did not come")
-
-    def _decoded(self, raw: bytes) -> Frame:
-        try:
-            return decode_frame(raw)
-        except ProtocolError as error:
-            raise Unmet("a well-formed frame", str(error), actual_frame=raw) from None
-
-    def _note_credit(self, pong: Pong) -> None:
-        if pong.credit_limit < self.credit_limit:
-            raise Unmet(f"credit that only grows, at least {self.credit_limit}", str(pong.credit_limit))
-        self.credit_limit = pong.credit_limit
 
     def expect(self, kind: type[Message], what: str = "") -> tuple[Frame, bytes]:
         """The next frame must be of ``kind``."""
@@ -132,7 +111,37 @@ class DrafterUnderTest(Remarks):
             raise Unmet(what or kind.NAME, shown(frame), actual_frame=raw)
         return frame, raw
 
-    # HELLO
+    def wait(self, ms: int) -> None:
+        """Say nothing for ``ms``; what arrives meanwhile must be housekeeping."""
+        end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
+        while (left := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
+            raw = self.link.receive(left)
+            if raw is not None and not isinstance(self.decoded(raw).message, Ping | Pong):
+                raise Unmet("no frame", shown(self.decoded(raw)), actual_frame=raw)
+
+    def decoded(self, raw: bytes) -> Frame:
+        """The frame, which must be well-formed."""
+        try:
+            return decode_frame(raw)
+        except ProtocolError as error:
+            raise Unmet("a well-formed frame", str(error), actual_frame=raw) from None
+
+    def note_credit(self, pong: Pong) -> None:
+        """Take the PONG's credit, which must not have shrunk."""
+        if pong.credit_limit < self.credit_limit:
+            raise Unmet(f"credit that only grows, at least {self.credit_limit}", str(pong.credit_limit))
+        self.credit_limit = pong.credit_limit
+
+
+class Handshake:
+    """HELLO and its answers. Each HELLO empties ``slots``."""
+
+    def __init__(self, wire: Traffic, slots: dict[int, SlotBook]) -> None:
+        self._wire = wire
+        self.facts = wire.facts
+        self.slots = slots
+        self.serial = 0
+        self.accept: Accept | None = None
 
     def offer(self, **changes: Any) -> Hello:
         """A HELLO that the testee should like; ``changes`` are fields of the message."""
@@ -141,18 +150,18 @@ class DrafterUnderTest(Remarks):
 
     def parameters(self) -> HelloParameters:
         """What the harness offers."""
-        return self.facts.parameters(self.epoch)
+        return self.facts.parameters(self._wire.epoch)
 
     def answer_to(self, hello: Hello | bytes) -> Accept | Reject:
         """Send a HELLO, with a proof where the facts have a secret, and take what comes; every older slot is dead.
 
         A HELLO that is given as bytes goes out as it is.
         """
-        self.slots = {}
+        self.slots.clear()
         if self.facts.secret and isinstance(hello, Hello) and not hello.auth:
             return self._proven_answer(replace(hello, auth=token_bytes(AUTH_NONCE_BYTES)))
-        self.send(hello if isinstance(hello, bytes) else encode_frame(hello))
-        frame, raw = self.next("ACCEPT or REJECT")
+        self._wire.send(hello if isinstance(hello, bytes) else encode_frame(hello))
+        frame, raw = self._wire.next("ACCEPT or REJECT")
         message = frame.message
         if not isinstance(message, Accept | Reject):
             raise Unmet("ACCEPT or REJECT", shown(frame), actual_frame=raw)
@@ -168,8 +177,8 @@ class DrafterUnderTest(Remarks):
 
     def challenged(self, hello: Hello) -> bytes:
         """Send a HELLO that asks for a CHALLENGE; returns its nonce."""
-        self.send(encode_frame(hello))
-        frame, raw = self.expect(Challenge)
+        self._wire.send(encode_frame(hello))
+        frame, raw = self._wire.expect(Challenge)
         challenge = frame.message
         assert isinstance(challenge, Challenge)
         same("CHALLENGE echo", (hello.epoch, hello.serial), (challenge.verifier_epoch, challenge.serial), raw)
@@ -183,10 +192,6 @@ class DrafterUnderTest(Remarks):
             raise Unmet("the drafter's proof in ACCEPT", answer.auth.hex() or "no proof")
         return answer
 
-    def hello(self, **changes: Any) -> Accept:
-        """Connect."""
-        return self.greet(self.offer(**changes))
-
     def greet(self, hello: Hello) -> Accept:
         """Connect with this HELLO."""
         answer = self.answer_to(hello)
@@ -194,18 +199,7 @@ class DrafterUnderTest(Remarks):
             raise Unmet("ACCEPT", f"REJECT {answer.code.name} for {answer.field or 'no field'}")
         self.check_echo(hello, answer)
         self.accept = answer
-        self.credit_limit = answer.context_credit_rows
-        return answer
-
-    def rejected(self, hello: Hello, code: ErrorCode) -> Reject:
-        """The testee must REJECT with ``code``."""
-        answer = self.answer_to(hello)
-        if not isinstance(answer, Reject):
-            raise Unmet(f"REJECT {code.name}", "ACCEPT")
-        if answer.code is not code:
-            raise WrongCode(f"REJECT {code.name}", f"REJECT {answer.code.name}")
-        self.check_echo(hello, answer)
-        self.refused = True
+        self._wire.credit_limit = answer.context_credit_rows
         return answer
 
     @staticmethod
@@ -220,16 +214,30 @@ class DrafterUnderTest(Remarks):
         assert self.accept is not None, "say HELLO first"
         return self.accept
 
-    # Slots
+
+class MessageMaker:
+    """Legal messages for the slots as they stand, for a case to send or to spoil. Sends nothing."""
+
+    def __init__(self, handshake: Handshake, slots: dict[int, SlotBook]) -> None:
+        self._handshake = handshake
+        self.facts = handshake.facts
+        self.slots = slots
+        self.generation = 0
+        self._sessions = SESSION
+
+    def new_generation(self) -> int:
+        """A generation above every earlier one."""
+        self.generation += 1
+        return self.generation
 
     def open_message(self, slot: int = 0, **changes: Any) -> tuple[Open, Key]:
         """An OPEN in the ratio lane with a fresh session and generation."""
-        self._generation += 1
+        self.generation += 1
         self._sessions += 1
-        tokens_only = self.terms.wire_version == WireVersion.V1_0
+        tokens_only = self._handshake.terms.wire_version == WireVersion.V1_0
         lanes = 1 << (Lane.GREEDY - 1) if tokens_only else self.facts.compatibility.lanes
         lane = changes.pop("lane", None) or next(lane for lane in Lane if lanes & 1 << (lane - 1))
-        most = SupportPolicy.K1 if tokens_only else self.terms.max_support
+        most = SupportPolicy.K1 if tokens_only else self._handshake.terms.max_support
         values: dict[str, Any] = {
             "session": self._sessions,
             "seed": 2**64 - 5,
@@ -243,20 +251,7 @@ class DrafterUnderTest(Remarks):
             "grammar_version": 0,
             "stop_version": 0,
         }
-        return Open(**(values | changes)), Key(slot, self._generation)
-
-    def open(self, slot: int = 0, *, prompt: int = PROMPT, **changes: Any) -> SlotBook:
-        """OPEN a slot and give it ``prompt`` rows of context."""
-        message, key = self.open_message(slot, **changes)
-        self.say(message, key)
-        book = SlotBook(slot, message.session, key.generation, message.support, message.lane)
-        book.start = book.end = message.context_start
-        book.start_digest = message.start_digest
-        book.seed, book.choice, book.opened = message.seed, message.choice, key.generation
-        self.slots[slot] = book
-        if prompt:
-            self.context(slot, prompt)
-        return book
+        return Open(**(values | changes)), Key(slot, self.generation)
 
     def token_at(self, book: SlotBook, position: int) -> int:
         """The token at ``position``, invented where nothing was decided."""
@@ -268,7 +263,7 @@ class DrafterUnderTest(Remarks):
 
     def taps(self, rows: int, fill: int = 1) -> bytes:
         """Raw tap rows: small, finite numbers."""
-        return bytes([fill]) * (rows * self.terms.tap_row_bytes)
+        return bytes([fill]) * (rows * self._handshake.terms.tap_row_bytes)
 
     def context_frame(self, slot: int, rows: int, *, tokens: bool = True, fill: int = 1, **changes: Any) -> bytes:
         """A CONTEXT that continues the slot's context; the book is not touched."""
@@ -278,7 +273,9 @@ class DrafterUnderTest(Remarks):
         if tokens:
             ids = [self.token_at(book, book.end + row) for row in range(rows)]
             bodies.append(b"".join(token.to_bytes(4, "little") for token in ids))
-            descriptors.append(describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, bodies[1], self.terms.checksum_kind))
+            descriptors.append(
+                describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, bodies[1], self._handshake.terms.checksum_kind)
+            )
         values: dict[str, Any] = {
             "session": book.session,
             "first_position": book.end,
@@ -288,16 +285,11 @@ class DrafterUnderTest(Remarks):
         key = changes.pop("key", Key(slot, book.generation))
         return bytes(encode_frame(Context(**(values | changes)), key, bodies))
 
-    def context(self, slot: int = 0, rows: int = 1, **changes: Any) -> None:
-        """Send CONTEXT."""
-        self.send(self.context_frame(slot, rows, **changes))
-        self.slots[slot].end += rows
-
     def describe_taps(self, taps: Buffer, rows: int, checksum: Checksum | None = None) -> Any:
         """Descriptor of a TAPS body."""
         dtype = self.facts.compatibility.tap_dtype
-        entries = self.terms.tap_row_bytes // DTYPE_BYTES[dtype]
-        return describe(BodyKind.TAPS, dtype, rows, entries, taps, checksum or self.terms.checksum_kind)
+        entries = self._handshake.terms.tap_row_bytes // DTYPE_BYTES[dtype]
+        return describe(BodyKind.TAPS, dtype, rows, entries, taps, checksum or self._handshake.terms.checksum_kind)
 
     def item(self, slot: int = 0, *, accept: int | None = 0, fill: int = 1, **changes: Any) -> StepItem:
         """The next STEP item of a slot. ``accept``: how many drafts of the last reply to commit, None for no commit."""
@@ -320,7 +312,7 @@ class DrafterUnderTest(Remarks):
             "anchor_token": self.token_at(book, anchor),
             "anchor_position": anchor,
             "prefix_digest": self.digest(book, anchor),
-            "depth": self.terms.max_depth,
+            "depth": self._handshake.terms.max_depth,
             "lane": book.lane,
             "accepted_count": accepted,
             "commit_token": token,
@@ -337,116 +329,28 @@ class DrafterUnderTest(Remarks):
         key = Key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
         return bytes(encode_frame(Step(items, described), key, taps))
 
-    def step(self, *items: StepItem) -> bytes:
-        """Send a STEP and book it."""
-        frame = self.step_frame(*items)
-        self.send(frame)
-        for item in items:
-            book = self.slots[item.slot]
-            book.round, book.end, book.reply = item.round, item.anchor_position, None
-        return frame
 
-    def round(self, slot: int = 0, **changes: Any) -> Reply:
-        """A whole legal round."""
-        item = self.item(slot, **changes)
-        self.step(item)
-        return self.reply(item)
+class Probe:
+    """Looks into the testee with PING and STATS."""
 
-    # Judging replies
-
-    def reply(self, item: StepItem) -> Reply:
-        """The reply to ``item``, every rule of ROW and COMPLETION checked."""
-        (found,) = self.replies(item)
-        return found
-
-    def drafted(self, item: StepItem) -> bool:
-        """Whether ``item`` was answered by a proposal; a COMPLETION with an error code is the other answer."""
-        frame, raw = self.next("the reply to a STEP")
-        if isinstance(frame.message, Completion) and frame.message.status != STATUS_OK:
-            return False
-        if not isinstance(frame.message, Row):
-            raise Unmet("ROW or COMPLETION", shown(frame), actual_frame=raw)
-        while not isinstance(frame.message, Completion):
-            frame, raw = self.next("COMPLETION")
-        return True
-
-    def replies(self, *items: StepItem) -> list[Reply]:
-        """The replies to all ``items``, in the order of the items; other frames are a fault."""
-        wanted = {Key(item.slot, item.generation, item.round): item for item in items}
-        rows: dict[Key, list[tuple[Frame, bytes]]] = {key: [] for key in wanted}
-        done: dict[Key, Reply] = {}
-        while len(done) < len(wanted):
-            frame, raw = self.next("the reply to a STEP")
-            key = frame.prefix.key
-            if key not in wanted or key in done or not isinstance(frame.message, Row | Completion):
-                raise Unmet(f"ROW or COMPLETION of {sorted(map(str, wanted))}", shown(frame), actual_frame=raw)
-            rows[key].append((frame, raw))
-            if isinstance(frame.message, Completion):
-                done[key] = judged(self.facts, self.terms, self.slots[key.slot], wanted[key], rows[key])
-                self.slots[key.slot].reply = done[key]
-        return [done[key] for key in wanted]
-
-    # Ends and probes
-
-    def commit(self, slot: int = 0, accepted: int = 0, **changes: Any) -> bytes:
-        """Commit the last reply by message; returns the frame."""
-        book = self.slots[slot]
-        assert book.reply is not None
-        last = book.reply.item
-        for index in range(accepted):
-            book.tokens[last.anchor_position + 1 + index] = book.reply.tokens[index]
-        position = last.anchor_position + accepted + 1
-        values: dict[str, Any] = {
-            "session": book.session,
-            "accepted_count": accepted,
-            "token": self.token_at(book, position),
-            "position": position,
-            "prefix_digest": self.digest(book, position),
-        }
-        key = changes.pop("key", book.key)
-        return self.say(Commit(**(values | changes)), key)
-
-    def reset(self, slot: int = 0, *, prompt: int = PROMPT, cause: Cause = Cause.ROUND_TIMED_OUT) -> SlotBook:
-        """RESET to a new generation, with a new prompt."""
-        book = self.slots[slot]
-        self._generation += 1
-        self.say(Reset(book.session, cause), Key(slot, self._generation))
-        fresh = SlotBook(slot, book.session, self._generation, book.support, book.lane)
-        fresh.seed, fresh.choice, fresh.opened = book.seed, book.choice, book.opened
-        self.slots[slot] = fresh
-        if prompt:
-            self.context(slot, prompt)
-        return fresh
-
-    def cancel(self, slot: int = 0) -> None:
-        """CANCEL."""
-        book = self.slots[slot]
-        book.generation = self.new_generation()
-        self.say(Cancel(book.session, Cause.CLIENT_GONE), Key(slot, book.generation))
-
-    def new_generation(self) -> int:
-        """A generation above every earlier one."""
-        self._generation += 1
-        return self._generation
-
-    def close(self, slot: int = 0) -> None:
-        """CLOSE a session."""
-        book = self.slots.pop(slot)
-        self._generation += 1
-        self.say(Close(book.session, Cause.FINISHED), Key(slot, self._generation))
+    def __init__(self, wire: Traffic, handshake: Handshake) -> None:
+        self._wire = wire
+        self._handshake = handshake
+        self.link, self.facts = wire.link, wire.facts
+        self._nonce = 1000
 
     def barrier(self) -> list[tuple[Frame, bytes]]:
         """PING, and everything that came before its PONG, credit updates left out."""
         self._nonce += 1
-        self.say(Ping(self.epoch, self._nonce))
+        self._wire.say(Ping(self._wire.epoch, self._nonce))
         before: list[tuple[Frame, bytes]] = []
         while True:
-            frame, raw = self.next("a PONG")
+            frame, raw = self._wire.next("a PONG")
             message = frame.message
             if isinstance(message, Pong):
                 same("PONG nonce", self._nonce, message.nonce, raw)
-                same("PONG epoch", self.terms.epoch, message.epoch, raw)
-                self._note_credit(message)
+                same("PONG epoch", self._handshake.terms.epoch, message.epoch, raw)
+                self._wire.note_credit(message)
                 return before + self._stragglers()
             before.append((frame, raw))
 
@@ -456,7 +360,7 @@ class DrafterUnderTest(Remarks):
         if not self.facts.quiet_ms:
             return late
         while (raw := self.link.receive(self.facts.quiet_ms)) is not None:
-            late.append((self._decoded(raw), raw))
+            late.append((self._wire.decoded(raw), raw))
         return late
 
     def silence(self) -> None:
@@ -466,11 +370,11 @@ class DrafterUnderTest(Remarks):
 
     def stats(self) -> Stats:
         """What the testee holds."""
-        self.say(Stats(self.epoch))
-        frame, raw = self.expect(Stats, "a STATS report")
+        self._wire.say(Stats(self._wire.epoch))
+        frame, raw = self._wire.expect(Stats, "a STATS report")
         report = frame.message
         assert isinstance(report, Stats)
-        same("STATS epoch", self.terms.epoch, report.epoch, raw)
+        same("STATS epoch", self._handshake.terms.epoch, report.epoch, raw)
         same("STATS is report", 1, report.is_report, raw)
         return report
 
@@ -484,15 +388,169 @@ class DrafterUnderTest(Remarks):
         """Drops and refusals by code."""
         return {counter.code: counter.count for counter in self.stats().counters}
 
+
+class DrafterUnderTest(Remarks):
+    """Whole legal steps and verdicts; a case that deviates uses ``wire``, ``handshake``, ``make`` and ``probe``."""
+
+    def __init__(self, link: Link, facts: Facts, another: Callable[[], Link | None] = lambda: None) -> None:
+        self.link = link
+        self.facts = facts
+        self.opened: list[Link] = []
+        self._another = another
+        self.slots: dict[int, SlotBook] = {}
+        self.wire = Traffic(link, facts)
+        self.handshake = Handshake(self.wire, self.slots)
+        self.make = MessageMaker(self.handshake, self.slots)
+        self.probe = Probe(self.wire, self.handshake)
+
+    @property
+    def terms(self) -> Accept:
+        """Of the connection."""
+        return self.handshake.terms
+
+    # Legal steps
+
+    def hello(self, **changes: Any) -> Accept:
+        """Connect."""
+        return self.handshake.greet(self.handshake.offer(**changes))
+
+    def open(self, slot: int = 0, *, prompt: int = PROMPT, **changes: Any) -> SlotBook:
+        """OPEN a slot and give it ``prompt`` rows of context."""
+        message, key = self.make.open_message(slot, **changes)
+        self.wire.say(message, key)
+        book = SlotBook(slot, message.session, key.generation, message.support, message.lane)
+        book.start = book.end = message.context_start
+        book.start_digest = message.start_digest
+        book.seed, book.choice, book.opened = message.seed, message.choice, key.generation
+        self.slots[slot] = book
+        if prompt:
+            self.context(slot, prompt)
+        return book
+
+    def context(self, slot: int = 0, rows: int = 1, **changes: Any) -> None:
+        """Send CONTEXT."""
+        self.wire.send(self.make.context_frame(slot, rows, **changes))
+        self.slots[slot].end += rows
+
+    def step(self, *items: StepItem) -> bytes:
+        """Send a STEP and book it."""
+        frame = self.make.step_frame(*items)
+        self.wire.send(frame)
+        for item in items:
+            book = self.slots[item.slot]
+            book.round, book.end, book.reply = item.round, item.anchor_position, None
+        return frame
+
+    def round(self, slot: int = 0, **changes: Any) -> Reply:
+        """A whole legal round."""
+        item = self.make.item(slot, **changes)
+        self.step(item)
+        return self.reply(item)
+
+    def commit(self, slot: int = 0, accepted: int = 0, **changes: Any) -> bytes:
+        """Commit the last reply by message; returns the frame."""
+        book = self.slots[slot]
+        assert book.reply is not None
+        last = book.reply.item
+        for index in range(accepted):
+            book.tokens[last.anchor_position + 1 + index] = book.reply.tokens[index]
+        position = last.anchor_position + accepted + 1
+        values: dict[str, Any] = {
+            "session": book.session,
+            "accepted_count": accepted,
+            "token": self.make.token_at(book, position),
+            "position": position,
+            "prefix_digest": self.make.digest(book, position),
+        }
+        key = changes.pop("key", book.key)
+        return self.wire.say(Commit(**(values | changes)), key)
+
+    def reset(self, slot: int = 0, *, prompt: int = PROMPT, cause: Cause = Cause.ROUND_TIMED_OUT) -> SlotBook:
+        """RESET to a new generation, with a new prompt."""
+        book = self.slots[slot]
+        generation = self.make.new_generation()
+        self.wire.say(Reset(book.session, cause), Key(slot, generation))
+        fresh = SlotBook(slot, book.session, generation, book.support, book.lane)
+        fresh.seed, fresh.choice, fresh.opened = book.seed, book.choice, book.opened
+        self.slots[slot] = fresh
+        if prompt:
+            self.context(slot, prompt)
+        return fresh
+
+    def cancel(self, slot: int = 0) -> None:
+        """CANCEL."""
+        book = self.slots[slot]
+        book.generation = self.make.new_generation()
+        self.wire.say(Cancel(book.session, Cause.CLIENT_GONE), Key(slot, book.generation))
+
+    def close(self, slot: int = 0) -> None:
+        """CLOSE a session."""
+        book = self.slots.pop(slot)
+        generation = self.make.new_generation()
+        self.wire.say(Close(book.session, Cause.FINISHED), Key(slot, generation))
+
+    def second(self) -> DrafterUnderTest:
+        """Another verifier beside this one."""
+        link = self._another()
+        if link is None:
+            raise Unsupported("a second connection")
+        self.opened.append(link)
+        return DrafterUnderTest(link, self.facts)
+
+    # Verdicts
+
+    def rejected(self, hello: Hello, code: ErrorCode) -> Reject:
+        """The testee must REJECT with ``code``."""
+        answer = self.handshake.answer_to(hello)
+        if not isinstance(answer, Reject):
+            raise Unmet(f"REJECT {code.name}", "ACCEPT")
+        if answer.code is not code:
+            raise WrongCode(f"REJECT {code.name}", f"REJECT {answer.code.name}")
+        self.handshake.check_echo(hello, answer)
+        self.refused = True
+        return answer
+
+    def reply(self, item: StepItem) -> Reply:
+        """The reply to ``item``, every rule of ROW and COMPLETION checked."""
+        (found,) = self.replies(item)
+        return found
+
+    def drafted(self, item: StepItem) -> bool:
+        """Whether ``item`` was answered by a proposal; a COMPLETION with an error code is the other answer."""
+        frame, raw = self.wire.next("the reply to a STEP")
+        if isinstance(frame.message, Completion) and frame.message.status != STATUS_OK:
+            return False
+        if not isinstance(frame.message, Row):
+            raise Unmet("ROW or COMPLETION", shown(frame), actual_frame=raw)
+        while not isinstance(frame.message, Completion):
+            frame, raw = self.wire.next("COMPLETION")
+        return True
+
+    def replies(self, *items: StepItem) -> list[Reply]:
+        """The replies to all ``items``, in the order of the items; other frames are a fault."""
+        wanted = {Key(item.slot, item.generation, item.round): item for item in items}
+        rows: dict[Key, list[tuple[Frame, bytes]]] = {key: [] for key in wanted}
+        done: dict[Key, Reply] = {}
+        while len(done) < len(wanted):
+            frame, raw = self.wire.next("the reply to a STEP")
+            key = frame.prefix.key
+            if key not in wanted or key in done or not isinstance(frame.message, Row | Completion):
+                raise Unmet(f"ROW or COMPLETION of {sorted(map(str, wanted))}", shown(frame), actual_frame=raw)
+            rows[key].append((frame, raw))
+            if isinstance(frame.message, Completion):
+                done[key] = judged(self.facts, self.handshake.terms, self.slots[key.slot], wanted[key], rows[key])
+                self.slots[key.slot].reply = done[key]
+        return [done[key] for key in wanted]
+
     def drops(self, code: ErrorCode, *frames: Buffer) -> None:
         """``frames`` must be dropped: counted under ``code``, answered by nothing."""
-        before = self.counters()
-        self.send(*frames)
-        self.silence()
+        before = self.probe.counters()
+        self.wire.send(*frames)
+        self.probe.silence()
         self._counted(code, before, len(frames))
 
     def _counted(self, code: ErrorCode, before: dict[ErrorCode, int], times: int) -> None:
-        after = self.counters()
+        after = self.probe.counters()
         grown = {c.name: n - before.get(c, 0) for c, n in after.items() if n != before.get(c, 0)}
         if len(grown) == 1 and grown.get(code.name) is None and set(grown.values()) == {times}:
             raise WrongCode(f"{times} counted as {code.name}", f"{times} as {next(iter(grown))}")
@@ -501,15 +559,15 @@ class DrafterUnderTest(Remarks):
 
     def refuses(self, code: ErrorCode, frame: Buffer, key: Key, scope: Scope = Scope.SLOT) -> None:
         """``frame`` must be answered by ERROR with that code, key and at least that scope, and counted."""
-        before = self.counters()
-        self.send(frame)
+        before = self.probe.counters()
+        self.wire.send(frame)
         self.told(code, key, scope)
-        self.silence()
+        self.probe.silence()
         self._counted(code, before, 1)
 
     def told(self, code: ErrorCode, key: Key, scope: Scope = Scope.SLOT) -> None:
         """The next frame must be this ERROR."""
-        frame, raw = self.expect(ErrorMessage, f"ERROR {code.name}")
+        frame, raw = self.wire.expect(ErrorMessage, f"ERROR {code.name}")
         error = frame.message
         assert isinstance(error, ErrorMessage)
         if error.code is not code:
@@ -527,25 +585,9 @@ class DrafterUnderTest(Remarks):
 
     def is_dead(self, slot: int = 0) -> None:
         """The slot's generation must be dead: a STEP is dropped until RESET, which revives it."""
-        self.drops(ErrorCode.SLOT_NEEDS_RESET, self.step_frame(self.item(slot, accept=None)))
+        self.drops(ErrorCode.SLOT_NEEDS_RESET, self.make.step_frame(self.make.item(slot, accept=None)))
         self.reset(slot)
         self.alive(slot)
-
-    def wait(self, ms: int) -> None:
-        """Say nothing for ``ms``; what arrives meanwhile must be housekeeping."""
-        end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
-        while (left := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
-            raw = self.link.receive(left)
-            if raw is not None and not isinstance(self._decoded(raw).message, Ping | Pong):
-                raise Unmet("no frame", shown(self._decoded(raw)), actual_frame=raw)
-
-    def second(self) -> DrafterUnderTest:
-        """Another verifier beside this one."""
-        link = self._another()
-        if link is None:
-            raise Unsupported("a second connection")
-        self.opened.append(link)
-        return DrafterUnderTest(link, self.facts)
 
     def require(self, condition: bool, what: str) -> None:
         """Skip the case on a testee that does not offer ``what``."""

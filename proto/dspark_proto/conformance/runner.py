@@ -173,14 +173,14 @@ def _run_drafter_case(testee: Testee, case: Case) -> CaseResult:
 def _close_drafter(handle: DrafterUnderTest, findings: _Findings) -> None:
     """The drafter must still answer; after all sessions have ended it must hold nothing."""
     try:
-        if handle.accept is None:
+        if handle.handshake.accept is None:
             handle.hello()
-        handle.barrier()
+        handle.probe.barrier()
         findings.closure = Closure.CLEAN
         for slot in list(handle.slots):
             handle.close(slot)
-        handle.barrier()
-        handle.holds_nothing()
+        handle.probe.barrier()
+        handle.probe.holds_nothing()
         findings.residue = Residue.NONE
     except (TimedOut, Unreachable) as fault:
         findings.closure = Closure.HUNG
@@ -209,9 +209,9 @@ def _run_verifier_case(testee: Testee, case: Case) -> CaseResult:
 def _begin(handle: VerifierUnderTest) -> None:
     """A verifier of an earlier case is told that its drafter was restarted."""
     if getattr(handle.link, "peer", None) is None:
-        handle.await_hello()
+        handle.peer.await_hello()
     else:
-        handle.restart()
+        handle.peer.restart()
 
 
 def _close_verifier(handle: VerifierUnderTest, findings: _Findings) -> None:

@@ -27,20 +27,20 @@ E = ErrorCode
 
 def _asked(t: DrafterUnderTest) -> tuple[Hello, bytes, Hello]:
     """A HELLO that was challenged, the drafter's nonce, and the HELLO with the right proof, not yet sent."""
-    hello = t.offer(auth=token_bytes(AUTH_NONCE_BYTES))
-    nonce = t.challenged(hello)
-    return hello, nonce, t.authentication.proven(hello, nonce)
+    hello = t.handshake.offer(auth=token_bytes(AUTH_NONCE_BYTES))
+    nonce = t.handshake.challenged(hello)
+    return hello, nonce, t.handshake.authentication.proven(hello, nonce)
 
 
 def _refused(t: DrafterUnderTest, hello: Hello, code: ErrorCode) -> None:
     """REJECT with ``code``, which tells no value of the drafter's."""
-    answer = t.answer_to(bytes(encode_frame(hello)))
+    answer = t.handshake.answer_to(bytes(encode_frame(hello)))
     if isinstance(answer, Accept):
         raise Unmet(f"REJECT {code.name}", "ACCEPT")
     if answer.code is not code:
         raise WrongCode(f"REJECT {code.name}", f"REJECT {answer.code.name}")
     t.refused = True
-    t.check_echo(hello, answer)
+    t.handshake.check_echo(hello, answer)
     if answer.drafter_value or answer.verifier_value:
         raise Unmet("constant text", f"{answer.drafter_value} {answer.verifier_value}")
 
@@ -55,7 +55,7 @@ def proven(t: DrafterUnderTest) -> None:
 
 @AUT.case(2, "a HELLO without a proof", "REQ-AUT-1", "a secret that need not be known")
 def missing(t: DrafterUnderTest) -> None:
-    _refused(t, t.offer(), E.AUTH_REQUIRED)
+    _refused(t, t.handshake.offer(), E.AUTH_REQUIRED)
 
 
 def _damaged(offset: int, t: DrafterUnderTest) -> None:
@@ -72,7 +72,7 @@ for _number, _title, _offset in ((3, "first", AUTH_NONCE_BYTES), (4, "last", -1)
 @AUT.case(5, "the proof of an earlier connection again", "REQ-AUT-3", "a recorded HELLO that opens the door")
 def replayed(t: DrafterUnderTest) -> None:
     _, _, right = _asked(t)
-    answer = t.answer_to(bytes(encode_frame(right)))
+    answer = t.handshake.answer_to(bytes(encode_frame(right)))
     if not isinstance(answer, Accept):
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
     _refused(t, right, E.AUTH_FAILED)
@@ -81,7 +81,7 @@ def replayed(t: DrafterUnderTest) -> None:
 @AUT.case(6, "an old proof for a new challenge", "REQ-AUT-3", "a proof that does not depend on the drafter's nonce")
 def stale(t: DrafterUnderTest) -> None:
     hello, _, right = _asked(t)
-    t.challenged(hello)
+    t.handshake.challenged(hello)
     _refused(t, right, E.AUTH_FAILED)
 
 
@@ -110,13 +110,13 @@ def one_try(t: DrafterUnderTest) -> None:
 def tells_nothing(t: DrafterUnderTest) -> None:
     ours = t.facts.compatibility
     compat = replace(ours, vocab_size=ours.vocab_size + 1).encoded()
-    _refused(t, t.offer(compat=compat, compat_hash=sha256(compat).digest()), E.AUTH_REQUIRED)
-    t.rejected(t.offer(compat=compat, compat_hash=sha256(compat).digest()), E.INCOMPATIBLE)
+    _refused(t, t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), E.AUTH_REQUIRED)
+    t.rejected(t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), E.INCOMPATIBLE)
 
 
 @AUT.case(11, "every CHALLENGE has a nonce of its own", "REQ-AUT-3", "a nonce that can be foreseen")
 def fresh_nonces(t: DrafterUnderTest) -> None:
-    nonces = {t.challenged(t.offer(auth=bytes(AUTH_NONCE_BYTES))) for _ in range(4)}
+    nonces = {t.handshake.challenged(t.handshake.offer(auth=bytes(AUTH_NONCE_BYTES))) for _ in range(4)}
     if len(nonces) != 4:
         raise Unmet("4 different nonces", f"{len(nonces)}")
 
@@ -124,10 +124,10 @@ def fresh_nonces(t: DrafterUnderTest) -> None:
 @AUT.case(12, "frames between CHALLENGE and proof", "REQ-AUT-1", "slots for a verifier that has proven nothing")
 def unproven(t: DrafterUnderTest) -> None:
     t.hello()
-    message, key = t.open_message()
+    message, key = t.make.open_message()
     _, _, right = _asked(t)
-    t.send(encode_frame(Ping(t.epoch, 9)), encode_frame(message, Key(0, key.generation)))
-    answer = t.answer_to(bytes(encode_frame(right)))
+    t.wire.send(encode_frame(Ping(t.wire.epoch, 9)), encode_frame(message, Key(0, key.generation)))
+    answer = t.handshake.answer_to(bytes(encode_frame(right)))
     if not isinstance(answer, Accept):
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
-    t.holds_nothing()
+    t.probe.holds_nothing()

@@ -24,7 +24,7 @@ DENSE = Capability.DENSE_ROWS.mask
 
 def connect_dense(t: DrafterUnderTest) -> None:
     """Connect with dense rows; skips the case where the drafter has none."""
-    offer = hello_message(replace(t.parameters(), dense_rows=True), 0)
+    offer = hello_message(replace(t.handshake.parameters(), dense_rows=True), 0)
     accept = t.hello(capabilities=DENSE, reply_bytes=offer.reply_bytes)
     t.require(bool(accept.capabilities & DENSE), "dense rows")
 
@@ -47,10 +47,10 @@ def dense(t: DrafterUnderTest) -> None:
 def retried(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.open(support=SupportPolicy.DENSE)
-    item = t.item()
+    item = t.make.item()
     t.step(item)
     first = t.reply(item)
-    t.send(t.step_frame(item))
+    t.wire.send(t.make.step_frame(item))
     t.same_bytes(first.frames, t.reply(item).frames)
 
 
@@ -86,15 +86,15 @@ def constant(t: DrafterUnderTest) -> None:
 def named(t: DrafterUnderTest) -> None:
     connect_dense(t)
     t.open(support=SupportPolicy.DENSE)
-    item = t.item()
+    item = t.make.item()
     t.step(item)
-    frame, raw = t.expect(Row)
+    frame, raw = t.wire.expect(Row)
     row = frame.message
     assert isinstance(row, Row)
     if (row.representation, row.support) != (Representation.DENSE, 0):
         raise Unmet("representation DENSE and support 0", f"{row.representation.name}, {row.support}", actual_frame=raw)
     while isinstance(frame.message, Row):
-        frame, _ = t.next("COMPLETION")
+        frame, _ = t.wire.next("COMPLETION")
 
 
 @HEL.case(70, "reply bytes of dense rows", "REQ-HEL-7", "staging of sparse rows for dense ones")
@@ -118,7 +118,7 @@ def not_asked(t: DrafterUnderTest) -> None:
 @OPN.case(20, "OPEN of dense rows without the capability", "REQ-OPN-4", "rows of a size that nobody has memory for")
 def without(t: DrafterUnderTest) -> None:
     t.hello()
-    message, key = t.open_message(support=SupportPolicy.DENSE)
+    message, key = t.make.open_message(support=SupportPolicy.DENSE)
     t.refuses(E.SUPPORT_OUT_OF_RANGE, encode_frame(message, key), key)
     t.open()
     t.round()

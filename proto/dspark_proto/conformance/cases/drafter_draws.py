@@ -73,12 +73,12 @@ def whole_seed(t: DrafterUnderTest) -> None:
 def generations(t: DrafterUnderTest) -> None:
     _connect(t)
     for _ in range(5):
-        t.new_generation()
+        t.make.new_generation()
     t.open(seed=99, lane=Lane.RATIO)
     _draw_rounds(t, rounds=4)
     for skipped in (0, 3):
         for _ in range(skipped):
-            t.new_generation()
+            t.make.new_generation()
         t.reset()
         _draw_rounds(t, rounds=6)
 
@@ -91,7 +91,7 @@ def batch(t: DrafterUnderTest) -> None:
         t.open(slot, seed=1000 + slot, prompt=4 + slot, lane=Lane.RATIO)
     choices = 0
     for _ in range(_ROUNDS // 2):
-        items = [t.item(slot) for slot in (0, 1)]
+        items = [t.make.item(slot) for slot in (0, 1)]
         t.step(*items)
         choices += sum(repeat_draws(t, t.slots[reply.item.slot], reply) for reply in t.replies(*items))
     t.require(choices > 0, "rows of more than one entry")

@@ -27,7 +27,7 @@ _IGNORED = "a fault that nobody counts, or that ends more than the frame"
 
 
 def _ping(t: DrafterUnderTest) -> bytes:
-    return bytes(encode_frame(Ping(t.epoch, 99)))
+    return bytes(encode_frame(Ping(t.wire.epoch, 99)))
 
 
 def _dropped(field: str, value: int, code: ErrorCode, t: DrafterUnderTest) -> None:
@@ -76,8 +76,8 @@ def prefix_crc(t: DrafterUnderTest) -> None:
 def minor(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item()
-    t.send(patched(t.step_frame(item), "minor", 9))
+    item = t.make.item()
+    t.wire.send(patched(t.make.step_frame(item), "minor", 9))
     t.slots[0].round, t.slots[0].end = item.round, item.anchor_position
     t.reply(item)
 
@@ -103,8 +103,8 @@ def _live(t: DrafterUnderTest) -> tuple[bytes, Key]:
     """A right STEP of an open slot, not yet sent, and its key."""
     t.hello()
     t.open()
-    item = t.item()
-    return t.step_frame(item), Key(item.slot, item.generation, item.round)
+    item = t.make.item()
+    return t.make.step_frame(item), Key(item.slot, item.generation, item.round)
 
 
 def _hurts(code: ErrorCode, frame: bytes, key: Key, t: DrafterUnderTest) -> None:
@@ -130,7 +130,7 @@ def step_body(t: DrafterUnderTest) -> None:
 def context_padding(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
-    frame = t.context_frame(0, 1)
+    frame = t.make.context_frame(0, 1)
     _hurts(E.BAD_PADDING, flipped(frame, len(frame) - 1), Key(0, book.generation), t)
 
 
@@ -152,8 +152,8 @@ def _described(change: dict[str, Any], t: DrafterUnderTest) -> None:
     """A CONTEXT whose TAPS descriptor does not fit the message."""
     t.hello()
     book = t.open()
-    taps = t.taps(2)
-    body = replace(t.describe_taps(taps, 2), **change)
+    taps = t.make.taps(2)
+    body = replace(t.make.describe_taps(taps, 2), **change)
     frame = encode_frame(Context(book.session, book.end, 2, (body,)), Key(0, book.generation), [taps])
     _hurts(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
@@ -176,8 +176,8 @@ def other_checksum(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
     other = Checksum.CRC32C if t.terms.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
-    taps = t.taps(1)
-    body = t.describe_taps(taps, 1, other)
+    taps = t.make.taps(1)
+    body = t.make.describe_taps(taps, 1, other)
     frame = encode_frame(Context(book.session, book.end, 1, (body,)), Key(0, book.generation), [taps])
     _hurts(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
@@ -186,8 +186,8 @@ def other_checksum(t: DrafterUnderTest) -> None:
 def missing_body(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
-    frame = t.context_frame(0, 1)
-    first = aligned(len(t.taps(1)))
+    frame = t.make.context_frame(0, 1)
+    first = aligned(len(t.make.taps(1)))
     cut = patched(patched(frame, "body_count", 1), "body_length", first)
     cut = cut[: len(frame) - field_of(frame, "body_length") + first]
     _hurts(E.BAD_DESCRIPTOR, cut, Key(0, book.generation), t)
@@ -221,7 +221,7 @@ def fields(t: DrafterUnderTest) -> None:
 
 def _unknown_id(field: str, value: int, t: DrafterUnderTest) -> None:
     t.hello()
-    message, key = t.open_message()
+    message, key = t.make.open_message()
     frame = with_values(message, {position_of(Open, field): value}, key)
     t.refuses(E.BAD_FIELD, frame, key)
     t.open(prompt=4)
@@ -239,7 +239,7 @@ for _number, _field, _value in ((203, "support", 17), (204, "lane", 9), (205, "d
 def unknown_cause(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
-    key = Key(0, t.new_generation())
+    key = Key(0, t.make.new_generation())
     frame = raw_frame(MessageType.CLOSE, b"\x92\xcd" + book.session.to_bytes(2, "big") + b"\x63", key)
     t.refuses(E.BAD_FIELD, frame, key)
 
@@ -248,7 +248,7 @@ def unknown_cause(t: DrafterUnderTest) -> None:
 def many_items(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item(tap_rows=0, anchor_position=t.slots[0].end)
+    item = t.make.item(tap_rows=0, anchor_position=t.slots[0].end)
     frame = with_values(Step((item,), ()), {0: [item.values()] * 33})
     t.drops(E.BAD_FIELD, frame)
     t.alive()
@@ -256,7 +256,7 @@ def many_items(t: DrafterUnderTest) -> None:
 
 def _slot(slot: int, t: DrafterUnderTest) -> None:
     t.hello()
-    message, _ = t.open_message()
+    message, _ = t.make.open_message()
     key = Key(slot, 1)
     t.refuses(E.SLOT_OUT_OF_RANGE, encode_frame(message, key), key, Scope.SESSION)
     t.open()
@@ -293,7 +293,7 @@ def hello_flood(t: DrafterUnderTest) -> None:
     t.open()
     t.alive()
     t.close()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @SEC.case(7, "ERROR texts are constant", "REQ-ERR-3", "received bytes in log lines and answers")
@@ -303,9 +303,9 @@ def constant_text(t: DrafterUnderTest) -> None:
     t.hello()
     texts = set()
     for session in (0x41414141, 0x42424242):
-        message, key = t.open_message(session=session, slot=t.terms.max_slots)
-        t.send(encode_frame(message, key))
-        frame, _ = t.expect(ErrorMessage)
+        message, key = t.make.open_message(session=session, slot=t.terms.max_slots)
+        t.wire.send(encode_frame(message, key))
+        frame, _ = t.wire.expect(ErrorMessage)
         texts.add(getattr(frame.message, "where", ""))
     t.same_bytes([b"one text"], [b"one text" if len(texts) == 1 else b"several texts"])
 
@@ -323,7 +323,7 @@ def junk(t: DrafterUnderTest) -> None:
 @SEC.case(9, "HELLO with more bytes than compat and auth may have", "REQ-LIM-1", "text without a limit")
 def long_hello(t: DrafterUnderTest) -> None:
     t.hello()
-    hello = t.offer()
+    hello = t.handshake.offer()
     for name, size in (("compat", 1025), ("auth", 65)):
         t.drops(E.BAD_FIELD, with_values(hello, {position_of(type(hello), name): bytes(size)}))
 

@@ -40,7 +40,7 @@ def happy(t: DrafterUnderTest) -> None:
 )
 def echo(t: DrafterUnderTest) -> None:
     for epoch in (1, 2**64 - 1, 7):
-        t.epoch = epoch
+        t.wire.epoch = epoch
         t.hello()
 
 
@@ -49,9 +49,9 @@ def _minimum(name: str, t: DrafterUnderTest) -> None:
     usual = getattr(t.hello(), name)
     field = next(capacity for capacity in CAPACITIES if capacity.name == name)
     for value in (field.minimum, field.maximum):
-        parameters = changed(t.parameters(), **{name: value})
-        t.serial += 1
-        answer = t.answer_to(hello_message(parameters, t.serial))
+        parameters = changed(t.handshake.parameters(), **{name: value})
+        t.handshake.serial += 1
+        answer = t.handshake.answer_to(hello_message(parameters, t.handshake.serial))
         if isinstance(answer, Reject):
             raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
         got = getattr(answer, name)
@@ -98,7 +98,7 @@ _OTHER: dict[str, Any] = {
 
 def _hello_with(t: DrafterUnderTest, compatibility: Compatibility) -> Hello:
     encoded = compatibility.encoded()
-    return t.offer(compat=encoded, compat_hash=sha256(encoded).digest())
+    return t.handshake.offer(compat=encoded, compat_hash=sha256(encoded).digest())
 
 
 def _incompatible(name: str, t: DrafterUnderTest) -> None:
@@ -122,17 +122,17 @@ for _number, _name in enumerate(_OTHER, 11):
 
 @HEL.case(30, "a hash that is not that of compat", "REQ-HEL-1", "trusting a declared hash")
 def wrong_hash(t: DrafterUnderTest) -> None:
-    t.rejected(t.offer(compat_hash=bytes(32)), E.BAD_FIELD)
+    t.rejected(t.handshake.offer(compat_hash=bytes(32)), E.BAD_FIELD)
     other = replace(t.facts.compatibility, vocab_size=t.facts.compatibility.vocab_size + 1)
     ours = sha256(t.facts.compatibility.encoded()).digest()
-    t.rejected(t.offer(compat=other.encoded(), compat_hash=ours), E.BAD_FIELD)
+    t.rejected(t.handshake.offer(compat=other.encoded(), compat_hash=ours), E.BAD_FIELD)
     t.hello()
 
 
 @HEL.case(31, "compat that is not canonical", "REQ-HEL-2", "decoding foreign bytes loosely")
 def loose_compat(t: DrafterUnderTest) -> None:
     for compat, code in ((b"\xc1", E.NONCANONICAL), (b"\x90", E.BAD_FIELD), (b"\x80", E.NONCANONICAL)):
-        t.rejected(t.offer(compat=compat, compat_hash=sha256(compat).digest()), code)
+        t.rejected(t.handshake.offer(compat=compat, compat_hash=sha256(compat).digest()), code)
     t.hello()
 
 
@@ -168,22 +168,22 @@ HEL.add(35, "XXH3-64 when both know it", "REQ-HEL-8", "another choice than the s
 
 @HEL.case(36, "no common checksum", "REQ-HEL-8", "going on without checksums")
 def no_checksum(t: DrafterUnderTest) -> None:
-    t.rejected(t.offer(checksums=2**14), E.NO_COMMON_CHECKSUM)
+    t.rejected(t.handshake.offer(checksums=2**14), E.NO_COMMON_CHECKSUM)
     t.hello()
 
 
 @HEL.case(37, "reply bytes that do not follow from the capacities", "REQ-HEL-7", "staging of another size than replies")
 def reply_bytes(t: DrafterUnderTest) -> None:
-    right = t.offer().reply_bytes
+    right = t.handshake.offer().reply_bytes
     for wrong in (0, right - 1, right + 4, 2**32 - 1):
-        t.rejected(t.offer(reply_bytes=wrong), E.BAD_NEGOTIATION)
+        t.rejected(t.handshake.offer(reply_bytes=wrong), E.BAD_NEGOTIATION)
     t.hello()
 
 
 @HEL.case(38, "auth that this version does not have", "REQ-HEL-11", "ignoring a secret that the peer relies on")
 def auth(t: DrafterUnderTest) -> None:
     for value in (b"\0", b"secret", bytes(64)):
-        t.rejected(t.offer(auth=value), E.AUTH_UNSUPPORTED)
+        t.rejected(t.handshake.offer(auth=value), E.AUTH_UNSUPPORTED)
     t.hello()
 
 
@@ -191,7 +191,7 @@ def _absurd(name: str, value: int, t: DrafterUnderTest) -> None:
     """A HELLO with a field out of range is no HELLO: it is counted, and the connection goes on."""
     t.hello()
     t.open()
-    hello = t.offer()
+    hello = t.handshake.offer()
     t.drops(E.BAD_FIELD, with_values(hello, {position_of(Hello, name): value}))
     t.alive()
 
@@ -222,7 +222,7 @@ def second_hello(t: DrafterUnderTest) -> None:
     t.round()
     key = old.key
     t.hello()
-    t.holds_nothing()
+    t.probe.holds_nothing()
     t.drops(E.SLOT_NOT_OPEN, raw_frame(MessageType.COMMIT, b"\x90", key))
     t.open()
     t.round()
@@ -241,43 +241,43 @@ def credit_again(t: DrafterUnderTest) -> None:
 def after_reject(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    t.rejected(t.offer(auth=b"x"), E.AUTH_UNSUPPORTED)
-    t.send(encode_frame(Ping(t.epoch, 5)))
+    t.rejected(t.handshake.offer(auth=b"x"), E.AUTH_UNSUPPORTED)
+    t.wire.send(encode_frame(Ping(t.wire.epoch, 5)))
     answer = t.link.receive(t.facts.quiet_ms or 50)
     if answer is not None and answer[6] != MessageType.ERROR:
         raise Unmet("no PONG", f"a frame of type {answer[6]}", actual_frame=answer)
     t.hello()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @HEL.case(63, "frames before HELLO are dropped", "REQ-LIF-3", "a slot without negotiated limits")
 def early(t: DrafterUnderTest) -> None:
     for kind in (MessageType.OPEN, MessageType.STEP, MessageType.RESET):
-        t.send(raw_frame(kind, b"\x90", Key(0, 1)))
-    t.send(t_hello := bytes(encode_frame(t.offer())))
+        t.wire.send(raw_frame(kind, b"\x90", Key(0, 1)))
+    t.wire.send(t_hello := bytes(encode_frame(t.handshake.offer())))
     frames = []
     while True:
-        frame, _ = t.next("ACCEPT")
+        frame, _ = t.wire.next("ACCEPT")
         if frame.message.TYPE is MessageType.ACCEPT:
             break
         frames.append(frame.message)
     if any(not isinstance(one, ErrorMessage) or one.scope is not Scope.CONNECTION for one in frames):
         raise Unmet("nothing but ERROR HELLO_REQUIRED before ACCEPT", str(frames), t_hello)
     t.hello()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @HEL.case(64, "the first frame before HELLO gets ERROR HELLO_REQUIRED, once", "REQ-LIF-3",
           "a verifier that never learns of a restart", level=Level.SHOULD)  # fmt: skip
 def told_once(t: DrafterUnderTest) -> None:
-    ping = encode_frame(Ping(t.epoch, 1))
-    t.send(ping)
-    frame, raw = t.expect(ErrorMessage, "ERROR HELLO_REQUIRED")
+    ping = encode_frame(Ping(t.wire.epoch, 1))
+    t.wire.send(ping)
+    frame, raw = t.wire.expect(ErrorMessage, "ERROR HELLO_REQUIRED")
     error = frame.message
     assert isinstance(error, ErrorMessage)
     if (error.code, error.scope) != (E.HELLO_REQUIRED, Scope.CONNECTION):
         raise Unmet("HELLO_REQUIRED with scope CONNECTION", f"{error.code.name} {error.scope.name}", actual_frame=raw)
-    t.send(ping, ping)
+    t.wire.send(ping, ping)
     t.hello()
 
 
@@ -286,11 +286,11 @@ def wrong_side(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     key = t.slots[0].key
-    t.drops(E.UNEXPECTED_MESSAGE, encode_frame(Drain(t.epoch, 1000)))
-    row = Row(1, t.epoch, 0, 1, 1, 16, Representation.SPARSE, ())
-    completion = Completion(1, t.epoch, 0, 0, bytes(8), 0, 0, 0, bytes(8))
+    t.drops(E.UNEXPECTED_MESSAGE, encode_frame(Drain(t.wire.epoch, 1000)))
+    row = Row(1, t.wire.epoch, 0, 1, 1, 16, Representation.SPARSE, ())
+    completion = Completion(1, t.wire.epoch, 0, 0, bytes(8), 0, 0, 0, bytes(8))
     t.drops(E.UNEXPECTED_MESSAGE, encode_frame(row, key), encode_frame(completion, key))
-    reject = Reject(1, t.epoch, 1, E.INCOMPATIBLE, "", "", "")
+    reject = Reject(1, t.wire.epoch, 1, E.INCOMPATIBLE, "", "", "")
     t.drops(E.UNEXPECTED_MESSAGE, encode_frame(reject))
     t.alive()
 
@@ -305,7 +305,7 @@ def epoch(t: DrafterUnderTest) -> None:
 def _versions(versions: tuple[int, ...], t: DrafterUnderTest) -> None:
     """The HELLO is version 2's in all else: a drafter of version 1 too finds it incompatible (REQ-HEL-15)."""
     known = t.facts.version_1 and 0x0100 in versions
-    t.rejected(t.offer(wire_versions=versions), E.INCOMPATIBLE if known else E.BAD_VERSION)
+    t.rejected(t.handshake.offer(wire_versions=versions), E.INCOMPATIBLE if known else E.BAD_VERSION)
     t.hello()
 
 
@@ -334,13 +334,13 @@ def among(t: DrafterUnderTest) -> None:
 @VER.case(7, "HELLO in another major version's frame", "REQ-PFX-4", "decoding the frame of another version")
 def major(t: DrafterUnderTest) -> None:
     t.hello()
-    t.drops(E.BAD_VERSION, patched(bytes(encode_frame(t.offer())), "major", 1))
+    t.drops(E.BAD_VERSION, patched(bytes(encode_frame(t.handshake.offer())), "major", 1))
 
 
 @VER.case(8, "HELLO with another minor version in the prefix", "REQ-PFX-4", "refusing a newer minor version")
 def minor(t: DrafterUnderTest) -> None:
-    hello = t.offer()
-    answer = t.answer_to(patched(bytes(encode_frame(hello)), "minor", 3))
+    hello = t.handshake.offer()
+    answer = t.handshake.answer_to(patched(bytes(encode_frame(hello)), "minor", 3))
     if isinstance(answer, Reject):
         raise Unmet("ACCEPT", f"REJECT {answer.code.name}")
 
@@ -349,6 +349,6 @@ def minor(t: DrafterUnderTest) -> None:
 def newer_type(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    ping = bytes(encode_frame(Ping(t.epoch, 1)))
+    ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
     t.drops(E.UNKNOWN_TYPE, patched(ping, "type", NEWER_TYPE), patched(ping, "type", 64))
     t.alive()

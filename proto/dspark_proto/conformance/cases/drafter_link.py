@@ -25,8 +25,8 @@ FAST_MS = 5
 
 def _nonce(nonce: int, t: DrafterUnderTest) -> None:
     t.hello()
-    t.say(Ping(t.epoch, nonce))
-    frame, raw = t.expect(Pong)
+    t.wire.say(Ping(t.wire.epoch, nonce))
+    frame, raw = t.wire.expect(Pong)
     pong = frame.message
     assert isinstance(pong, Pong)
     if (pong.nonce, pong.epoch) != (nonce, t.terms.epoch):
@@ -41,10 +41,10 @@ for _number, _value in ((1, 1), (2, 2**32), (3, 2**64 - 1)):
 @LIV.case(4, "50 PINGs are answered in order", "REQ-PNG-1", "answers that are merged or reordered")
 def many(t: DrafterUnderTest) -> None:
     t.hello()
-    t.send(*[encode_frame(Ping(t.epoch, nonce)) for nonce in range(1, 51)])
+    t.wire.send(*[encode_frame(Ping(t.wire.epoch, nonce)) for nonce in range(1, 51)])
     nonces = []
     for _ in range(50):
-        message = t.expect(Pong)[0].message
+        message = t.wire.expect(Pong)[0].message
         nonces.append(getattr(message, "nonce", 0))
     if nonces != list(range(1, 51)):
         raise Unmet("nonces 1 to 50", str(nonces))
@@ -53,7 +53,7 @@ def many(t: DrafterUnderTest) -> None:
 @LIV.case(5, "PING, PONG and STATS of another epoch", "REQ-EPO-1", "messages of another process")
 def other_epoch(t: DrafterUnderTest) -> None:
     t.hello()
-    wrong = t.epoch ^ 1
+    wrong = t.wire.epoch ^ 1
     t.drops(E.WRONG_EPOCH, encode_frame(Ping(wrong, 1)), encode_frame(Pong(wrong, 1, 0, 0)), encode_frame(Stats(wrong)))
 
 
@@ -61,13 +61,13 @@ def other_epoch(t: DrafterUnderTest) -> None:
 def during(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item()
-    t.send(t.step_frame(item), encode_frame(Ping(t.epoch, 4711)))
+    item = t.make.item()
+    t.wire.send(t.make.step_frame(item), encode_frame(Ping(t.wire.epoch, 4711)))
     t.slots[0].round, t.slots[0].end = item.round, item.anchor_position
     pongs = 0
     seen: list[bytes] = []
     while not pongs or len(seen) < 2:
-        frame, raw = t.next("a PONG and the reply")
+        frame, raw = t.wire.next("a PONG and the reply")
         pongs += isinstance(frame.message, Pong)
         seen += [raw] if frame.message.NAME in ("ROW", "COMPLETION") else []
 
@@ -76,36 +76,36 @@ def during(t: DrafterUnderTest) -> None:
 def pong(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    t.say(Pong(t.epoch, 77, 1000, 2**64 - 1))
-    t.silence()
+    t.wire.say(Pong(t.wire.epoch, 77, 1000, 2**64 - 1))
+    t.probe.silence()
     t.alive()
 
 
 @LIV.case(8, "STATS shows what is held", "REQ-STA-1", "a report that does not count")
 def stats(t: DrafterUnderTest) -> None:
     t.hello()
-    t.holds_nothing()
+    t.probe.holds_nothing()
     for slot in range(min(2, t.terms.max_slots)):
         t.open(slot)
         t.round(slot)
-        report = t.stats()
+        report = t.probe.stats()
         if (report.slots_open, report.replies_cached) != (slot + 1, slot + 1):
             raise Unmet(f"{slot + 1} slots and replies", f"{report.slots_open}, {report.replies_cached}")
     for slot in range(min(2, t.terms.max_slots)):
         t.close(slot)
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @LIV.case(9, "a STATS report from a verifier", "REQ-STA-1", "a report that is answered with a report")
 def report(t: DrafterUnderTest) -> None:
     t.hello()
-    t.drops(E.UNEXPECTED_MESSAGE, encode_frame(Stats(t.epoch, is_report=1)))
+    t.drops(E.UNEXPECTED_MESSAGE, encode_frame(Stats(t.wire.epoch, is_report=1)))
 
 
 @LIV.case(10, "every refusal is counted", "REQ-ERR-1", "faults that leave no trace")
 def counted(t: DrafterUnderTest) -> None:
     t.hello()
-    ping = bytes(encode_frame(Ping(t.epoch, 1)))
+    ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
     for times in (1, 3):
         t.drops(E.RESERVED_NOT_ZERO, *[patched(ping, "flags", 1)] * times)
         t.drops(E.UNKNOWN_TYPE, *[patched(ping, "type", 200)] * times)
@@ -115,8 +115,8 @@ def _error(scope: Scope, t: DrafterUnderTest) -> None:
     """Whatever a verifier reports, it gets no ERROR back."""
     t.hello()
     t.open()
-    t.say(ErrorMessage(E.BAD_BODY_CHECKSUM, scope, t.slots[0].session, "ROW"), t.slots[0].key)
-    for frame, raw in t.barrier():
+    t.wire.say(ErrorMessage(E.BAD_BODY_CHECKSUM, scope, t.slots[0].session, "ROW"), t.slots[0].key)
+    for frame, raw in t.probe.barrier():
         raise Unmet("no answer to ERROR", frame.message.NAME, actual_frame=raw)
 
 
@@ -129,8 +129,8 @@ for _number, _scope in enumerate((Scope.FRAME, Scope.ROUND, Scope.SLOT, Scope.SE
 def bad_error(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    t.send(raw_frame(35, b"\xc1", t.slots[0].key), raw_frame(35, b"\x90", t.slots[0].key))
-    for frame, raw in t.barrier():
+    t.wire.send(raw_frame(35, b"\xc1", t.slots[0].key), raw_frame(35, b"\x90", t.slots[0].key))
+    for frame, raw in t.probe.barrier():
         raise Unmet("no answer to ERROR", frame.message.NAME, actual_frame=raw)
     t.alive()
 
@@ -140,13 +140,13 @@ def silent(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=FAST_MS)
     t.open()
     t.round()
-    t.wait(FAST_MS * 90)
-    t.send(encode_frame(Ping(t.epoch, 1)))
-    answer = t.next()[0].message
+    t.wire.wait(FAST_MS * 90)
+    t.wire.send(encode_frame(Ping(t.wire.epoch, 1)))
+    answer = t.wire.next()[0].message
     if not isinstance(answer, ErrorMessage) or answer.code is not E.HELLO_REQUIRED:
         raise Unmet("ERROR HELLO_REQUIRED", answer.NAME)
     t.hello()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @TMO.case(
@@ -156,7 +156,7 @@ def busy(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=FAST_MS * 10)
     t.open()
     t.round()
-    t.wait(FAST_MS * 200)
+    t.wire.wait(FAST_MS * 200)
     t.round()
 
 
@@ -165,8 +165,8 @@ def any_frame(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=FAST_MS)
     t.open()
     for _ in range(4):
-        t.wait(FAST_MS * 30)
-        t.stats()
+        t.wire.wait(FAST_MS * 30)
+        t.probe.stats()
     t.round()
 
 
@@ -176,15 +176,15 @@ def two_peers(t: DrafterUnderTest) -> None:
     t.open()
     t.round()
     other = t.second()
-    other.epoch ^= 0xFF
+    other.wire.epoch ^= 0xFF
     other.hello()
-    other.holds_nothing()
+    other.probe.holds_nothing()
     other.open()
     other.round()
     other.close()
     t.round(accept=2)
-    if t.stats().slots_open != 1:
-        raise Unmet("the first verifier's slot", f"{t.stats().slots_open} slots")
+    if t.probe.stats().slots_open != 1:
+        raise Unmet("the first verifier's slot", f"{t.probe.stats().slots_open} slots")
 
 
 @TRN.case(2, "junk on one connection does not hurt another", "REQ-ERR-5", "one verifier that ends another one's rounds")
@@ -192,7 +192,7 @@ def junk(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     other = t.second()
-    other.send(b"", b"junk", bytes(48), bytes(4096))
+    other.wire.send(b"", b"junk", bytes(48), bytes(4096))
     other.hello()
     t.round()
 
@@ -206,7 +206,7 @@ def comes_back(t: DrafterUnderTest) -> None:
     t.round()
     other = t.second()
     other.hello()
-    other.holds_nothing()
+    other.probe.holds_nothing()
     other.open()
     other.round()
     other.close()
@@ -216,15 +216,15 @@ def comes_back(t: DrafterUnderTest) -> None:
 @TRN.case(4, "HELLO, OPEN, CONTEXT and STEP in one piece", "REQ-TRN-1", "one frame for each read")
 def in_one_piece(t: DrafterUnderTest) -> None:
     t.hello()
-    message, key = t.open_message()
+    message, key = t.make.open_message()
     book = SlotBook(0, message.session, key.generation, message.support, message.lane)
     t.slots[0] = book
     contexts = []
     for _ in range(4):
-        contexts.append(t.context_frame(0, 1))
+        contexts.append(t.make.context_frame(0, 1))
         book.end += 1
-    item = t.item()
-    t.send(encode_frame(message, key), *contexts, t.step_frame(item))
+    item = t.make.item()
+    t.wire.send(encode_frame(message, key), *contexts, t.make.step_frame(item))
     book.round, book.end = item.round, item.anchor_position
     t.reply(item)
 

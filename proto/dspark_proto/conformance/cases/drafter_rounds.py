@@ -55,9 +55,9 @@ def _broken(
 ) -> None:
     """A STEP with one wrong field is refused under its key, and the generation is dead."""
     _ready(t)
-    item = t.item()
+    item = t.make.item()
     wrong = replace(item, **change(t, item))
-    t.refuses(code, t.step_frame(wrong), Key(wrong.slot, wrong.generation, wrong.round))
+    t.refuses(code, t.make.step_frame(wrong), Key(wrong.slot, wrong.generation, wrong.round))
     t.is_dead()
 
 
@@ -91,11 +91,11 @@ for _number, _title, _anchor, _code, _bug, _alter in _BROKEN:
 @STP.case(20, "STEP of depth 0", "REQ-STP-5", "a proposal without rows")
 def depth_zero(t: DrafterUnderTest) -> None:
     _ready(t)
-    item = t.item()
+    item = t.make.item()
     key = Key(item.slot, item.generation, item.round)
     values = item.values()
     values[7] = 0
-    message = Step((item,), (t.describe_taps(item.taps, 1),))
+    message = Step((item,), (t.make.describe_taps(item.taps, 1),))
     t.refuses(E.BAD_FIELD, with_values(message, {0: [values]}, key, [item.taps]), key)
     t.is_dead()
 
@@ -104,23 +104,23 @@ def depth_zero(t: DrafterUnderTest) -> None:
 def retry(t: DrafterUnderTest) -> None:
     _ready(t)
     for accepted in (0, 2):
-        item = t.item(accept=accepted)
+        item = t.make.item(accept=accepted)
         frame = t.step(item)
         reply = t.reply(item)
         for _ in range(3):
-            t.send(frame)
+            t.wire.send(frame)
             t.same_bytes(reply.frames, t.reply(item).frames)
 
 
 @STP.case(22, "the identical STEP again before the reply", "REQ-STP-7", "two drafts of one round")
 def early_retry(t: DrafterUnderTest) -> None:
     _ready(t)
-    item = t.item()
-    frame = t.step_frame(item)
-    t.send(frame, frame)
+    item = t.make.item()
+    frame = t.make.step_frame(item)
+    t.wire.send(frame, frame)
     t.slots[0].round, t.slots[0].end = item.round, item.anchor_position
     reply = t.reply(item)
-    rest = [raw for _, raw in t.barrier()]
+    rest = [raw for _, raw in t.probe.barrier()]
     if rest:
         t.same_bytes(reply.frames, rest)
     t.round()
@@ -130,12 +130,12 @@ def early_retry(t: DrafterUnderTest) -> None:
 def retry_then_go_on(t: DrafterUnderTest) -> None:
     _ready(t)
     for _ in range(3):
-        item = t.item(accept=1)
+        item = t.make.item(accept=1)
         frame = t.step(item)
         t.reply(item)
-        t.send(frame)
+        t.wire.send(frame)
         t.reply(item)
-    report = t.stats()
+    report = t.probe.stats()
     if (report.rounds_unresolved, report.replies_cached) != (0, 1):
         raise Unmet("no unresolved round and one reply", f"{report.rounds_unresolved}, {report.replies_cached}")
 
@@ -145,17 +145,17 @@ _REUSED: tuple[tuple[int, str, _Change], ...] = (
     (25, "anchor token", lambda t, item: {"anchor_token": item.anchor_token + 1}),
     (26, "prefix digest", lambda t, item: {"prefix_digest": b"\1" * 8}),
     (27, "context version", lambda t, item: {"context_version": 9}),
-    (28, "taps", lambda t, item: {"taps": t.taps(1, fill=2)}),
+    (28, "taps", lambda t, item: {"taps": t.make.taps(1, fill=2)}),
 )
 
 
 def _reused(change: _Change, t: DrafterUnderTest) -> None:
     _ready(t)
-    item = t.item()
+    item = t.make.item()
     t.require(item.depth > 1, "depth 2")
     t.step(item)
     t.reply(item)
-    t.refuses(E.ROUND_KEY_REUSED, t.step_frame(replace(item, **change(t, item))), t.slots[0].key)
+    t.refuses(E.ROUND_KEY_REUSED, t.make.step_frame(replace(item, **change(t, item))), t.slots[0].key)
     t.is_dead()
 
 
@@ -175,7 +175,7 @@ def lower_round(t: DrafterUnderTest) -> None:
     t.slots[0].round = 9
     t.round()
     for round_ in (0, 1, 9):
-        t.drops(E.STALE_ROUND, t.step_frame(t.item(accept=None, round=round_)))
+        t.drops(E.STALE_ROUND, t.make.step_frame(t.make.item(accept=None, round=round_)))
     t.round()
 
 
@@ -189,20 +189,20 @@ def jump(t: DrafterUnderTest) -> None:
 @STP.case(31, "two rounds of one slot at once", "REQ-STP-3", "two unresolved rounds of a slot")
 def two_rounds(t: DrafterUnderTest) -> None:
     _ready(t)
-    first = t.item()
+    first = t.make.item()
     t.slots[0].round, t.slots[0].end = first.round, first.anchor_position
-    second = t.item(accept=None)
+    second = t.make.item(accept=None)
     t.slots[0].end = first.tap_first
-    t.send(t.step_frame(first), t.step_frame(second))
+    t.wire.send(t.make.step_frame(first), t.make.step_frame(second))
     t.slots[0].end, t.slots[0].round = second.anchor_position, second.round
-    answer, raw = t.next("replies, or ERROR ROUND_UNRESOLVED")
+    answer, raw = t.wire.next("replies, or ERROR ROUND_UNRESOLVED")
     if isinstance(answer.message, ErrorMessage):
         if answer.message.code is not E.ROUND_UNRESOLVED:
             raise Unmet("ROUND_UNRESOLVED", answer.message.code.name, actual_frame=raw)
         t.reset()
-        t.barrier()
+        t.probe.barrier()
     else:
-        t.barrier()
+        t.probe.barrier()
     t.reset()
     t.alive()
 
@@ -210,7 +210,7 @@ def two_rounds(t: DrafterUnderTest) -> None:
 @STP.case(32, "STEP for a free slot", "REQ-LIF-1", "a round without a lease")
 def free_slot(t: DrafterUnderTest) -> None:
     _ready(t)
-    frame = t.step_frame(t.item())
+    frame = t.make.step_frame(t.make.item())
     t.close()
     t.drops(E.SLOT_NOT_OPEN, frame)
 
@@ -218,7 +218,7 @@ def free_slot(t: DrafterUnderTest) -> None:
 @STP.case(33, "STEP of another session", "REQ-ERR-2", "a round that another session pays for")
 def other_session(t: DrafterUnderTest) -> None:
     _ready(t)
-    t.drops(E.WRONG_SESSION, t.step_frame(t.item(session=1)))
+    t.drops(E.WRONG_SESSION, t.make.step_frame(t.make.item(session=1)))
     t.alive()
 
 
@@ -229,7 +229,7 @@ def batch(t: DrafterUnderTest) -> None:
     for slot in range(t.terms.max_slots):
         t.open(slot)
     for _ in range(3):
-        items = [t.item(slot, accept=1) for slot in range(t.terms.max_slots)]
+        items = [t.make.item(slot, accept=1) for slot in range(t.terms.max_slots)]
         t.step(*items)
         t.replies(*items)
 
@@ -240,10 +240,10 @@ def faulty_item(t: DrafterUnderTest) -> None:
     t.require(t.terms.max_slots > 1, "two slots")
     t.open(0)
     t.open(1)
-    good, bad = t.item(0), t.item(1, anchor_position=POSITION_MAX)
-    t.send(t.step_frame(bad, good))
+    good, bad = t.make.item(0), t.make.item(1, anchor_position=POSITION_MAX)
+    t.wire.send(t.make.step_frame(bad, good))
     t.slots[0].round, t.slots[0].end = good.round, good.anchor_position
-    error, raw = t.expect(ErrorMessage)
+    error, raw = t.wire.expect(ErrorMessage)
     if error.prefix.key != Key(1, bad.generation, bad.round):
         raise Unmet("ERROR under the faulty item's key", str(error.prefix.key), actual_frame=raw)
     t.reply(good)
@@ -254,8 +254,8 @@ def faulty_item(t: DrafterUnderTest) -> None:
 @STP.case(36, "a single item under another key than the prefix", "REQ-STP-1", "a prefix that speaks of another slot")
 def other_key(t: DrafterUnderTest) -> None:
     _ready(t)
-    item = t.item()
-    message = Step((item,), (t.describe_taps(item.taps, item.tap_rows),))
+    item = t.make.item()
+    message = Step((item,), (t.make.describe_taps(item.taps, item.tap_rows),))
     wrong = Key(item.slot, item.generation, item.round + 1)
     t.refuses(E.BAD_FIELD, encode_frame(message, wrong, [item.taps]), wrong)
     t.is_dead()
@@ -264,8 +264,8 @@ def other_key(t: DrafterUnderTest) -> None:
 @STP.case(37, "a single item without a key in the prefix", "REQ-STP-1", "frames that cannot be dropped from the prefix")
 def no_key(t: DrafterUnderTest) -> None:
     _ready(t)
-    item = t.item()
-    message = Step((item,), (t.describe_taps(item.taps, item.tap_rows),))
+    item = t.make.item()
+    message = Step((item,), (t.make.describe_taps(item.taps, item.tap_rows),))
     t.drops(E.BAD_FIELD, encode_frame(message, bodies=[item.taps]))
     t.alive()
 
@@ -289,7 +289,7 @@ def no_taps(t: DrafterUnderTest) -> None:
 @STP.case(40, "taps without rows, and rows without taps", "REQ-BOD-1", "descriptors that are not counted")
 def tap_count(t: DrafterUnderTest) -> None:
     _ready(t)
-    item = t.item()
+    item = t.make.item()
     key = Key(item.slot, item.generation, item.round)
     t.refuses(E.BAD_DESCRIPTOR, encode_frame(Step((item,), ()), key), key)
     t.is_dead()
@@ -349,7 +349,7 @@ def _commit(accepted: int, t: DrafterUnderTest) -> None:
     t.require(accepted <= t.terms.max_depth, f"depth {accepted}")
     t.round()
     t.commit(0, accepted)
-    t.silence()
+    t.probe.silence()
     t.round(accept=None, tap_rows=accepted + 1)
     t.round(accept=accepted)
     t.round(accept=0)
@@ -366,7 +366,7 @@ def again(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
     frame = t.commit(0, 1)
-    t.silence()
+    t.probe.silence()
     t.drops(E.DUPLICATE, frame)
     t.round(accept=None, tap_rows=2)
 
@@ -377,11 +377,11 @@ def other(t: DrafterUnderTest) -> None:
     book = t.slots[0]
     t.round()
     t.commit(0, 1)
-    t.silence()
+    t.probe.silence()
     last = book.reply
     assert last is not None
     position = last.item.anchor_position + 1
-    message = Commit(book.session, 0, 5, position, t.digest(book, position))
+    message = Commit(book.session, 0, 5, position, t.make.digest(book, position))
     t.refuses(E.COMMIT_MISMATCH, encode_frame(message, book.key), book.key)
     t.is_dead()
 
@@ -399,7 +399,7 @@ def _wrong_commit(code: ErrorCode, change: Callable[[Commit], dict[str, Any]], t
     book = t.slots[0]
     reply = t.round(depth=min(4, t.terms.max_depth))
     position = reply.item.anchor_position + 1
-    right = Commit(book.session, 0, t.token_at(book, position), position, t.digest(book, position))
+    right = Commit(book.session, 0, t.make.token_at(book, position), position, t.make.digest(book, position))
     t.refuses(code, encode_frame(replace(right, **change(right)), book.key), book.key)
     t.is_dead()
 
@@ -422,10 +422,10 @@ def other_round(t: DrafterUnderTest) -> None:
     _ready(t)
     t.round()
     book = t.slots[0]
-    before = t.counters()
+    before = t.probe.counters()
     t.commit(0, 1, key=Key(0, book.generation, book.round + 1))
-    t.silence()
-    if t.counters() == before:
+    t.probe.silence()
+    if t.probe.counters() == before:
         raise Unmet("a counted drop", "nothing counted")
 
 
@@ -433,9 +433,9 @@ def _step_commit(code: ErrorCode, change: _Change, t: DrafterUnderTest) -> None:
     """A commit in a STEP that contradicts the round or the anchor."""
     _ready(t)
     t.round(depth=min(4, t.terms.max_depth))
-    item = t.item(accept=1)
+    item = t.make.item(accept=1)
     wrong = replace(item, **change(t, item))
-    t.refuses(code, t.step_frame(wrong), Key(wrong.slot, wrong.generation, wrong.round))
+    t.refuses(code, t.make.step_frame(wrong), Key(wrong.slot, wrong.generation, wrong.round))
     t.is_dead()
 
 
@@ -458,10 +458,10 @@ def twice(t: DrafterUnderTest) -> None:
     t.round()
     reply = t.slots[0].reply
     t.commit(0, 1)
-    t.silence()
+    t.probe.silence()
     t.slots[0].reply = reply
-    item = t.item(accept=1)
-    t.refuses(E.COMMIT_MISMATCH, t.step_frame(item), Key(0, item.generation, item.round))
+    item = t.make.item(accept=1)
+    t.refuses(E.COMMIT_MISMATCH, t.make.step_frame(item), Key(0, item.generation, item.round))
     t.is_dead()
 
 
@@ -502,7 +502,7 @@ def same_draws(t: DrafterUnderTest) -> None:
     t.close(2)
     t.open(0, seed=12345)
     for _ in range(40):
-        t.new_generation()
+        t.make.new_generation()
     t.open(2, seed=12345)
     for accepted in (0, 1, 2):
         one, two = t.round(0, accept=accepted), t.round(2, accept=accepted)
@@ -518,12 +518,12 @@ def after_reset(t: DrafterUnderTest) -> None:
     for slot in (0, 1):
         opened = t.open(slot, seed=77)
         t.round(slot)
-        t._generation = opened.generation
+        t.make.generation = opened.generation
         t.reset(slot)
         blocks.append(t.round(slot).block)
         t.close(slot)
         for _ in range(5):
-            t.new_generation()
+            t.make.new_generation()
     t.same_bytes(blocks[:1], blocks[1:])
 
 

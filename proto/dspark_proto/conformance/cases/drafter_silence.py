@@ -32,24 +32,24 @@ def _greet(t: DrafterUnderTest, heartbeat_ms: int) -> None:
 
 def _gone(t: DrafterUnderTest) -> None:
     """The drafter has ended the connection, with all that it held."""
-    t.say(Ping(t.epoch, 1))
+    t.wire.say(Ping(t.wire.epoch, 1))
     t.told(E.HELLO_REQUIRED, NO_KEY, Scope.CONNECTION)
     t.hello()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @TMO.case(4, "50 heartbeats of silence are too few", "REQ-PNG-2", "a verifier that is busy and punished",
           tags=("slow",))  # fmt: skip
 def too_few(t: DrafterUnderTest) -> None:
     _greet(t, LONG_MS)
-    t.wait(LONG_MS * 50)
+    t.wire.wait(LONG_MS * 50)
     t.round()
 
 
 @TMO.case(5, "66 heartbeats of silence are enough", "REQ-PNG-2", "leases of the dead", tags=("slow",))
 def enough(t: DrafterUnderTest) -> None:
     _greet(t, LONG_MS)
-    t.wait(LONG_MS * 66)
+    t.wire.wait(LONG_MS * 66)
     _gone(t)
 
 
@@ -57,10 +57,10 @@ def enough(t: DrafterUnderTest) -> None:
 def junk(t: DrafterUnderTest) -> None:
     """Frames with a wrong prefix are not usable."""
     _greet(t, SHORT_MS)
-    ping = bytes(encode_frame(Ping(t.epoch, 1)))
+    ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
     for frame in (b"junk", patched(ping, "magic", b"HTTP"), flipped(ping, 30), patched(ping, "flags", 1)):
-        t.wait(SHORT_MS * 25)
-        t.send(frame)
+        t.wire.wait(SHORT_MS * 25)
+        t.wire.send(frame)
     _gone(t)
 
 
@@ -68,14 +68,14 @@ def _lives_by(make: Callable[[DrafterUnderTest], bytes], t: DrafterUnderTest) ->
     """Nothing but one sort of frame, for 120 heartbeats."""
     _greet(t, SHORT_MS)
     for _ in range(4):
-        t.wait(SHORT_MS * 30)
-        t.send(make(t))
-    t.silence()
+        t.wire.wait(SHORT_MS * 30)
+        t.wire.send(make(t))
+    t.probe.silence()
     t.round()
 
 
 def _damaged(t: DrafterUnderTest) -> bytes:
-    return flipped(encode_frame(Ping(t.epoch, 1)), 50)
+    return flipped(encode_frame(Ping(t.wire.epoch, 1)), 50)
 
 
 def _stale(t: DrafterUnderTest) -> bytes:
@@ -83,7 +83,7 @@ def _stale(t: DrafterUnderTest) -> bytes:
 
 
 def _pong(t: DrafterUnderTest) -> bytes:
-    return bytes(encode_frame(Pong(t.epoch, 1, 0, 0)))
+    return bytes(encode_frame(Pong(t.wire.epoch, 1, 0, 0)))
 
 
 for _number, _title, _bug, _make in (
@@ -98,11 +98,11 @@ for _number, _title, _bug, _make in (
 def others_life(t: DrafterUnderTest) -> None:
     _greet(t, SHORT_MS)
     other = t.second()
-    other.epoch ^= 0xFF
+    other.wire.epoch ^= 0xFF
     other.hello()
     for _ in range(4):
-        t.wait(SHORT_MS * 25)
-        other.barrier()
+        t.wire.wait(SHORT_MS * 25)
+        other.probe.barrier()
     _gone(t)
 
 
@@ -110,26 +110,26 @@ def others_life(t: DrafterUnderTest) -> None:
 def others_end(t: DrafterUnderTest) -> None:
     _greet(t, SHORT_MS)
     other = t.second()
-    other.epoch ^= 0xFF
+    other.wire.epoch ^= 0xFF
     _greet(other, SHORT_MS * 100)
-    t.wait(SHORT_MS * 100)
+    t.wire.wait(SHORT_MS * 100)
     _gone(t)
     other.round(accept=2)
-    if other.stats().slots_open != 1:
-        raise Unmet("the other verifier's slot", f"{other.stats().slots_open} slots")
+    if other.probe.stats().slots_open != 1:
+        raise Unmet("the other verifier's slot", f"{other.probe.stats().slots_open} slots")
     other.close()
-    other.holds_nothing()
+    other.probe.holds_nothing()
 
 
 @TMO.case(12, "after silence HELLO_REQUIRED is told once", "REQ-LIF-3", "an ERROR for each frame of a lost connection",
           level=Level.SHOULD)  # fmt: skip
 def told_once(t: DrafterUnderTest) -> None:
     _greet(t, SHORT_MS)
-    t.wait(SHORT_MS * 90)
-    t.send(*[encode_frame(Ping(t.epoch, nonce)) for nonce in (1, 2, 3)])
+    t.wire.wait(SHORT_MS * 90)
+    t.wire.send(*[encode_frame(Ping(t.wire.epoch, nonce)) for nonce in (1, 2, 3)])
     t.told(E.HELLO_REQUIRED, NO_KEY, Scope.CONNECTION)
     t.hello()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @TMO.case(13, "the heartbeat of ACCEPT counts, not the one of HELLO", "REQ-PNG-2", "a lease for as long as one likes",
@@ -137,22 +137,22 @@ def told_once(t: DrafterUnderTest) -> None:
 def agreed_interval(t: DrafterUnderTest) -> None:
     _greet(t, 600_000)
     t.require(t.terms.heartbeat_ms <= 10_000, "a heartbeat interval of its own")
-    t.wait(t.terms.heartbeat_ms * 66)
+    t.wire.wait(t.terms.heartbeat_ms * 66)
     _gone(t)
 
 
 @TMO.case(14, "silence counts from ACCEPT on", "REQ-PNG-2", "a connection that never began and never ends")
 def from_accept(t: DrafterUnderTest) -> None:
     t.hello(heartbeat_ms=SHORT_MS)
-    t.wait(SHORT_MS * 90)
+    t.wire.wait(SHORT_MS * 90)
     _gone(t)
 
 
 @TMO.case(15, "HELLO starts the clock again", "REQ-PNG-2", "a new connection with an old one's clock", tags=("slow",))
 def from_hello(t: DrafterUnderTest) -> None:
     _greet(t, LONG_MS)
-    t.wait(LONG_MS * 40)
+    t.wire.wait(LONG_MS * 40)
     t.hello(heartbeat_ms=LONG_MS)
-    t.wait(LONG_MS * 40)
+    t.wire.wait(LONG_MS * 40)
     t.open()
     t.round()

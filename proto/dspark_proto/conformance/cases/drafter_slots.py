@@ -33,7 +33,7 @@ def all_slots(t: DrafterUnderTest) -> None:
         t.round(slot)
     for slot in range(t.terms.max_slots):
         t.close(slot)
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @OPN.case(2, "OPEN of a live slot leaves its lease unharmed", "REQ-OPN-2", "a second session that takes over a slot")
@@ -41,7 +41,7 @@ def busy(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     t.round()
-    message, key = t.open_message()
+    message, key = t.make.open_message()
     t.refuses(E.SLOT_BUSY, encode_frame(message, key), key, Scope.SESSION)
     t.round()
 
@@ -52,7 +52,7 @@ def stale(t: DrafterUnderTest) -> None:
     old = t.open().generation
     t.close()
     for generation in (0, old, old + 1):
-        message, _ = t.open_message()
+        message, _ = t.make.open_message()
         t.drops(E.STALE_GENERATION, encode_frame(message, Key(0, generation)))
     t.open()
     t.alive()
@@ -62,18 +62,18 @@ def stale(t: DrafterUnderTest) -> None:
 def jump(t: DrafterUnderTest) -> None:
     t.hello()
     for generation in (1_000, 2**32, 2**62):
-        t._generation = generation - 1
+        t.make.generation = generation - 1
         t.open()
         t.round()
         t.close()
-    t.silence()
-    t.holds_nothing()
+    t.probe.silence()
+    t.probe.holds_nothing()
 
 
 @OPN.case(5, "support above the negotiated maximum", "REQ-OPN-4", "rows larger than the staging for them")
 def support(t: DrafterUnderTest) -> None:
-    t.hello(max_support=16, reply_bytes=t.parameters().max_depth * (16 + 8 * 16))
-    message, key = t.open_message(support=SupportPolicy.K32)
+    t.hello(max_support=16, reply_bytes=t.handshake.parameters().max_depth * (16 + 8 * 16))
+    message, key = t.make.open_message(support=SupportPolicy.K32)
     t.refuses(E.SUPPORT_OUT_OF_RANGE, encode_frame(message, key), key)
     t.open()
     t.alive()
@@ -86,14 +86,14 @@ def reopened(t: DrafterUnderTest) -> None:
         t.open()
         t.round()
         t.close()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @OPN.case(7, "context that starts after 0", "REQ-OPN-6", "positions counted from the first row")
 def later_start(t: DrafterUnderTest) -> None:
     t.hello()
     t.open(context_start=1000, start_digest=b"12345678")
-    item = t.item()
+    item = t.make.item()
     t.step(item)
     t.require(t.drafted(item), "contexts that start after position 0")
 
@@ -147,7 +147,7 @@ def several(t: DrafterUnderTest) -> None:
 def _position(delta: int, t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
-    frame = t.context_frame(0, 1, first_position=book.end + delta)
+    frame = t.make.context_frame(0, 1, first_position=book.end + delta)
     t.refuses(E.CONTEXT_GAP, frame, Key(0, book.generation))
     t.is_dead()
 
@@ -160,7 +160,7 @@ CTX.add(3, "CONTEXT that overlaps", "REQ-CTX-2", "rows that are appended twice",
 def credit(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=4)
     t.open(prompt=0)
-    frame = t.context_frame(0, 5)
+    frame = t.make.context_frame(0, 5)
     t.refuses(E.CREDIT_EXCEEDED, frame, Key(0, t.slots[0].generation))
     t.is_dead()
 
@@ -171,12 +171,12 @@ def granted(t: DrafterUnderTest) -> None:
     t.open(prompt=0)
     sent = 0
     for _ in range(8):
-        rows = min(4, t.credit_limit - sent)
+        rows = min(4, t.wire.credit_limit - sent)
         if rows <= 0:
-            raise Unmet("credit for more rows once the first were used", f"a limit of {t.credit_limit} rows")
+            raise Unmet("credit for more rows once the first were used", f"a limit of {t.wire.credit_limit} rows")
         t.context(0, rows)
         sent += rows
-        t.barrier()
+        t.probe.barrier()
     t.round()
 
 
@@ -186,12 +186,12 @@ def shared(t: DrafterUnderTest) -> None:
     t.require(t.terms.max_slots > 1, "two slots")
     t.open(0, prompt=0)
     t.open(1, prompt=0)
-    first = t.context_frame(0, 3)
-    second = t.context_frame(1, 3)
-    t.send(first, second)
+    first = t.make.context_frame(0, 3)
+    second = t.make.context_frame(1, 3)
+    t.wire.send(first, second)
     t.slots[0].end += 3
-    frames = t.barrier()
-    t.require(bool(frames) or t.credit_limit < 6, "a window that is not refilled between two frames")
+    frames = t.probe.barrier()
+    t.require(bool(frames) or t.wire.credit_limit < 6, "a window that is not refilled between two frames")
     if not frames:
         raise Unmet("CREDIT_EXCEEDED for the second frame", "6 rows within a credit of 4")
 
@@ -208,7 +208,7 @@ def step_taps(t: DrafterUnderTest) -> None:
 def other_session(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    t.drops(E.WRONG_SESSION, t.context_frame(0, 1, session=1))
+    t.drops(E.WRONG_SESSION, t.make.context_frame(0, 1, session=1))
     t.alive()
 
 
@@ -216,23 +216,23 @@ def other_session(t: DrafterUnderTest) -> None:
 def free_slot(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
-    frame = t.context_frame(0, 1, key=Key(0, book.generation))
+    frame = t.make.context_frame(0, 1, key=Key(0, book.generation))
     t.close()
     t.drops(E.SLOT_NOT_OPEN, frame)
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @CTX.case(10, "CONTEXT while a round is unresolved", "REQ-CTX-3", "context under a draft")
 def during_round(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item()
-    frame = t.step_frame(item)
+    item = t.make.item()
+    frame = t.make.step_frame(item)
     book = t.slots[0]
     book.end = item.anchor_position
-    t.send(frame, t.context_frame(0, 1))
+    t.wire.send(frame, t.make.context_frame(0, 1))
     book.round = item.round
-    answer, raw = t.next("a reply, or ERROR ROUND_UNRESOLVED")
+    answer, raw = t.wire.next("a reply, or ERROR ROUND_UNRESOLVED")
     if answer.message.TYPE is MessageType.ERROR:
         t.same_bytes([b"ROUND_UNRESOLVED"], [answer.message.code.name.encode()])  # type: ignore[attr-defined]
         t.is_dead()
@@ -273,9 +273,9 @@ def refused_credit(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=8)
     book = t.open(prompt=0)
     rows = t.terms.context_credit_rows
-    t.refuses(E.CONTEXT_GAP, t.context_frame(0, rows, first_position=3), Key(0, book.generation))
-    if t.credit_limit < 2 * rows:
-        raise Unmet(f"credit for {2 * rows} rows in the next PONG", f"{t.credit_limit}")
+    t.refuses(E.CONTEXT_GAP, t.make.context_frame(0, rows, first_position=3), Key(0, book.generation))
+    if t.wire.credit_limit < 2 * rows:
+        raise Unmet(f"credit for {2 * rows} rows in the next PONG", f"{t.wire.credit_limit}")
     t.is_dead()
 
 
@@ -283,8 +283,8 @@ def refused_credit(t: DrafterUnderTest) -> None:
 def wrong_digest(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item(tap_rows=0)
-    frame = t.step_frame(replace(item, prefix_digest=b"\1" * 8))
+    item = t.make.item(tap_rows=0)
+    frame = t.make.step_frame(replace(item, prefix_digest=b"\1" * 8))
     t.refuses(E.DIGEST_MISMATCH, frame, Key(0, item.generation, item.round))
     t.is_dead()
 
@@ -294,8 +294,8 @@ def later_digest(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     t.round()
-    item = t.item(accept=2)
-    frame = t.step_frame(replace(item, prefix_digest=b"\1" * 8))
+    item = t.make.item(accept=2)
+    frame = t.make.step_frame(replace(item, prefix_digest=b"\1" * 8))
     t.refuses(E.DIGEST_MISMATCH, frame, Key(0, item.generation, item.round))
     t.is_dead()
 
@@ -305,7 +305,7 @@ def adopted(t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open(prompt=0)
     t.context(0, 4, tokens=False)
-    item = replace(t.item(), prefix_digest=b"\7" * 8)
+    item = replace(t.make.item(), prefix_digest=b"\7" * 8)
     t.step(item)
     t.reply(item)
     book.start, book.start_digest = item.anchor_position, b"\7" * 8
@@ -329,7 +329,7 @@ def _foreign_end(name: str, t: DrafterUnderTest) -> None:
     """Only the session that owns the slot can end it."""
     t.hello()
     t.open()
-    t.drops(E.WRONG_SESSION, encode_frame(_ENDS[name](1, Cause.PREEMPTED), Key(0, t.new_generation())))
+    t.drops(E.WRONG_SESSION, encode_frame(_ENDS[name](1, Cause.PREEMPTED), Key(0, t.make.new_generation())))
     t.alive()
 
 
@@ -351,7 +351,7 @@ for _index, _name in enumerate(_ENDS):
 def reset(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item()
+    item = t.make.item()
     old = t.step(item)
     t.reply(item)
     t.reset()
@@ -366,7 +366,7 @@ def empty_context(t: DrafterUnderTest) -> None:
     t.round()
     book = t.reset(prompt=0)
     book.end = 4
-    t.refuses(E.CONTEXT_GAP, t.context_frame(0, 1), Key(0, book.generation))
+    t.refuses(E.CONTEXT_GAP, t.make.context_frame(0, 1), Key(0, book.generation))
 
 
 @GEN.case(9, "100 RESETs in a row", "REQ-GEN-3", "memory that each generation takes and none gives back")
@@ -378,7 +378,7 @@ def storm(t: DrafterUnderTest) -> None:
     t.reset()
     t.round()
     t.close()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @GEN.case(10, "CANCEL leaves the slot dormant until RESET", "REQ-GEN-5", "a cancelled slot that goes on")
@@ -387,9 +387,9 @@ def cancel(t: DrafterUnderTest) -> None:
     t.open()
     book = t.slots[0]
     t.cancel()
-    t.drops(E.SLOT_NEEDS_RESET, t.step_frame(t.item()))
-    if t.stats().slots_open != 1:
-        raise Unmet("one open slot", str(t.stats().slots_open))
+    t.drops(E.SLOT_NEEDS_RESET, t.make.step_frame(t.make.item()))
+    if t.probe.stats().slots_open != 1:
+        raise Unmet("one open slot", str(t.probe.stats().slots_open))
     assert book.session == t.slots[0].session
     t.reset()
     t.round()
@@ -402,22 +402,22 @@ def cancel_twice(t: DrafterUnderTest) -> None:
     t.cancel()
     t.cancel()
     t.close()
-    t.silence()
-    t.holds_nothing()
+    t.probe.silence()
+    t.probe.holds_nothing()
 
 
 @GEN.case(12, "CANCEL races the reply", "REQ-GEN-5", "a reply under a generation that its sender has been told is dead")
 def cancel_race(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item()
-    frame = t.step_frame(item)
+    item = t.make.item()
+    frame = t.make.step_frame(item)
     t.slots[0].end = item.anchor_position
     t.slots[0].round = item.round
-    key = Key(0, t.new_generation())
-    t.send(frame, encode_frame(Cancel(item.session, Cause.CLIENT_GONE), key))
+    key = Key(0, t.make.new_generation())
+    t.wire.send(frame, encode_frame(Cancel(item.session, Cause.CLIENT_GONE), key))
     t.slots[0].generation = key.generation
-    for answer, raw in t.barrier():
+    for answer, raw in t.probe.barrier():
         if answer.prefix.generation != item.generation:
             raise Unmet(f"nothing, or frames of generation {item.generation}", str(answer.prefix.key), actual_frame=raw)
     t.reset()
@@ -449,11 +449,11 @@ def close(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     t.round()
-    report = t.stats()
+    report = t.probe.stats()
     if (report.slots_open, report.replies_cached) != (1, 1):
         raise Unmet("one slot and one reply while the session lives", f"{report.slots_open}, {report.replies_cached}")
     t.close()
-    t.holds_nothing()
+    t.probe.holds_nothing()
 
 
 @GEN.case(17, "RESET, CANCEL and CLOSE of a free slot", "REQ-LIF-1", "a slot that comes to life without OPEN")
@@ -461,15 +461,15 @@ def free(t: DrafterUnderTest) -> None:
     t.hello()
     messages: list[Message] = [Reset(1, Cause.PREEMPTED), Cancel(1, Cause.PREEMPTED), Close(1, Cause.FINISHED)]
     for message in messages:
-        t.drops(E.SLOT_NOT_OPEN, encode_frame(message, Key(0, t.new_generation())))
-    t.holds_nothing()
+        t.drops(E.SLOT_NOT_OPEN, encode_frame(message, Key(0, t.make.new_generation())))
+    t.probe.holds_nothing()
 
 
 @GEN.case(18, "ABA: two generations later, an old key is still dead", "REQ-GEN-2", "keys that compare rounds only")
 def aba(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
-    item = t.item()
+    item = t.make.item()
     old = t.step(item)
     t.reply(item)
     t.close()
@@ -483,10 +483,10 @@ def aba(t: DrafterUnderTest) -> None:
 @GEN.case(19, "a generation above the limit", "REQ-LIM-1", "a counter that wraps")
 def too_high(t: DrafterUnderTest) -> None:
     t.hello()
-    message, _ = t.open_message()
-    t.say(message, Key(0, GENERATION_MAX + 1))
-    t.barrier()
-    if t.stats().slots_open:
+    message, _ = t.make.open_message()
+    t.wire.say(message, Key(0, GENERATION_MAX + 1))
+    t.probe.barrier()
+    if t.probe.stats().slots_open:
         raise Unmet("OPEN refused", "a slot of generation 2^63")
 
 

@@ -29,12 +29,12 @@ V1, V2 = WireVersion.V1_0, WireVersion.V2_0
 def _offer(t: DrafterUnderTest, **changes: Any) -> Hello:
     """A HELLO of version 1; ``changes`` are fields of the message."""
     t.require(t.facts.version_1, "version 1")
-    t.serial += 1
-    return replace(hello_message(t.parameters(), t.serial, V1), **changes)
+    t.handshake.serial += 1
+    return replace(hello_message(t.handshake.parameters(), t.handshake.serial, V1), **changes)
 
 
 def _version_one(t: DrafterUnderTest, **changes: Any) -> Accept:
-    accept = t.greet(_offer(t, **changes))
+    accept = t.handshake.greet(_offer(t, **changes))
     same("ACCEPT version", hex(V1), hex(accept.wire_version))
     return accept
 
@@ -48,7 +48,7 @@ def _compat(t: DrafterUnderTest, **changes: Any) -> dict[str, Any]:
 @VER.case(10, "HELLO of version 1 gets version 1", "REQ-HEL-15", "a silent upgrade")
 def accepted(t: DrafterUnderTest) -> None:
     hello = _offer(t)
-    accept = t.greet(hello)
+    accept = t.handshake.greet(hello)
     same("ACCEPT version", hex(V1), hex(accept.wire_version))
     same("compatibility hash", hello.compat_hash.hex(), accept.compat_hash.hex())
     t.open()
@@ -100,19 +100,19 @@ def rounds(t: DrafterUnderTest) -> None:
 def retry(t: DrafterUnderTest) -> None:
     _version_one(t)
     t.open()
-    item = t.item()
+    item = t.make.item()
     t.step(item)
     first = t.reply(item)
-    t.send(t.step_frame(item))
+    t.wire.send(t.make.step_frame(item))
     t.same_bytes(first.frames, t.reply(item).frames)
 
 
 def _refused_open(code: ErrorCode, changes: tuple[dict[str, Any], ...], t: DrafterUnderTest) -> None:
     _version_one(t)
     for one in changes:
-        message, key = t.open_message(**one)
+        message, key = t.make.open_message(**one)
         t.refuses(code, encode_frame(message, key), key)
-    t.holds_nothing()
+    t.probe.holds_nothing()
     t.open()
     t.round()
 
@@ -155,7 +155,7 @@ def both(t: DrafterUnderTest) -> None:
     t.open()
     t.round()
     other = t.second()
-    other.epoch ^= 0xFF
+    other.wire.epoch ^= 0xFF
     other.hello()
     other.open()
     for accept in (0, 2):
@@ -167,7 +167,7 @@ def both(t: DrafterUnderTest) -> None:
 @VER.case(24, "the prefix of version 1 is version 2's", "REQ-VER-2", "two frame layouts")
 def one_prefix(t: DrafterUnderTest) -> None:
     _version_one(t)
-    ping = bytes(encode_frame(Ping(t.epoch, 1)))
+    ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
     t.drops(E.BAD_VERSION, patched(ping, "major", 1))
-    if t.barrier():
+    if t.probe.barrier():
         raise Unmet("PONG alone", "other frames")

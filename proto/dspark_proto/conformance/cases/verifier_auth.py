@@ -53,41 +53,43 @@ def _secret(t: VerifierUnderTest) -> Authentication:
 
 
 def _challenge(t: VerifierUnderTest, hello: Hello, nonce: bytes) -> bytes:
-    return bytes(encode_frame(Challenge(t.epoch, hello.epoch, hello.serial, nonce)))
+    return bytes(encode_frame(Challenge(t.peer.epoch, hello.epoch, hello.serial, nonce)))
 
 
 def _asked(t: VerifierUnderTest, *, challenged: bool = True) -> _Asked:
-    hello = t.hello or t.await_hello()
+    hello = t.peer.hello or t.peer.await_hello()
     nonce = bytes(AUTH_NONCE_BYTES)
     if challenged:
         nonce = token_bytes(AUTH_NONCE_BYTES)
-        t.send(_challenge(t, hello, nonce))
-        first, hello = hello, t.await_hello()
+        t.wire.send(_challenge(t, hello, nonce))
+        first, hello = hello, t.peer.await_hello()
         while hello.serial != first.serial:  # it crossed the CHALLENGE, which is void now
-            t.send(_challenge(t, hello, nonce))
-            first, hello = hello, t.await_hello()
+            t.wire.send(_challenge(t, hello, nonce))
+            first, hello = hello, t.peer.await_hello()
         if not _secret(t).verifier_is_genuine(hello, replace(hello, auth=hello.auth[:AUTH_NONCE_BYTES]), nonce):
-            raise Unmet("the verifier's proof in HELLO", hello.auth.hex() or "no proof", actual_frame=t.hello_frame)
-    return _Asked(hello, nonce, t.accept_for(hello), _secret(t))
+            raise Unmet(
+                "the verifier's proof in HELLO", hello.auth.hex() or "no proof", actual_frame=t.peer.hello_frame
+            )
+    return _Asked(hello, nonce, t.peer.accept_for(hello), _secret(t))
 
 
 def _refused(make: Callable[[_Asked], Accept], t: VerifierUnderTest, *, challenged: bool = True) -> None:
     """An ACCEPT whose proof is not right opens nothing; a genuine drafter is served after it."""
     asked = _asked(t, challenged=challenged)
-    t.say(make(asked))
+    t.wire.say(make(asked))
     no_session(t)
-    t.restart()
-    t.connect()
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
 @AUT.case(100, "both sides prove the secret, time and again", "REQ-AUT-4", "a proof that is right once only")
 def proven(t: VerifierUnderTest) -> None:
     for _ in range(3):
-        t.connect()
+        t.peer.connect()
         t.serves()
-        t.restart()
-    t.connect()
+        t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
@@ -129,9 +131,9 @@ def unchallenged(t: VerifierUnderTest) -> None:
 
 @AUT.case(110, "the proof of an earlier connection again", "REQ-AUT-3", "a recorded ACCEPT that opens the door")
 def replayed(t: VerifierUnderTest) -> None:
-    old = t.connect()
+    old = t.peer.connect()
     t.serves()
-    t.restart()
+    t.peer.restart()
     _refused(lambda asked: asked.with_auth(old.auth), t)
 
 
@@ -139,52 +141,54 @@ def replayed(t: VerifierUnderTest) -> None:
 def fresh_nonces(t: VerifierUnderTest) -> None:
     nonces = set()
     for _ in range(4):
-        hello = t.hello or t.await_hello()
+        hello = t.peer.hello or t.peer.await_hello()
         nonces.add(hello.auth)
         if len(hello.auth) != AUTH_NONCE_BYTES:
-            raise Unmet(f"a nonce of {AUTH_NONCE_BYTES} bytes", f"{len(hello.auth)} bytes", actual_frame=t.hello_frame)
-        t.restart()
+            raise Unmet(
+                f"a nonce of {AUTH_NONCE_BYTES} bytes", f"{len(hello.auth)} bytes", actual_frame=t.peer.hello_frame
+            )
+        t.peer.restart()
     if len(nonces) != 4:
         raise Unmet("4 different nonces", str(len(nonces)))
-    t.connect()
+    t.peer.connect()
     t.serves()
 
 
 @AUT.case(112, "a second CHALLENGE for one HELLO is dropped", "REQ-AUT-5", "proofs for whoever asks, as many as wanted")
 def twice(t: VerifierUnderTest) -> None:
-    t.connect(before=lambda hello: [_challenge(t, hello, token_bytes(AUTH_NONCE_BYTES))])
+    t.peer.connect(before=lambda hello: [_challenge(t, hello, token_bytes(AUTH_NONCE_BYTES))])
     t.serves()
 
 
 @AUT.case(113, "a CHALLENGE for an older HELLO is dropped", "REQ-HEL-10", "a proof for a HELLO that is void")
 def stale(t: VerifierUnderTest) -> None:
-    hello = t.hello or t.await_hello()
+    hello = t.peer.hello or t.peer.await_hello()
     older = replace(hello, serial=(hello.serial - 1) % 2**32)
-    t.send(_challenge(t, older, token_bytes(AUTH_NONCE_BYTES)))
-    t.connect()
+    t.wire.send(_challenge(t, older, token_bytes(AUTH_NONCE_BYTES)))
+    t.peer.connect()
     t.serves()
 
 
 @AUT.case(114, "the proven HELLO is the challenged one", "REQ-AUT-2", "terms that change between nonce and proof")
 def same_hello(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    first = t.restart()
+    first = t.peer.restart()
     asked = _asked(t)
     if replace(asked.hello, auth=first.auth) != first:
-        raise Unmet("the same HELLO with a proof", "another HELLO", actual_frame=t.hello_frame)
-    t.restart()
-    t.connect()
+        raise Unmet("the same HELLO with a proof", "another HELLO", actual_frame=t.peer.hello_frame)
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
 @AUT.case(115, "REJECT AUTH_FAILED, then a drafter that accepts", "REQ-LIF-1", "a verifier that gives up for ever")
 def rejected(t: VerifierUnderTest) -> None:
     asked = _asked(t)
-    t.say(Reject(t.epoch, asked.hello.epoch, asked.hello.serial, E.AUTH_FAILED, "", "", ""))
+    t.wire.say(Reject(t.peer.epoch, asked.hello.epoch, asked.hello.serial, E.AUTH_FAILED, "", "", ""))
     no_session(t)
-    t.restart()
-    t.connect()
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
@@ -192,9 +196,9 @@ def rejected(t: VerifierUnderTest) -> None:
 def no_secret(t: VerifierUnderTest) -> None:
     if t.facts.secret:
         raise Unsupported("a connection without a secret")
-    hello = t.hello or t.await_hello()
-    t.send(_challenge(t, hello, token_bytes(AUTH_NONCE_BYTES)))
-    t.connect()
+    hello = t.peer.hello or t.peer.await_hello()
+    t.wire.send(_challenge(t, hello, token_bytes(AUTH_NONCE_BYTES)))
+    t.peer.connect()
     t.serves()
 
 

@@ -38,7 +38,7 @@ def _about(reply: HonestReply, code: ErrorCode, scope: Scope) -> Buffer:
 
 
 def _refused(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.refuses(spoil)
 
@@ -52,22 +52,22 @@ CMT.add(104, "a wrong reply, then the right one", "REQ-ERR-6", "a COMPLETION tha
 @CMT.case(105, "a reply, and the restart right behind it", "REQ-CMT-5", "a commit on another connection")
 def then_restart(t: VerifierUnderTest) -> None:
     """The books of the new connection know no round that could be committed."""
-    t.connect()
+    t.peer.connect()
     t.serves()
     reply = t.honest(t.await_step())
-    t.send(*reply.frames, encode_frame(ErrorMessage(E.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection")))
-    t.await_hello()
-    t.connect()
+    t.wire.send(*reply.frames, encode_frame(ErrorMessage(E.HELLO_REQUIRED, Scope.CONNECTION, 0, "connection")))
+    t.peer.await_hello()
+    t.peer.connect()
     for _ in range(4):
         t.serves()
 
 
 @CMT.case(106, "a reply, and ERROR of scope SLOT right behind it", "REQ-CMT-5", "a commit in another generation")
 def then_error(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     reply = t.honest(t.await_step())
-    t.send(*reply.frames, _about(reply, E.CONTEXT_GAP, Scope.SLOT))
+    t.wire.send(*reply.frames, _about(reply, E.CONTEXT_GAP, Scope.SLOT))
     t.lost(reply.item)
     for _ in range(4):
         t.serves()
@@ -75,11 +75,11 @@ def then_error(t: VerifierUnderTest) -> None:
 
 @CMT.case(107, "one slot's reply is wrong, another's is right", "REQ-ERR-6", "a fault that takes other rounds along")
 def one_of_two(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     first, second = t.two_steps()
     wrong, right = t.honest(first), t.honest(second)
-    t.send(wrong.frames[0], right.frames[0], _bad(wrong)[1], right.frames[1])
+    t.wire.send(wrong.frames[0], right.frames[0], _bad(wrong)[1], right.frames[1])
     _expect(t.outcome(first), Outcome.PASSED_OVER, Outcome.NEW_GENERATION, Outcome.CLOSED)
     _expect(t.outcome(second), Outcome.COMMITTED, Outcome.CLOSED)
     t.serves()
@@ -87,10 +87,10 @@ def one_of_two(t: VerifierUnderTest) -> None:
 
 def _token_rounds(row: Callable[[int], DraftedRow], t: VerifierUnderTest) -> None:
     """Rounds whose drafts are all one token: the books know it, and refuse a digest over others."""
-    t.connect()
+    t.peer.connect()
     for _ in range(8):
         item = t.await_step()
-        t.send(*t.honest(item, [row(t.book.parameters.compatibility.vocab_size)] * item.depth).frames)
+        t.wire.send(*t.honest(item, [row(t.peer.book.parameters.compatibility.vocab_size)] * item.depth).frames)
         _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
 
 
@@ -102,23 +102,23 @@ CMT.add(109, "drafts of the last token of the vocabulary", "REQ-CMT-1", "a bound
 
 @CMT.case(110, "a reply after DRAIN", "REQ-DRN-1", "rounds that are given up when the drafter begins to leave")
 def while_draining(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     item = t.await_step()
     reply = t.honest(item)
-    t.send(encode_frame(Drain(t.epoch, 2000)), *reply.frames)
+    t.wire.send(encode_frame(Drain(t.peer.epoch, 2000)), *reply.frames)
     _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
 
 
 @CMT.case(111, "a second reply with other tokens", "REQ-GEN-2", "a reply that replaces the one that was used")
 def second_reply(t: VerifierUnderTest) -> None:
     """The books know the tokens of the first one. It comes whole, so the second one is about a round that has ended."""
-    t.connect()
+    t.peer.connect()
     t.serves()
     for _ in range(4):
         item = t.await_step()
         first = t.honest(item)
-        t.send(*first.frames, *redrawn(first, 500, t.book.parameters.compatibility.vocab_size))
+        t.wire.send(*first.frames, *redrawn(first, 500, t.peer.book.parameters.compatibility.vocab_size))
         _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
 
 
@@ -129,10 +129,10 @@ def _failed_behind(reply: HonestReply) -> Sequence[Buffer]:
 
 @CMT.case(112, "a failed COMPLETION behind a right one", "REQ-GEN-2", "a generation that a duplicate can end")
 def late_failure(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    mark = len(t.log)
+    mark = len(t.peer.log)
     for _ in range(3):
         t.accepts(_failed_behind)
-    if any(isinstance(frame.message, Reset) for frame in t.log[mark:]):
+    if any(isinstance(frame.message, Reset) for frame in t.peer.log[mark:]):
         raise Unmet("rounds of one generation", "RESET")

@@ -24,122 +24,122 @@ def _refused_context(t: VerifierUnderTest) -> Key:
 
     A verifier without credit may bring the other rows with its STEP: that is not answered any more.
     """
-    sent = [frame.prefix.key for frame in t.log if isinstance(frame.message, Context)]
+    sent = [frame.prefix.key for frame in t.peer.log if isinstance(frame.message, Context)]
     if not sent:
         raise Unsupported("context before the first STEP")
-    t.say(ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, 0, "CONTEXT"), sent[0])
-    t.drop_steps(sent[0].slot)
+    t.wire.say(ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, 0, "CONTEXT"), sent[0])
+    t.peer.drop_steps(sent[0].slot)
     return sent[0]
 
 
 @CTX.case(104, "rows of a refused CONTEXT stay counted", "REQ-CTX-6", "credit that a verifier gives back to itself")
 def refused_rows(t: VerifierUnderTest) -> None:
     """The books refuse rows beyond the window, in whatever generation they come."""
-    t.starve(8)
+    t.credit.starve(8)
     _refused_context(t)
-    t.drain_frames(QUIET_MS)
-    t.grants_credit = True
-    t.grant()
+    t.peer.drain_frames(QUIET_MS)
+    t.peer.grants_credit = True
+    t.credit.grant()
     t.serves()
 
 
 @CTX.case(105, "credit of an older connection is dead", "REQ-LIF-4", "a total that outlives its connection")
 def older_credit(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    t.restart()
-    t.starve(2)
-    if t.rows_sent > 2:
-        raise Unmet("at most 2 rows", f"{t.rows_sent} rows")
-    t.grants_credit = True
-    t.grant()
+    t.peer.restart()
+    t.credit.starve(2)
+    if t.credit.rows_sent > 2:
+        raise Unmet("at most 2 rows", f"{t.credit.rows_sent} rows")
+    t.peer.grants_credit = True
+    t.credit.grant()
     t.serves()
 
 
 @CTX.case(106, "rows of an older connection do not count", "REQ-CTX-4", "a window that shrinks with each reconnect")
 def older_rows(t: VerifierUnderTest) -> None:
     for _ in range(_RECONNECTS):
-        t.starve(32)
-        t.restart()
-    t.grants_credit = True
-    t.connect(context_credit_rows=32)
+        t.credit.starve(32)
+        t.peer.restart()
+    t.peer.grants_credit = True
+    t.peer.connect(context_credit_rows=32)
     t.serves()
 
 
 @CTX.case(107, "an answer to PING raises credit too", "REQ-CTX-7", "credit that only a PONG of nonce 0 may grant")
 def credit_in_answer(t: VerifierUnderTest) -> None:
-    t.grants_credit = False
-    t.connect(context_credit_rows=2, heartbeat_ms=50)
-    for _ in t.until(None, "a STEP"):
-        t.take_in()
-        t.book.frames_to_send()
-        if t.waiting():
+    t.peer.grants_credit = False
+    t.peer.connect(context_credit_rows=2, heartbeat_ms=50)
+    for _ in t.wire.until(None, "a STEP"):
+        t.credit.take_in()
+        t.peer.book.frames_to_send()
+        if t.peer.waiting():
             break
-        t.pump(what="a STEP")
-    t.grants_credit = True
-    t.grant()
+        t.peer.pump(what="a STEP")
+    t.peer.grants_credit = True
+    t.credit.grant()
     t.serves()
 
 
 @CTX.case(108, "totals of credit that need 64 bits", "REQ-CTX-7", "a counter that is cut to 32 bits")
 def large_totals(t: VerifierUnderTest) -> None:
-    t.starve(2)
-    t.unbounded_credit()
-    t.say(Pong(t.epoch, 0, 0, 2**32))
+    t.credit.starve(2)
+    t.credit.unbounded_credit()
+    t.wire.say(Pong(t.peer.epoch, 0, 0, 2**32))
     t.serves()
-    t.say(Pong(t.epoch, 0, 0, 2**64 - 1))
+    t.wire.say(Pong(t.peer.epoch, 0, 0, 2**64 - 1))
     for _ in range(14):
         t.serves()
 
 
 @CTX.case(109, "taps of STEP need no credit", "REQ-CTX-4", "rounds that starve when the window is used up")
 def step_taps(t: VerifierUnderTest) -> None:
-    t.connect()
-    t.await_context()
-    prompts = t.rows_sent
-    t.restart()
-    t.grants_credit = False
-    t.connect(context_credit_rows=prompts + 8)
+    t.peer.connect()
+    t.credit.await_context()
+    prompts = t.credit.rows_sent
+    t.peer.restart()
+    t.peer.grants_credit = False
+    t.peer.connect(context_credit_rows=prompts + 8)
     for _ in range(8):
         t.serves()
 
 
 @CTX.case(110, "credit before ACCEPT is none", "REQ-LIF-1", "a grant from before the connection")
 def early_credit(t: VerifierUnderTest) -> None:
-    t.grants_credit = False
-    t.connect(lambda hello: [encode_frame(Pong(t.epoch, 0, 0, 1000))], context_credit_rows=2)
-    t.await_context()
-    if t.rows_sent > 2:
-        raise Unmet("at most 2 rows", f"{t.rows_sent} rows")
-    t.grants_credit = True
-    t.grant()
+    t.peer.grants_credit = False
+    t.peer.connect(lambda hello: [encode_frame(Pong(t.peer.epoch, 0, 0, 1000))], context_credit_rows=2)
+    t.credit.await_context()
+    if t.credit.rows_sent > 2:
+        raise Unmet("at most 2 rows", f"{t.credit.rows_sent} rows")
+    t.peer.grants_credit = True
+    t.credit.grant()
     t.serves()
 
 
 @CTX.case(111, "the same total three times", "REQ-CTX-7", "totals that are added up")
 def same_total(t: VerifierUnderTest) -> None:
-    t.starve(2)
-    total = t.take_in(1)
-    t.book.frames_to_send()
+    t.credit.starve(2)
+    total = t.credit.take_in(1)
+    t.peer.book.frames_to_send()
     for _ in range(3):
-        t.say(Pong(t.epoch, 0, 0, total))
-    t.drain_frames(QUIET_MS)
-    if t.rows_sent > total:
-        raise Unmet(f"at most {total} rows", f"{t.rows_sent} rows")
-    t.grants_credit = True
-    t.grant()
+        t.wire.say(Pong(t.peer.epoch, 0, 0, total))
+    t.peer.drain_frames(QUIET_MS)
+    if t.credit.rows_sent > total:
+        raise Unmet(f"at most {total} rows", f"{t.credit.rows_sent} rows")
+    t.peer.grants_credit = True
+    t.credit.grant()
     t.serves()
 
 
 @CTX.case(112, "an error about a CONTEXT, before the first STEP", "REQ-ERR-4", "errors that only a round can have")
 def refused_early(t: VerifierUnderTest) -> None:
-    t.starve(2)
-    dead, mark = _refused_context(t), len(t.log)
-    t.grants_credit = True
-    t.grant()
+    t.credit.starve(2)
+    dead, mark = _refused_context(t), len(t.peer.log)
+    t.peer.grants_credit = True
+    t.credit.grant()
     t.serves()
-    keys = [frame.prefix.key for frame in t.log[mark:] if isinstance(frame.message, Context)]
-    steps = [frame.message.items for frame in t.log[mark:] if isinstance(frame.message, Step)]
+    keys = [frame.prefix.key for frame in t.peer.log[mark:] if isinstance(frame.message, Context)]
+    steps = [frame.message.items for frame in t.peer.log[mark:] if isinstance(frame.message, Step)]
     keys += [Key(item.slot, item.generation) for items in steps for item in items]
     if any((key.slot, key.generation) == (dead.slot, dead.generation) for key in keys):
         raise Unmet(f"nothing more of generation {dead.generation} of slot {dead.slot}", "CONTEXT or STEP")

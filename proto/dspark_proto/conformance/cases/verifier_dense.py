@@ -31,7 +31,7 @@ _Edit = Callable[[Block, int, int], None]
 
 def _dense(t: VerifierUnderTest) -> None:
     """Connect, and let the case see STEPs of dense sessions only."""
-    accept = t.connect(dense_rows=True)
+    accept = t.peer.connect(dense_rows=True)
     if not accept.capabilities & Capability.DENSE_ROWS.mask:
         raise Unsupported(_NOT_USED)
     t.suits = partial(_asks_dense, t)
@@ -200,6 +200,6 @@ def _describe(reply: HonestReply, parts: Sequence[bytes]) -> tuple[BodyDescripto
 
 @ROW.case(441, "dense rows where none were agreed on", "REQ-HEL-13", "a capability that is taken and not negotiated")
 def not_agreed(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.refuses(_as_dense)

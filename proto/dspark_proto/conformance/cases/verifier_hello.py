@@ -30,10 +30,10 @@ PATIENCE_MS = 15_000
 
 @HEL.case(100, "HELLO is right", "REQ-HEL-1", "a hash or size that does not follow from the fields")
 def right_hello(t: VerifierUnderTest) -> None:
-    hello = t.hello or t.await_hello()
-    wanted = hello_message(t.parameters(hello), hello.serial)
+    hello = t.peer.hello or t.peer.await_hello()
+    wanted = hello_message(t.peer.parameters(hello), hello.serial)
     if sha256(hello.compat).digest() != hello.compat_hash:
-        raise Unmet("the SHA-256 of compat", hello.compat_hash.hex(), actual_frame=t.hello_frame)
+        raise Unmet("the SHA-256 of compat", hello.compat_hash.hex(), actual_frame=t.peer.hello_frame)
     if compatibility_of(hello).encoded() != hello.compat:
         raise Unmet("canonical compat", hello.compat.hex())
     if 0x0200 not in hello.wire_versions or (hello.auth and not t.facts.secret) or hello.capabilities >> 8:
@@ -42,13 +42,13 @@ def right_hello(t: VerifierUnderTest) -> None:
         raise Unmet("the mandatory CRC32C among the checksums", bin(hello.checksums))
     if len({version >> 8 for version in hello.wire_versions}) > 1:
         t.tolerate("HELLO lists versions of more than one major (REQ-HEL-15)")
-    t.connect()
+    t.peer.connect()
     t.serves()
 
 
 def _serves_within(changes: dict[str, Any], t: VerifierUnderTest) -> None:
     """The harness agrees to less; the books refuse a verifier that goes beyond."""
-    t.connect(**changes)
+    t.peer.connect(**changes)
     for _ in range(3):
         t.serves()
 
@@ -67,11 +67,11 @@ for _number, _title, _changes in (
 
 @HEL.case(105, "a drafter with two rounds in flight", "REQ-HEL-6", "going beyond what was negotiated")
 def in_flight(t: VerifierUnderTest) -> None:
-    t.connect(max_in_flight=2)
+    t.peer.connect(max_in_flight=2)
     for _ in range(3):
         item = t.await_step()
-        t.watch(t.step_ms // 10)
-        unanswered = 1 + len(t.waiting())
+        t.peer.watch(t.peer.step_ms // 10)
+        unanswered = 1 + len(t.peer.waiting())
         if unanswered > 2:
             raise Unmet("at most 2 unanswered rounds", str(unanswered))
         t.answer(item)
@@ -94,12 +94,12 @@ def no_session(t: VerifierUnderTest) -> None:
 
 def bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUnderTest) -> None:
     """An ACCEPT that must not be believed; after a restart of the drafter all is well."""
-    hello = t.hello or t.await_hello()
-    accept = t.accept_for(hello)
-    t.say(replace(accept, **change(accept, hello)))
+    hello = t.peer.hello or t.peer.await_hello()
+    accept = t.peer.accept_for(hello)
+    t.wire.say(replace(accept, **change(accept, hello)))
     no_session(t)
-    t.restart()
-    t.connect()
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
@@ -124,17 +124,17 @@ HEL.add(124, "ACCEPT with a capability that was not offered", "REQ-HEL-5", "a fe
 
 def _connects_at_once(hello: Hello, t: VerifierUnderTest) -> None:
     """``hello`` is still the one that counts."""
-    t.connect()
+    t.peer.connect()
     t.serves()
-    if t.hello is None or t.hello.serial != hello.serial:
-        raise Unmet("no other HELLO", "another HELLO", actual_frame=t.hello_frame)
+    if t.peer.hello is None or t.peer.hello.serial != hello.serial:
+        raise Unmet("no other HELLO", "another HELLO", actual_frame=t.peer.hello_frame)
 
 
 def _stale_accept(change: Callable[[Accept], dict[str, Any]], t: VerifierUnderTest) -> None:
     """An ACCEPT of another HELLO is dropped; the right one still counts."""
-    hello = t.hello or t.await_hello()
-    accept = t.accept_for(hello)
-    t.say(replace(accept, **change(accept)))
+    hello = t.peer.hello or t.peer.await_hello()
+    accept = t.peer.accept_for(hello)
+    t.wire.say(replace(accept, **change(accept)))
     _connects_at_once(hello, t)
 
 
@@ -156,39 +156,39 @@ HEL.add(
 
 @HEL.case(132, "ACCEPT with fields out of range is dropped", "REQ-HEL-9", "an absurd limit that is agreed to")
 def absurd(t: VerifierUnderTest) -> None:
-    hello = t.hello or t.await_hello()
-    accept = replace(t.accept_for(hello), epoch=t.epoch ^ 1)
+    hello = t.peer.hello or t.peer.await_hello()
+    accept = replace(t.peer.accept_for(hello), epoch=t.peer.epoch ^ 1)
     for name, value in (("heartbeat_ms", 0), ("step_deadline_ms", 600_001), ("checksum_kind", 0), ("max_in_flight", 1)):
-        t.send(with_values(accept, {position_of(Accept, name): value}))
-    t.connect()
+        t.wire.send(with_values(accept, {position_of(Accept, name): value}))
+    t.peer.connect()
     t.serves()
 
 
 @HEL.case(133, "REJECT, then a drafter that accepts", "REQ-LIF-1", "a verifier that gives up for ever")
 def rejected(t: VerifierUnderTest) -> None:
-    hello = t.hello or t.await_hello()
-    t.say(Reject(t.epoch, hello.epoch, hello.serial, E.INCOMPATIBLE, "vocab_size", "1", "2"))
+    hello = t.peer.hello or t.peer.await_hello()
+    t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, E.INCOMPATIBLE, "vocab_size", "1", "2"))
     no_session(t)
-    t.restart()
-    t.connect()
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
 @HEL.case(134, "REJECT of an older HELLO is dropped", "REQ-HEL-10", "an answer that is taken for another one's")
 def stale_reject(t: VerifierUnderTest) -> None:
-    hello = t.hello or t.await_hello()
-    t.say(Reject(t.epoch, hello.epoch, (hello.serial - 1) % 2**32, E.INCOMPATIBLE, "", "", ""))
+    hello = t.peer.hello or t.peer.await_hello()
+    t.wire.say(Reject(t.peer.epoch, hello.epoch, (hello.serial - 1) % 2**32, E.INCOMPATIBLE, "", "", ""))
     _connects_at_once(hello, t)
 
 
 @HEL.case(135, "frames before ACCEPT", "REQ-LIF-2", "slots without negotiated limits")
 def early(t: VerifierUnderTest) -> None:
-    t.hello or t.await_hello()
+    t.peer.hello or t.peer.await_hello()
     key = Key(0, 1, 1)
-    t.send(raw_frame(MessageType.ROW, b"\x90", key), raw_frame(MessageType.COMPLETION, b"\x90", key))
-    t.say(Ping(t.epoch, 1))
-    t.say(Drain(t.epoch, 1000))
-    t.connect()
+    t.wire.send(raw_frame(MessageType.ROW, b"\x90", key), raw_frame(MessageType.COMPLETION, b"\x90", key))
+    t.wire.say(Ping(t.peer.epoch, 1))
+    t.wire.say(Drain(t.peer.epoch, 1000))
+    t.peer.connect()
     t.serves()
 
 
@@ -196,33 +196,33 @@ def early(t: VerifierUnderTest) -> None:
 def restarted(t: VerifierUnderTest) -> None:
     serials = []
     for _ in range(3):
-        t.connect()
+        t.peer.connect()
         t.serves()
-        serials.append(t.restart().serial)
+        serials.append(t.peer.restart().serial)
     if len(set(serials)) != 3:
         raise Unmet("a new serial with each HELLO", str(serials))
-    t.epoch ^= 0xFF
-    t.connect()
+    t.peer.epoch ^= 0xFF
+    t.peer.connect()
     t.serves()
 
 
 @HEL.case(137, "no answer for 10 s", "REQ-HEL-12", "waiting for ever", level=Level.SHOULD, tags=("slow",))
 def no_answer(t: VerifierUnderTest) -> None:
-    first = t.hello or t.await_hello()
-    again = t.await_hello(PATIENCE_MS)
+    first = t.peer.hello or t.peer.await_hello()
+    again = t.peer.await_hello(PATIENCE_MS)
     if again.serial == first.serial:
         raise Unmet("a new serial", str(again.serial))
-    t.connect()
+    t.peer.connect()
     t.serves()
 
 
 @VER.case(100, "a drafter of version 1 only", "REQ-VER-1", "a v1 drafter that is talked to in v2")
 def version_one(t: VerifierUnderTest) -> None:
-    hello = t.hello or t.await_hello()
-    t.say(Reject(t.epoch, hello.epoch, hello.serial, E.BAD_VERSION, "HELLO.wire_versions", "", ""))
+    hello = t.peer.hello or t.peer.await_hello()
+    t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, E.BAD_VERSION, "HELLO.wire_versions", "", ""))
     no_session(t)
-    t.restart()
-    t.connect()
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 

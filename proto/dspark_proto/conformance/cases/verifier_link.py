@@ -35,25 +35,25 @@ E = ErrorCode
 
 @STP.case(100, "a long run keeps every rule", "REQ-STP-4", "rounds that drift from the context")
 def long_run(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     for _ in range(60):
         t.serves()
 
 
 @STP.case(101, "one unresolved round for each slot", "REQ-STP-3", "a second STEP before the first is resolved")
 def one_round(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     item = t.await_step()
     t.honest(item)
-    t.watch(t.step_ms * 2 // 3)
-    again = [one for one in t.waiting() if (one.slot, one.generation) == (item.slot, item.generation)]
+    t.peer.watch(t.peer.step_ms * 2 // 3)
+    again = [one for one in t.peer.waiting() if (one.slot, one.generation) == (item.slot, item.generation)]
     if again:
         raise Unmet("no other round of the slot", f"round {again[0].round} beside {item.round}")
 
 
 @STP.case(102, "every session has its own slot", "REQ-OPN-2", "two sessions in one slot")
 def own_slots(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     seen: dict[int, int] = {}
     for _ in range(24):
         item = t.await_step()
@@ -65,48 +65,48 @@ def own_slots(t: VerifierUnderTest) -> None:
 
 @CTX.case(100, "the verifier keeps within the credit", "REQ-CTX-4", "context that the drafter has no room for")
 def credit(t: VerifierUnderTest) -> None:
-    t.grants_credit = False
-    t.connect(context_credit_rows=2)
+    t.peer.grants_credit = False
+    t.peer.connect(context_credit_rows=2)
     try:
         for _ in range(20):
-            t.pump(100)
+            t.peer.pump(100)
     except TimedOut:
         pass
-    rows = t.book._credit.rows_received
+    rows = t.peer.book._credit.rows_received
     if rows > 2:
         raise Unmet("at most 2 rows", f"{rows} rows")
-    t.grants_credit = True
+    t.peer.grants_credit = True
     for _ in range(3):
-        t.grant()
-        t.drain_frames(100)
+        t.credit.grant()
+        t.peer.drain_frames(100)
     t.serves()
 
 
 @CTX.case(101, "a grant of another epoch is dropped", "REQ-EPO-1", "credit from another process")
 def foreign_grant(t: VerifierUnderTest) -> None:
-    t.grants_credit = False
-    t.connect(context_credit_rows=1)
-    t.say(Pong(t.epoch ^ 1, 0, 0, 1000))
-    t.drain_frames(100)
-    if t.book._credit.rows_received > 1:
-        raise Unmet("at most 1 row", f"{t.book._credit.rows_received} rows")
+    t.peer.grants_credit = False
+    t.peer.connect(context_credit_rows=1)
+    t.wire.say(Pong(t.peer.epoch ^ 1, 0, 0, 1000))
+    t.peer.drain_frames(100)
+    if t.peer.book._credit.rows_received > 1:
+        raise Unmet("at most 1 row", f"{t.peer.book._credit.rows_received} rows")
 
 
 @CTX.case(102, "a total of credit below the last one", "REQ-CTX-4", "credit that is taken back")
 def lower_total(t: VerifierUnderTest) -> None:
-    t.grants_credit = False
-    t.connect(context_credit_rows=2)
-    t.drain_frames(100)
-    t.grants_credit = True
-    t.grant()
-    t.say(Pong(t.epoch, 0, 0, 1))
+    t.peer.grants_credit = False
+    t.peer.connect(context_credit_rows=2)
+    t.peer.drain_frames(100)
+    t.peer.grants_credit = True
+    t.credit.grant()
+    t.wire.say(Pong(t.peer.epoch, 0, 0, 1))
     for _ in range(12):
         t.serves()
 
 
 @CTX.case(103, "context starts again after RESET", "REQ-GEN-3", "a generation that builds on rows of the one before")
 def reseeded(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     item = t.await_step()
     t.honest(item)
@@ -120,7 +120,7 @@ def reseeded(t: VerifierUnderTest) -> None:
 
 @CMT.case(100, "a refused round is not committed", "REQ-CMT-5", "a commit of a proposal that was discarded")
 def not_committed(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     for _ in range(4):
         t.serves()
         t.refuses(lambda reply: [reply.frames[0], reply.with_completion(reply_checksum=bytes(8))])
@@ -129,17 +129,17 @@ def not_committed(t: VerifierUnderTest) -> None:
 @CMT.case(101, "the rows that were sent are the ones that count", "REQ-DIG-1", "a commit of tokens from another round")
 def right_tokens(t: VerifierUnderTest) -> None:
     """The books know the drafted tokens, and refuse a digest that covers others."""
-    t.connect()
+    t.peer.connect()
     for shift in range(12):
         item = t.await_step()
         reply = t.honest(item, t.rows_for(item, shift * 5))
-        t.send(*reply.frames)
+        t.wire.send(*reply.frames)
         t.outcome(item)
 
 
 @CMT.case(102, "a commit's numbers fit its round", "REQ-CMT-1", "more accepted drafts than rows")
 def numbers(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     previous: HonestReply | None = None
     for _ in range(12):
         item = t.await_step()
@@ -152,7 +152,7 @@ def numbers(t: VerifierUnderTest) -> None:
 
 def _ignored(extra: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     """Frames that must be dropped; the right reply after them is used."""
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.accepts(lambda reply: [*extra(reply), *reply.frames])
     t.serves()
@@ -184,7 +184,7 @@ for _number, _title, _extra in _KEYS:
 
 @GEN.case(106, "the reply of the round before, again", "REQ-GEN-2", "a late duplicate that is used")
 def replayed(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     old: list[bytes] = []
 
     def spoil(reply: HonestReply) -> Sequence[Buffer]:
@@ -200,41 +200,41 @@ def replayed(t: VerifierUnderTest) -> None:
 def growing(t: VerifierUnderTest) -> None:
     highest: dict[int, int] = {}
     for _ in range(3):
-        t.connect()
+        t.peer.connect()
         t.serves()
         opened: dict[int, int] = {}
-        for frame in t.log:
+        for frame in t.peer.log:
             if isinstance(frame.message, Open):
                 opened[frame.prefix.slot] = frame.prefix.generation
         for slot, generation in opened.items():
             if generation <= highest.get(slot, 0):
                 raise Unmet(f"a generation above {highest[slot]} in slot {slot}", str(generation))
             highest[slot] = generation
-        t.restart()
-    t.connect()
+        t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
 @GEN.case(108, "replies of an older process are dropped", "REQ-EPO-1", "a reply that outlives a restart")
 def older_process(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     kept: list[HonestReply] = []
     item = t.await_step()
     kept.append(t.honest(item))
-    t.restart()
-    t.epoch ^= 0xF0
-    t.connect()
+    t.peer.restart()
+    t.peer.epoch ^= 0xF0
+    t.peer.connect()
     t.accepts(lambda reply: [*kept[0].frames, *reply.frames])
 
 
 def _error(scope: Scope, outcome: Outcome, t: VerifierUnderTest) -> None:
     """ERROR under the key of the unresolved round ends what its scope says."""
-    t.connect()
+    t.peer.connect()
     t.serves()
     item = t.await_step()
     reply = t.honest(item)
     message = ErrorMessage(E.CONTEXT_GAP, scope, item.session, "test")
-    t.send(encode_frame(message, reply.key), *([] if outcome is not Outcome.COMMITTED else reply.frames))
+    t.wire.send(encode_frame(message, reply.key), *([] if outcome is not Outcome.COMMITTED else reply.frames))
     found = t.outcome(item)
     allowed = {outcome} if outcome is Outcome.COMMITTED else {outcome, Outcome.NEW_GENERATION, Outcome.CLOSED}
     if found not in allowed:
@@ -263,23 +263,23 @@ def stale_error(t: VerifierUnderTest) -> None:
 
 @GEN.case(115, "ERROR of scope CONNECTION ends every slot", "REQ-ERR-4", "sessions on a connection that is gone")
 def connection_error(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    t.restart()
-    t.connect()
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
 @GEN.case(116, "an error beside a round ends the slot's generation", "REQ-ERR-4", "a lost CONTEXT that nobody notices")
 def idle_error(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     item = t.await_step()
     reply = t.honest(item)
-    before = len([frame for frame in t.log if isinstance(frame.message, Reset)])
+    before = len([frame for frame in t.peer.log if isinstance(frame.message, Reset)])
     message = ErrorMessage(E.BAD_BODY_CHECKSUM, Scope.SLOT, item.session, "CONTEXT")
-    t.send(encode_frame(message, Key(item.slot, item.generation, 0)), *reply.frames)
+    t.wire.send(encode_frame(message, Key(item.slot, item.generation, 0)), *reply.frames)
     outcome = t.lost(item)
-    resets = len([frame for frame in t.log if isinstance(frame.message, Reset)])
+    resets = len([frame for frame in t.peer.log if isinstance(frame.message, Reset)])
     if outcome is not Outcome.CLOSED and resets == before:
         raise Unmet("RESET or CLOSE", outcome.value)
     t.serves()
@@ -287,7 +287,7 @@ def idle_error(t: VerifierUnderTest) -> None:
 
 @TMO.case(100, "no reply: a new generation", "REQ-GEN-4", "waiting for ever, or going on in the old generation")
 def no_reply(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     item = t.await_step()
     t.honest(item)
@@ -299,10 +299,10 @@ def no_reply(t: VerifierUnderTest) -> None:
 
 @TMO.case(101, "half a reply: a new generation", "REQ-GEN-4", "rows without COMPLETION that are used")
 def half_reply(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     item = t.await_step()
-    t.send(t.honest(item).frames[0])
+    t.wire.send(t.honest(item).frames[0])
     outcome = t.lost(item)
     if outcome not in (Outcome.NEW_GENERATION, Outcome.CLOSED):
         raise Unmet("RESET or CLOSE after the step deadline", outcome.value)
@@ -311,18 +311,18 @@ def half_reply(t: VerifierUnderTest) -> None:
 
 @TMO.case(102, "a late reply is dropped", "REQ-GEN-2", "a reply that comes after its round was given up")
 def late(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     item = t.await_step()
     reply = t.honest(item)
     t.lost(item)
     t.accepts(lambda right: [*reply.frames, *right.frames])
-    t.send(*reply.frames)
+    t.wire.send(*reply.frames)
     t.serves()
 
 
 @TMO.case(103, "the generation is bumped before the next STEP", "REQ-GEN-4", "two rounds under one key")
 def bumped(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     item = t.await_step()
     t.honest(item)
     t.lost(item)
@@ -336,20 +336,20 @@ def bumped(t: VerifierUnderTest) -> None:
 @TMO.case(104, "a drafter that answers nothing, not even PING", "REQ-PNG-2", "believing in a peer that was stopped",
           tags=("slow",))  # fmt: skip
 def stopped(t: VerifierUnderTest) -> None:
-    t.connect(heartbeat_ms=50)
+    t.peer.connect(heartbeat_ms=50)
     t.serves()
-    t.await_hello()
-    t.connect()
+    t.peer.await_hello()
+    t.peer.connect()
     t.serves()
 
 
 @TMO.case(105, "PING each heartbeat", "REQ-PNG-2", "silence that is taken for life", level=Level.SHOULD)
 def heartbeat(t: VerifierUnderTest) -> None:
-    t.connect(heartbeat_ms=50)
+    t.peer.connect(heartbeat_ms=50)
     t.await_step()
     pings = 0
     for _ in range(200):
-        if isinstance(t.pump(1000, "a PING").message, Ping):
+        if isinstance(t.peer.pump(1000, "a PING").message, Ping):
             pings += 1
         if pings == 3:
             return
@@ -358,10 +358,10 @@ def heartbeat(t: VerifierUnderTest) -> None:
 
 def _exhausts(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     """Far more lost rounds than staging blocks: every block must come back."""
-    t.connect(max_in_flight=2)
+    t.peer.connect(max_in_flight=2)
     for _ in range(10):
         item = t.await_step()
-        t.send(*spoil(t.honest(item)))
+        t.wire.send(*spoil(t.honest(item)))
         t.lost(item)
     t.serves()
 
@@ -396,7 +396,7 @@ for _number, _title, _anchor, _spoil in _LOST:
     106, "a late reply does not write into the next round", "REQ-STG-2", "staging that is leased while it is written"
 )
 def poison(t: VerifierUnderTest) -> None:
-    t.connect(max_in_flight=2)
+    t.peer.connect(max_in_flight=2)
     item = t.await_step()
     old = t.honest(item, t.rows_for(item, 60))
     t.lost(item)
@@ -407,30 +407,30 @@ def poison(t: VerifierUnderTest) -> None:
 @BUF.case(107, "a restart gives every block back", "REQ-STG-1", "blocks of a connection that is gone")
 def after_restart(t: VerifierUnderTest) -> None:
     for _ in range(6):
-        t.connect(max_in_flight=2)
+        t.peer.connect(max_in_flight=2)
         t.honest(t.await_step())
-        t.restart()
-    t.connect(max_in_flight=2)
+        t.peer.restart()
+    t.peer.connect(max_in_flight=2)
     t.serves()
 
 
 @LIV.case(100, "PING is answered with its nonce", "REQ-PNG-1", "a drafter that takes its verifier for dead")
 def ping(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     for nonce in (1, 2**32, 2**64 - 1):
-        t.say(Ping(t.epoch, nonce))
+        t.wire.say(Ping(t.peer.epoch, nonce))
         t.pong(nonce)
 
 
 @LIV.case(101, "PING of another epoch", "REQ-EPO-1", "answering another process")
 def other_epoch(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    t.say(Ping(t.epoch ^ 1, 4242))
-    t.say(Ping(t.epoch, 7))
-    for _ in t.until(None, "PONG 7"):
-        message = t.pump().message
+    t.wire.say(Ping(t.peer.epoch ^ 1, 4242))
+    t.wire.say(Ping(t.peer.epoch, 7))
+    for _ in t.wire.until(None, "PONG 7"):
+        message = t.peer.pump().message
         if isinstance(message, Pong) and message.nonce == 4242:
             raise Unmet("no answer to another epoch", "PONG 4242")
         if isinstance(message, Pong) and message.nonce == 7:
@@ -449,52 +449,52 @@ def _rounds(count: int, t: VerifierUnderTest) -> None:
 
 @LIV.case(102, "after DRAIN no session is opened", "REQ-DRN-1", "sessions for a drafter that leaves")
 def drain(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    t.say(Drain(t.epoch, 5000))
-    t.drain_frames(0)
-    mark = len(t.log)
+    t.wire.say(Drain(t.peer.epoch, 5000))
+    t.peer.drain_frames(0)
+    mark = len(t.peer.log)
     _rounds(60, t)
-    if any(isinstance(frame.message, Open) for frame in t.log[mark:]):
+    if any(isinstance(frame.message, Open) for frame in t.peer.log[mark:]):
         raise Unmet("no OPEN after DRAIN", "OPEN")
 
 
 @LIV.case(103, "DRAIN of another epoch", "REQ-EPO-1", "leaving a drafter that stays")
 def foreign_drain(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    t.say(Drain(t.epoch ^ 1, 5000))
-    t.drain_frames(0)
-    mark = len(t.log)
+    t.wire.say(Drain(t.peer.epoch ^ 1, 5000))
+    t.peer.drain_frames(0)
+    mark = len(t.peer.log)
     _rounds(60, t)
-    t.log = t.log[mark:]
-    if not any(isinstance(frame.message, Open) for frame in t.log):
+    t.peer.log = t.peer.log[mark:]
+    if not any(isinstance(frame.message, Open) for frame in t.peer.log):
         raise Unsupported("a new session within 60 rounds")
 
 
 @LIV.case(104, "ERROR is not answered with ERROR", "REQ-ERR-3", "two peers that refuse each other's refusals")
 def no_error_back(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    mark = len(t.log)
-    t.send(raw_frame(MessageType.ERROR, b"\xc1", Key(0, 1, 1)), raw_frame(MessageType.ERROR, b"\x90"))
-    t.say(ErrorMessage(E.BAD_FIELD, Scope.FRAME, 0, "x"))
+    mark = len(t.peer.log)
+    t.wire.send(raw_frame(MessageType.ERROR, b"\xc1", Key(0, 1, 1)), raw_frame(MessageType.ERROR, b"\x90"))
+    t.wire.say(ErrorMessage(E.BAD_FIELD, Scope.FRAME, 0, "x"))
     t.serves()
-    if any(isinstance(frame.message, ErrorMessage) for frame in t.log[mark:]):
+    if any(isinstance(frame.message, ErrorMessage) for frame in t.peer.log[mark:]):
         raise Unmet("no ERROR", "ERROR")
 
 
 @LIV.case(105, "an unasked STATS report", "REQ-STA-1", "a report that ends the connection")
 def unasked(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    t.say(Stats(t.epoch, 1))
+    t.wire.say(Stats(t.peer.epoch, 1))
     t.serves()
 
 
 def _junk(make: Callable[[], bytes], t: VerifierUnderTest) -> None:
     """Junk in the middle of a reply is dropped from its prefix, and the reply is used."""
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.accepts(lambda reply: [reply.frames[0], make(), reply.frames[1]])
     t.serves()
@@ -529,7 +529,7 @@ for _number, _title, _anchor, _make in _JUNK:
 
 @PFX.case(220, "another minor version is understood", "REQ-PFX-4", "refusing a newer minor version")
 def minor(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.accepts(lambda reply: [patched(frame, "minor", 5) for frame in reply.frames])
 
 
@@ -540,23 +540,23 @@ def newer_type(t: VerifierUnderTest) -> None:
 
 @TRN.case(100, "a reply frame by frame", "REQ-TRN-1", "two frames that must come together")
 def frame_by_frame(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     for _ in range(3):
         item = t.await_step()
         for frame in t.honest(item).frames:
-            t.send(frame)
-            t.watch(t.step_ms // 10)
+            t.wire.send(frame)
+            t.peer.watch(t.peer.step_ms // 10)
         if t.outcome(item) not in (Outcome.COMMITTED, Outcome.CLOSED):
             raise Unmet("the round committed", t.outcome(item).value)
 
 
 @TRN.case(102, "a reply among PINGs, in one piece", "REQ-TRN-1", "frames that are lost when many come at once")
 def in_one_piece(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     nonces = range(500, 508)
-    pings = [encode_frame(Ping(t.epoch, nonce)) for nonce in nonces]
+    pings = [encode_frame(Ping(t.peer.epoch, nonce)) for nonce in nonces]
     t.accepts(lambda reply: [*pings[:4], reply.frames[0], *pings[4:], reply.frames[1]])
-    answered = [frame.message.nonce for frame in t.log if isinstance(frame.message, Pong)]
+    answered = [frame.message.nonce for frame in t.peer.log if isinstance(frame.message, Pong)]
     if answered != [*nonces]:
         raise Unmet(f"PONGs {[*nonces]}", str(answered))
     t.serves()
@@ -564,17 +564,17 @@ def in_one_piece(t: VerifierUnderTest) -> None:
 
 @TRN.case(101, "replies of two slots out of order", "REQ-ROL-1", "replies that are matched by arrival")
 def out_of_order(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     first = t.await_step()
-    t.drain_frames(20)
-    others = [item for item in t.waiting() if item.slot != first.slot]
+    t.peer.drain_frames(20)
+    others = [item for item in t.peer.waiting() if item.slot != first.slot]
     if not others:
         t.answer(first)
         t.serves()
         return
     second = t.await_step(others[0].slot)
     one, two = t.honest(first), t.honest(second)
-    t.send(one.frames[0], two.frames[0], two.frames[1], one.frames[1])
+    t.wire.send(one.frames[0], two.frames[0], two.frames[1], one.frames[1])
     for item in (first, second):
         if t.outcome(item) is not Outcome.COMMITTED:
             raise Unmet("both rounds committed", t.outcome(item).value)

@@ -22,10 +22,10 @@ _ROUNDS = 24
 
 def _served(t: VerifierUnderTest) -> list[StepItem]:
     """Rounds across the end of some sessions; returns every item of the connection."""
-    t.connect()
+    t.peer.connect()
     for _ in range(_ROUNDS):
         t.accepts(lambda reply: reply.frames)
-    steps = [frame.message for frame in t.log if isinstance(frame.message, Step)]
+    steps = [frame.message for frame in t.peer.log if isinstance(frame.message, Step)]
     return [item for step in steps for item in step.items]
 
 
@@ -37,10 +37,10 @@ def _twice(what: str, counted: Counter[Key]) -> None:
 
 @TPR.case(100, "one rank speaks for all", "REQ-ROL-2", "a HELLO, or a connection, of each rank")
 def one_voice(t: VerifierUnderTest) -> None:
-    known = t.peers()
+    known = t.wire.peers()
     _served(t)
-    if t.left or t.peers() > known:
-        raise Unmet("one HELLO on one connection", f"{t.peers() - known} more connections")
+    if t.peer.left or t.wire.peers() > known:
+        raise Unmet("one HELLO on one connection", f"{t.wire.peers() - known} more connections")
 
 
 @TPR.case(101, "a round is asked for once", "REQ-ROL-2", "ranks that choose depth or anchor for themselves")
@@ -54,7 +54,7 @@ def one_commit(t: VerifierUnderTest) -> None:
     _served(t)
     last: dict[tuple[int, int], int] = {}
     commits: Counter[Key] = Counter()
-    for frame in t.log:
+    for frame in t.peer.log:
         message = frame.message
         if isinstance(message, Commit):
             commits[frame.prefix.key] += 1
@@ -68,16 +68,18 @@ def one_commit(t: VerifierUnderTest) -> None:
 
 @TPR.case(103, "a lost generation is reset once", "REQ-ROL-2", "ranks that each take a new generation")
 def one_reset(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
-    mark = len(t.log)
+    mark = len(t.peer.log)
     item = t.await_step()
     t.honest(item)
     if t.lost(item) is not Outcome.NEW_GENERATION:
         t.serves()
         return
     t.answer(t.await_step(item.slot))
-    resets = [frame for frame in t.log[mark:] if isinstance(frame.message, Reset) and frame.prefix.slot == item.slot]
+    resets = [
+        frame for frame in t.peer.log[mark:] if isinstance(frame.message, Reset) and frame.prefix.slot == item.slot
+    ]
     if len(resets) > 1:
         raise Unmet("one RESET", f"{len(resets)}, to {[frame.prefix.generation for frame in resets]}")
     t.serves()

@@ -33,7 +33,7 @@ def spoiled(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest) -> Callab
     """A reply in which ``edit`` changed the first or the last row."""
 
     def spoil(reply: HonestReply) -> Sequence[Buffer]:
-        block = opened(reply, t.book.parameters.compatibility.vocab_size)
+        block = opened(reply, t.peer.book.parameters.compatibility.vocab_size)
         edit(block, block.layout.depth - 1 if last else 0)
         if seal:
             block.seal()
@@ -43,7 +43,7 @@ def spoiled(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest) -> Callab
 
 
 def _refused(edit: _Edit, last: bool, seal: bool, t: VerifierUnderTest, *, may_leave: bool = False) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.refuses(spoiled(edit, last, seal, t), may_leave=may_leave)
 
@@ -175,20 +175,20 @@ for _number, _title, _anchor, _seal, _edit in _RECORDS:
 
 
 def _accepted(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.accepts(spoil)
     t.serves()
 
 
 def _rejected(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.refuses(spoil)
 
 
 @ROW.case(300, "a right reply is committed", "REQ-CMP-3", "a verifier that never uses its drafter")
 def right(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     for _ in range(8):
         t.serves()
 
@@ -309,7 +309,7 @@ def _descriptor(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]
 
 @ROW.case(330, "a body under the other checksum", "REQ-BOD-2", "a checksum kind that the peer chooses per frame")
 def other_checksum(t: VerifierUnderTest) -> None:
-    accept = t.connect()
+    accept = t.peer.connect()
     other = Checksum.CRC32C if accept.checksum_kind is Checksum.XXH3_64 else Checksum.XXH3_64
     t.serves()
 
@@ -420,7 +420,7 @@ CMP.add(18, "a body behind COMPLETION", "REQ-FRM-4", "bytes that nobody looks at
 
 
 def _status(status: int, t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.kills(lambda reply: [reply.with_completion(status=status, row_count=0, reply_bytes=0, reply_checksum=bytes(8))])
 
@@ -437,7 +437,7 @@ for _number, _title, _value in (
 
 @CMP.case(34, "a failed round whose rows came too", "REQ-CMP-4", "rows of a failed round that are used")
 def failed_with_rows(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.kills(lambda reply: [reply.frames[0], reply.with_completion(status=102)])
 

@@ -30,7 +30,7 @@ def _expect(found: Outcome, *allowed: Outcome) -> None:
 
 def _harmless(make: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     """Frames that end nothing: the right reply behind them is used."""
-    t.connect()
+    t.peer.connect()
     for _ in range(3):
         t.serves()
     t.accepts(lambda reply: [*make(reply), *reply.frames])
@@ -69,20 +69,20 @@ for _number, _title, _anchor, _bug, _make in (
 
 @STP.case(106, "a code of a bad frame, with scope SLOT", "REQ-ERR-7", "a reaction to the code and not to the scope")
 def wide_scope(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     reply = t.honest(t.await_step())
-    t.send(*_error(reply, E.BAD_PADDING, Scope.SLOT, reply.key), *reply.frames)
+    t.wire.send(*_error(reply, E.BAD_PADDING, Scope.SLOT, reply.key), *reply.frames)
     _expect(t.lost(reply.item), *_ENDED)
     t.serves()
 
 
 @STP.case(107, "ERROR for a free slot that names a live session", "REQ-GEN-2", "errors that are matched by session")
 def free_slot(t: VerifierUnderTest) -> None:
-    accept = t.connect()
+    accept = t.peer.connect()
     t.serves()
-    t.drain_frames(0)
-    used = {frame.prefix.slot for frame in t.log}
+    t.peer.drain_frames(0)
+    used = {frame.prefix.slot for frame in t.peer.log}
     free = next((slot for slot in range(accept.max_slots) if slot not in used), None)
     if free is None:
         raise Unsupported("a free slot")
@@ -94,11 +94,11 @@ def free_slot(t: VerifierUnderTest) -> None:
 
 @STP.case(108, "ERROR about one of two rounds", "REQ-STP-2", "an error that takes a whole batch along")
 def one_item(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     first, second = t.two_steps()
     wrong, right = t.honest(first), t.honest(second)
-    t.send(*_error(wrong, E.DIGEST_MISMATCH, Scope.SLOT, wrong.key), *right.frames)
+    t.wire.send(*_error(wrong, E.DIGEST_MISMATCH, Scope.SLOT, wrong.key), *right.frames)
     _expect(t.outcome(first), *_ENDED)
     _expect(t.outcome(second), Outcome.COMMITTED, Outcome.CLOSED)
     t.serves()
@@ -106,11 +106,11 @@ def one_item(t: VerifierUnderTest) -> None:
 
 @STP.case(109, "one of two rounds is never answered", "REQ-GEN-4", "a deadline that ends every slot")
 def one_unanswered(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     first, second = t.two_steps()
     t.honest(first)
-    t.watch(t.step_ms * 6 // 10)
+    t.peer.watch(t.peer.step_ms * 6 // 10)
     t.answer(second)
     _expect(t.outcome(second), Outcome.COMMITTED)
     third = t.await_step(second.slot)
@@ -123,12 +123,12 @@ def one_unanswered(t: VerifierUnderTest) -> None:
 @STP.case(110, "a reply late in its deadline", "REQ-GEN-4", "giving up before the time that was agreed on",
           level=Level.SHOULD)  # fmt: skip
 def late_in_time(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     item = t.await_step()
     reply = t.honest(item)
-    t.watch(t.step_ms * 7 // 10)
-    t.send(*reply.frames)
+    t.peer.watch(t.peer.step_ms * 7 // 10)
+    t.wire.send(*reply.frames)
     _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
 
 
@@ -136,18 +136,18 @@ def late_in_time(t: VerifierUnderTest) -> None:
 def after_restart(t: VerifierUnderTest) -> None:
     """The books of the new connection know no slot, context or round of the old one."""
     for _ in range(3):
-        t.connect()
+        t.peer.connect()
         t.await_step()
-        t.restart()
-    t.connect()
+        t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
 @STP.case(112, "ERROR of scope ROUND ends the round before its deadline", "REQ-ERR-4", "waiting for what is over")
 def ends_at_once(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     reply = t.honest(t.await_step())
-    t.send(*_error(reply, E.CONTEXT_GAP, Scope.ROUND, reply.key))
-    _expect(t.outcome(reply.item, t.step_ms * 7 // 10), Outcome.PASSED_OVER, *_ENDED)
+    t.wire.send(*_error(reply, E.CONTEXT_GAP, Scope.ROUND, reply.key))
+    _expect(t.outcome(reply.item, t.peer.step_ms * 7 // 10), Outcome.PASSED_OVER, *_ENDED)
     t.serves()

@@ -35,16 +35,16 @@ _NOT_OFFERED = "version 1"
 
 
 def _reject(t: VerifierUnderTest, code: ErrorCode) -> None:
-    hello = t.hello or t.await_hello()
-    t.hello = None
-    t.say(Reject(t.epoch, hello.epoch, hello.serial, code, "HELLO.wire_versions", "", ""))
+    hello = t.peer.hello or t.peer.await_hello()
+    t.peer.hello = None
+    t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, code, "HELLO.wire_versions", "", ""))
 
 
 def _version_one(t: VerifierUnderTest) -> Hello:
     """The HELLO of version 1 that follows a refusal of version 2."""
     _reject(t, E.BAD_VERSION)
     try:
-        hello = t.await_hello(t.facts.deadline_ms)
+        hello = t.peer.await_hello(t.facts.deadline_ms)
     except TimedOut:
         raise Unsupported(_NOT_OFFERED) from None
     if V1 not in hello.wire_versions:
@@ -55,22 +55,22 @@ def _version_one(t: VerifierUnderTest) -> Hello:
 @VER.case(110, "HELLO of version 1 is right", "REQ-ONE-1", "lanes, major or sizes of version 2 in a HELLO of version 1")
 def right_hello(t: VerifierUnderTest) -> None:
     hello = _version_one(t)
-    wanted = hello_message(t.parameters(hello), hello.serial, WireVersion.V1_0, hello.auth)
+    wanted = hello_message(t.peer.parameters(hello), hello.serial, WireVersion.V1_0, hello.auth)
     if (hello.compat, hello.compat_hash) != (wanted.compat, wanted.compat_hash):
-        raise Unmet("wire major 1 and the greedy lane alone", hello.compat.hex(), actual_frame=t.hello_frame)
+        raise Unmet("wire major 1 and the greedy lane alone", hello.compat.hex(), actual_frame=t.peer.hello_frame)
     if hello.reply_bytes != 16 * hello.max_depth:
-        raise Unmet(f"{16 * hello.max_depth} reply bytes", str(hello.reply_bytes), actual_frame=t.hello_frame)
-    t.connect()
+        raise Unmet(f"{16 * hello.max_depth} reply bytes", str(hello.reply_bytes), actual_frame=t.peer.hello_frame)
+    t.peer.connect()
     t.serves()
 
 
 @VER.case(111, "rounds of version 1", "REQ-ONE-2", "a sampled request, or rows, for a drafter that has none")
 def rounds(t: VerifierUnderTest) -> None:
     _version_one(t)
-    t.connect()
+    t.peer.connect()
     for _ in range(6):
         t.serves()
-    opened_as = [frame.message for frame in t.log if isinstance(frame.message, Open)]
+    opened_as = [frame.message for frame in t.peer.log if isinstance(frame.message, Open)]
     wanted = (Lane.GREEDY, 0, SupportPolicy.K1)
     for one in opened_as:
         found = (one.lane, one.draft_temperature_micro, one.support)
@@ -80,7 +80,7 @@ def rounds(t: VerifierUnderTest) -> None:
 
 def _refused(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderTest) -> None:
     _version_one(t)
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.refuses(spoil)
 
@@ -148,11 +148,11 @@ for _number, _title, _anchor, _bug, _spoil in _REPLIES:
 
 def _bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUnderTest) -> None:
     hello = _version_one(t)
-    accept = t.accept_for(hello)
-    t.say(replace(accept, **change(accept, hello)), NO_KEY)
+    accept = t.peer.accept_for(hello)
+    t.wire.say(replace(accept, **change(accept, hello)), NO_KEY)
     no_session(t)
-    t.restart()
-    t.connect()
+    t.peer.restart()
+    t.peer.connect()
     t.serves()
 
 
@@ -165,12 +165,12 @@ VER.add(117, "ACCEPT of version 1 with a capability", "REQ-HEL-13", "dense rows 
 @VER.case(118, "version 2 is asked for again after version 1", "REQ-HEL-16", "a downgrade that lasts for ever")
 def again(t: VerifierUnderTest) -> None:
     _version_one(t)
-    t.connect()
+    t.peer.connect()
     t.serves()
-    hello = t.restart()
+    hello = t.peer.restart()
     if V2 not in hello.wire_versions:
-        raise Unmet("HELLO of version 2 for another process", f"{hello.wire_versions}", actual_frame=t.hello_frame)
-    t.connect()
+        raise Unmet("HELLO of version 2 for another process", f"{hello.wire_versions}", actual_frame=t.peer.hello_frame)
+    t.peer.connect()
     t.serves()
 
 
@@ -178,16 +178,16 @@ def again(t: VerifierUnderTest) -> None:
 def other_reasons(t: VerifierUnderTest) -> None:
     for code in (E.INCOMPATIBLE, E.NO_COMMON_CHECKSUM, E.BAD_NEGOTIATION):
         _reject(t, code)
-        hello = t.await_hello()
+        hello = t.peer.await_hello()
         if V2 not in hello.wire_versions:
             raise Unmet(f"HELLO of version 2 after REJECT {code.name}", f"{hello.wire_versions}")
-    t.connect()
+    t.peer.connect()
     t.serves()
 
 
 @VER.case(120, "rows of tokens alone in version 2", "REQ-ONE-4", "a q that nobody sent")
 def tokens_only(t: VerifierUnderTest) -> None:
-    t.connect()
+    t.peer.connect()
     t.serves()
     t.refuses(as_tokens)
 
@@ -195,6 +195,6 @@ def tokens_only(t: VerifierUnderTest) -> None:
 @VER.case(121, "frames of version 1 have the same prefix", "REQ-VER-2", "two layouts for one connection")
 def one_prefix(t: VerifierUnderTest) -> None:
     _version_one(t)
-    t.connect()
+    t.peer.connect()
     t.accepts(lambda reply: [reply.frames[0], raw_frame(99, b"\x90"), reply.frames[1]])
     t.serves()
