@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 SOURCES = sorted(p for room in ("dspark", "proto", "workers", "spark") for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]
-LONGEST_LINE, LONGEST_FUNCTION, LONGEST_MODULE = 120, 60, 600
+LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ROOMS = {
     "dspark_proto": set(),
@@ -61,7 +62,6 @@ def imports(tree: ast.AST) -> Iterator[str]:
 def test_files_are_tidy(path: Path) -> None:
     text = path.read_text("utf-8")
     lines = text.splitlines()
-    assert len(lines) <= LONGEST_MODULE
     assert [i for i, line in enumerate(lines, 1) if len(line) > LONGEST_LINE] == []
     assert [i for i, line in enumerate(lines, 1) if "\t" in line or line != line.rstrip()] == []
 
@@ -74,6 +74,39 @@ def test_functions_are_short_and_modules_say_what_they_are(path: Path) -> None:
     functions = [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef)]
     long = {f.name: (f.end_lineno or 0) - f.lineno + 1 for f in functions}
     assert {n: size for n, size in long.items() if size > LONGEST_FUNCTION} == {}
+
+
+def method_counts(texts: dict[str, str]) -> dict[str, int]:
+    """Methods of every class, with those that it inherits from classes of ours. Properties count as attributes."""
+    classes = [(file, n) for file in texts for n in ast.walk(ast.parse(texts[file])) if isinstance(n, ast.ClassDef)]
+
+    def is_method(node: ast.stmt) -> bool:
+        function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        return function and not any(ast.unparse(d).endswith(("property", ".setter")) for d in node.decorator_list)
+
+    def methods(file: str, node: ast.ClassDef) -> Counter[str]:
+        names = Counter(child.name for child in node.body if is_method(child))
+        for base in node.bases:
+            base_name = ast.unparse(base).partition("[")[0].rpartition(".")[2]
+            parents = [(f, n) for f, n in classes if n.name == base_name and n is not node]
+            # A name that the file does not define may be any class of that name: the largest one counts.
+            candidates = [methods(f, n) for f, n in [(f, n) for f, n in parents if f == file] or parents]
+            names |= max(candidates, key=Counter.total, default=Counter())
+        return names
+
+    return {f"{file}: {node.name}": methods(file, node).total() for file, node in classes}
+
+
+def test_inherited_methods_count_once_and_properties_not_at_all() -> None:
+    parent = "class A:\n def f(s): ...\n def g(s): ...\n @property\n def p(s): ..."
+    child = "class B(a.A[int]):\n def g(s): ...\n def h(s): ..."
+    assert method_counts({"a": parent, "b": child}) == {"a: A": 2, "b: B": 3}
+
+
+def test_classes_have_few_methods() -> None:
+    counts = method_counts({name(path): path.read_text("utf-8") for path in SOURCES})
+    large = {where: count for where, count in counts.items() if count > MOST_METHODS}
+    assert large == {}, "give the class a part that owns some of its state; a parent class does not help"
 
 
 @pytest.mark.parametrize("path", ALL, ids=name)

@@ -270,7 +270,7 @@ def test_what_a_testee_left_behind_is_residue() -> None:
 
 def test_a_dead_testee_is_hung() -> None:
     testee = InProcess(Role.DRAFTER, reference_facts(), MUTANTS["drafter-dies-short"].machine)
-    result = run_case(testee, scripted(lambda t: (t.hello(), t.send(b"short"))))
+    result = run_case(testee, scripted(lambda t: (t.hello(), t.wire.send(b"short"))))
     assert result.closure is Closure.HUNG
     assert result.must_failed
 

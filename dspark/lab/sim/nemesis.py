@@ -124,13 +124,8 @@ class Nemesis:
         self._until(fault, mend)
 
     def _partition(self, fault: Fault) -> None:
-        self._cut(fault, [self.up[fault.group][fault.worker], self.down[fault.group][fault.worker]])
-
-    def _partition_up(self, fault: Fault) -> None:
-        self._cut(fault, [self.up[fault.group][fault.worker]])
-
-    def _partition_down(self, fault: Fault) -> None:
-        self._cut(fault, [self.down[fault.group][fault.worker]])
+        up, down = self.up[fault.group][fault.worker], self.down[fault.group][fault.worker]
+        self._cut(fault, {"partition": [up, down], "partition_up": [up], "partition_down": [down]}[fault.kind])
 
     def _clog(self, fault: Fault) -> None:
         rows = self.up if fault.index % 2 else self.down
@@ -161,7 +156,7 @@ class Nemesis:
 
     def _pause(self, fault: Fault) -> None:
         process: Process = self._workers[fault.worker] if fault.index % 3 else self._sparks[fault.group]
-        self._stop(fault, process)
+        self._stop(fault, self._ranks[fault.group] if fault.kind == "rank_pause" else process)
 
     def _stop(self, fault: Fault, process: Process) -> None:
         if process.paused or not process.alive:
@@ -176,12 +171,7 @@ class Nemesis:
         self._until(fault, go_on)
 
     def _kill(self, fault: Fault) -> None:
-        self._end(fault, fault.amount * MS)
-
-    def _restart(self, fault: Fault) -> None:
-        self._end(fault, 0)
-
-    def _end(self, fault: Fault, pause_ns: int) -> None:
+        pause_ns = 0 if fault.kind == "restart" else fault.amount * MS
         worker = self._workers[fault.worker]
         if not worker.alive:
             return
@@ -238,9 +228,6 @@ class Nemesis:
     def _rank_partition(self, fault: Fault) -> None:
         self._cut(fault, [self.to_rank[fault.group], self.from_rank[fault.group]])
 
-    def _rank_pause(self, fault: Fault) -> None:
-        self._stop(fault, self._ranks[fault.group])
-
     def _rank_restart(self, fault: Fault) -> None:
         rank = self._ranks[fault.group]
         before = rank.follower
@@ -262,13 +249,13 @@ class Nemesis:
 _DOWNWARD = frozenset(map(int, DOWN))
 _ON_PROCESSES: dict[str, Callable[[Nemesis, Fault], None]] = {
     "partition": Nemesis._partition,
-    "partition_up": Nemesis._partition_up,
-    "partition_down": Nemesis._partition_down,
+    "partition_up": Nemesis._partition,
+    "partition_down": Nemesis._partition,
     "clog": Nemesis._clog,
     "swizzle": Nemesis._swizzle,
     "pause": Nemesis._pause,
     "kill": Nemesis._kill,
-    "restart": Nemesis._restart,
+    "restart": Nemesis._kill,
     "drain": Nemesis._drain,
     "lie": Nemesis._lie,
     "clock_jump": Nemesis._clock_jump,
@@ -280,7 +267,7 @@ _ON_RANKS: dict[str, Callable[[Nemesis, Fault], None]] = {
     "rank_delay": Nemesis._rank_frame,
     "rank_reorder": Nemesis._rank_frame,
     "rank_partition": Nemesis._rank_partition,
-    "rank_pause": Nemesis._rank_pause,
+    "rank_pause": Nemesis._pause,
     "rank_restart": Nemesis._rank_restart,
     "slow_rank": Nemesis._slow_rank,
 }

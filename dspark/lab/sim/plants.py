@@ -1,4 +1,4 @@
-"""Bugs to plant in the production classes, so that the simulator can show that it would find them.
+"""Bugs to plant in the production classes, so that simulator and model checker can show that they find them.
 
 Each plant takes one rule away for as long as its context lasts. Where rules stand one behind another, a plant takes the
 front one: the simulator must see that something passed which was to be refused, not wait for the damage.

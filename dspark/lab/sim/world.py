@@ -231,17 +231,10 @@ class World:
         for spark, rank in zip(self.sparks, self.ranks, strict=True):
             spark.leader.watch = watch
             spark.traffic.on_ended.append(watch.ended)
-            rank.on_applied = self._applied_by(spark.name, watch)
+            rank.on_applied = _applied_by(spark.name, watch)
             for client in spark.clients:
                 assert client.staging_of is not None
                 spark.looks.append(watch.verifier(client.staging_of, f"{spark.name}>{len(spark.looks)}"))
-
-    @staticmethod
-    def _applied_by(name: str, watch: ModelWatch) -> Callable[[Decision], None]:
-        def tell(one: Decision) -> None:
-            watch.applied(name, 1, one.group_epoch, one.sequence, one.digest)
-
-        return tell
 
     def _resolved_by(self, spark: Host, rank: Rank) -> Callable[[Decision], None]:
         """Check, at every resolved step, that the other rank stands where this one does."""
@@ -364,30 +357,11 @@ class World:
             if len(worker.slots) != sum(held.values()):
                 self.ledger.violate("leaked", f"{worker.name} keeps the state of {len(worker.slots)} slots, not {held}")
         for spark in self.sparks:
-            for text in self._held_by(spark):
+            for text in _held_by(spark, self.options.slots):
                 self.ledger.violate("leaked", f"{spark.name}: {text}")
         for channel in self.nemesis.channels:
             if channel.unaccounted:
                 self.ledger.violate("leaked", f"a channel has lost track of {channel.unaccounted} frames")
-
-    def _held_by(self, spark: Host) -> list[str]:
-        found = []
-        for client in spark.clients:
-            connection = client.staging_of
-            if connection is None:
-                continue
-            blocks = connection.staging.leases if connection.staging else ()
-            busy = [lease for lease in blocks if lease.state is not LeaseState.FREE]
-            slots = [slot.index for slot in connection._slots if slot.state is not SlotState.FREE]
-            found += [f"staging block {lease.state.value} for {lease.key}" for lease in busy]
-            found += [f"slots {slots} are open"] if slots else []
-        found += [f"request {name} has not ended" for name in spark.traffic.open]
-        found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.under_way]
-        if sorted(spark.engine.scheduler.free) != list(range(self.options.slots)):
-            found.append(f"the engine's free slots are {spark.engine.scheduler.free}")
-        if missing := spark.asked - spark.proposals - spark.discards.total() - spark.source.discards.total():
-            found.append(f"{missing} proposals were asked for, and neither consumed nor counted as discarded")
-        return found
 
     def _result(self) -> Result:
         target_only: Counter[str] = Counter()
@@ -400,3 +374,30 @@ class World:
             self.number, self.ledger.rounds, target_only, discards, proposals, self.program, self.ledger.violations,
             self.liveness_ms, self.clock.now_ns, self.trace.digest,
         )  # fmt: skip
+
+
+def _applied_by(name: str, watch: ModelWatch) -> Callable[[Decision], None]:
+    def tell(one: Decision) -> None:
+        watch.applied(name, 1, one.group_epoch, one.sequence, one.digest)
+
+    return tell
+
+
+def _held_by(spark: Host, slot_count: int) -> list[str]:
+    found = []
+    for client in spark.clients:
+        connection = client.staging_of
+        if connection is None:
+            continue
+        blocks = connection.staging.leases if connection.staging else ()
+        busy = [lease for lease in blocks if lease.state is not LeaseState.FREE]
+        slots = [slot.index for slot in connection._slots if slot.state is not SlotState.FREE]
+        found += [f"staging block {lease.state.value} for {lease.key}" for lease in busy]
+        found += [f"slots {slots} are open"] if slots else []
+    found += [f"request {name} has not ended" for name in spark.traffic.open]
+    found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.under_way]
+    if sorted(spark.engine.scheduler.free) != list(range(slot_count)):
+        found.append(f"the engine's free slots are {spark.engine.scheduler.free}")
+    if missing := spark.asked - spark.proposals - spark.discards.total() - spark.source.discards.total():
+        found.append(f"{missing} proposals were asked for, and neither consumed nor counted as discarded")
+    return found
