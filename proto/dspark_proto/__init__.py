@@ -5,8 +5,8 @@ How it works
 A *verifier* runs the target model and asks a *drafter* for guesses at the next tokens. Each keeps one object per
 connection: ``VerifierConnection`` and ``DrafterConnection``. These do no I/O. Their owner calls a method and sends the
 frame that it returns, gives every arriving frame to ``receive``, calls ``expire`` when ``next_deadline_ns`` has come,
-acts on the events that those two return, and sends ``frames_to_send``. Sockets (``transports``), threads and the clock
-are the owner's, so a server, the simulator and the model checker all run the same code.
+acts on the events that those two return, and sends ``frames_to_send``. Threads, the clock and sockets (see
+``dspark_proto.transports``) are the owner's, so a server, the simulator and the model checker run the same code.
 
 One request, from the first frame to the last::
 

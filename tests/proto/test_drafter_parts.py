@@ -1,5 +1,7 @@
 """Each part of the drafter's connection by itself, without a connection around it."""
 
+from dataclasses import replace
+
 import pytest
 from wire_pairs import MS, OPEN, compatibility, connect, counted, first_item, parameters, reply_arrays, taps
 
@@ -95,3 +97,11 @@ def test_replies_answer_a_round_once_and_a_dead_one_never(shared, table):
         replies.stream(first_item(), **reply)
     table.retire()
     assert list(replies.stream(first_item(), **reply)) == []
+
+
+def test_the_parts_see_state_and_terms_that_are_assigned_to_the_connection():
+    drafter = connect().drafter
+    drafter.negotiated = replace(drafter.negotiated, heartbeat_ms=77)
+    assert drafter.next_deadline_ns() == 77 * MS * SILENT_HEARTBEATS_WORKER
+    drafter.state = DrafterState.LOST
+    assert drafter.next_deadline_ns() is None

@@ -106,3 +106,10 @@ def test_rounds_end_each_at_its_own_deadline(shared, table, leases):
     assert rounds.expire(STEP_DEADLINE) == [StepTimedOut(0, SESSION, 1, 2, 1)]
     assert rounds.deadlines_ns() == [STEP_DEADLINE + 1]
     assert leases.pool().count(LeaseState.LEASED) == 1
+
+
+def test_the_parts_see_a_state_that_is_assigned_to_the_connection():
+    verifier = connect().verifier
+    verifier.state = VerifierState.LOST
+    with pytest.raises(LocalProtocolError, match="HELLO_REQUIRED"):
+        verifier.stats()
