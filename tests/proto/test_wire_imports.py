@@ -15,7 +15,7 @@ ALLOWED = {
     "__future__", "collections", "crc32c", "dataclasses", "enum", "functools", "hashlib", "hmac", "msgpack",
     "struct", "typing", "xxhash",
 }  # fmt: skip
-CORE = sorted(path.name for path in PACKAGE.glob("*.py"))
+CORE = sorted(room + path.name for room in ("", "drafter/", "verifier/") for path in PACKAGE.glob(f"{room}*.py"))
 
 
 def imported_roots(path: Path) -> set[str]:
