@@ -40,9 +40,9 @@ install_torch() {
     install --quiet --no-deps --no-index "$tested_cpu_torch" 2>/dev/null && return
     # Without a user's other sources, where a newer CUDA build would win.
     PIP_EXTRA_INDEX_URL=$torch_index install --no-deps --retries 2 --index-url "$torch_index" "$torch" && return
-    echo "setup: no CPU build of torch came from $torch_index. Set TORCH_INDEX to a mirror of it," >&2
-    echo "setup: or take the build with CUDA (about 3 GB) and start again: $venv/bin/python -m pip install '$torch'" >&2
-    exit 1
+    echo "setup: no CPU build of torch came from $torch_index (TORCH_INDEX names a mirror of it)." >&2
+    echo "setup: taking the build of your usual index, which may come with CUDA (about 3 GB)" >&2
+    install "${tested_cpu_torch%+cpu}" || install "$torch"
 }
 
 has torch || install_torch

@@ -7,6 +7,7 @@ of outputs (`dspark/native/step/panels.h`), which takes a fraction of a second, 
 from __future__ import annotations
 
 import ctypes
+import logging
 import mmap
 from collections.abc import Mapping
 from contextlib import suppress
@@ -20,6 +21,8 @@ from dspark.models import step_library
 from dspark.models.config import ModelConfigError
 from dspark.models.step_library import padded
 from dspark.models.stored_tensor import StoredTensor, as_floats
+
+logger = logging.getLogger(__name__)
 
 _HUGE_PAGE = 1 << 21
 _LINE = 64
@@ -64,17 +67,16 @@ class Panels:
     def __init__(self, stored: Mapping[str, StoredTensor], instructions: str | None = None) -> None:
         native = step_library.library()
         assert native is not None
-        self.native, self._stored = native, stored
+        self.native, self._stored = native, dict(stored)
         self.code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
         self._offsets: dict[str, int] = {}
         size = 0
         for name, tensor in stored.items():
             if len(tensor.shape) != 2:
                 continue
-            kind = _packed_kind(tensor)
-            matrix_bytes = native.dspark_step_matrix_bytes(kind, *tensor.shape)
-            if not matrix_bytes:
-                raise ModelConfigError(f"{name} is stored in GGUF format {kind}, which is not supported")
+            if not native.dspark_step_matrix_bytes(_packed_kind(tensor), *tensor.shape):
+                tensor = self._stored[name] = _to_be_expanded(name, tensor)
+            matrix_bytes = native.dspark_step_matrix_bytes(_packed_kind(tensor), *tensor.shape)
             self._offsets[name] = size
             size += matrix_bytes + -matrix_bytes % _LINE
         self.size = size
@@ -110,6 +112,21 @@ class Panels:
         while needed := self.native.dspark_step_product(self.code, work, threads):
             scratch.lend(work, needed)
         return out[:, : weight.outputs]
+
+
+def _to_be_expanded(name: str, tensor: StoredTensor) -> StoredTensor:
+    """A matrix in a format without code of its own runs in fp32. Raises ModelConfigError where nobody can read it."""
+    try:
+        as_floats(replace(tensor, data=tensor.data[:1]))
+    except (NotImplementedError, ValueError):
+        raise ModelConfigError(f"{name} is stored in GGUF format {tensor.kind}, which is not supported") from None
+    _warn_once(gguf.GGMLQuantizationType(tensor.kind).name)
+    return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.F32))
+
+
+@cache
+def _warn_once(kind: str) -> None:
+    logger.warning("%s matrices expand to 4 bytes a weight: a Q4_K or Q8_0 file needs less time and memory", kind)
 
 
 def _packed_kind(tensor: StoredTensor) -> int:

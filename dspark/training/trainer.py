@@ -2,7 +2,7 @@
 
 The layers start as copies of the target's last ones, fc passes the deepest tap through, lm_head is the target's rows of
 the draft vocabulary (frozen, like the shared embedding): from there a useful drafter is minutes away instead of hours.
-Every `save_every` steps the whole state goes to disk (weights, optimiser, generator, log), written beside and renamed,
+Every minute or `save_every` steps all goes to disk (weights, optimiser, generator, log), written beside and renamed,
 so an interrupted run resumes exactly where it stopped.
 """
 
@@ -27,6 +27,7 @@ from dspark.models.drafter import DrafterNetwork
 from dspark.models.drafter_config import DrafterConfig
 from dspark.models.packed_blocks import PackedBlockAttention
 from dspark.models.shapes import EMBED, drafter_shapes
+from dspark.training.corpus import SAVE_EVERY_S
 from dspark.training.dataset import Batch, Conversation, Corpus, make_batch
 from dspark.training.losses import BlockLosses, block_losses, cross_entropy_weights, position_weights
 
@@ -119,6 +120,7 @@ class Trainer:
         """Train to `settings.steps`, resuming from the directory when it holds a state."""
         self.directory.mkdir(parents=True, exist_ok=True)
         self._resume()
+        saved_at = time.monotonic()
         while self.state.step < self.settings.steps:
             started = time.perf_counter()
             entry = self._step()
@@ -126,8 +128,10 @@ class Trainer:
             if self.state.step % self.settings.evaluate_every == 0 or self.state.step == self.settings.steps:
                 entry |= self.evaluate()
                 self.state.log.append(entry)
-            if self.state.step % self.settings.save_every == 0 or self.state.step == self.settings.steps:
+            overdue = time.monotonic() - saved_at > SAVE_EVERY_S
+            if overdue or self.state.step % self.settings.save_every == 0 or self.state.step == self.settings.steps:
                 self.save()
+                saved_at = time.monotonic()
             report(entry)
 
     def _learning_rate(self) -> float:

@@ -100,10 +100,18 @@ def test_rotary_rows_become_neighbours_unless_they_are() -> None:
     assert np.array_equal(pairs.product(pairs.matrix("w", heads=2), x), values.T)
 
 
-def test_formats_without_code_are_refused_by_name() -> None:
-    data = np.zeros((8, 66), np.uint8)
-    with pytest.raises(ModelConfigError, match="blk is stored in GGUF format 16"):
-        Panels({"blk": StoredTensor(16, data, (8, 256))})
+@pytest.mark.parametrize("kind", [Kind.Q2_K, Kind.Q3_K, Kind.IQ4_NL, Kind.IQ4_XS], ids=lambda kind: kind.name)
+def test_formats_without_code_keep_their_values_in_fp32(kind) -> None:
+    weights, size = gguf.GGML_QUANT_SIZES[kind]
+    data = np.random.default_rng(2).integers(0, 60, (OUTPUTS, INPUTS // weights * size), dtype=np.uint8)
+    panels, x = Panels({"w": StoredTensor(int(kind), data, (OUTPUTS, INPUTS))}), activations()
+    assert relative_error(panels.product(panels.matrix("w"), x), x @ gguf.dequantize(data, kind).T) < 2e-6
+
+
+def test_formats_that_nobody_reads_are_refused_by_name() -> None:
+    data = np.zeros((8, 292), np.uint8)
+    with pytest.raises(ModelConfigError, match="blk is stored in GGUF format 15"):
+        Panels({"blk": StoredTensor(15, data, (8, 256))})
 
 
 def test_instructions_that_compute_something_else_are_not_taken(monkeypatch: pytest.MonkeyPatch) -> None:

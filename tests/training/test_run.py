@@ -8,6 +8,7 @@ import re
 import sys
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -20,7 +21,7 @@ from dspark.models.source import open_target
 from dspark.models.torch_loading import load_embedding
 from dspark.speculative import parse, resolve
 from dspark.training import run
-from dspark.training.corpus import CorpusWriter, read_progress
+from dspark.training.corpus import CorpusProgress, CorpusWriter, read_progress
 from dspark.training.report import write_report
 from dspark.training.run import TrainOptions, parse_taps, train
 from dspark.training.trainer import Trainer, read_state
@@ -230,3 +231,9 @@ def test_a_checkpoint_for_another_target_is_refused(finished: TrainOptions, tmp_
     with pytest.raises(UserError, match="--initial"):
         train(options)
     assert not (tmp_path / "run").exists()
+
+
+def test_time_left_is_said_only_once_there_is_a_rate() -> None:
+    options, start = SimpleNamespace(rows=32, tokens=66_000), CorpusProgress()
+    assert "left" not in run.corpus_line(CorpusProgress(answer_tokens=9, sequences=1), start, options, 10)
+    assert run.corpus_line(CorpusProgress(answer_tokens=6000, sequences=40), start, options, 60).endswith("10 min left")

@@ -21,6 +21,9 @@ def perplexity(
     text: Annotated[
         Path | None, typer.Option(help="UTF-8 text to predict; default one that ships with dspark.")
     ] = None,
+    like_peer: Annotated[
+        bool, typer.Option("--like-peer", help="Judge the tokens that llama.cpp's llama-perplexity judges.")
+    ] = False,
     as_json: Json = False,
 ) -> None:
     """How well the target predicts a text in each format of its weights: what --dtype and --quantization cost."""
@@ -29,7 +32,8 @@ def perplexity(
     from dspark.lab.bench import perplexity as measure
 
     result = measure.run(
-        target, device=device, dtype=machine.dtype, quantization=quantization, kv_cache_dtype=kv_cache_dtype, text=text
+        target, device=device, dtype=machine.dtype, quantization=quantization, kv_cache_dtype=kv_cache_dtype, text=text,
+        like_peer=like_peer,
     )
     typer.echo(measure.as_json(result) if as_json else measure.as_table(result))
 

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-import torch
+import numpy as np
 
 from dspark.errors import UserError
 from dspark.models.segments import Segment, Target
@@ -24,6 +24,7 @@ from dspark.models.source import open_target
 OWN_TEXT = Path(__file__).with_name("perplexity.txt")
 """Written for this purpose by a language model, so that no target has it by heart."""
 WINDOW, PASS = 1024, 256
+PEER_WINDOW = 512
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +41,8 @@ class Result:
 
 
 def run(
-    target: str, *, device: str, dtype: str, quantization: str, kv_cache_dtype: str = "auto", text: Path | None = None
+    target: str, *, device: str, dtype: str, quantization: str, kv_cache_dtype: str = "auto", text: Path | None = None,
+    like_peer: bool = False,
 ) -> Result:
     """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used."""
     source = open_target(target)
@@ -48,13 +50,15 @@ def run(
     ids = source.tokenizer().encode(_read(path))
     if len(ids) < 2:
         raise UserError(f"--text {path} has fewer than two tokens: give a longer text")
-    window = min(WINDOW, source.config.max_context)
+    window = min(PEER_WINDOW if like_peer else WINDOW, source.config.max_context)
+    if like_peer and len(ids) < window:
+        raise UserError(f"--text {path} has fewer than {window} tokens, which --like-peer needs: give a longer text")
     model, used = load_for_serving(
         source, device=device, dtype=dtype, quantization=quantization, kv_cache_dtype=kv_cache_dtype,
         max_positions=window,
     )
     started = time.perf_counter()
-    losses = list(surprisals(model, ids, window))
+    losses = list((second_halves if like_peer else surprisals)(model, ids, window))
     seconds = time.perf_counter() - started
     perplexity = math.exp(statistics.fmean(losses))
     return Result(source.name, used, quantization, path.name, perplexity, len(losses), seconds)
@@ -75,10 +79,18 @@ def surprisals(model: Target, ids: Sequence[int], window: int = WINDOW, rows: in
     for first in range(0, len(ids), window):
         part = ids[first : first + window]
         for start in range(0, len(part) - 1, rows):
-            following = torch.tensor(part[start + 1 : start + rows + 1])
+            following = part[start + 1 : start + rows + 1]
             given = part[start : start + len(following)]
-            logits = torch.as_tensor(model.forward(cache, [Segment(0, start, given)]).logits)
-            yield from torch.nn.functional.cross_entropy(logits, following, reduction="none").tolist()
+            logits = np.asarray(model.forward(cache, [Segment(0, start, given)]).logits)
+            for row, token in zip(logits, following, strict=True):
+                below = row - row.max()
+                yield math.log(np.exp(below).sum()) - float(below[token])
+
+
+def second_halves(model: Target, ids: Sequence[int], window: int) -> Iterator[float]:
+    """What llama.cpp's llama-perplexity judges: the second half of every whole window."""
+    for end in range(window, len(ids) + 1, window):
+        yield from list(surprisals(model, ids[end - window : end], window))[window // 2 :]
 
 
 def as_json(result: Result) -> str:

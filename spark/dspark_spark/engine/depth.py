@@ -42,9 +42,9 @@ LANE_WEIGHT = 8.0
 TRIAL_KEEP = 0.1
 """What is left of older observations when a trial begins."""
 RECENT = 5
-"""Measurements of drafting that count; the median of them."""
+"""Measurements of drafting and of sampling that count; the median of them."""
 PROFILED_ROWS, SWEEPS = 16, 3
-"""Beyond these rows time is taken to grow evenly until steps say otherwise; each size is profiled this often."""
+"""Further rows are taken to cost what the last ones did, until steps say otherwise; sizes are timed this often."""
 REDRAWN_AFTER = 8
 """Observations before a curve is made again: making one takes a percent of a small model's step."""
 TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
@@ -91,7 +91,12 @@ class StepTimes:
         points = _profile_points(min(most_rows, PROFILED_ROWS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
         sweeps = [{rows: measure(rows) for rows in points} for _ in range(SWEEPS)]
-        self._profile = self._curve = StepCurve({rows: min(sweep[rows] for sweep in sweeps) for rows in points})
+        seconds = {rows: min(sweep[rows] for sweep in sweeps) for rows in points}
+        if most_rows > PROFILED_ROWS:
+            half = PROFILED_ROWS // 2
+            row_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
+            seconds[most_rows] = seconds[PROFILED_ROWS] + row_s * (most_rows - PROFILED_ROWS)
+        self._profile = self._curve = StepCurve(seconds)
         self._scale, self._news = 0.0, 0
         self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
 
@@ -141,11 +146,11 @@ class TurnTimes:
 
 @dataclass(slots=True)
 class LoadKind:
-    """What is known of one kind of load: of about so many requests, in these lanes. row_s: sampling, per row."""
+    """What is known of one kind of load: of about so many requests, in these lanes. row_times: sampling, per row."""
 
     account: DraftAccount
     draft_times: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
-    row_s: float = 0.0
+    row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
 
 
 class DepthPlanner:
@@ -193,7 +198,7 @@ class DepthPlanner:
     @property
     def curve(self) -> StepCurve:
         """Times of whole rounds by their rows, as they are known now: drafting, the pass and sampling."""
-        return self._step_times().curve.plus(self._draft_s, self._kind.row_s)
+        return self._step_times().curve.plus(self._draft_s, median(self._kind.row_times))
 
     def expected_tokens(self, slot: int, lane: Lane, depth: int) -> float:
         """Tokens that a round of this depth is expected to commit."""
@@ -212,13 +217,12 @@ class DepthPlanner:
         """Learn from the turn's times, and book what its drafts have gained."""
         times, kind = self._step_times(), self._kind
         times.observe(turn.rows, turn.verify_s)
+        kind.row_times.append(turn.sample_s / turn.rows)
         if turn.draft_s is None or kind.account.resting:
             return
-        row_s = turn.sample_s / turn.rows
         if kind.account.warm:
             kind.draft_times.append(turn.draft_s)
-            kind.row_s += TIME_WEIGHT * (row_s - kind.row_s)
-        alone_s = float(times.curve.seconds(self._decoding)) + self._decoding * row_s
+        alone_s = float(times.curve.seconds(self._decoding)) + self._decoding * median(kind.row_times)
         kind.account.book(turn.tokens / self._decoding - (turn.draft_s + turn.verify_s + turn.sample_s) / alone_s)
         if kind.account.resting:
             logger.info(

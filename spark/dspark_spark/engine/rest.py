@@ -12,8 +12,10 @@ STAKE = 8.0
 a run of bad luck nine times in ten."""
 MOST_STAKES = 4
 """Gains are saved up to this many stakes: that much is lost before a change for the worse is noticed."""
-WORST_ROUND = 2.0
-"""A round counts as at most this loss: one stall of the machine says nothing about drafting."""
+STALL, PARDON_EVERY = 2.0, 256
+"""Once in so many rounds a greater loss counts as this much: a single stall says nothing about drafting."""
+REST_PER_DEBT = 100
+"""Turns of rest for each step that a trial lost beyond its stake."""
 FIRST_REST, LONGEST_REST = 256, 4096
 """Turns between trials."""
 
@@ -24,6 +26,7 @@ class DraftAccount:
     def __init__(self, requests: int) -> None:
         self._stake = self._balance = STAKE / requests
         self._next_rest, self._rest_left = FIRST_REST, 0
+        self._pardon_in = 0
         self.warm = False  # the first round of a trial also brings the worker's context up to date
 
     @property
@@ -40,9 +43,13 @@ class DraftAccount:
         if not self.warm:
             self.warm = True
             return
-        self._balance += max(gain, -WORST_ROUND)
+        self._pardon_in -= 1
+        if gain < -STALL and self._pardon_in <= 0:
+            gain, self._pardon_in = -STALL, PARDON_EVERY
+        self._balance += gain
         if self._balance >= MOST_STAKES * self._stake:
             self._balance, self._next_rest = MOST_STAKES * self._stake, FIRST_REST
         elif self._balance < 0:
-            self._rest_left, self._next_rest = self._next_rest, min(2 * self._next_rest, LONGEST_REST)
+            self._rest_left = min(max(self._next_rest, round(-self._balance * REST_PER_DEBT)), LONGEST_REST)
+            self._next_rest = min(2 * self._next_rest, LONGEST_REST)
             self._balance, self.warm = self._stake, False

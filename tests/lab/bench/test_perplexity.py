@@ -57,3 +57,9 @@ def test_texts_that_cannot_be_used_are_named(target: Path, tmp_path: Path) -> No
     for path, words in ((short, "fewer than two"), (latin, "not UTF-8"), (tmp_path / "none", "No such file")):
         with pytest.raises(UserError, match=f"--text {path}.*{words}"):
             perplexity.run(str(target), device="cpu", dtype="fp32", quantization="none", text=path)
+
+
+def test_like_the_peer_only_second_halves_of_whole_windows_count(target: Path) -> None:
+    model = load_target(open_target(str(target)), device="cpu", dtype=torch.float32)
+    every = list(perplexity.surprisals(model, IDS, window=40))
+    assert list(perplexity.second_halves(model, IDS, 40)) == every[20:39] + every[59:78]

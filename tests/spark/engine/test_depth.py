@@ -189,7 +189,7 @@ def test_drafting_that_gains_nothing_costs_a_percent(requests, accepted, draft_s
 def test_a_slow_drafter_is_not_asked_and_is_tried_again_when_it_is_quick() -> None:
     made = planner(dear)
     assert turns(made, 20, draft_s=0.2)[0][-10:] == [0] * 10
-    assert turns(made, 400)[0][-100:] == [DEPTH] * 100
+    assert turns(made, 1500)[0][-100:] == [DEPTH] * 100
 
 
 def test_one_stall_does_not_stop_drafting() -> None:
@@ -197,6 +197,23 @@ def test_one_stall_does_not_stop_drafting() -> None:
     turns(made, 3)
     turns(made, 1, draft_s=5.0)
     assert min(turns(made, 20)[0]) > 0
+
+
+def test_stalls_that_come_again_and_again_do() -> None:
+    made = planner(dear)
+    depths = [turns(made, 1, draft_s=0.001 if turn % 10 else 0.8)[0][0] for turn in range(200)]
+    assert max(depths[50:]) == 0
+
+
+def test_a_stall_in_sampling_is_forgotten() -> None:
+    made = planner(dear)
+    turns(made, 50)
+    made.timed(TurnTimes(5, 5, dear(5), 2.0, 0.001))
+    assert turns(made, 20)[0][-1] == DEPTH
+
+
+def test_free_rows_are_filled_beyond_the_profiled_ones() -> None:
+    assert set(planner(flat, 32).plan(dict.fromkeys(range(32), (Lane.RATIO, DEPTH)), 32).values()) == {DEPTH}
 
 
 def test_each_kind_of_load_rests_by_itself() -> None:
