@@ -149,7 +149,7 @@ def run_bench(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -
     command = replaced(
         line, target=pair.target, speculative_config=pair.speculative(), prompts=2, max_tokens=12, max_context=256,
         threads=1,
-    )  # fmt: skip
+    )
     result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True, cwd=ROOT)
     assert "tokens per step" in result.stdout
 
@@ -189,7 +189,7 @@ def run_bench_peers(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: P
     command = replaced(
         line, llama_server=program, model=pair.target, peer_model=model, speculative_config=pair.speculative(),
         turns=1, max_tokens=8, max_context=128, case="1_t0", serve_args="--threads 1",
-    )  # fmt: skip
+    )
     result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True, cwd=ROOT)
     assert "resident memory, ratio" in result.stdout
 

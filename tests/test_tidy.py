@@ -30,7 +30,7 @@ ROOMS = {
     "dspark_spark": {
         "dspark_proto", "dspark", "dspark.models", "dspark_spark.drafting", "dspark_spark.engine",
     },
-}  # fmt: skip
+}
 """What each room may import besides itself. `dspark.app` composes all of them, and `dspark.lab` may import anything."""
 OLD_NAMES = {"dspark/cli.py", "dspark/model_check/__main__.py"}
 """Entry points that stay where they were released; each of them is one import."""

@@ -223,7 +223,7 @@ def run_worker(
     settings = binding.fill(
         WorkerSettings, machine, drafting, link,
         endpoint=listen, drafter=drafter, length=machine.max_context, security=security, parent_pid=parent_pid,
-    )  # fmt: skip
+    )
     serve(settings, lambda endpoint: say(f"{launch.READY_PREFIX}{endpoint}"))
 
 

@@ -180,7 +180,7 @@ class DrafterCheckpoint:
     def network(
         self, embedding: Tensor, *, device: str = "cpu", dtype: torch.dtype = torch.float32,
         max_positions: int | None = None,
-    ) -> DrafterNetwork:  # fmt: skip
+    ) -> DrafterNetwork:
         """Build the network for serving; `embedding` is the target's, used unless the checkpoint brings its own."""
         weights = {EMBED: embedding} | self.tensors
         placed = {name: t.to(device=device, dtype=dtype) for name, t in weights.items()}

@@ -20,7 +20,7 @@ _NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
 _DESCRIPTIONS = [
     "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
     "chat_template.jinja", "additional_chat_templates/default.jinja", INDEX,
-]  # fmt: skip
+]
 
 
 def locate(where: str) -> Path:

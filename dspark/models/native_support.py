@@ -14,7 +14,7 @@ from dspark.models.config import DecoderConfig
 _IMPLEMENTED = frozenset({
     "vocab_size", "hidden_size", "layers", "heads", "kv_heads", "head_dim", "intermediate_size", "rms_eps",
     "max_context", "tied_embeddings", "rope_theta", "rope_scaling", "qk_norm", "qkv_bias", "bos_id", "eos_ids",
-})  # fmt: skip
+})
 
 
 def obstacle(config: DecoderConfig, max_positions: int | None) -> str | None:

@@ -228,7 +228,7 @@ class PackedNetwork:
             layers, self.vector(names.norm), cosine.ctypes.data, sine.ctypes.data, embedding, head,
             c.layers, c.hidden_size, c.heads, c.kv_heads, c.head_dim, c.intermediate_size, vocabulary, self.positions,
             whole_block, c.rms_eps,
-        )  # fmt: skip
+        )
 
 
 def _rotations(cosine: np.ndarray, sine: np.ndarray) -> tuple[np.ndarray, np.ndarray]:

@@ -59,7 +59,7 @@ class PanelWeight:
             self._native.dspark_product(
                 self._memory.data_ptr(), x.data_ptr(), scratch.data_ptr(), y.data_ptr(),
                 rows, self.in_features, self.out_features, torch.get_num_threads(),
-            )  # fmt: skip
+            )
         return y
 
 

@@ -51,7 +51,7 @@ class Network(ctypes.Structure):
             )
         ),
         ("epsilon", ctypes.c_double),
-    ]  # fmt: skip
+    ]
 
 
 class KeyValues(ctypes.Structure):

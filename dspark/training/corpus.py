@@ -42,7 +42,7 @@ OPENERS = (
     "Translate", "Compare", "What is the difference between", "Create a", "Suggest", "Is it", "Which", "Solve",
     "Calculate", "If I have", "Name", "Define", "Rewrite the following", "Help me", "My", "I want to", "Please write",
     "What happens when", "How many", "Tell me a", "Imagine", "Plan a", "Recommend", "In one sentence,", "Briefly",
-)  # fmt: skip
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ MESSAGES: Final[dict[MessageType, type[Message]]] = {
         Hello, Accept, Reject, Challenge, Open, Context, Step, Row, Completion, Commit, Reset, Cancel, Close,
         Ping, Pong, Drain, ErrorMessage, Stats,
     )
-}  # fmt: skip
+}
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,7 +63,6 @@ def record(*checks):
     )
 
 
-# fmt: off
 U8, U16, U32, U64, MS = uint(2**8 - 1), uint(2**16 - 1), uint(2**32 - 1), uint(2**64 - 1), uint(600_000, 1)
 TOKEN = POSITION = uint(2**31 - 1)
 SESSION, EPOCH, HASH, DIGEST, CODE, CAUSE = U64, U64, binary(32), binary(8), one_of("error"), one_of("cause")
@@ -100,7 +99,6 @@ FIELDS = {
     "ERROR": record(CODE, one_of("scope"), SESSION, text),
     "STATS": record(EPOCH, uint(1), uint(1024), uint(1024), uint(1024), U64, many(0, 128, record(CODE, U64))),
 }
-# fmt: on
 
 
 def aligned(length):

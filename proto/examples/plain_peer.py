@@ -333,7 +333,7 @@ def serve(endpoint, compat):
         (zmq.LINGER, 0), (zmq.SNDHWM, 256), (zmq.RCVHWM, 256), (zmq.MAXMSGSIZE, 2**26 + 4096 + 128),
         (zmq.HANDSHAKE_IVL, 5000), (zmq.HEARTBEAT_IVL, 1000), (zmq.HEARTBEAT_TIMEOUT, 5000),
         (zmq.ROUTER_MANDATORY, 1), (zmq.ROUTER_HANDOVER, 0),
-    ):  # fmt: skip
+    ):
         socket.setsockopt(option, value)
     socket.bind(endpoint)
     print("ready", socket.getsockopt_string(zmq.LAST_ENDPOINT), flush=True)

@@ -27,7 +27,7 @@ COMMANDS = [
     ["serve"], ["spark"], ["worker"], ["chat"], ["train"], ["doctor"], ["prove"], ["keys"],
     ["bench"], ["bench", "spec"], ["bench", "rows"], ["bench", "wire"], ["bench", "acceptance"],
     ["bench", "perplexity"],
-]  # fmt: skip
+]
 
 # Runs main() for several command lines in one process (each start costs a second), and reports on each.
 SCRIPT = """
@@ -77,7 +77,7 @@ def test_options_of_the_engine_reach_its_settings(
         "target": tiny_pair.target, "speculative-config": tiny_pair.speculative(3), "threads": 1, "slots": 3,
         "max-context": 96, "draft-deadline-ms": 77, "audit-rate": 0.5, "request-groups": 2,
         "dtype": "packed16", "quantization": "int4",
-    }  # fmt: skip
+    }
     typed = ["--port=0", *(f"--{name}={value}" for name, value in options.items())]
     assert CliRunner().invoke(cli.app, [*role, "--adaptive-depth", *typed]).exit_code == 7
     (settings,) = seen
@@ -198,7 +198,7 @@ def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_pa
         (["worker", *target, *drafter, *secret, "--listen", "http://127.0.0.1:0"], ["--listen http://", "tls+tcp://"]),
         (["serve", *target, "--api-key-file", str(latin)], [f"--api-key-file {latin}: line 1", "as UTF-8"]),
         (["worker", *target, *drafter, "--listen", "tcp://127.0.0.1:x"], ["--listen tcp://127.0.0.1:x"]),
-    ]  # fmt: skip
+    ]
     free = {"serve": ["--port", "0"], "spark": ["--port", "0"], "worker": ["--listen", "tcp://127.0.0.1:0"]}
     lines = [[arguments[0], *free.get(arguments[0], ()), *arguments[1:]] for arguments, _ in cases]
     answers = run(*lines, mode="no-prepare")
@@ -265,7 +265,7 @@ def test_doctor_reports_this_machine() -> None:
     assert set(report["transports"]) - set(works) == {"tls 1.3 (tls+tcp://)", "ucx (ucx://)"}
     assert set(report["facts"]) >= {
         "torch", "cores", "memory_gib", "native_bf16", "cuda_devices", "row_kernels", "decode_kernels"
-    }  # fmt: skip
+    }
 
 
 def test_doctor_for_people(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from dspark_proto import DrafterConnection, MessageType
 KEYS = {
     "frames", "mutated", "accepted", "refused", "by_code", "escapes", "seconds", "frames_per_s", "peak_traced_bytes",
     "traced_frames", "max_frame_us", "trials", "by_mutation", "seed", "jobs", "interrupted", "findings",
-}  # fmt: skip
+}
 
 
 @pytest.fixture

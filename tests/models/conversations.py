@@ -10,7 +10,7 @@ from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 SPECIAL = (
     "<s>", "</s>", "<unk>", "<pad>", "<|im_start|>", "<|im_end|>", "<|begin_of_text|>", "<|start_header_id|>",
     "<|end_header_id|>", "<|eot_id|>", "[INST]", "[/INST]", "<|system|>", "<|user|>", "<|assistant|>", "<image>",
-)  # fmt: skip
+)
 VISIBLE = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<|turn|>")
 """Added tokens without the flag "special"."""
 
@@ -82,6 +82,6 @@ def write_tokenizer(directory: Path, template: object, **config: object) -> Path
     known = {
         "tokenizer_class": "PreTrainedTokenizerFast", "bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>",
         "pad_token": "<pad>", "image_token": "<image>", "chat_template": template,
-    }  # fmt: skip
+    }
     (directory / "tokenizer_config.json").write_text(json.dumps(known | config))
     return directory

@@ -26,7 +26,7 @@ def convert(model, path, architecture, metadata):
         "block_count": config.num_hidden_layers, "feed_forward_length": config.intermediate_size,
         "attention.head_count": config.num_attention_heads, "attention.head_count_kv": config.num_key_value_heads,
         "attention.key_length": config.head_dim, "attention.layer_norm_rms_epsilon": config.rms_norm_eps,
-    }  # fmt: skip
+    }
     for key, value in (common | metadata).items():
         if key.endswith(".weight"):
             plain = 1e4 ** -(torch.arange(0, config.head_dim, 2) / config.head_dim)

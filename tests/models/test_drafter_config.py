@@ -43,7 +43,7 @@ def test_a_published_config_is_read() -> None:
             "markov_head_type": "vanilla", "enable_confidence_head": True, "confidence_head_with_markov": True,
             "partial_rotary_factor": 0.5, "num_experts": 128,
         }
-    )  # fmt: skip
+    )
     assert (config.block_size, config.target_layer_ids, config.markov_rank) == (7, (1, 9, 17, 25, 33), 256)
     assert (config.draft_vocab_size, config.rope_theta, config.tap_width) == (151936, 1e6, 12800)
     assert config.confidence_head
@@ -107,7 +107,7 @@ def test_refusals_name_the_field(changes: dict[str, Any], named: str) -> None:
         "intermediate_size", "vocab_size", "rms_norm_eps", "max_position_embeddings", "target_layer_ids",
         "num_target_layers", "mask_token_id", "block_size", "markov_rank",
     ],
-)  # fmt: skip
+)
 def test_a_missing_field_is_named(field: str) -> None:
     with pytest.raises(ModelConfigError, match=f"lacks the field '{field}'"):
         from_json(without(field))

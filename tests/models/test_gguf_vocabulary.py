@@ -17,7 +17,7 @@ PIECES = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), *
 SENTENCEPIECE = GgufTokenizer(
     PIECES, [], [2, 3, 3, *[6] * 256, *[1] * len(SCORES), 3], "default", "", 1, 2,
     model="llama", scores=[0.0] * 259 + [*map(float, SCORES.values()), 0.0],
-)  # fmt: skip
+)
 TOKENS = [*sorted(pre_tokenizers.ByteLevel.alphabet()), "12", "34", ".a", "xyz", "<s>"]
 BYTE_LEVEL = GgufTokenizer(TOKENS, ["1 2", "3 4", ". a"], [1] * 260 + [3], "gpt-2", "", 260, 260)
 

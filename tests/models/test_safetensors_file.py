@@ -59,7 +59,7 @@ def test_files_that_are_not_whole_say_so(file: Path) -> None:
     for content in (
         b"", whole[:7], whole[:40], (1 << 63).to_bytes(8, "little") + whole[8:], whole[:8] + b"x" * length,
         whole[: 8 + length + 10], len(beyond).to_bytes(8, "little") + beyond + whole[8 + length :],
-    ):  # fmt: skip
+    ):
         file.write_bytes(content)
         with pytest.raises(ModelConfigError, match="not a whole safetensors file"):
             dict(safetensors_file.stored(file, frozenset(TENSORS) - {"map"}))

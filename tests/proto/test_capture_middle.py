@@ -63,7 +63,7 @@ class Bench:
         self.middle = Middle(
             self.front, self.back.connect, [parse_rule(rule) for rule in rules], seed, writer,
             TransportKind.INPROC, self.faults.append, lambda: self.now_ns,
-        )  # fmt: skip
+        )
         self.verifier = self.front.connect()
 
     def up(self, *frames: bytes) -> list[bytes]:
@@ -199,7 +199,7 @@ def test_a_frame_without_bodies_is_left_alone() -> None:
         "explode", "drop,dir=sideways", "drop,type=NOTHING", "drop,p=often", "drop,every=0", "drop,nth=-1",
         "drop,colour=1", "corrupt,where=soul", "delay,ms", "",
     ],
-)  # fmt: skip
+)
 def test_a_rule_that_cannot_be_read_is_refused(text: str) -> None:
     with pytest.raises(RuleError):
         parse_rule(text)
@@ -303,7 +303,7 @@ class Live:
         item = StepItem(
             7, 0, self.verifier.generation(0), number, 42, first + 1, prefix_digest([42] * (first + 1)), 5,
             Lane.RATIO, tap_first=first, tap_rows=1, taps=taps(1),
-        )  # fmt: skip
+        )
         self.client.send([self.verifier.step([item], time.monotonic_ns())])
         return self.until((ProposalReady, StepFailed, StepTimedOut))
 

@@ -213,7 +213,7 @@ def test_a_length_is_checked_before_it_is_read() -> None:
         {"op": "encode", "type": "PING", "control": {}, "key": [0, 0], "bodies_hex": []},
         {"op": "validate_row", "hex": "", "depth": "1", "support": 1, "vocab_size": 5},
     ],
-)  # fmt: skip
+)
 def test_wrong_arguments_are_answered(request_: dict[str, Any]) -> None:
     assert answer(request_)["error_code"] == "BAD_REQUEST"
 
@@ -321,7 +321,7 @@ def problem(value: Any, schema: Any, root: Any) -> str:
 KEYWORDS = {
     "$schema", "$defs", "title", "description", "oneOf", "const", "enum", "type", "properties", "required",
     "additionalProperties", "items", "minItems", "maxItems", "minLength", "pattern", "minimum", "maximum",
-}  # fmt: skip
+}
 
 
 def fine(_value: Any, _schema: Any, _root: Any) -> str:

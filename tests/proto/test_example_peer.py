@@ -258,7 +258,7 @@ def digest(tokens: list[int]) -> bytes:
 
 def test_the_example_shares_no_code_with_the_package() -> None:
     libraries = {"argparse", "collections", "crc32c", "hashlib", "json", "msgpack", "pathlib", "secrets", "struct",
-                 "sys", "time", "tomllib", "xxhash", "zmq"}  # fmt: skip
+                 "sys", "time", "tomllib", "xxhash", "zmq"}
     allowed = libraries | {"__future__"} | {path.stem for path in EXAMPLES.glob("*.py")}
     for path in EXAMPLES.glob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
@@ -302,7 +302,7 @@ def test_sampled_rows_are_dyadic_and_drawn_by_the_key(endpoint: str) -> None:
             np.frombuffer(proposal.ids, dtype=np.int32).reshape(4, 16),
             np.frombuffer(proposal.q, dtype=np.float32).reshape(4, 16),
             VOCAB, 4, 16,
-        )  # fmt: skip
+        )
         keys = Keys(SEED, 0, round_, 3)
         for index, (row, token) in enumerate(zip(rows, proposal.tokens, strict=True)):
             assert draw(row, keys.draw24(Domain.PROPOSAL, len(TEXT) + 1 + index)) == token

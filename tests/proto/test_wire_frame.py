@@ -167,7 +167,7 @@ def test_more_body_bytes_than_the_limit_are_refused_before_sending() -> None:
         (bytes(PING) + bytes(64), ErrorCode.WRONG_SIZE),
         (FRAME[:-64], ErrorCode.WRONG_SIZE),
     ],
-)  # fmt: skip
+)
 def test_prefix_faults(frame: bytes | bytearray | memoryview, code: ErrorCode) -> None:
     assert refused(frame) is code
 
@@ -220,7 +220,7 @@ NONCANONICAL: dict[str, bytes] = {
     "very deep": b"\x91" * 4000 + b"\x01",
     "array bomb": b"\xdd\xff\xff\xff\xff",
     "bin bomb": b"\x91\xc6\xff\xff\xff\xff",
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", NONCANONICAL)

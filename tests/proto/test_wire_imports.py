@@ -14,7 +14,7 @@ PACKAGE = Path(dspark_proto.__file__).parent
 ALLOWED = {
     "__future__", "collections", "crc32c", "dataclasses", "enum", "functools", "hashlib", "hmac", "msgpack",
     "struct", "typing", "xxhash",
-}  # fmt: skip
+}
 CORE = sorted(room + path.name for room in ("", "drafter/", "verifier/") for path in PACKAGE.glob(f"{room}*.py"))
 
 

@@ -197,7 +197,7 @@ def planned(index: int, value: int) -> tuple[int, ...]:
         {"frame": bytearray(64)},
         {"frame": bytearray(len(frames_of()._rows[0].frame) + 64)},
     ],
-)  # fmt: skip
+)
 def test_what_does_not_fit_its_frame_is_not_filled(change: dict[str, Any]) -> None:
     assert fill() == (True, True)
     assert fill(**change) == (False, False)

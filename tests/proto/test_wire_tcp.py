@@ -23,7 +23,7 @@ from tests.link_keys import Keys, make_keys
 LIMITS = LinkLimits(
     frame_bytes_max=2**20, connections_max=3, receive_bytes_max=2**20 + 4 * START_BYTES, queue_bytes_max=2**18,
     first_frame_ms=300, idle_ms=1500,
-)  # fmt: skip
+)
 
 
 @pytest.fixture

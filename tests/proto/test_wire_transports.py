@@ -444,7 +444,7 @@ class Driver:
         item = StepItem(
             5, 0, self.verifier.generation(0), round_, 42, first + 1, prefix_digest([42] * (first + 1)), 5,
             Lane.RATIO, tap_first=first, tap_rows=1, taps=taps(1),
-        )  # fmt: skip
+        )
         self.client.send([self.verifier.step([item], time.monotonic_ns())])
         return self.until(ProposalReady, StepTimedOut)
 

@@ -63,7 +63,7 @@ KINDS = (
         lambda keys: keys.curve_of("worker", "allowed"), lambda keys: keys.curve_of("spark", "worker.pub"),
     ),
     Kind("ucx", "ucx"),
-)  # fmt: skip
+)
 SOCKETS = tuple(kind for kind in KINDS if kind.scheme != "inproc")
 
 

@@ -99,7 +99,7 @@ def test_the_report_has_its_four_plots(finished: TrainOptions) -> None:
     images = re.findall(r'<img alt="([^"]+)" src="data:image/png;base64,([^"]+)">', page)
     assert [label for label, _ in images] == [
         "loss", "tokens per step", "acceptance per position", "calibration of the confidence head",
-    ]  # fmt: skip
+    ]
     assert all(base64.b64decode(data).startswith(b"\x89PNG") for _, data in images)
     assert "Qwen3DSparkModel" in page
     assert page.count("<tr>") == 3
@@ -213,7 +213,7 @@ def test_training_goes_on_from_a_checkpoint(finished: TrainOptions, tmp_path: Pa
     options = replace(
         finished, output=tmp_path / "more", initial=finished.output / "checkpoint", taps="0,1", block=2,
         draft_vocab=60, blocks=320, learning_rate=1e-6,
-    )  # fmt: skip
+    )
     train(options)
     after = DrafterCheckpoint(options.output / "checkpoint")
     assert after.config == before.config

@@ -72,7 +72,7 @@ class Spark:
         frame = self.connection.open(
             slot, 100 + slot, seed=seed, support=SupportPolicy.K32 if temperature else SupportPolicy.K1, lane=lane,
             draft_temperature_micro=temperature, context_start=start,
-        )  # fmt: skip
+        )
         self.tell(frame)
         if rows:
             self.context(slot, rows)
@@ -93,7 +93,7 @@ class Spark:
                     self.connection.context_end(slot), prefix_digest([slot]), depth, state.lane,
                     tap_first=self.connection.context_end(slot),
                 )
-            )  # fmt: skip
+            )
         return made
 
     def step(self, *slots: int, depth: int = 4, draft: bool = True) -> list[VerifierEvent]:

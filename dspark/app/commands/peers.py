@@ -53,7 +53,7 @@ def peers(
         PROMPT_SETS[prompt_set.value], peer_threads or physical_cores(), turns=turns, max_tokens=max_tokens,
         room=Room(slots, max_context), cases=peers_benchmark.chosen_cases(case or ()),
         serve_arguments=shlex.split(serve_args), peer_arguments=shlex.split(peer_args),
-    )  # fmt: skip
+    )
     result = peers_benchmark.run(options, lambda text: print(text, file=sys.stderr, flush=True))
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))
 

@@ -50,4 +50,4 @@ def train(
             rank=rank, draft_vocab=draft_vocab, learning_rate=learning_rate, rows=rows, seed=seed,
             greedy_share=greedy_share, initial=initial,
         )
-    )  # fmt: skip
+    )

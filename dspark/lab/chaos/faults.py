@@ -490,4 +490,4 @@ FAULTS: dict[str, type[Fault]] = {
         KillWorker, StopWorker, StopProxy, Delay, Drop, Partition, Duplicate, DuplicateUp, Reorder, Corrupt, CorruptUp,
         Truncate, Reset, HalfClose, Drain, Disconnect, KillAll, Swap, Takeover,
     )
-}  # fmt: skip
+}

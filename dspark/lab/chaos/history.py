@@ -59,7 +59,7 @@ class History:
         self.write(
             "fault", kind=planned.kind, link=planned.link, planned=planned.at_s, **times, ok=fault.ok,
             problem=fault.problem, evidence=fault.evidence,
-        )  # fmt: skip
+        )
 
     def close(self) -> None:
         """End the file; what is written later is ignored."""

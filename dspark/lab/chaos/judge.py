@@ -65,7 +65,7 @@ class Verdict:
 COUNTS = (
     "requests", "completed", "cancelled", "failed", "wrong_tokens", "wrong_usage", "hung", "bad_200", "leaked",
     "faults", "faults_unverified",
-)  # fmt: skip
+)
 
 
 def judge(findings: Findings) -> Verdict:

@@ -121,7 +121,7 @@ class _Run:
         load = Load(
             self._client, self._cases, self._options.concurrency, self._options.seed, self._history.answer,
             self._program.mix,
-        )  # fmt: skip
+        )
         nemesis = Nemesis(self._program.faults, lambda planned: self._fault(planned, load), self._announce, self._ended)
         sampler = Sampler(self._cluster, self._history)
         before, started = self._cluster.view.metrics(), time.monotonic()

@@ -54,4 +54,4 @@ class Sampler:
         self._history.write(
             "sample", running=metrics.total("num_requests_running"), alarm=metrics.total("alarm"),
             trouble=metrics.trouble(), rss_kib={name: kib for name, (_, kib) in sizes.items()},
-        )  # fmt: skip
+        )

@@ -133,7 +133,7 @@ def _all() -> list[Mutant]:
             "no-rollback-after-a-rejection", "the state of rejected drafts stays", "edited", True,
             lambda: replace(PRODUCTION, edited=edited_toys.without_rollback()),
         )
-    )  # fmt: skip
+    )
     found += [
         _mutant("block", name, bug, seen, block_steps.BLOCK_MUTANTS[name]) for name, (bug, seen) in _BLOCK.items()
     ]
@@ -157,7 +157,7 @@ def _admission() -> list[Mutant]:
                 budget_of_this_round),
         _mutant("memory", "position-only keys with stale confidences",
                 "drafts thrown away last round admit the same drafts now", False, Memory(same_numbers=True)),
-    ]  # fmt: skip
+    ]
 
 
 def _worker() -> list[Mutant]:
@@ -170,7 +170,7 @@ def _worker() -> list[Mutant]:
                 zero_counts_pass),
         _mutant("read_dense", "dense padding accepted", "mass beyond the vocabulary is not looked at", None,
                 padding_is_not_read),
-    ]  # fmt: skip
+    ]
 
 
 def _equivalents() -> list[Mutant]:
@@ -179,10 +179,10 @@ def _equivalents() -> list[Mutant]:
     found += [_mutant("match", name, "same law", None, step) for name, step in lanes.MATCH_EQUIVALENTS.items()]
     found += [_mutant("sharded", name, "same law", None, step) for name, step in shard_steps.SHARD_EQUIVALENTS.items()]
     found.append(_mutant("memory", "position-only keys at a fixed depth", "nobody looks at old drafts", None,
-                         Memory(same_numbers=True, stale_rule=False)))  # fmt: skip
+                         Memory(same_numbers=True, stale_rule=False)))
     found.append(_mutant("memory", "fresh keys at a fixed depth", "same law", None, Memory(stale_rule=False)))
     found.append(_mutant("drawn", "draw in order of probability", "other tokens, same law", None,
-                         in_order_of_probability))  # fmt: skip
+                         in_order_of_probability))
     return found
 
 

@@ -64,7 +64,7 @@ def claims(rounds: int = 150, seed: int = 0) -> list[Claim]:
         FactClaim("sharded rows", frozenset(), lambda _: first_difference(_sharded_rows()), rows),
         FactClaim("sharded rounds", frozenset(), lambda _: first_difference(_sharded_rounds(seeds[:40])), 40),
         FactClaim("the audit repeats every draw", frozenset(), lambda _: first_difference(_audits(seeds)), 2 * rounds),
-    ]  # fmt: skip
+    ]
 
 
 # --- rounds ----------------------------------------------------------------------------------------------------------

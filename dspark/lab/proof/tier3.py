@@ -52,7 +52,7 @@ def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callab
     evidence.fact(
         TIER, "match lane: the text of a seed is the same with and without faults", undisturbed == disturbed,
         f"{len(seeds)} texts of 48 tokens",
-    )  # fmt: skip
+    )
 
 
 def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evidence) -> None:

@@ -81,7 +81,7 @@ def run(
     seed: int, rounds: int, show: Callable[[Tally, float], None] | None = None,
     stopped: Callable[[], bool] = lambda: False, lines: TextIO | None = None,
     kinds: tuple[str, ...] = (),
-) -> Tally:  # fmt: skip
+) -> Tally:
     """Run worlds until `rounds` rounds are complete or `stopped()`; `show` is told after each, with the seconds."""
     tally, started = Tally(), time.monotonic()
     while tally.rounds < rounds and not stopped():

@@ -24,7 +24,7 @@ PROCESS_KINDS = ("pause", "kill", "restart", "clock_jump", "clock_stall", "lie",
 RANK_KINDS = (
     "rank_drop", "rank_duplicate", "rank_delay", "rank_reorder", "rank_partition", "rank_pause", "rank_restart",
     "slow_rank",
-)  # fmt: skip
+)
 KINDS = (*FRAME_KINDS, *PATH_KINDS, *PROCESS_KINDS, *RANK_KINDS)
 
 _AFTER_OPEN = frozenset(

@@ -47,7 +47,7 @@ class Host(Process):
     def __init__(
         self, index: int, clock: VirtualClock, rng: Random, options: Options, models: ToyModels,
         ledger: Ledger, oracle: Oracle, trace: Trace,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(f"g{index}", clock)
         self.index = index
         self.traffic = Traffic(Random(rng.getrandbits(64)), options, oracle, ledger, trace)

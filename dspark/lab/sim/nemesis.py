@@ -28,7 +28,7 @@ class Nemesis:
     def __init__(
         self, clock: VirtualClock, trace: Trace, program: Sequence[Fault], sparks: list[Host],
         workers: list[ToyWorker], ranks: list[Rank],
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.up: list[list[Channel]] = []
         self.down: list[list[Channel]] = []
         self.to_rank: list[Channel] = []

@@ -23,7 +23,7 @@ class Rank(Process):
     def __init__(
         self, name: str, clock: VirtualClock, deadline_ns: int, send: Callable[[list[RankMessage]], None],
         prefixes: Prefixes,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(name, clock)
         self.slow: tuple[Fault, int] | None = None
         self.on_applied: Callable[[Decision], None] | None = None

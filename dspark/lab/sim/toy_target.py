@@ -28,7 +28,7 @@ class ToyTarget:
             vocab_size=models.vocab, hidden_size=TAP_WIDTH, layers=_LAYERS, heads=1, kv_heads=1, head_dim=TAP_WIDTH,
             intermediate_size=1, rms_eps=1.0, rope_theta=1.0, max_context=max_context, tied_embeddings=True,
             qk_norm=False,
-        )  # fmt: skip
+        )
         self._models, self._attend = models, attend
 
     def new_cache(self, slots: int, length: int) -> list[list[int]]:
@@ -70,5 +70,5 @@ def toy_drafter(options: Options) -> ResolvedDrafter:
         vocab_size=options.vocab, draft_vocab_size=options.vocab, rms_eps=1.0, rope_theta=1.0,
         max_context=options.context_max, target_layer_ids=TAP_LAYERS, num_target_layers=_LAYERS, mask_token_id=0,
         block_size=options.depth, markov_rank=1, confidence_head=False, confidence_with_markov=False,
-    )  # fmt: skip
+    )
     return ResolvedDrafter(Path(), config, options.depth, None, int(options.support), options.rule)

@@ -19,7 +19,7 @@ from dspark_proto.slots import VerifierSlot
 _VERIFIER = (
     "hello", "open", "context", "step", "commit", "reset", "cancel", "close", "receive", "expire",
     "cancel_confirmed",
-)  # fmt: skip
+)
 _DRAFTER = ("accept", "reject", "reply", "fail", "receive", "expire")
 
 

@@ -68,7 +68,7 @@ class ToyWorker(Process):
     def __init__(
         self, index: int, clock: VirtualClock, rng: Random, parameters: HelloParameters, models: ToyModels,
         ledger: Ledger, send: Send, draft_us: tuple[int, int],
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(f"w{index}", clock)
         self.index = index
         self.peers: dict[int, DrafterConnection] = {}

@@ -82,7 +82,7 @@ class World:
     def __init__(
         self, seed: int, world: int, rounds: int, only: Collection[int] | None = None, lines: TextIO | None = None,
         kinds: tuple[str, ...] = (),
-    ) -> None:  # fmt: skip
+    ) -> None:
         self.number, self.rounds = world, rounds
         self.options = options = draw_options(seed, world, kinds)
         self.clock = VirtualClock()
@@ -94,7 +94,7 @@ class World:
         whole = program(
             self._branch("program"), int(rounds * PHASE_ONE), options.fault_every, options.kinds, options.groups,
             options.workers,
-        )  # fmt: skip
+        )
         self.program = whole if only is None else tuple(fault for fault in whole if fault.index in only)
         self.workers = [self._worker(index) for index in range(options.workers)]
         self.sparks = [self._spark(index) for index in range(options.groups)]
@@ -143,13 +143,13 @@ class World:
         return ToyWorker(
             index, self.clock, self._branch("worker", index), self._parameters(1), self.models, self.ledger, send,
             self.options.draft_us,
-        )  # fmt: skip
+        )
 
     def _spark(self, index: int) -> Host:
         return Host(
             index, self.clock, self._branch("spark", index), self.options, self.models, self.ledger, self.oracle,
             self.trace,
-        )  # fmt: skip
+        )
 
     def _rank(self, spark: Host) -> Rank:
         def send(messages: list[RankMessage]) -> None:
@@ -373,7 +373,7 @@ class World:
         return Result(
             self.number, self.ledger.rounds, target_only, discards, proposals, self.program, self.ledger.violations,
             self.liveness_ms, self.clock.now_ns, self.trace.digest,
-        )  # fmt: skip
+        )
 
 
 def _applied_by(name: str, watch: ModelWatch) -> Callable[[Decision], None]:

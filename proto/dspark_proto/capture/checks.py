@@ -130,7 +130,7 @@ def unchecked_fields(frame: Buffer) -> dict[str, int | str]:
     names = (
         "magic", "major", "minor", "type", "flags", "control_bytes", "body_count", "reserved", "body_bytes",
         "generation", "slot", "round", "control_crc", "prefix_crc",
-    )  # fmt: skip
+    )
     magic, *numbers = _PREFIX.unpack_from(frame)
     return dict(zip(names, (magic.hex(), *numbers), strict=True))
 

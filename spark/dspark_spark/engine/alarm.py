@@ -33,7 +33,7 @@ class ZeroAcceptanceAlarm:
             logger.warning(
                 "alarm %s: no draft was accepted in the last %d proposals: the drafter does not fit the target, or "
                 "it is broken; answers are right but no faster than without it", self.NAME, self._fruitless
-            )  # fmt: skip
+            )
         if self.raised and not raised:
             logger.warning("alarm %s is over: drafts are accepted again", self.NAME)
         self.raised = raised

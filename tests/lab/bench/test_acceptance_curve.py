@@ -84,7 +84,7 @@ def test_the_command_measures_a_pair(tmp_path: Path) -> None:
             app,
             ["bench", "acceptance", "--target", str(target), "--speculative-config", config,
              "--prompts", "1", "--max-tokens", "16", "--json"],
-        )  # fmt: skip
+        )
     assert output.exit_code == 0, output.output
     result = json.loads(output.stdout)
     for name in ("t0.7", "t1"):

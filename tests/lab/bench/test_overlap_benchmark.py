@@ -148,7 +148,7 @@ def test_the_relay_ends_with_its_starter() -> None:
     relay = subprocess.Popen(
         [sys.executable, "-m", "dspark.lab.relay", "127.0.0.1:9"],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-    )  # fmt: skip
+    )
     assert relay.stdout is not None
     assert relay.stdin is not None
     assert relay.stdout.readline().startswith(READY_PREFIX)

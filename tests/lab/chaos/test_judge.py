@@ -87,7 +87,7 @@ PLANTED: dict[str, tuple[str, int, Callable[[], Findings]]] = {
     "a lease": ("leaked", 1, lambda: findings(leaks=["worker 0 holds 1 slots open"])),
     "a fault that missed": ("faults_unverified", 1, lambda: findings(faults=[fault(problem="not in state T")])),
     "a fault without proof of healing": ("faults_unverified", 1, lambda: findings(faults=[fault(recovered=None)])),
-}  # fmt: skip
+}
 
 
 @pytest.mark.parametrize("name", PLANTED)

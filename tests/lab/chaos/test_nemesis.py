@@ -70,7 +70,7 @@ def test_a_fault_is_injected_verified_healed_and_verified_to_be_healed() -> None
     assert times == sorted(times)  # type: ignore[type-var]
     assert {name: value["of"] for name, value in record.evidence.items()} == {
         "injected": "inject", "verified": "verify", "recovered": "verify_healed",
-    }  # fmt: skip
+    }
 
 
 @pytest.mark.parametrize("step", ["inject", "verify", "heal", "verify_healed"])

@@ -175,7 +175,7 @@ def other(tiny_pair: TinyPair, tmp_path: Path) -> Path:
     directory = shutil.copytree(tiny_pair.drafter, tmp_path / "v2")
     tensors = load_file(directory / "model.safetensors")
     save_file({name: tensor * 0.5 if name == "fc.weight" else tensor for name, tensor in tensors.items()},
-              directory / "model.safetensors")  # fmt: skip
+              directory / "model.safetensors")
     return directory
 
 

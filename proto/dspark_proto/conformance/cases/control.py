@@ -75,7 +75,7 @@ _FORMS = (
     (40, "1,000 nested arrays", b"\x91" * 1000 + b"\x01", "recursion that the peer controls"),
     (41, "4,000 nested arrays", b"\x91" * 4000 + b"\x01", "recursion that the peer controls"),
     (42, "a fourth level of arrays", b"\x92\x91\x91\x91\x01\x02", "no limit of depth"),
-)  # fmt: skip
+)
 for _number, _title, _bytes, _bug in _FORMS:
     _anchor = "REQ-CAN-2" if _number in (40, 41, 42) else "REQ-LIM-1" if 33 <= _number <= 36 else "REQ-CAN-1"
     CAN.add(_number, _title, _anchor, _bug, _ping(_bytes))

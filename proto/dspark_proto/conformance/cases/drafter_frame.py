@@ -168,7 +168,7 @@ for _number, _title, _change in _CHANGES:
     PFX.add(
         _number, f"a descriptor whose {_title} do not fit the message", "REQ-BOD-1",
         "two sources for one size, and the wrong one believed", partial(_described, _change),
-    )  # fmt: skip
+    )
 
 
 @PFX.case(129, "a body under the other checksum", "REQ-BOD-2", "a checksum kind that the peer chooses per frame")
@@ -232,7 +232,7 @@ for _number, _field, _value in ((203, "support", 17), (204, "lane", 9), (205, "d
     CAN.add(
         _number, f"OPEN with {_field} {_value}", "REQ-VER-1", "an unknown id that falls through to a default",
         partial(_unknown_id, _field, _value),
-    )  # fmt: skip
+    )
 
 
 @CAN.case(206, "CLOSE with an unknown cause", "REQ-VER-1", "an unknown id that falls through to a default")
@@ -281,7 +281,7 @@ def types_beyond(t: DrafterUnderTest) -> None:
     t.open()
     key = Key(t.terms.max_slots, 1, 1)
     for kind in (MessageType.OPEN, MessageType.CONTEXT, MessageType.STEP, MessageType.COMMIT, MessageType.RESET,
-                 MessageType.CANCEL, MessageType.CLOSE):  # fmt: skip
+                 MessageType.CANCEL, MessageType.CLOSE):
         t.refuses(E.SLOT_OUT_OF_RANGE, raw_frame(kind, b"\x90", key), key, Scope.SESSION)
     t.alive()
 

@@ -83,7 +83,7 @@ _BROKEN: tuple[tuple[int, str, str, ErrorCode, str, _Change], ...] = (
      lambda t, item: {"accepted_count": 0, "commit_token": item.anchor_token}),
     (19, "a commit token beyond the vocabulary", "REQ-STP-5", E.TOKEN_OUT_OF_RANGE, "an index into the embedding",
      lambda t, item: {"accepted_count": 0, "commit_token": t.facts.compatibility.vocab_size}),
-)  # fmt: skip
+)
 for _number, _title, _anchor, _code, _bug, _alter in _BROKEN:
     STP.add(_number, _title, _anchor, _bug, partial(_broken, _code, _alter))
 
@@ -445,7 +445,7 @@ _STEP_COMMITS: tuple[tuple[int, str, str, ErrorCode, _Change], ...] = (
      lambda t, item: {"anchor_token": item.anchor_token + 1}),
     (20, "an anchor before the committed token", "REQ-CMT-3", E.COMMIT_MISMATCH,
      lambda t, item: {"accepted_count": 3}),
-)  # fmt: skip
+)
 for _number, _title, _anchor, _code, _alter in _STEP_COMMITS:
     CMT.add(
         _number, f"STEP commits {_title}", _anchor, "a commit that is believed", partial(_step_commit, _code, _alter)

@@ -39,7 +39,7 @@ def _gone(t: DrafterUnderTest) -> None:
 
 
 @TMO.case(4, "50 heartbeats of silence are too few", "REQ-PNG-2", "a verifier that is busy and punished",
-          tags=("slow",))  # fmt: skip
+          tags=("slow",))
 def too_few(t: DrafterUnderTest) -> None:
     _greet(t, LONG_MS)
     t.wire.wait(LONG_MS * 50)
@@ -122,7 +122,7 @@ def others_end(t: DrafterUnderTest) -> None:
 
 
 @TMO.case(12, "after silence HELLO_REQUIRED is told once", "REQ-LIF-3", "an ERROR for each frame of a lost connection",
-          level=Level.SHOULD)  # fmt: skip
+          level=Level.SHOULD)
 def told_once(t: DrafterUnderTest) -> None:
     _greet(t, SHORT_MS)
     t.wire.wait(SHORT_MS * 90)
@@ -133,7 +133,7 @@ def told_once(t: DrafterUnderTest) -> None:
 
 
 @TMO.case(13, "the heartbeat of ACCEPT counts, not the one of HELLO", "REQ-PNG-2", "a lease for as long as one likes",
-          tags=("slow",))  # fmt: skip
+          tags=("slow",))
 def agreed_interval(t: DrafterUnderTest) -> None:
     _greet(t, 600_000)
     t.require(t.terms.heartbeat_ms <= 10_000, "a heartbeat interval of its own")

@@ -82,7 +82,7 @@ for _number, _title, _anchor, _bug, _field, _changes, _versions in (
      {"wire_major": 2}, (V1,)),
     (15, "compat of version 1 where both versions are listed", "REQ-HEL-15", "a downgrade by compat", "lanes",
      {}, (V1, V2)),
-):  # fmt: skip
+):
     VER.add(_number, _title, _anchor, _bug, partial(_incompatible, _field, _changes, tuple(map(int, _versions))))
 
 
@@ -125,7 +125,7 @@ for _number, _title, _code, _opened in (
     (20, "another support than 1", E.SUPPORT_OUT_OF_RANGE, _SUPPORTS),
 ):
     VER.add(_number, f"OPEN of version 1 with {_title}", "REQ-ONE-2", "a sampled request in the greedy exchange",
-            partial(_refused_open, _code, _opened))  # fmt: skip
+            partial(_refused_open, _code, _opened))
 
 
 @VER.case(21, "version 2 after version 1", "REQ-VER-2", "a downgrade that lasts for ever")

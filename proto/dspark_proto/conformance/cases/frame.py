@@ -62,7 +62,7 @@ for _number, _major in ((6, 0), (7, 1), (8, 3), (9, 255)):
     PFX.add(
         _number, f"major version {_major}", "REQ-PFX-4", "talking to another major version",
         partial(_refused, patched(frame_of("PING"), "major", _major), E.BAD_VERSION),
-    )  # fmt: skip
+    )
 
 
 @PFX.case(10, "other minor versions are accepted", "REQ-PFX-4", "refusing a newer minor version")
@@ -101,7 +101,7 @@ for _number, _field, _value in (
     PFX.add(
         _number, f"{_field.replace('_', ' ')} {_value}", "REQ-PFX-7", "a size that is believed before it is bounded",
         partial(_refused, patched(frame_of("CONTEXT"), _field, _value), E.LIMIT_EXCEEDED),
-    )  # fmt: skip
+    )
 
 
 @PFX.case(21, "a body length that is no multiple of 64", "REQ-PFX-8", "unaligned bodies")
@@ -244,7 +244,7 @@ _PRECEDENCE = (
 )
 _RULES = {40: "REQ-PFX-2", 41: "REQ-PFX-1", 42: "REQ-PFX-3", 43: "REQ-PFX-4", 44: "REQ-PFX-5", 45: "REQ-PFX-6"} | {
     46: "REQ-PFX-7", 47: "REQ-FRM-1", 48: "REQ-CRC-2", 49: "REQ-CAN-1", 50: "REQ-CAN-4", 51: "REQ-FRM-3",
-}  # fmt: skip
+}
 
 for _number, _title, _frame, _code in _PRECEDENCE:
     PFX.add(

@@ -119,7 +119,7 @@ _FORGED: tuple[tuple[int, str, str, str, Callable[[_Asked], Accept]], ...] = (
     (107, "a proof of zeros", "REQ-AUT-4", "a proof that is not compared",
      lambda asked: asked.with_auth(bytes(AUTH_PROOF_BYTES))),
     (108, "a proof that is bound to another sort of link", "REQ-AUT-4", "a proof that is passed on", _other_binding),
-)  # fmt: skip
+)
 for _number, _title, _anchor, _bug, _make in _FORGED:
     AUT.add(_number, _title, _anchor, _bug, partial(_refused, _make))
 

@@ -72,16 +72,16 @@ def _middle_twice(reply: HonestReply) -> Sequence[Buffer]:
 
 
 ROW.add(401, "dense rows in several ROWs", "REQ-ROW-10", "a reply that must be one frame",
-        partial(_accepted, lambda reply: [*split(reply), reply.frames[1]]))  # fmt: skip
+        partial(_accepted, lambda reply: [*split(reply), reply.frames[1]]))
 ROW.add(
     402, "a ROW of dense rows twice", "REQ-ROW-5", "rows that are appended twice", partial(_accepted, _middle_twice)
 )
 ROW.add(403, "a gap between ROWs of dense rows", "REQ-ROW-5", "a hole filled with an older reply",
-        partial(_refused, lambda reply: [*split(reply)[:1], *split(reply)[2:], reply.frames[1]]))  # fmt: skip
+        partial(_refused, lambda reply: [*split(reply)[:1], *split(reply)[2:], reply.frames[1]]))
 ROW.add(404, "the last of several ROWs of dense rows missing", "REQ-CMP-1", "a hole filled with an older reply",
-        partial(_refused, lambda reply: [*split(reply)[:-1], reply.frames[1]]))  # fmt: skip
+        partial(_refused, lambda reply: [*split(reply)[:-1], reply.frames[1]]))
 ROW.add(405, "ROWs of dense rows in another order", "REQ-ROW-5", "rows placed by arrival",
-        partial(_refused, lambda reply: [*reversed(split(reply)), reply.frames[1]]))  # fmt: skip
+        partial(_refused, lambda reply: [*reversed(split(reply)), reply.frames[1]]))
 
 
 def _retold(reply: HonestReply, width: int, ids: bool = False, support: int = 0) -> Sequence[Buffer]:
@@ -150,10 +150,10 @@ _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
     (423, "a row crc that is wrong", "REQ-ROW-3", False, lambda b, row, token: b.crc(row, 0x12345678)),
     (424, "a value that the row crc does not cover", "REQ-ROW-3", False,
      lambda b, row, token: b.set_word(row, 999, 0x33800000)),
-)  # fmt: skip
+)
 for _number, _title, _anchor, _seal, _edit in _RECORDS:
     ROW.add(_number, f"dense rows: {_title}", _anchor, "trusting a row for its frame's checksum",
-            partial(_refused, partial(_spoiled, _edit, _seal)))  # fmt: skip
+            partial(_refused, partial(_spoiled, _edit, _seal)))
 
 _VALUES: tuple[tuple[int, str, _Edit], ...] = (
     (430, "a total that is short by one count", _shift(-1)),
@@ -165,7 +165,7 @@ _VALUES: tuple[tuple[int, str, _Edit], ...] = (
 )
 for _number, _title, _edit in _VALUES:
     ROW.add(_number, f"dense rows: {_title}", "REQ-ROW-7", "sampling from a q that is no distribution, or repairing it",
-            partial(_refused, partial(_spoiled, _edit, True), may_leave=True))  # fmt: skip
+            partial(_refused, partial(_spoiled, _edit, True), may_leave=True))
 
 
 def _sparse_size(reply: HonestReply) -> Sequence[Buffer]:
@@ -173,7 +173,7 @@ def _sparse_size(reply: HonestReply) -> Sequence[Buffer]:
 
 
 ROW.add(440, "reply bytes of sparse rows behind dense ones", "REQ-CMP-1", "two sources for one size",
-        partial(_refused, _sparse_size))  # fmt: skip
+        partial(_refused, _sparse_size))
 
 
 def _as_dense(reply: HonestReply) -> Sequence[Buffer]:

@@ -176,10 +176,10 @@ _KEYS: tuple[tuple[int, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = 
     (105, "no slot", lambda reply: [
         bytes(encode_frame(reply.row, Key(), reply.bodies)), reply.with_completion(Key(), reply_checksum=bytes(8)),
     ]),
-)  # fmt: skip
+)
 for _number, _title, _extra in _KEYS:
     GEN.add(_number, f"a reply to {_title}", "REQ-PFX-9" if _number > 103 else "REQ-GEN-2",
-            "a reply to another STEP that is used", partial(_ignored, _extra))  # fmt: skip
+            "a reply to another STEP that is used", partial(_ignored, _extra))
 
 
 @GEN.case(106, "the reply of the round before, again", "REQ-GEN-2", "a late duplicate that is used")
@@ -249,7 +249,7 @@ for _number, _scope, _outcome in (
     (113, Scope.SESSION, Outcome.NEW_GENERATION),
 ):
     GEN.add(_number, f"ERROR of scope {_scope.name}", "REQ-ERR-4", "an error that ends too much, or too little",
-            partial(_error, _scope, _outcome))  # fmt: skip
+            partial(_error, _scope, _outcome))
 
 
 @GEN.case(114, "ERROR of another generation is dropped", "REQ-ERR-4", "an old error that ends a new round")
@@ -334,7 +334,7 @@ def bumped(t: VerifierUnderTest) -> None:
 
 
 @TMO.case(104, "a drafter that answers nothing, not even PING", "REQ-PNG-2", "believing in a peer that was stopped",
-          tags=("slow",))  # fmt: skip
+          tags=("slow",))
 def stopped(t: VerifierUnderTest) -> None:
     t.peer.connect(heartbeat_ms=50)
     t.serves()
@@ -389,7 +389,7 @@ _GENERATIONS_LOST = {102, 103, 105}
 
 for _number, _title, _anchor, _spoil in _LOST:
     BUF.add(_number, f"staging comes back after {_title}", _anchor, "a block that is never released",
-            partial(_exhausts, _spoil), tags=("losses",) if _number in _GENERATIONS_LOST else ())  # fmt: skip
+            partial(_exhausts, _spoil), tags=("losses",) if _number in _GENERATIONS_LOST else ())
 
 
 @BUF.case(
@@ -521,10 +521,10 @@ _JUNK: tuple[tuple[int, str, str, Callable[[], bytes]], ...] = (
     (213, "HELLO", "REQ-LIF-1", lambda: raw_frame(MessageType.HELLO, b"\x90")),
     (214, "a megabyte of junk", "REQ-ERR-5", lambda: b"J" * 2**20),
     (215, "ACCEPT on a live connection", "REQ-LIF-1", lambda: raw_frame(MessageType.ACCEPT, b"\x90")),
-)  # fmt: skip
+)
 for _number, _title, _anchor, _make in _JUNK:
     PFX.add(_number, f"{_title}, between ROW and COMPLETION", _anchor, "a bad frame that takes a good reply along",
-            partial(_junk, _make))  # fmt: skip
+            partial(_junk, _make))
 
 
 @PFX.case(220, "another minor version is understood", "REQ-PFX-4", "refusing a newer minor version")

@@ -63,7 +63,7 @@ for _number, _title, _anchor, _bug, _make in (
      _without_key),
     (105, "a code of a lost connection, with scope FRAME", "REQ-ERR-7", "a reaction to the code and not to the scope",
      _hello_required),
-):  # fmt: skip
+):
     STP.add(_number, _title, _anchor, _bug, partial(_harmless, _make))
 
 
@@ -88,7 +88,7 @@ def free_slot(t: VerifierUnderTest) -> None:
         raise Unsupported("a free slot")
     t.accepts(lambda reply: [
         *_error(reply, E.CONTEXT_GAP, Scope.SLOT, Key(free, reply.key.generation, reply.key.round)), *reply.frames,
-    ])  # fmt: skip
+    ])
     t.serves()
 
 
@@ -121,7 +121,7 @@ def one_unanswered(t: VerifierUnderTest) -> None:
 
 
 @STP.case(110, "a reply late in its deadline", "REQ-GEN-4", "giving up before the time that was agreed on",
-          level=Level.SHOULD)  # fmt: skip
+          level=Level.SHOULD)
 def late_in_time(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()

@@ -130,7 +130,7 @@ def no_pongs(t: VerifierUnderTest) -> None:
 
 
 @TMO.case(107, "an answer after more than two heartbeats", "REQ-PNG-2", "a drafter that is busy and given up",
-          tags=("slow",))  # fmt: skip
+          tags=("slow",))
 def late_pong(t: VerifierUnderTest) -> None:
     """No round is answered meanwhile: the PONG is the first frame since the PING."""
     accept = t.peer.connect(heartbeat_ms=250, step_deadline_ms=1000)
