@@ -46,6 +46,7 @@ from dspark_proto.fuzzing.specimens import Specimen, golden
 
 VECTORS = Path(__file__).parents[2] / "proto" / "vectors"
 POOL = Pool(specimen_of(*parcel) for session in (77, OTHER_SESSION) for parcel in recorded(session))
+MUTATIONS = list(dict.fromkeys([*ANY_FRAME, *WITH_CONTROL, *WITH_BODIES]))  # in one order in every process
 WITH_BODY = [one for one in POOL.apart if one.descriptors]
 
 
@@ -159,7 +160,7 @@ def fitting(mutation: Mutation) -> list[Specimen]:
     return list(POOL.apart if mutation in WITH_CONTROL else POOL.all)
 
 
-@pytest.mark.parametrize("mutation", {*ANY_FRAME, *WITH_CONTROL, *WITH_BODIES}, ids=lambda one: one.__name__)
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda one: one.__name__)
 def test_mutations_change_frames_and_depend_on_the_seed_alone(mutation: Mutation) -> None:
     changed = 0
     for number, specimen in enumerate(fitting(mutation)):
@@ -200,7 +201,7 @@ EXPECTED = {
 }
 
 
-@pytest.mark.parametrize("mutation", {*ANY_FRAME, *WITH_CONTROL, *WITH_BODIES}, ids=lambda one: one.__name__)
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda one: one.__name__)
 def test_sealed_mutants_reach_the_checks_behind_the_checksums(mutation: Mutation) -> None:
     found = codes(mutation)
     assert found >= EXPECTED.get(mutation.__name__, set())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable
 from dataclasses import fields, replace
 from random import Random
 from struct import error as StructError
@@ -55,12 +55,24 @@ def forged(frame: bytes, rng: Random) -> tuple[bytes, bool]:
         return frame, False  # no valid frame says that
 
 
-def tainted_sessions(frame: bytes) -> Iterable[int]:
-    """The sessions that a frame speaks of."""
-    message: Any = decode_frame(frame).message
-    if hasattr(message, "items"):
-        return [item.session for item in message.items]
-    return [message.session]
+class Forgeries:
+    """The forged frames of a world. `taint` is told of every session that one of them speaks of."""
+
+    def __init__(self, taint: Callable[[int], None]) -> None:
+        self._taint = taint
+        self._steps: set[tuple[int, int]] = set()
+
+    def note(self, frame: bytes) -> bool:
+        """Note a frame before or after its forgery; True when it answers a forged STEP."""
+        decoded = decode_frame(frame)
+        message: Any = decoded.message
+        if hasattr(message, "items"):
+            for item in message.items:
+                self._taint(item.session)
+                self._steps.add((item.session, item.round))
+            return False
+        self._taint(message.session)
+        return (message.session, decoded.prefix.key.round) in self._steps
 
 
 def _nudge(rng: Random) -> int:

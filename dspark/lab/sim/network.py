@@ -27,10 +27,10 @@ _TYPE_AT = 6
 
 
 class Channel:
-    """One direction. `taint` is told of every forged frame; `hurt` counts frames that did not come as sent, by type."""
+    """One direction. `taint` is `Forgeries.note`; `hurt` counts frames that did not come as sent, by type."""
 
     def __init__(
-        self, clock: VirtualClock, rng: Random, delay_us: tuple[int, int], sink: Sink, taint: Callable[[Frame], None]
+        self, clock: VirtualClock, rng: Random, delay_us: tuple[int, int], sink: Sink, taint: Callable[[Frame], bool]
     ) -> None:
         self.counts: Counter[str] = Counter()
         self.hurt: Counter[int] = Counter()
@@ -197,7 +197,8 @@ class Channel:
             self._deliver([frame])
             return
         fault.verified = True
-        self._taint(frame)
+        if self._taint(frame):
+            refusable = False  # the second forgery may undo the first, and give the very frame that is awaited
         self._taint(changed)
         self._deliver([changed], fault if refusable else None)
 

@@ -19,7 +19,7 @@ from typing import TextIO
 from dspark.lab.sim.client import SimClient
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault, program
-from dspark.lab.sim.forgery import tainted_sessions
+from dspark.lab.sim.forgery import Forgeries
 from dspark.lab.sim.host import Host
 from dspark.lab.sim.ledger import Ledger, Violation
 from dspark.lab.sim.nemesis import Nemesis
@@ -88,6 +88,7 @@ class World:
         self.clock = VirtualClock()
         self.trace = Trace(self.clock, lines, world)
         self.ledger = Ledger(self.trace)
+        self._forgeries = Forgeries(self.ledger.taint)
         self._seed = seed
         self.models = ToyModels(self._branch("models"), options.vocab, int(options.support))
         self.oracle = Oracle(self.models, self.ledger, options.rule)
@@ -186,11 +187,7 @@ class World:
         return self._channel(("down", spark.index, worker), delay_us, sink)
 
     def _channel(self, path: tuple[object, ...], delay_us: tuple[int, int], sink: Sink) -> Channel:
-        return Channel(self.clock, self._branch("channel", *path), delay_us, sink, self._taint)
-
-    def _taint(self, frame: bytes) -> None:
-        for session in tainted_sessions(frame):
-            self.ledger.taint(session)
+        return Channel(self.clock, self._branch("channel", *path), delay_us, sink, self._forgeries.note)
 
     def _client(self, spark: Host, worker: ToyWorker) -> SimClient:
         channel = self.nemesis.up[spark.index][worker.index]
