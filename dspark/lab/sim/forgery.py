@@ -60,19 +60,26 @@ class Forgeries:
 
     def __init__(self, taint: Callable[[int], None]) -> None:
         self._taint = taint
-        self._steps: set[tuple[int, int]] = set()
+        self._replaced: dict[tuple[int, int], set[tuple[str, object]]] = {}
 
-    def note(self, frame: bytes) -> bool:
-        """Note a frame before or after its forgery; True when it answers a forged STEP."""
-        decoded = decode_frame(frame)
-        message: Any = decoded.message
-        if hasattr(message, "items"):
-            for item in message.items:
-                self._taint(item.session)
-                self._steps.add((item.session, item.round))
+    def note(self, frame: bytes, changed: bytes) -> bool:
+        """Note a forgery; True when it puts back into a reply what a forgery took out of the reply's STEP."""
+        before: Any = decode_frame(frame)
+        after: Any = decode_frame(changed)
+        items = [getattr(decoded.message, "items", (decoded.message,)) for decoded in (before, after)]
+        for item in (*items[0], *items[1]):
+            self._taint(item.session)
+        if hasattr(before.message, "items"):
+            for sent, arrived in zip(*items, strict=True):
+                self._replaced[arrived.session, arrived.round] = _numbers(sent) - _numbers(arrived)
             return False
-        self._taint(message.session)
-        return (message.session, decoded.prefix.key.round) in self._steps
+        put = _numbers(after.message, after.prefix.key) - _numbers(before.message, before.prefix.key)
+        return not put.isdisjoint(self._replaced.get((before.message.session, before.prefix.key.round), ()))
+
+
+def _numbers(*records: Any) -> set[tuple[str, object]]:
+    values = ((field.name, getattr(record, field.name)) for record in records for field in fields(record))
+    return {(name, value) for name, value in values if type(value) in (int, bytes)}
 
 
 def _nudge(rng: Random) -> int:

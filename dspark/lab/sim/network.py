@@ -30,7 +30,8 @@ class Channel:
     """One direction. `taint` is `Forgeries.note`; `hurt` counts frames that did not come as sent, by type."""
 
     def __init__(
-        self, clock: VirtualClock, rng: Random, delay_us: tuple[int, int], sink: Sink, taint: Callable[[Frame], bool]
+        self, clock: VirtualClock, rng: Random, delay_us: tuple[int, int], sink: Sink,
+        taint: Callable[[Frame, Frame], bool],
     ) -> None:
         self.counts: Counter[str] = Counter()
         self.hurt: Counter[int] = Counter()
@@ -197,9 +198,8 @@ class Channel:
             self._deliver([frame])
             return
         fault.verified = True
-        if self._taint(frame):
-            refusable = False  # the second forgery may undo the first, and give the very frame that is awaited
-        self._taint(changed)
+        if self._taint(frame, changed):
+            refusable = False  # the second forgery undoes the first, and may give the very frame that is awaited
         self._deliver([changed], fault if refusable else None)
 
 
