@@ -46,11 +46,12 @@ def test_torch_fits_the_machine(make, machine, tries):
     assert all(words in line for words, line in zip(tries, asked, strict=True))
 
 
-def test_gigabytes_of_cuda_never_come_unasked(make):
+def test_behind_a_mirror_the_usual_index_serves_after_a_warning(make):
     result = make("serve", OFFLINE="1")
-    assert result.returncode != 0
+    assert result.returncode == 0
     assert "TORCH_INDEX" in result.stderr
-    assert "-e ." not in result.stdout
+    assert "3 GB" in result.stderr
+    assert "install torch==2.13.0\n" in result.stdout
 
 
 def test_test_tools_come_with_the_tests_only(make):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 import time
+import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -56,6 +57,11 @@ _RENEW_S: Final = 3.0
 refused, the library never tries that address again."""
 
 
+def _close_sockets(poller: zmq.Poller) -> None:
+    for socket, _ in poller.sockets:
+        socket.close(0)
+
+
 class _Link:
     """Socket options and part-wise reception that both ends share."""
 
@@ -66,6 +72,8 @@ class _Link:
         self._gate: CurveGate | None = None
         self._poller = zmq.Poller()
         self._poller.register(self._socket, zmq.POLLIN)
+        # Collected in a cycle, a context has forgotten its sockets and waits for them for ever. The poller has them.
+        weakref.finalize(self, _close_sockets, self._poller).atexit = False
         self._patience_ms = 0
         self.dropped_messages = 0
         for option, value in (
