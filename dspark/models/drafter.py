@@ -141,7 +141,6 @@ class DrafterNetwork:
         logit = self.confidence_logits(hidden[None], torch.tensor([previous], device=hidden.device))
         return None if logit is None else float(logit)
 
-    @torch.inference_mode()
     def base_logits(self, hidden: Tensor) -> Tensor:
         """hidden [..., d] -> U [..., draft vocab], before the Markov bias and before temperature."""
         return self._lm_head(hidden)
