@@ -44,6 +44,7 @@ class TorchContexts:
             self._keys[layer, slot, :, first : first + rows] = k.transpose(0, 1)
             self._values[layer, slot, :, first : first + rows] = v.transpose(0, 1)
 
+    @torch.inference_mode()
     def blocks(self, places: Sequence[Place], depths: Sequence[int]) -> list[tuple[Tensor, Tensor]]:
         """Base logits [depth, draft vocabulary] and hidden rows [depth, d] of each block."""
         hidden = self.hidden(places)
