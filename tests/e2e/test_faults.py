@@ -300,6 +300,7 @@ def test_a_rolling_swap_by_file_edit_and_a_killed_worker_are_noticed_by_no_strea
     streams = pool.streams()
     shares = [one["leases"] for one in pool.version().values()]
     assert sum(shares) == 4
+    leaving = pool.version()[b]["leases"]
     assert min(shares) > 0  # equal shares are for a worker that is equally quick: under load one may be slower
     pool.file.write_text(f"{a}\n{v2} v2  # the new checkpoint\n")
     wait_until(lambda: set(pool.version()) == {a, v2} and pool.version()[v2]["state"] == "up")
@@ -310,7 +311,7 @@ def test_a_rolling_swap_by_file_edit_and_a_killed_worker_are_noticed_by_no_strea
     assert [stream.result() for stream in streams] == undisturbed
     assert all(sum(s.from_draft[mark:]) > 0 for s, mark in zip(streams, marks, strict=True))
     after = metrics(url)
-    assert after['dspark:lease_takeovers_total{cause="draining"}'] == 2
+    assert after['dspark:lease_takeovers_total{cause="draining"}'] == leaving
     assert [name for name, count in after.items() if "proposal_discards" in name and count] == []
 
     pool.pace.seconds = 0.05

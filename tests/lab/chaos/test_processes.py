@@ -80,8 +80,13 @@ def test_an_interrupt_does_not_lose_a_child_that_is_being_born(
 
     monkeypatch.setattr(subprocess, "Popen", interrupted)
     straw = child(tmp_path)
-    with pytest.raises(KeyboardInterrupt):
-        straw.start()
+    # Whoever started this process, or an earlier test, may have left interrupts ignored.
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            straw.start()
+    finally:
+        signal.signal(signal.SIGINT, before)
     straw.stop()
     assert [process_state(pid) for pid in born] == [""]
 
