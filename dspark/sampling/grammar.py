@@ -10,15 +10,15 @@ Invariants:
 
 It never sees logits and never draws.
 
-An engine that keeps one mutable matcher fits behind this: a state then holds the matcher and its own tokens, and
-moves the matcher (roll back to the common prefix, consume the rest) when it is asked.
+``guidance`` compiles the grammars of requests to such states.
 """
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import Literal, Protocol
 
 import numpy as np
 
@@ -26,7 +26,35 @@ from dspark.sampling.dyadic import Mask
 
 
 class GrammarError(ValueError):
-    """A token was added that the grammar does not allow at this place."""
+    """A grammar cannot be compiled or followed, or a token was added that it does not allow at this place."""
+
+
+@dataclass(frozen=True, slots=True)
+class GrammarSpec:
+    """A grammar as a request gives it.
+
+    Fields:
+        kind: 'grammar' is GBNF or Lark, whichever the source looks like.
+        source: JSON text for 'json_schema' and for 'choice', which is a list of strings.
+        whitespace: for 'json_schema', a regular expression for what may stand between JSON's tokens.
+    """
+
+    kind: Literal["json_schema", "regex", "choice", "grammar", "lark"]
+    source: str
+    whitespace: str | None = None
+
+
+def with_json_layout(schema: object, whitespace: str | None = None) -> str:
+    """A schema as llguidance takes it, also behind ``%json`` in a Lark grammar. Raises GrammarError.
+
+    By default values are laid out as ``json.dumps`` does it: a model that is free to write spaces may never stop.
+    """
+    schema = {} if schema is True else schema
+    if not isinstance(schema, Mapping) or not isinstance(own := schema.get("x-guidance", {}), Mapping):
+        raise GrammarError("a schema and its 'x-guidance' must be JSON objects")
+    fixed = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
+    layout = fixed if whitespace is None else {"whitespace_pattern": whitespace}
+    return json.dumps({**schema, "x-guidance": {**layout, **own}})
 
 
 class Grammar(Protocol):
@@ -36,7 +64,7 @@ class Grammar(Protocol):
         """bool[V], not to be written to: True for each token id that may come next.
 
         A grammar that is complete allows the ids that end the text. All False means that the text cannot go on;
-        the request is then refused, never continued without its grammar.
+        the request is then refused, never continued without its grammar. Raises GrammarError at a parser's limits.
         """
         ...
 

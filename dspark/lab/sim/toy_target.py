@@ -59,6 +59,9 @@ class ToyTokenizer:
 
     eos_ids: tuple[int, ...] = ()
 
+    def encode(self, text: str) -> list[int]:
+        return list(text.encode())
+
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
         return bytes(token_ids)
 

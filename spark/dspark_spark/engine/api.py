@@ -11,7 +11,11 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
-from dspark.sampling.grammar import Grammar
+from dspark.sampling.grammar import Grammar as Grammar
+from dspark.sampling.grammar import GrammarError as GrammarError
+from dspark.sampling.grammar import GrammarSpec as GrammarSpec
+from dspark.sampling.grammar import with_json_layout as with_json_layout
+from dspark.sampling.logprobs import TokenLogprob as TokenLogprob
 
 FINISH_STOP = "stop"
 FINISH_LENGTH = "length"
@@ -24,11 +28,12 @@ class SamplingParams:
     """How one request samples, already validated by the endpoint.
 
     temperature: 0 is greedy. top_p in [0, 1], 0 keeps one token; top_k 0 is off. seed: signed 64-bit, None draws one.
-    max_tokens: upper bound on new tokens (>= 1), already clamped to the context that is left.
+    max_tokens: upper bound on new tokens, already clamped to the context that is left; 0 only reads the prompt.
     stop: non-empty strings; the text is cut before the earliest match. stop_token_ids end the text like EOS does.
     min_p in [0, 1], 0 means off. logit_bias: id -> what is added. presence_penalty, frequency_penalty: 0 is off;
     repetition_penalty > 0: 1 is off. min_tokens: no id that ends the text before so many. bad_words: token sequences
     that are not completed. allowed_token_ids: None allows all. grammar: where the text starts in it, None is off.
+    logprobs, prompt_logprobs: how many of the likeliest tokens to report beside each token's own logprob; None is off.
     """
 
     temperature: float = 1.0
@@ -48,6 +53,9 @@ class SamplingParams:
     bad_words: tuple[tuple[int, ...], ...] = ()
     allowed_token_ids: tuple[int, ...] | None = None
     grammar: Grammar | None = None
+    logprobs: int | None = None
+    prompt_logprobs: int | None = None
+    include_stop_str_in_output: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +63,8 @@ class GenerateRequest:
     """One choice to generate. `prompt_ids` are target token ids, not empty, shorter than the context.
 
     lane: the acceptance rule: "auto", "ratio", "match" or "greedy" (temperature 0 only); see `lanes`.
+    choice: its index among the choices of one prompt; under one seed each has random numbers of its own.
+    priority: lower runs first, and preempts higher. cache_salt: only requests with the same share cached prefixes.
     """
 
     request_id: str
@@ -62,11 +72,18 @@ class GenerateRequest:
     params: SamplingParams
     speculate: bool = True
     lane: str = "auto"
+    choice: int = 0
+    priority: int = 0
+    cache_salt: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class SpeculationStats:
-    """What speculation did for one request: drafted = verified + discarded (late, corrupt, stale) + cut early."""
+    """What speculation did for one request: drafted = verified + discarded (late, corrupt, stale) + cut early.
+
+    per_step_verified, per_step_accepted: drafts of each of the `rounds`. forced: tokens that the grammar left no choice
+    about, and that took no step of their own; they are no drafts.
+    """
 
     lane: str = "none"
     rounds: int = 0
@@ -74,18 +91,23 @@ class SpeculationStats:
     verified: int = 0
     accepted: int = 0
     target_only_steps: int = 0
+    per_step_verified: tuple[int, ...] = ()
+    per_step_accepted: tuple[int, ...] = ()
+    forced: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Delta:
     """New text and the tokens behind it.
 
-    text: decodable text only (never half of a UTF-8 sequence) and never part of a stop string.
+    text: decodable text only (never half of a UTF-8 sequence) and, unless asked for, no part of a stop string.
     token_ids: tokens committed since the last delta; they count in `usage` even where their text is still held back.
     from_draft: one flag per token, True where an accepted draft token was committed.
     finish_reason: None until the last delta; then one of the FINISH_* values. `stop_reason` names the stop string or
     the stop token id that matched, None for EOS. `error` explains FINISH_ERROR; `refused` says that the request's own
     parameters are the reason. `stats` comes with the last delta.
+    logprobs: one per token, if asked for. prompt_logprobs: with the first delta, one per prompt token but the first.
+    cached_tokens: prompt tokens that the prefix cache had; the same in every delta.
     """
 
     text: str = ""
@@ -96,6 +118,9 @@ class Delta:
     error: str | None = None
     refused: bool = False
     stats: SpeculationStats = field(default_factory=SpeculationStats)
+    logprobs: tuple[TokenLogprob, ...] = ()
+    prompt_logprobs: tuple[TokenLogprob, ...] = ()
+    cached_tokens: int = 0
 
 
 class EngineBusyError(RuntimeError):
@@ -113,6 +138,10 @@ class AsyncEngine(Protocol):
 
         Closing the iterator (``aclose``) or cancelling the task that reads it aborts the request within one round.
         """
+        ...
+
+    async def compile_grammar(self, spec: GrammarSpec) -> Grammar:
+        """A value for `SamplingParams.grammar`, of any number of requests. Raises GrammarError."""
         ...
 
     def is_ready(self) -> bool:

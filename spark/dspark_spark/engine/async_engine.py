@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
+from functools import cached_property
 
-from dspark_spark.engine.api import Delta, GenerateRequest
+from dspark_spark.engine.api import Delta, GenerateRequest, Grammar, GrammarSpec
 from dspark_spark.engine.runner import EngineRunner
 
 _Mail = list[tuple[asyncio.Queue[Delta], Delta]]
@@ -22,6 +24,8 @@ class EngineBridge:
         self._engine = engine
         self._facts = facts
         self._mail: dict[asyncio.AbstractEventLoop, _Mail] = {}  # belongs to the engine's thread
+        # One thread: however many large grammars arrive, they take one core from the engine at most.
+        self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
         engine.on_delivered.append(self._wake)
 
     async def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
@@ -42,6 +46,18 @@ class EngineBridge:
         finally:
             if not finished:
                 self._engine.cancel(request.request_id)
+
+    async def compile_grammar(self, spec: GrammarSpec) -> Grammar:
+        """See `api.AsyncEngine.compile_grammar`."""
+        return await asyncio.get_running_loop().run_in_executor(self._compiling, lambda: self._compile(spec))
+
+    @cached_property
+    def _compile(self) -> Callable[[GrammarSpec], Grammar]:
+        """Made for the first grammar: indexing the vocabulary takes time and memory."""
+        from dspark.sampling.guidance import GrammarCompiler
+
+        core = self._engine.core
+        return GrammarCompiler(core.tokenizer, core.model.config.vocab_size).compile
 
     def _wake(self) -> None:
         while self._mail:

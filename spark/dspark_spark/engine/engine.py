@@ -77,6 +77,7 @@ class Engine:
     ) -> None:
         slots, vocab, depth = settings.slots, model.config.vocab_size, drafter.depth if drafter else 0
         self.settings, self.model, self.drafter, self.link = settings, model, drafter, link
+        self.tokenizer = tokenizer
         self.scheduler = Scheduler(slots, settings.max_context, tokenizer, vocab)
         self.stopwatch = Stopwatch()
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)

@@ -31,6 +31,8 @@ class EngineTokenizer(ByteTokenizer, Protocol):
 
     eos_ids: tuple[int, ...]
 
+    def encode(self, text: str) -> list[int]: ...
+
 
 class IncrementalDetokenizer:
     """Token ids in, whole characters out.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from dspark.models.segments import ForwardResult, Logits, Taps
+from dspark.sampling.grammar import GrammarError
 from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.speculative import RejectionMethod
@@ -74,6 +75,6 @@ class Turn:
                 outcome.token = sample(outcome.sequence, logits)
             else:
                 outcome.accepted, outcome.token = judge(outcome.sequence, logits, outcome.proposal, method)
-        except (LogitsError, ResidualIdentityError) as error:
+        except (LogitsError, GrammarError, ResidualIdentityError) as error:
             outcome.error = error
         self.outcomes.append(outcome)

@@ -1,0 +1,194 @@
+"""JSON schemas, regular expressions, choices and context-free grammars as a `Grammar`, through llguidance.
+
+llguidance has a mutable matcher, and a `Grammar` is a value. So all states of one text share a `_Cursor`, which rolls
+the matcher back and forth to the state that is asked. The first state has none, so any number of texts can start there.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Protocol
+
+import numpy as np
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
+
+from dspark.sampling.dyadic import Mask
+from dspark.sampling.grammar import Grammar, GrammarError, GrammarSpec, with_json_layout
+
+LONGEST_SOURCE = 256 * 1024
+_CACHED_GRAMMARS = 32
+_LONGEST_MESSAGE = 400
+
+
+class TextTokenizer(Protocol):
+    """The part of a tokenizer that grammars need."""
+
+    eos_ids: tuple[int, ...]
+
+    def encode(self, text: str) -> list[int]: ...
+
+    def decode_bytes(self, ids: Sequence[int], /) -> bytes: ...
+
+
+class GrammarCompiler:
+    """Compiles grammars for one target, whose rows have `vocab` logits. `compile` may be called from any thread."""
+
+    def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
+        if not tokenizer.eos_ids:
+            raise GrammarError("this model has no token that ends a text: set eos_token_id in its config.json")
+        self._ends = frozenset(tokenizer.eos_ids)
+        self._tokenizer = LLTokenizer(TokenizerWrapper(_Vocabulary(tokenizer, vocab)))
+        self.compile = lru_cache(_CACHED_GRAMMARS)(self._compile)
+
+    def _compile(self, spec: GrammarSpec) -> Grammar:
+        """The state before the first token. Raises GrammarError with what is wrong in the source."""
+        if len(spec.source) > LONGEST_SOURCE:
+            raise GrammarError(f"it has {len(spec.source)} characters: at most {LONGEST_SOURCE} are compiled")
+        limits = LLParserLimits(verbose_errors=False)
+        try:
+            matcher = LLMatcher(self._tokenizer, _definition(spec), log_level=0, limits=limits)
+        except RecursionError:
+            raise GrammarError("it is nested too deeply") from None
+        except ValueError as error:
+            raise GrammarError(_short(str(error))) from None
+        return _First(matcher, self._tokenizer, self._ends)
+
+
+def _definition(spec: GrammarSpec) -> str:
+    if spec.kind == "json_schema":
+        return grammar_from("json_schema", with_json_layout(json.loads(spec.source), spec.whitespace))
+    if spec.kind == "choice":
+        choices = json.loads(spec.source)
+        if not (isinstance(choices, list) and choices and all(isinstance(choice, str) for choice in choices)):
+            raise GrammarError("give a list of one or more strings")
+        # One lexeme for all: as rules of their own, thousands of choices would exceed the parser's limits.
+        return grammar_from("lark", "start: CHOICE\nCHOICE: " + " | ".join(map(json.dumps, choices)))
+    source = spec.source if spec.kind == "regex" else spec.source.removeprefix("\ufeff").replace("\r\n", "\n")
+    return grammar_from(spec.kind, source)
+
+
+def _short(message: str) -> str:
+    return re.sub(r"\s+", " ", message.replace("<non-verbose/>", "")).strip()[:_LONGEST_MESSAGE]
+
+
+class _Vocabulary:
+    """A tokenizer as llguidance reads it. Ids without text, and those that end one, match no text of a grammar."""
+
+    bos_token_id = None
+
+    def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
+        self._tokenizer, self.eos_token_id = tokenizer, tokenizer.eos_ids[0]
+        pieces = [b"" if i in tokenizer.eos_ids else tokenizer.decode_bytes((i,)) for i in range(vocab)]
+        self.special_token_ids = [i for i, piece in enumerate(pieces) if not piece]
+        self.tokens = [piece or b"<special_%d>" % i for i, piece in enumerate(pieces)]
+        self._pieces = pieces
+        self._byte_ids = {piece[0]: i for i, piece in enumerate(pieces) if len(piece) == 1}
+        self._line_break = len(tokenizer.encode("\n"))
+
+    def __call__(self, text: bytes) -> list[int]:
+        """Ids of exactly these bytes, which a grammar forces in the middle of a text."""
+        # SentencePiece puts a space before a text, and none behind a line break.
+        for before, skipped in (("", 0), ("\n", self._line_break)):
+            ids = self._tokenizer.encode(before + text.decode())[skipped:]
+            if b"".join(self._pieces[i] for i in ids if i < len(self._pieces)) == text:
+                return ids
+        # The text spells a control token, or the tokenizer normalises it.
+        return [self._byte_ids[byte] for byte in text if byte in self._byte_ids]
+
+
+class _First:
+    """The state before the first token. Its matcher is only ever copied."""
+
+    def __init__(self, matcher: LLMatcher, tokenizer: LLTokenizer, ends: frozenset[int]) -> None:
+        self.matcher, self.ends = matcher, ends
+        self._eos, self._end_ids = tokenizer.eos_token, list(ends)
+        self.only_ends = np.zeros(tokenizer.vocab_size, np.bool_)
+        self.only_ends[self._end_ids] = True
+        self._mask = self.mask_of(matcher)
+
+    def allowed(self) -> Mask:
+        return self._mask
+
+    def after(self, token: int) -> Grammar:
+        return _State(_Cursor(self), _NO_TOKENS, self._mask).after(token)
+
+    def mask_of(self, matcher: LLMatcher) -> Mask:
+        bits = np.frombuffer(matcher.compute_bitmask(), np.uint8)
+        if matcher.is_error():
+            raise GrammarError(_short(matcher.get_error()))
+        mask = np.unpackbits(bits, count=self.only_ends.size, bitorder="little").view(np.bool_)
+        if mask[self._eos]:
+            mask[self._end_ids] = True
+        return mask
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Path:
+    """The tokens of a state, as a list that is linked backwards."""
+
+    before: _Path | None
+    token: int
+    length: int
+
+
+_NO_TOKENS = _Path(None, 0, 0)
+
+
+class _Cursor:
+    """The matcher of one text, and the tokens that it has consumed."""
+
+    def __init__(self, first: _First) -> None:
+        self.first = first
+        self._matcher, self._at = first.matcher.deep_copy(), _NO_TOKENS
+
+    def mask_at(self, path: _Path) -> Mask:
+        back, tokens = _way(self._at, path)
+        # A matcher stays failed, also where only a rejected draft led it beyond its limits. Some cannot roll back.
+        if self._matcher.is_error() or (back and not self._matcher.rollback(back)):
+            self._matcher, tokens = self.first.matcher.deep_copy(), _way(_NO_TOKENS, path)[1]
+        self._matcher.consume_tokens(tokens)
+        self._at = path
+        try:
+            return self.first.mask_of(self._matcher)
+        except GrammarError as error:
+            raise GrammarError(f"the grammar cannot go on behind {path.length} tokens; simplify it: {error}") from None
+
+
+def _way(start: _Path, end: _Path) -> tuple[int, list[int]]:
+    """From one path to another: how many tokens to take back, and which to add."""
+    back, tokens = 0, []
+    while start is not end:
+        if start.length > end.length:
+            start, back = start.before or _NO_TOKENS, back + 1
+        else:
+            tokens.append(end.token)
+            end = end.before or _NO_TOKENS
+    return back, tokens[::-1]
+
+
+class _State:
+    """It remembers the states behind it, so a mask is computed once, whether drafts or commits lead there."""
+
+    __slots__ = ("_cursor", "_following", "_mask", "_path")
+
+    def __init__(self, cursor: _Cursor, path: _Path, mask: Mask | None = None) -> None:
+        self._cursor, self._path, self._mask = cursor, path, mask
+        self._following: dict[int, _State] = {}
+
+    def allowed(self) -> Mask:
+        if self._mask is None:
+            self._mask = self._cursor.mask_at(self._path)
+        return self._mask
+
+    def after(self, token: int) -> Grammar:
+        if token not in self._following:
+            path, first = self._path, self._cursor.first
+            if not self.allowed()[token]:
+                raise GrammarError(f"token {token} is not allowed behind {path.length} tokens")
+            mask = first.only_ends if token in first.ends else None
+            self._following[token] = _State(self._cursor, _Path(path, token, path.length + 1), mask)
+        return self._following[token]

@@ -1,0 +1,58 @@
+"""Log probabilities as clients get them: of the target's own logits, before edits, temperature and truncation.
+
+They are read from the row that the token was judged on, so they do not depend on whether it was drafted.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+
+from dspark.sampling.dyadic import Float32s
+from dspark.sampling.processors import LogitsError
+
+LOWEST = -9999.0
+"""JSON has no infinity; OpenAI reports this for a token that cannot occur."""
+
+_GROUPS = 1024
+
+
+class TokenLogprob(NamedTuple):
+    """One position. rank: 1 for the likeliest token. top: (id, logprob), likeliest first, lowest id on ties."""
+
+    token_id: int
+    logprob: float
+    rank: int
+    top: tuple[tuple[int, float], ...] = ()
+
+
+class LogprobReader:
+    """Reads rows of `vocab` logits, in scratch memory of its own. Not thread-safe."""
+
+    def __init__(self, vocab: int) -> None:
+        self._weights = np.empty(vocab, np.float32)
+
+    def read(self, logits: Float32s, token: int, top: int) -> TokenLogprob:
+        """The logprob of `token`, and of the `top` likeliest tokens. Raises LogitsError."""
+        peak, own = float(logits.max()), logits.item(token)
+        if not math.isfinite(peak):
+            raise LogitsError("the target's logits are not finite")
+        weights = np.subtract(logits, peak, out=self._weights)
+        total = peak + math.log(np.exp(weights, out=weights).sum())
+        rank = 1 if own == peak else 1 + int(np.count_nonzero(logits > own))
+        best = tuple((i, max(LOWEST, logits.item(i) - total)) for i in _likeliest(logits, top)) if top else ()
+        return TokenLogprob(token, max(LOWEST, own - total), rank, best)
+
+
+def _likeliest(logits: Float32s, count: int) -> list[int]:
+    """Of the maxima of groups, the count-th largest is a bound that few logits reach: only those are sorted."""
+    bound = -math.inf
+    if count <= _GROUPS <= logits.size:
+        maxima = logits[: logits.size - logits.size % _GROUPS].reshape(-1, _GROUPS).max(axis=0)
+        maxima.partition(-count)
+        bound = maxima.item(-count)
+    ids = (logits >= bound).nonzero()[0]
+    likeliest: list[int] = ids[(-logits[ids]).argsort(kind="stable")[:count]].tolist()
+    return likeliest
