@@ -6,13 +6,14 @@ settings that it needs are in place (see `roles`).
 
 from __future__ import annotations
 
+import logging
 import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from dspark import __version__
+from dspark import __version__, logs
 from dspark.app import help_pages, interrupts
 from dspark.app.commands import bench, chaos, conformance, fuzz, peers, perplexity, prove, serving, sim, training, wire
 from dspark.app.options import Json
@@ -108,7 +109,7 @@ def main() -> None:
     try:
         app()
     except UserError as error:
-        print(f"dspark: {error}", file=sys.stderr)
+        print(logs.printable(f"dspark: {error}", logging.ERROR), file=sys.stderr)
         raise SystemExit(2) from None
     finally:
         interrupts.ignore()

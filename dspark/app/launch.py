@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 
+from dspark import logs
 from dspark.errors import UserError
 
 READY_PREFIX = "worker ready "
@@ -134,11 +135,11 @@ class LocalWorker:
         assert process.stdout is not None
         for raw in process.stdout:
             line = raw.rstrip()
-            if line.startswith(READY_PREFIX):
+            if logs.message_of(line).startswith(READY_PREFIX):
                 self._was_ready = True
                 self._ready.set()
-            self._tail = [*self._tail[-40:], line]
-            self._log(f"[{self._name}] {line}")
+            self._tail = [*self._tail[-40:], logs.message_of(line)]
+            self._log(logs.relayed(self._name, line))
 
     def _watch(self) -> None:
         """Restart the child with a growing pause while it keeps dying."""

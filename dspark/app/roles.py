@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import json
-import logging
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -16,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import __version__
+from dspark import __version__, logs
 from dspark.api_keys import read_api_keys
 from dspark.app import binding, cores, interrupts, launch, ports
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine
@@ -54,7 +53,7 @@ def open_endpoint(http: Http) -> Endpoint:
 
 def say(text: str) -> None:
     """One line of progress, at once."""
-    print(text, flush=True)
+    print(logs.printable(text) + "\n", end="", flush=True)  # one write: the log's thread may share the pipe
 
 
 def prepare_machine(
@@ -75,12 +74,6 @@ def prepare(machine: Machine) -> Machine:
     chosen = cores.choose(machine.threads)
     cores.prepare(chosen)
     return replace(machine, dtype=cores.choose_dtype(machine.dtype, machine.device), threads=chosen.threads)
-
-
-def show_decisions() -> None:
-    """Print what the engine decides by itself: when drafting rests, and why."""
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
-    logging.getLogger("dspark_spark.engine.depth").setLevel(logging.INFO)
 
 
 def check_device(device: str) -> None:
@@ -159,7 +152,7 @@ def local_workers(
         yield []
         return
     arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
-    arguments += ["--drafter", str(resolved.directory)]
+    arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     # ZeroMQ's own threads would have to be woken four times a round, on cores that are busy.
     workers = [launch.LocalWorker(arguments, restart=restart, log=log, name=name, scheme="plain+tcp") for name in names]
@@ -270,7 +263,6 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults)
     )
     bridge = EngineBridge(spark.engine, name, spark.facts)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
-    show_decisions()
     try:
         spark.engine.start()
         if spark.watch is not None:

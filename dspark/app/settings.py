@@ -14,6 +14,7 @@ from typing import Annotated, ClassVar
 
 from typer import Option
 
+from dspark import logs
 from dspark.app import options
 
 
@@ -42,6 +43,37 @@ class Machine:
             help="Verifier and worker compare every byte of their weights, not only sizes and ends; give it to both.",
         ),
     ] = False
+
+
+class LogLevel(StrEnum):
+    DEBUG = "debug"
+    INFO = "info"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class LogFormat(StrEnum):
+    TEXT = "text"
+    JSON = "json"
+
+
+@dataclass(frozen=True, slots=True)
+class Logs:
+    """For `dspark.logs`."""
+
+    TITLE: ClassVar[str] = "Logs and monitoring"
+
+    log_level: Annotated[
+        LogLevel, Option(case_sensitive=False, help="Log from this level on; 'debug' adds a line for every round.")
+    ] = LogLevel.INFO
+    log_format: Annotated[
+        LogFormat, Option(case_sensitive=False, help="'json' makes every line of output one JSON object.")
+    ] = LogFormat.TEXT
+    access_log: Annotated[bool, Option(help="Log a line for every HTTP request, at any --log-level.")] = False
+
+    def start(self, role: str) -> None:
+        """Set up this process's log."""
+        logs.configure(self.log_level, self.log_format, role, self.access_log)
 
 
 class RequestGroups(StrEnum):

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from dspark.app import binding, roles
-from dspark.app.settings import Decoding, Drafting, Http, Link, Machine
+from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine
 
 Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
 
@@ -18,7 +18,8 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command()(binding.command(serve))
     app.command()(binding.command(spark, without=["curve_clients"]))
-    app.command()(binding.command(worker, defaults={"slots": 16}, without=["curve_server_key", *Machine.TARGET_ONLY]))
+    verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY]
+    app.command()(binding.command(worker, defaults={"slots": 16}, without=verifier_only))
 
 
 def _with_model(context: typer.Context, machine: Machine, model: str | None) -> Machine:
@@ -37,6 +38,7 @@ def serve(
     http: Http,
     decoding: Decoding,
     drafting: Drafting,
+    logs: Logs,
     model: Model = None,
     workers: Annotated[
         int, typer.Option(min=1, max=16, help="Drafter worker processes; requests are shared out among them.")
@@ -47,6 +49,7 @@ def serve(
 
     With --workers 2 the requests of a worker that dies are taken over by the other one at once.
     """
+    logs.start("spark")
     endpoint = roles.open_endpoint(http)
     machine = roles.prepare(_with_model(context, machine, model))
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
@@ -65,6 +68,7 @@ def spark(
     http: Http,
     decoding: Decoding,
     link: Link,
+    logs: Logs,
     model: Model = None,
     worker: Annotated[
         list[str] | None,
@@ -83,6 +87,7 @@ def spark(
     Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
     those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
     """
+    logs.start("spark")
     if bool(worker) == (workers_file is not None):
         raise typer.BadParameter(
             "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
@@ -101,6 +106,7 @@ def worker(
     machine: Machine,
     drafting: Drafting,
     link: Link,
+    logs: Logs,
     model: Model = None,
     drafter: Annotated[
         Path | None, typer.Option(help="Drafter directory; default the one that ships for the target.")
@@ -112,5 +118,6 @@ def worker(
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a drafter for one or more `dspark spark` servers."""
+    logs.start("worker")
     machine = roles.prepare(_with_model(context, machine, model))
     roles.run_worker(machine, drafting, link, drafter, listen, parent_pid)

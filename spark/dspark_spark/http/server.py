@@ -119,6 +119,7 @@ def make_server(
         loop="uvloop",
         ws="none",
         lifespan="off",
+        log_config=None,  # its lines go to the log of the process
         log_level="warning",
         access_log=False,
         server_header=False,

@@ -1,0 +1,201 @@
+"""The log of a serving process: lines of text or JSON on standard error, with repeats summed up.
+
+Modules log through the standard library; `configure` is called once, by the command. A thread of its own writes the
+lines, so that a full disk or a pipe that nobody reads never holds up a round.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import queue
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Hashable
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any
+
+ACCESS = "dspark_spark.http.access"
+ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
+BURST, WINDOW_S = 3, 60.0
+"""So many like lines are written at once; further ones become one line at the end of the window."""
+QUEUE_LINES = 10_000
+FLUSH_S = 2.0
+
+# Messages quote peers and clients, who must not be able to forge a line or to steer the terminal.
+_ESCAPES = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160))}
+
+
+def event(name: str, **fields: object) -> dict[str, object]:
+    """The `extra` of a log call: keys of its JSON line. Lines with the same keys and a `cause` count as repeats."""
+    return {"fields": {"event": name, **fields}}
+
+
+class LineFormat(logging.Formatter):
+    """`TIME LEVEL message`, or one JSON object. Times are UTC, so that the logs of several hosts sort together."""
+
+    def __init__(self, as_json: bool, role: str) -> None:
+        super().__init__()
+        self.as_json, self._role = as_json, role
+
+    def format(self, record: logging.LogRecord) -> str:
+        when = datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        message = record.getMessage()
+        trace = {"exception": self.formatException(record.exc_info)} if record.exc_info else {}
+        if not self.as_json:
+            return "\n".join([f"{when} {record.levelname:<7} {message.translate(_ESCAPES)}", *trace.values()])
+        head = {"time": when, "level": record.levelname.lower(), "role": self._role, "logger": record.name}
+        return json.dumps({**head, "message": message, **_fields(record), **trace}, default=str)
+
+
+class Repeats:
+    """Holds back lines that repeat within a window."""
+
+    def __init__(self) -> None:
+        self._seen: Counter[Hashable] = Counter()
+        self._held: dict[Hashable, logging.LogRecord] = {}
+
+    def admits(self, record: logging.LogRecord) -> bool:
+        """Whether to write the line now."""
+        if record.name == ACCESS or record.levelno <= logging.DEBUG:
+            return True
+        fields = _fields(record)
+        key = record.name, repr(fields) if "cause" in fields else record.getMessage()
+        self._seen[key] += 1
+        if self._seen[key] <= BURST:
+            return True
+        self._held.pop(key, None)  # summaries come in the order of their last lines: the newest state stands last
+        self._held[key] = record
+        return False
+
+    def end_window(self) -> list[logging.LogRecord]:
+        """The last line of each kind that was held back, with its count. What goes on repeating gets no new burst."""
+        summaries = []
+        for key, record in self._held.items():
+            count = self._seen[key] - BURST
+            message = f"{record.getMessage()} (repeated {count} time{'s' * (count > 1)})"
+            changes = {"msg": message, "args": (), "exc_info": None, "fields": {**_fields(record), "repeats": count}}
+            summaries.append(logging.makeLogRecord(vars(record) | changes))
+        self._seen, self._held = Counter(dict.fromkeys(self._held, BURST)), {}
+        return summaries
+
+
+class Writer(logging.Handler):
+    """Queues records for its thread. When the queue is full it drops them, and says later how many."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._queue: queue.SimpleQueue[logging.LogRecord | threading.Event] = queue.SimpleQueue()
+        self._repeats = Repeats()
+        self._dropped = self._dropped_said = 0
+        threading.Thread(target=self._run, name="dspark-log", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._queue.qsize() < QUEUE_LINES:
+            self._queue.put(record)
+        else:
+            self._dropped += 1
+
+    def flush(self) -> None:
+        """Write what is queued or held back. The logging module calls it when the process ends."""
+        written = threading.Event()
+        self._queue.put(written)
+        written.wait(FLUSH_S)
+
+    def _run(self) -> None:
+        while True:
+            flushed = self._write_until(time.monotonic() + WINDOW_S)
+            for summary in self._repeats.end_window():
+                self._write(summary)
+            if dropped := self._dropped - self._dropped_said:
+                self._dropped_said += dropped
+                self._write(_record(logging.WARNING, f"{dropped} log lines were dropped: standard error is too slow"))
+            if flushed is not None:
+                flushed.set()
+
+    def _write_until(self, end_s: float) -> threading.Event | None:
+        with suppress(queue.Empty):
+            while (left_s := end_s - time.monotonic()) > 0:
+                item = self._queue.get(timeout=left_s)
+                if isinstance(item, threading.Event):
+                    return item
+                try:
+                    if self._repeats.admits(item):
+                        self._write(item)
+                except Exception:  # arguments that do not fit their message must not end the log
+                    self.handleError(item)
+        return None
+
+    def _write(self, record: logging.LogRecord) -> None:
+        line = self.format(record)
+        with suppress(OSError, ValueError):  # a full disk or a closed stream: there is nowhere to report it
+            sys.stderr.write(line + "\n")
+            sys.stderr.flush()
+
+
+def configure(level: str, log_format: str, role: str, access_log: bool = False) -> None:
+    """Set up this process's log. `level` holds for dspark; libraries log from warnings on."""
+    root, number = logging.getLogger(), logging.getLevelNamesMapping()[level.upper()]
+    writer = _writer() or Writer()
+    writer.setFormatter(LineFormat(log_format == "json", role))
+    root.addHandler(writer)
+    root.setLevel(max(number, logging.WARNING))
+    for name in ROOTS:
+        logging.getLogger(name).setLevel(number)
+    logging.getLogger(ACCESS).setLevel(logging.INFO if access_log else logging.WARNING)
+    if log_format == "json":  # a collector would take each line of a bare traceback for an event
+        logging.captureWarnings(True)
+        sys.excepthook = lambda kind, error, trace: root.critical("the process failed", exc_info=error)
+        threading.excepthook = lambda failed: root.critical("a thread failed", exc_info=failed.exc_value)
+
+
+def child_arguments() -> list[str]:
+    """Options that make a child `dspark` process log as this one does."""
+    if _writer() is None:
+        return []
+    level = logging.getLevelName(logging.getLogger("dspark").level).lower()
+    return ["--log-level", level, "--log-format", "json" if _json_format() else "text"]
+
+
+def printable(text: str, level: int = logging.INFO) -> str:
+    """A line that is printed at any log level, such as the ready line: as it is, or as JSON if the log is JSON."""
+    formatter = _json_format()
+    return text if formatter is None or _parsed(text) else formatter.format(_record(level, text))
+
+
+def message_of(line: str) -> str:
+    """The text that `printable` made a line of."""
+    return str(_parsed(line).get("message", line))
+
+
+def relayed(role: str, line: str) -> str:
+    """A child's line, marked with the child's name."""
+    entry = _parsed(line)
+    return json.dumps(entry | {"role": role}) if entry else f"[{role}] {line}"
+
+
+def _parsed(line: str) -> dict[str, Any]:
+    with suppress(ValueError):
+        if line.startswith("{"):
+            return dict(json.loads(line))
+    return {}
+
+
+def _fields(record: logging.LogRecord) -> dict[str, object]:
+    return getattr(record, "fields", {})
+
+
+def _record(level: int, message: str) -> logging.LogRecord:
+    return logging.LogRecord("dspark", level, "", 0, message, (), None)
+
+
+def _writer() -> Writer | None:
+    return next((handler for handler in logging.getLogger().handlers if isinstance(handler, Writer)), None)
+
+
+def _json_format() -> LineFormat | None:
+    formatter = getattr(_writer(), "formatter", None)
+    return formatter if isinstance(formatter, LineFormat) and formatter.as_json else None
