@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+import hashlib
+import logging
+import re
 from pathlib import Path
 
 from dspark.errors import UserError
 from dspark_proto.transports.text_file import TextFileError, entries
 
+logger = logging.getLogger(__name__)
+
+_HASHED = "sha256:"
+
+
+class NoKeyError(UserError):
+    """The file can be read, and has no key."""
+
 
 def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
-    """The keys, one a line; `#` begins a comment where a line begins or behind white space.
+    """The keys or their hashes, one a line; `#` begins a comment where a line begins or behind white space.
 
     Raises UserError, which names the option, also when there is no key: an endpoint that was meant to be guarded must
     not start open.
@@ -17,11 +28,57 @@ def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
     if not path.is_file():
         raise UserError(f"{option} {path}: no such file: write one key a line into it")
     try:
-        keys = tuple(entry.text for entry in entries(path.read_bytes(), path))
+        lines = entries(path.read_bytes(), path)
     except OSError as error:
         raise UserError(f"{option} {path}: {error.strerror}") from None
     except TextFileError as error:
         raise UserError(f"{option} {error}") from None
-    if not keys:
-        raise UserError(f"{option} {path}: it has no key: write one a line into it, or leave the option out")
-    return keys
+    if not lines:
+        raise NoKeyError(f"{option} {path}: it has no key: write one a line into it, or leave the option out")
+    for line in lines:
+        if line.text.startswith(_HASHED) and not re.fullmatch("[0-9a-fA-F]{64}", line.text.removeprefix(_HASHED)):
+            raise UserError(f"{option} {line.where}: write 64 hex digits behind {_HASHED}, and nothing else")
+    return tuple(line.text for line in lines)
+
+
+def digest(key: bytes) -> bytes:
+    return hashlib.sha256(key).digest()
+
+
+def read_key_digests(path: Path) -> tuple[bytes, ...]:
+    """Digests of the keys in the file. Raises UserError for a file that cannot be used."""
+    return tuple(
+        bytes.fromhex(key.removeprefix(_HASHED)) if key.startswith(_HASHED) else digest(key.encode())
+        for key in read_api_keys(path, "api_key_file")
+    )
+
+
+class KeyFile:
+    """The digests of a file that may change while the endpoint runs. Raises UserError if it cannot be used at first."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._version = self._stat()
+        self._digests = read_key_digests(path)
+
+    def digests(self) -> tuple[bytes, ...]:
+        """Those of the last version that could be read. Deleting the last key revokes it like any other."""
+        version = self._stat()
+        if version != self._version:
+            self._version = version
+            try:
+                self._digests = read_key_digests(self._path)
+                logger.info("%s: %d API keys", self._path, len(self._digests))
+            except NoKeyError:
+                self._digests = ()
+                logger.warning("%s has no API key: every request is refused", self._path)
+            except UserError as error:
+                logger.warning("%s (the keys stay as they were)", error)
+        return self._digests
+
+    def _stat(self) -> tuple[int, ...]:
+        try:
+            status = self._path.stat()
+        except OSError:
+            return ()
+        return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns

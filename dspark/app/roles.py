@@ -281,6 +281,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults)
 
 def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[], bool]) -> None:
     from dspark_spark.http import serve
+    from dspark_spark.http.connection import ConnectionLimits
 
     port = ports.number(endpoint.sockets)
     ports.allow_restart(endpoint.sockets)
@@ -294,6 +295,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
                 sockets=endpoint.sockets,
                 on_listening=lambda port: announce(endpoint.http.host, port, model),
                 is_alive=is_alive,
+                limits=ConnectionLimits(endpoint.http.client_timeout),
             )
     except OSError as error:
         if error.errno != errno.EADDRINUSE:

@@ -130,8 +130,21 @@ class Http:
     host: Annotated[str, Option(help="Interface of the endpoint; 0.0.0.0 opens it to other machines.")] = "127.0.0.1"
     port: Annotated[int, Option(min=0, max=65535, help="Port of the endpoint; 0 takes a free one.")] = 8000
     api_key_file: Annotated[
-        Path | None, Option(help="File with one API key a line; without it none is asked for.")
+        Path | None, Option(help="File with one API key or sha256:HEX a line; without it none is asked for.")
     ] = None
+    allowed_host: Annotated[
+        list[str] | None, Option(help="Answer only under this name, e.g. '*.example.org'; repeat it for more.")
+    ] = None
+    max_requests: Annotated[int, Option(min=1, help="Requests in progress; more get 503.")] = 1024
+    max_requests_per_key: Annotated[
+        int | None, Option(min=1, help="Requests in progress of one key (without keys: one address); more get 429.")
+    ] = None
+    requests_per_minute: Annotated[
+        int | None, Option(min=1, help="Rate of one key (without keys: one address); more get 429.")
+    ] = None
+    client_timeout: Annotated[
+        int, Option(min=1, help="Seconds that a client may take to send a request, or to read on in an answer.")
+    ] = 60
     served_model_name: Annotated[
         list[str] | None,
         Option(help="The model's name in requests and answers; repeat it for further names that requests may use."),

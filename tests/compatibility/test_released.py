@@ -12,6 +12,7 @@ import torch
 import zmq
 from safetensors.torch import load_file
 
+from dspark.api_keys import read_key_digests
 from dspark.app.launch import LocalWorker
 from dspark.training.run import TrainOptions, train
 from dspark.training.trainer import read_state
@@ -20,7 +21,6 @@ from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.transports.curve import read_public_keys, read_secret_key
 from dspark_proto.transports.security import read_secret
 from dspark_spark.drafting import workers_file
-from dspark_spark.http.middleware import read_key_digests
 from tests.compatibility import surface
 from tests.conftest import TinyPair, run_endpoint, worker_arguments
 

@@ -9,8 +9,10 @@ from __future__ import annotations
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
+from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
+from dspark.api_keys import KeyFile
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.engine.metrics import Metrics
 from dspark_spark.http.completions import CompletionRoutes
@@ -21,7 +23,8 @@ from dspark_spark.http.errors import (
     answer_client_gone,
     answer_http_exception,
 )
-from dspark_spark.http.middleware import ApiKeyGuard, RequestEnvelope, read_key_digests
+from dspark_spark.http.limits import RequestLimits
+from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
 from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.tokenizer import ChatTokenizer
@@ -39,6 +42,7 @@ def build_app(
         exception_handlers={
             ApiError: answer_api_error,
             ClientGoneError: answer_client_gone,
+            ClientDisconnect: answer_client_gone,
             HTTPException: answer_http_exception,
         },
     )
@@ -61,6 +65,8 @@ def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route
 
 def _middleware(settings: EndpointSettings) -> list[Middleware]:
     stack = [Middleware(RequestEnvelope)]
+    if settings.allowed_host:
+        stack.append(Middleware(HostGuard, patterns=settings.allowed_host))
     if settings.api_key_file is not None:
-        stack.append(Middleware(ApiKeyGuard, digests=read_key_digests(settings.api_key_file)))
-    return stack
+        stack.append(Middleware(ApiKeyGuard, keys=KeyFile(settings.api_key_file)))
+    return [*stack, Middleware(RequestLimits, settings=settings)]

@@ -1,6 +1,6 @@
-"""What every request passes through: its id, its log line, its last-resort error, and the API key.
+"""What every request passes through: its id, its log line, its last-resort error, the Host and the API key.
 
-Purpose: two plain ASGI middlewares; Starlette's BaseHTTPMiddleware would put a queue between a stream and
+Purpose: plain ASGI middlewares; Starlette's BaseHTTPMiddleware would put a queue between a stream and
 its client.
 Invariants: every HTTP answer has an `x-request-id`; a client's own id is echoed only when it is short and
 plain ASCII; keys are compared in constant time, as digests.
@@ -8,20 +8,20 @@ plain ASCII; keys are compared in constant time, as digests.
 
 from __future__ import annotations
 
-import hashlib
 import hmac
 import logging
 import re
 import time
 import uuid
-from pathlib import Path
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
 
 from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dspark.api_keys import read_api_keys
-from dspark_spark.http.errors import ApiError, answer_any
+from dspark.api_keys import KeyFile, digest
+from dspark_spark.http.errors import ApiError, answer_any, clip
 
 logger = logging.getLogger("dspark_spark.http.access")
 
@@ -30,6 +30,12 @@ OPEN_PATHS = frozenset({"/health", "/ready"})
 """Load balancers ask these without a key."""
 
 _PLAIN_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
+
+
+def access_record(scope: Scope) -> dict[str, object]:
+    """The fields of the request's line in the access log; whoever learns one adds it."""
+    record: dict[str, object] = scope.setdefault("dspark.access", {})
+    return record
 
 
 class RequestEnvelope:
@@ -46,6 +52,9 @@ class RequestEnvelope:
         request_id = _request_id(Headers(scope=scope).get(REQUEST_ID_HEADER))
         started = time.monotonic()
         status = 0
+        record = access_record(scope)
+        client = (scope.get("client") or ("-",))[0]
+        record.update(request_id=request_id, client=client, method=scope["method"], path=clip(scope["path"]))
 
         async def send_with_id(message: Message) -> None:
             nonlocal status
@@ -60,8 +69,10 @@ class RequestEnvelope:
             logger.exception("request %s failed", request_id)
             if status == 0:
                 await (await answer_any(Request(scope), error))(scope, receive, send_with_id)
-        seconds = time.monotonic() - started
-        logger.info("%s %s %d %.3f s %s", scope["method"], scope["path"], status, seconds, request_id)
+        record.update(status=status, seconds=round(time.monotonic() - started, 4))
+        # Probes and scrapes come every few seconds, and would bury the rest.
+        routine = scope["method"] != "POST" and status < 400
+        logger.log(logging.DEBUG if routine else logging.INFO, "request", extra=record)
 
 
 def _plain_path(path: str) -> str:
@@ -78,40 +89,54 @@ def _request_id(given: str | None) -> str:
     return f"req-{uuid.uuid4().hex}"
 
 
+class HostGuard:
+    """421 unless the Host header, without its port, fits a pattern. Probes come by address, and are exempt."""
+
+    def __init__(self, app: ASGIApp, patterns: Sequence[str]) -> None:
+        self._app = app
+        self._patterns = [_host_name(pattern) for pattern in patterns]
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        answer = self._app
+        if scope["type"] == "http" and scope["path"] not in ("/health", "/ready"):
+            host = _host_name(Headers(scope=scope).get("host", ""))
+            if not any(fnmatchcase(host, pattern) for pattern in self._patterns):
+                message = f"this server does not answer as {clip(host)!r}; use a name that --allowed-host lists"
+                answer = ApiError(421, message, code="host_not_allowed").response()
+        await answer(scope, receive, send)
+
+
+def _host_name(host: str) -> str:
+    """Without port, the brackets of IPv6, capitals and a final dot."""
+    found = re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", host)
+    return (found[1] if found else host).strip("[]").rstrip(".").lower()
+
+
 class ApiKeyGuard:
     """401 for every path but `OPEN_PATHS` unless the request brings one of the keys as a bearer token."""
 
-    def __init__(self, app: ASGIApp, digests: tuple[bytes, ...]) -> None:
+    def __init__(self, app: ASGIApp, keys: KeyFile) -> None:
         self._app = app
-        self._digests = digests
+        self._keys = keys
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if (
-            scope["type"] == "http"
-            and scope["path"] not in OPEN_PATHS
-            and not self._knows(Headers(scope=scope))
-        ):
-            await _unauthorized().response()(scope, receive, send)
-            return
+        if scope["type"] == "http" and scope["path"] not in OPEN_PATHS:
+            known = self._known(Headers(scope=scope))
+            if known is None:
+                await _unauthorized().response()(scope, receive, send)
+                return
+            access_record(scope)["key"] = known.hex()[:12]
         await self._app(scope, receive, send)
 
-    def _knows(self, headers: Headers) -> bool:
+    def _known(self, headers: Headers) -> bytes | None:
+        """The digest of the request's key, if the file has it."""
         scheme, _, key = headers.get("authorization", "").partition(" ")
         key = key.strip()
         # Headers are read as Latin-1. Clients send letters beyond ASCII as that, or as UTF-8, like the file.
-        sent = (_digest(key.encode("utf-8")), _digest(key.encode("latin-1")))
+        sent = (digest(key.encode("utf-8")), digest(key.encode("latin-1")))
         # Every key is compared, so that the time does not tell which one came close.
-        matches = [hmac.compare_digest(digest, known) for known in self._digests for digest in sent]
-        return scheme.lower() == "bearer" and any(matches)
-
-
-def read_key_digests(path: Path) -> tuple[bytes, ...]:
-    """Digests of the keys in the file. Raises UserError for a file that cannot be used."""
-    return tuple(_digest(key.encode("utf-8")) for key in read_api_keys(path, "api_key_file"))
-
-
-def _digest(key: bytes) -> bytes:
-    return hashlib.sha256(key).digest()
+        matches = [known for known in self._keys.digests() for one in sent if hmac.compare_digest(one, known)]
+        return matches[0] if matches and key and scheme.lower() == "bearer" else None
 
 
 def _unauthorized() -> ApiError:

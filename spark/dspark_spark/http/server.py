@@ -14,10 +14,14 @@ import contextlib
 import logging
 import socket
 from collections.abc import Callable
+from functools import partial
 from types import FrameType
+from typing import cast
 
 import uvicorn
 from starlette.types import ASGIApp, Receive, Scope, Send
+
+from dspark_spark.http.connection import ConnectionLimits, LimitedConnection
 
 logger = logging.getLogger(__name__)
 
@@ -108,6 +112,7 @@ def make_server(
     on_listening: OnListening | None = None,
     drain_s: float = 30.0,
     is_alive: IsAlive = always,
+    limits: ConnectionLimits | None = None,
 ) -> EndpointServer:
     """A server for the caller's event loop: ``await server.serve()``; ``server.should_exit = True`` ends it, and so
     does ``is_alive`` once it says no."""
@@ -115,7 +120,7 @@ def make_server(
         _quiet(app),
         host=host,
         port=port,
-        http="httptools",
+        http=cast(type[asyncio.Protocol], partial(LimitedConnection, limits or ConnectionLimits())),
         loop="uvloop",
         ws="none",
         lifespan="off",
@@ -139,10 +144,12 @@ def serve(
     on_listening: OnListening | None = None,
     drain_s: float = 30.0,
     is_alive: IsAlive = always,
+    limits: ConnectionLimits | None = None,
 ) -> None:
     """Serve until a signal ends it, or `is_alive` says no; `on_listening` gets the port.
 
     sockets: the port, when it was taken before. Without them SystemExit is raised when it cannot be opened; with them
     OSError, when another program has come to listen there.
     """
-    make_server(app, host, port, on_listening=on_listening, drain_s=drain_s, is_alive=is_alive).run(sockets)
+    server = make_server(app, host, port, on_listening=on_listening, drain_s=drain_s, is_alive=is_alive, limits=limits)
+    server.run(sockets)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -26,6 +26,7 @@ class EndpointSettings:
     ask for. keepalive_s: seconds of silence in a stream before a comment line is sent. admission_grace_s:
     seconds that a stream's headers wait for the engine to refuse the request, so that "busy" is a 503 and
     not a broken stream. retry_after_s: value of the Retry-After header of a 503.
+    The fields from `allowed_host` on are options of the command line, and described there.
     """
 
     version: str = "unknown"
@@ -38,6 +39,10 @@ class EndpointSettings:
     keepalive_s: float = 15.0
     admission_grace_s: float = 0.02
     retry_after_s: int = 1
+    allowed_host: Sequence[str] | None = None
+    max_requests: int = 1024
+    max_requests_per_key: int | None = None
+    requests_per_minute: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("max_body_bytes", "max_prompts", "keepalive_s", "admission_grace_s", "retry_after_s"):

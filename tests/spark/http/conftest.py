@@ -155,12 +155,12 @@ def wait_until(condition: Callable[[], bool], seconds: float = 5.0) -> bool:
 
 
 @contextmanager
-def running_endpoint(settings: EndpointSettings) -> Iterator[Endpoint]:
+def running_endpoint(settings: EndpointSettings, limits=None, tokenizer=None) -> Iterator[Endpoint]:
     """Serve on 127.0.0.1 from a thread; the server is stopped on leaving."""
-    engine, metrics, tokenizer = ScriptedEngine(), Metrics(num_speculative_tokens=3), ByteChatTokenizer()
+    engine, metrics, tokenizer = ScriptedEngine(), Metrics(num_speculative_tokens=3), tokenizer or ByteChatTokenizer()
     app = build_app(engine, tokenizer, metrics, settings)
     ports: queue.Queue[int] = queue.Queue()
-    server = make_server(app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2)
+    server = make_server(app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2, limits=limits)
     thread = threading.Thread(target=server.run, daemon=True)
     thread.start()
     try:

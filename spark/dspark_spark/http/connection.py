@@ -1,0 +1,142 @@
+"""Limits of a connection, which only the HTTP parser's side can see: large heads, slow clients, too many of them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import resource
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import Any
+
+import msgspec
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from dspark_spark.http.errors import ApiError, bad_request, unavailable
+
+logger = logging.getLogger(__name__)
+
+
+def _most_connections() -> int:
+    """Fewer than the process may open: it must still be able to dial a worker and to read the key file."""
+    files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    return 8192 if files == resource.RLIM_INFINITY else min(8192, files * 3 // 4)
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionLimits:
+    """client_timeout_s: for sending a whole request, and for reading on once the socket's buffers are full."""
+
+    client_timeout_s: float = 60.0
+    max_head_bytes: int = 64 * 1024
+    max_connections: int = field(default_factory=_most_connections)
+
+
+class LimitedConnection(HttpToolsProtocol):
+    """uvicorn's connection with `ConnectionLimits`; its refusals have OpenAI's shape too."""
+
+    def __init__(self, limits: ConnectionLimits, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._limits = limits
+        self._head_room: int | None = limits.max_head_bytes  # None while a body comes
+        self._receiving = False
+        self._read_timer: asyncio.TimerHandle | None = None
+        self._write_timer: asyncio.TimerHandle | None = None
+
+    @property
+    def answering(self) -> bool:
+        return self.cycle is not None and not self.cycle.response_complete
+
+    @property
+    def idle(self) -> bool:
+        return not (self._receiving or self.answering or self.transport.is_closing())
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self._await_request()
+        if len(self.connections) <= self._limits.max_connections:
+            return
+        for other in self.connections:
+            if other is not self and isinstance(other, LimitedConnection) and other.idle:
+                other.transport.close()
+                return
+        self._refuse(unavailable("the server has too many connections; try again later", "too_many_connections", 1))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        _cancel(self._read_timer)
+        _cancel(self._write_timer)
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        """The parser collects a header of any length before it reports it, so it gets no more than a head may have."""
+        while data and not self.transport.is_closing():
+            size = len(data)
+            if self._head_room == 0:
+                message = f"the request line and headers are larger than {self._limits.max_head_bytes} bytes; send less"
+                self._refuse(ApiError(431, message, code="headers_too_large"))
+                return
+            if self._head_room is not None:
+                size = min(size, self._head_room)
+                self._head_room -= size
+            super().data_received(data[:size])
+            data = data[size:]
+
+    def on_message_begin(self) -> None:
+        super().on_message_begin()
+        self._receiving = True
+        self._await_request()
+
+    def on_headers_complete(self) -> None:
+        super().on_headers_complete()
+        self._head_room = None
+
+    def on_message_complete(self) -> None:
+        super().on_message_complete()
+        self._receiving, self._head_room = False, self._limits.max_head_bytes
+        _cancel(self._read_timer)
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._write_timer = self.loop.call_later(self._limits.client_timeout_s, self.transport.abort)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        _cancel(self._write_timer)
+
+    def send_400_response(self, msg: str) -> None:
+        self._refuse(bad_request("the request is not valid HTTP/1.1", None, "invalid_http"))
+
+    @property
+    def _behind_another(self) -> bool:
+        """The request that is being read waits for the answer to an earlier one."""
+        return bool(self.pipeline) or (self._head_room is not None and self.answering)
+
+    def _await_request(self) -> None:
+        _cancel(self._read_timer)
+        self._read_timer = self.loop.call_later(self._limits.client_timeout_s, self._too_slow)
+
+    def _too_slow(self) -> None:
+        if self._behind_another:
+            self._await_request()
+        elif self._receiving:
+            message = f"the request did not arrive within {self._limits.client_timeout_s:g} seconds; send it faster"
+            self._refuse(ApiError(408, message, code="request_timeout"))
+        else:
+            self.transport.close()
+
+    def _refuse(self, error: ApiError) -> None:
+        """Close the connection; with an answer, unless that would land in or behind another one."""
+        logger.info("closed the connection of %s: %s", self.client[0] if self.client else "-", error)
+        answered = self._head_room is None and self.cycle.response_started
+        if not (answered or self._behind_another or self.transport.is_closing()):
+            body = msgspec.json.encode(error.body)
+            headers = {"content-type": "application/json", "content-length": len(body), "connection": "close"}
+            lines = "".join(f"{name}: {value}\r\n" for name, value in (headers | error.headers).items())
+            head = f"HTTP/1.1 {error.status} {HTTPStatus(error.status).phrase}\r\n{lines}\r\n"
+            self.transport.write(head.encode() + body)
+        self.transport.close()
+
+
+def _cancel(timer: asyncio.TimerHandle | None) -> None:
+    if timer is not None:
+        timer.cancel()

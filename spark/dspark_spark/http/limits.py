@@ -1,0 +1,86 @@
+"""How many requests are served: in all (503), and for one caller at once and in a minute (429).
+
+A caller is an API key, or a client address where no keys are asked for. Only POST requests count, so that probes and
+scrapes get through to a server that is full.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+from dspark_spark.http.errors import ApiError, unavailable
+from dspark_spark.http.middleware import access_record
+from dspark_spark.http.settings import EndpointSettings
+
+_MINUTE_S = 60.0
+
+
+class RateLimit:
+    """A token bucket for each caller, which holds a minute's requests."""
+
+    def __init__(self, per_minute: int, clock: Callable[[], float] = time.monotonic) -> None:
+        self._size = per_minute
+        self._clock = clock
+        self.buckets: OrderedDict[object, tuple[float, float]] = OrderedDict()
+        """When each caller was last admitted, and the requests left then; the oldest first."""
+
+    def take(self, caller: object) -> float:
+        """Count a request and return 0, or return the seconds until there is room for one."""
+        now, per_second = self._clock(), self._size / _MINUTE_S
+        while self.buckets and next(iter(self.buckets.values()))[0] <= now - _MINUTE_S:
+            self.buckets.popitem(last=False)  # full again, like that of a new caller
+        then, left = self.buckets.get(caller, (now, self._size))
+        left = min(self._size, left + (now - then) * per_second)
+        if left < 1:
+            return (1 - left) / per_second
+        self.buckets[caller] = (now, left - 1)
+        self.buckets.move_to_end(caller)
+        return 0.0
+
+
+class RequestLimits:
+    """Middleware behind the key's check. A request holds its place until its answer, or its stream, has ended."""
+
+    def __init__(self, app: ASGIApp, settings: EndpointSettings) -> None:
+        self._app = app
+        self._settings = settings
+        self._rate = RateLimit(settings.requests_per_minute) if settings.requests_per_minute else None
+        self._running: Counter[object] = Counter()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope.get("method") != "POST":
+            await self._app(scope, receive, send)
+            return
+        record = access_record(scope)
+        caller = record.get("key") or record["client"]
+        if refusal := self._refusal(caller):
+            await refusal.response()(scope, receive, send)
+            return
+        self._running[caller] += 1
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            self._running[caller] -= 1
+            if not self._running[caller]:
+                del self._running[caller]
+
+    def _refusal(self, caller: object) -> ApiError | None:
+        limits = self._settings
+        if limits.max_requests_per_key and self._running[caller] >= limits.max_requests_per_key:
+            return _too_many(f"{limits.max_requests_per_key} requests at once", limits.retry_after_s)
+        if self._running.total() >= limits.max_requests:
+            return unavailable("the server is busy; try again later", "server_busy", limits.retry_after_s)
+        if self._rate is not None and (wait_s := self._rate.take(caller)):
+            return _too_many(f"{limits.requests_per_minute} requests a minute", math.ceil(wait_s))
+        return None
+
+
+def _too_many(limit: str, wait_s: int) -> ApiError:
+    message = f"your limit of {limit} is reached; try again in {wait_s} s"
+    headers = {"Retry-After": str(wait_s)}
+    return ApiError(429, message, type="rate_limit_error", code="rate_limit_exceeded", headers=headers)

@@ -1,0 +1,144 @@
+"""Who is served and how much: keys, hosts, requests per caller, large heads and slow clients."""
+
+import hashlib
+import http.client
+import json
+import logging
+import socket
+import threading
+from contextlib import ExitStack
+
+import pytest
+
+from dspark.api_keys import read_api_keys
+from dspark.errors import UserError
+from dspark_spark.engine.api import Delta
+from dspark_spark.http import EndpointSettings
+from dspark_spark.http.connection import ConnectionLimits
+from dspark_spark.http.limits import RateLimit
+
+TEXT = "/v1/completions"
+BODY = b'{"prompt": "x", "stream": true}'
+POST = b"POST /v1/completions HTTP/1.1\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n" % len(BODY)
+
+
+def bearer(key):
+    return {"authorization": f"Bearer {key}"}
+
+
+def connect(endpoint, sent=b""):
+    connection = socket.create_connection(("127.0.0.1", int(endpoint.url.rpartition(":")[2])), timeout=30)
+    connection.sendall(sent)
+    return connection
+
+
+def refusal(connection):
+    answer = http.client.HTTPResponse(connection)
+    answer.begin()
+    return answer.status, json.loads(answer.read())["error"]["code"]
+
+
+@pytest.fixture
+def keys(tmp_path):
+    path = tmp_path / "keys"
+    path.write_text(f"\ufeffsha256:{hashlib.sha256(b'alpha').hexdigest().upper()}  # Ada\r\nbeta\r\ngamma\r\n")
+    return path
+
+
+def test_keys_may_be_hashes_and_the_file_is_followed(serve_with, keys):
+    hashed = read_api_keys(keys, "")[0]
+    with serve_with(EndpointSettings(api_key_file=keys)) as endpoint:
+
+        def admitted():
+            tried = ("alpha", "beta", "delta", hashed)
+            return [key for key in tried if endpoint.get("/v1/models", headers=bearer(key)).is_success]
+
+        assert admitted() == ["alpha", "beta"]
+        keys.write_text("beta\ndelta\n")
+        assert admitted() == ["beta", "delta"]
+        keys.write_text("alpha\nsha256:12\n")
+        with pytest.raises(UserError, match="line 2: write 64 hex digits"):
+            read_api_keys(keys, "")
+        assert admitted() == ["beta", "delta"]
+        keys.unlink()
+        assert admitted() == ["beta", "delta"]
+        keys.write_text("# all revoked\n")
+        assert admitted() == []
+
+
+def test_host_allow_list(serve_with):
+    with serve_with(EndpointSettings(allowed_host=["llm.test:8000", "*.lab.test", "::1"])) as endpoint:
+        for host in ("llm.test", "LLM.test.:1", "a.lab.test", "[::1]:8000"):
+            assert endpoint.get("/v1/models", headers={"host": host}).status_code == 200
+        for host in ("other.test", "llm.test.other.test", "lab.test", ""):
+            assert endpoint.get("/v1/models", headers={"host": host}).json()["error"]["code"] == "host_not_allowed"
+        assert endpoint.get("/health").status_code == 200
+
+
+def test_requests_at_once_per_key_and_in_all(serve_with, keys, eventually):
+    with serve_with(EndpointSettings(api_key_file=keys, max_requests=2, max_requests_per_key=1)) as endpoint:
+        endpoint.engine.scripts = {"x": [threading.Event()]}
+
+        def ask(key):
+            answer = endpoint.post(TEXT, {"prompt": "hi"}, headers=bearer(key))
+            return answer.status_code, answer.headers.get("retry-after")
+
+        with ExitStack() as held:
+            held.enter_context(endpoint.http.stream("POST", TEXT, json=json.loads(BODY), headers=bearer("alpha")))
+            assert [ask("alpha"), ask("gamma")] == [(429, "1"), (200, None)]
+            held.enter_context(endpoint.http.stream("POST", TEXT, json=json.loads(BODY), headers=bearer("beta")))
+            assert ask("gamma") == (503, "1")
+            assert endpoint.get("/metrics", headers=bearer("alpha")).status_code == 200
+        assert eventually(lambda: ask("alpha") == (200, None))
+
+
+def test_without_keys_the_rate_is_that_of_an_address(serve_with):
+    with serve_with(EndpointSettings(requests_per_minute=1)) as endpoint:
+        assert endpoint.chat().status_code == 200
+        assert endpoint.chat().json()["error"]["code"] == "rate_limit_exceeded"
+
+
+def test_buckets_refill_and_are_forgotten():
+    now = 0.0
+    rate = RateLimit(2, lambda: now)
+    assert [rate.take(caller) for caller in "aaab"] == [0, 0, 30, 0]
+    now = 45.0
+    assert [rate.take("a"), rate.take("a")] == [0, 15]
+    now = 61.0
+    assert rate.take("a") == 0
+    assert list(rate.buckets) == ["a"]
+
+
+def test_large_heads_and_broken_http(endpoint):
+    for _ in range(3):  # each request of a connection has the whole room, and its body takes none
+        assert endpoint.post(TEXT, {"prompt": "x", "user": "u" * 99_000}, headers={"x": "a" * 60_000}).is_success
+    with connect(endpoint, b"GET / HTTP/1.1\r\nX: ".ljust(64 * 1024 + 1, b"a")) as connection:
+        assert refusal(connection) == (431, "headers_too_large")
+    with connect(endpoint, b"hello\r\n\r\n") as connection:
+        assert refusal(connection) == (400, "invalid_http")
+
+
+def test_slow_clients_are_cut_off_and_slow_answers_are_not(serve_with, eventually, caplog):
+    with serve_with(EndpointSettings(), ConnectionLimits(1.0)) as endpoint, ExitStack() as held:
+        go_on = threading.Event()
+        endpoint.engine.script = [go_on, b"ok", (257,)]
+        endpoint.engine.scripts = {"x": [*[Delta("a" * 2**20)] * 16, threading.Event()]}
+        patient = held.enter_context(endpoint.http.stream("POST", TEXT, json={"prompt": "hi", "stream": True}))
+        sent = (b"", POST[:30], POST + BODY[:5], POST + BODY)
+        silent, head, body, _never_reads = (held.enter_context(connect(endpoint, one)) for one in sent)
+        assert silent.recv(1) == b""
+        assert refusal(head) == refusal(body) == (408, "request_timeout")
+        assert eventually(lambda: len(endpoint.engine.aborted) == 1, 30)
+        go_on.set()
+        assert patient.read().endswith(b"[DONE]\n\n")
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+def test_an_idle_connection_makes_room_and_a_busy_one_does_not(serve_with, eventually):
+    with serve_with(EndpointSettings(), ConnectionLimits(max_connections=1)) as endpoint:
+        endpoint.engine.script = [threading.Event()]
+        with connect(endpoint) as idle, connect(endpoint, POST + BODY):
+            assert idle.recv(1) == b""
+            assert eventually(lambda: endpoint.engine.running == 1, 30)
+            with connect(endpoint) as third:
+                assert refusal(third) == (503, "too_many_connections")
