@@ -6,6 +6,7 @@ blocks of 32, keys and values are halves or bytes. A row's bits depend on its re
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
@@ -90,6 +91,27 @@ class PackedCache:
         keys = address_of(self._memory)
         scales = keys + 2 * size if in_bytes else None
         self.description = step_library.KeyValues(keys, keys + size, scales, slots, self.length)
+        self._head_dim, self._item = config.head_dim, np.uint8 if in_bytes else np.uint16
+        self._parts = [part.reshape(slots, -1) for part in np.split(np.frombuffer(self._memory, "B"), [size, 2 * size])]
+
+    def copy_rows(self, source: int, slot: int, count: int, columns: int) -> None:
+        """See `Target.copy_rows`. columns: of a panel; `native/step/attention.h` has the layout."""
+        keys, values, scales = self._parts
+        end = count + -count % columns  # the keys of a panel's positions are interleaved
+        for part, item, width in ((keys, self._item, self._head_dim), (values, self._item, columns), (scales, "f4", 1)):
+            if part.size:
+                rows = part.view(item).reshape(self.slots, -1, self.length, width)
+                rows[slot, :, :end] = rows[source, :, :end]
+
+    def free_slot(self, slot: int) -> None:
+        """See `Target.free_slot`. A page that it shares with another slot stays."""
+        offset = 0
+        for part in self._parts:
+            start, end = offset + slot * part.shape[1], offset + (slot + 1) * part.shape[1]
+            start, end = start + -start % mmap.PAGESIZE, end - end % mmap.PAGESIZE
+            if start < end:
+                self._memory.madvise(mmap.MADV_DONTNEED, start, end - start)
+            offset += part.size
 
 
 class PackedNetwork:

@@ -13,6 +13,7 @@ from dspark.models.native_support import obstacle
 from dspark.models.packed_network import Names, PackedCache, PackedNetwork, PassResult
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
+from dspark.models.step_library import PANEL_COLUMNS
 from dspark.models.stored_tensor import StoredTensor
 
 _NARROW = frozenset({"out", "gate", "up", "down", "head"})
@@ -27,6 +28,8 @@ class PackedTarget:
     activations of 8 bits where that is quicker, which moves logits by some 3 percent (else by 0.1).
     threads: of a pass; by default `step_library.threads()`. kv_in_bytes: keys and values of 8 bits.
     """
+
+    cut_invariant = True
 
     def __init__(
         self,
@@ -60,6 +63,12 @@ class PackedTarget:
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
         return PackedCache(self.config, slots, length, in_bytes=self._kv_in_bytes)
+
+    def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
+        cache.copy_rows(source, slot, count, PANEL_COLUMNS[self._network.panels.code])
+
+    def free_slot(self, cache: PackedCache, slot: int) -> None:
+        cache.free_slot(slot)
 
     def read_weights(self) -> int:
         """See `PackedNetwork.read_weights`."""

@@ -34,11 +34,21 @@ class ForwardResult:
 
 
 class Target(Protocol):
-    """What the engine needs of a loaded target. A cache belongs to the model that made it."""
+    """What the engine needs of a loaded target. A cache belongs to the model that made it.
+
+    cut_invariant: the bits of a row do not depend on how the tokens before it were cut into segments.
+    """
 
     config: DecoderConfig
+    cut_invariant: bool
 
     def new_cache(self, slots: int, length: int) -> Any: ...
+
+    def copy_rows(self, cache: Any, source: int, slot: int, count: int) -> None:
+        """Copy the first `count` positions of slot `source` to `slot`, whose later positions become garbage."""
+
+    def free_slot(self, cache: Any, slot: int) -> None:
+        """Give the slot's memory back to the system where that can be done. All its positions become garbage."""
 
     def forward(
         self,

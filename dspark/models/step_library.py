@@ -18,6 +18,7 @@ FOLDER = Path(dspark.__file__).resolve().parent / "native"
 INTERFACE = 3
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
+PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 
 _SIZE, _POINTER, _INT, _LONG = ctypes.c_size_t, ctypes.c_void_p, ctypes.c_int, ctypes.c_int64

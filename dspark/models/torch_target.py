@@ -16,6 +16,8 @@ from dspark.models.torch_loading import DTYPES, load_target
 class TorchTarget:
     """threads: OpenMP threads of the thread that runs the passes; None leaves torch's setting as it is."""
 
+    cut_invariant = False
+
     def __init__(self, network: TargetModel, threads: int | None = None) -> None:
         self.network, self.config, self._threads = network, network.config, threads
 
@@ -31,6 +33,14 @@ class TorchTarget:
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return self.network.new_cache(slots, length)
+
+    @torch.inference_mode()
+    def copy_rows(self, cache: KVCache, source: int, slot: int, count: int) -> None:
+        for rows in (cache.keys, cache.values):
+            rows[:, slot, :, :count] = rows[:, source, :, :count]
+
+    def free_slot(self, cache: KVCache, slot: int) -> None:
+        """torch's cache is one allocation, which stays."""
 
     def forward(
         self,

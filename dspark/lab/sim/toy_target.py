@@ -23,6 +23,8 @@ class ToyTarget:
     attend: is shown a slot and the cached tokens that a segment follows; answers with the slot's session.
     """
 
+    cut_invariant = True
+
     def __init__(self, models: ToyModels, max_context: int, attend: Callable[[int, list[int]], int]) -> None:
         self.config = DecoderConfig(
             vocab_size=models.vocab, hidden_size=TAP_WIDTH, layers=_LAYERS, heads=1, kv_heads=1, head_dim=TAP_WIDTH,
@@ -33,6 +35,12 @@ class ToyTarget:
 
     def new_cache(self, slots: int, length: int) -> list[list[int]]:
         return [[-1] * length for _ in range(slots)]
+
+    def copy_rows(self, cache: list[list[int]], source: int, slot: int, count: int) -> None:
+        cache[slot][:count] = cache[source][:count]
+
+    def free_slot(self, cache: list[list[int]], slot: int) -> None:
+        cache[slot] = [-1] * len(cache[slot])
 
     def forward(
         self,

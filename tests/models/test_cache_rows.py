@@ -1,0 +1,43 @@
+"""Rows that are copied between the slots of a cache serve like computed ones, in every layout."""
+
+import numpy as np
+import pytest
+
+from dspark.lab.proof.tiny_pair import write_target
+from dspark.models import step_library
+from dspark.models.packed_target import PackedTarget
+from dspark.models.segments import Segment
+from dspark.models.source import open_target
+from dspark.models.torch_target import TorchTarget
+
+TOKENS = list(range(10, 110))
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    return open_target(str(write_target(tmp_path_factory.mktemp("target"), head_dim=64)))
+
+
+def check_copy(model, count):
+    cache = model.new_cache(3, 150)
+    model.forward(cache, [Segment(2, 0, TOKENS), Segment(1, 0, TOKENS[::-1])])
+    model.copy_rows(cache, 2, 1, count)
+    wanted = model.forward(cache, [Segment(2, count, [7, 8])]).logits.copy()
+    model.free_slot(cache, 0)
+    model.free_slot(cache, 2)
+    assert np.array_equal(model.forward(cache, [Segment(1, count, [7, 8])]).logits, wanted)
+    return cache, wanted
+
+
+@pytest.mark.parametrize("in_bytes", [False, True])
+@pytest.mark.parametrize("instructions", step_library.usable_instructions() if step_library.library() else [])
+def test_packed_rows_are_copied_and_freed(source, instructions, in_bytes):
+    stored = dict(source.stored())
+    model = PackedTarget(source.config, stored, instructions=instructions, kv_in_bytes=in_bytes, threads=1)
+    for count in (1, 16, 77):
+        cache, wanted = check_copy(model, count)
+        assert not np.array_equal(model.forward(cache, [Segment(2, count, [7, 8])]).logits, wanted)
+
+
+def test_torch_rows_are_copied(source):
+    check_copy(TorchTarget.load(source, device="cpu", dtype="fp32", max_positions=None, threads=None), 77)
