@@ -320,16 +320,6 @@ def test_a_context_that_outgrows_its_slot_is_refused_and_frees_it(parts: Parts) 
     assert set(drafts(spark.step(0))) == {0}
 
 
-def test_a_context_that_does_not_start_at_zero_is_refused(parts: Parts) -> None:
-    worker = parts.worker()
-    spark = spark_of(parts, worker)
-    spark.open(0, rows=4, start=16)
-    assert [type(e) for e in spark.step(0)] == [StepFailed]
-    spark.open(1)
-    assert set(drafts(spark.step(1))) == {1}
-    assert worker.free_slots == 3
-
-
 def test_a_context_far_away_takes_no_memory_for_what_is_missing(parts: Parts) -> None:
     worker = parts.worker()
     spark = spark_of(parts, worker)
@@ -338,7 +328,7 @@ def test_a_context_far_away_takes_no_memory_for_what_is_missing(parts: Parts) ->
     ids = memoryview(bytes(8))
     spark.tell(*spark.connection.context(0, 2**30, 2, taps, ids).frames)
     (lease,) = worker.peers[spark.name].leases.values()
-    assert lease.history is None
+    assert lease.history._tokens == [0, 0]
 
 
 def test_another_model_is_rejected_with_the_field(parts: Parts) -> None:

@@ -19,16 +19,17 @@ LONGEST = 3
 
 
 class TokenHistory:
-    """Committed tokens by position, and the latest continuation of every run of two and of three."""
+    """Committed tokens from position `start` on, and the latest continuation of every run of two and of three."""
 
-    def __init__(self) -> None:
+    def __init__(self, start: int = 0) -> None:
+        self._start = start
         self._tokens: list[int] = []
         self._following: dict[tuple[int, ...], int] = {}
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
         """Tokens at `position`, `position` + 1, ...; what is known already stays, what lies between is a gap."""
         for offset, token in enumerate(tokens):
-            self._append(position + offset, token)
+            self._append(position - self._start + offset, token)
 
     def _append(self, position: int, token: int) -> None:
         if position < len(self._tokens):
@@ -42,7 +43,8 @@ class TokenHistory:
 
     def tail(self, position: int) -> list[int]:
         """The tokens just before `position`, at most as many as a match needs."""
-        return self._tokens[max(0, position - LONGEST + 1) : position]
+        end = position - self._start
+        return self._tokens[max(0, end - LONGEST + 1) : end]
 
     def continuation(self, text: Sequence[int]) -> tuple[int, int] | None:
         """What followed the last tokens of `text` where they stood before, and how many of them matched.

@@ -70,17 +70,13 @@ class Leases:
         lease = peer.leases.get(slot)
         if lease is None:
             return
-        lease.history, lease.drafted = TokenHistory() if self.copy else None, (0, [])
-        if context_start:
-            lease.history = None  # it would be as long as the positions that are missing
-            self.vacate(lease)  # a context that does not start at 0 is beyond this worker: it keeps whole contexts
-            return
+        lease.history, lease.drafted = TokenHistory(context_start) if self.copy else None, (0, [])
         if lease.state_slot is None:
             if not self.free:
                 self._steal(now_ns)
             lease.state_slot = self.free.pop() if self.free else None
         if lease.state_slot is not None:
-            self._state.open(lease.state_slot)
+            self._state.open(lease.state_slot, context_start)
 
     def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer) -> bool:
         """Append context rows; a slot that cannot take them is given up (its steps are refused until RESET)."""

@@ -5,6 +5,8 @@ anything here is called, and nothing is ever addressed by batch row.
 
 Rollback is rewriting: what a block leaves behind the context end is overwritten by the next context rows before it can
 be read.
+
+A context that begins late is stored from row 0 on: rotary attention sees only the distances between positions.
 """
 
 from __future__ import annotations
@@ -25,20 +27,22 @@ class DraftSlots:
     def __init__(self, network: Drafter, slots: int, length: int) -> None:
         self.length, self.slots = length, slots
         self._contexts = network.new_contexts(slots, length)
-        self._ends = [0] * slots
+        self._starts = [0] * slots
+        self._ends = [0] * slots  # counted from the start
 
-    def open(self, slot: int) -> None:
-        """Forget whatever the slot held."""
-        self._ends[slot] = 0
+    def open(self, slot: int, start: int = 0) -> None:
+        """Forget whatever the slot held; its context begins at position `start`."""
+        self._starts[slot], self._ends[slot] = start, 0
 
     def context_end(self, slot: int) -> int:
-        return self._ends[slot]
+        return self._starts[slot] + self._ends[slot]
 
     def extend(self, slot: int, first: int, taps: Any) -> None:
         """Append context rows: taps [rows, taps * d] of positions first .. first + rows. Raises ContextFullError."""
         rows = len(taps)
-        if first != self._ends[slot]:
-            raise AssertionError(f"context of slot {slot} ends at {self._ends[slot]}, rows start at {first}")
+        if first != self.context_end(slot):
+            raise AssertionError(f"context of slot {slot} ends at {self.context_end(slot)}, rows start at {first}")
+        first = self._ends[slot]
         if first + rows > self.length:
             raise ContextFullError(f"slot {slot}: context {first + rows} is longer than {self.length}")
         self._contexts.extend(slot, first, taps)

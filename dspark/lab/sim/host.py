@@ -71,7 +71,7 @@ class Host(Process):
         target = ToyTarget(self._models, options.context_max, self.traffic.attend)
         self.engine = Engine(target, ToyTokenizer(), settings, toy_drafter(options), self.source)
         assert self.engine.contexts is not None
-        self.engine.contexts.last_session = (self.index + 1) * SESSIONS_PER_HOST  # the ledger serves all groups
+        self.engine.contexts.client.last_session = (self.index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
         self._watch_quarantines()
         self.leader.form()
         self._tick()

@@ -249,8 +249,9 @@ class DraftPool:
         """Place leases that wait for a worker, as many as one turn may seed."""
         rows = 0
         for seat in self._seats.values():
-            if seat.worker is None and (rows == 0 or rows + seat.lease.known <= SEED_ROWS) and self._fill(seat, now):
-                rows += max(1, seat.lease.known)
+            length = seat.lease.known - seat.lease.start
+            if seat.worker is None and (rows == 0 or rows + length <= SEED_ROWS) and self._fill(seat, now):
+                rows += max(1, length)
 
     def _fill(self, seat: Seat, now: int) -> bool:
         worker = self._best(seat.lease, now, seat.last if seat.cause in ("late", "refused") else None)

@@ -22,13 +22,20 @@ WorkerState = Literal["connecting", "up", "late", "draining", "quarantined"]
 """late: it is up, but its rounds keep timing out, so that it rests and gets no new leases."""
 
 
+class TapRows(Protocol):
+    """Taps by position: an array, or blocks of the tap store."""
+
+    def __getitem__(self, positions: slice, /) -> Taps: ...
+
+
 @dataclass(slots=True)
 class DraftLease:
     """One request's share of a worker.
 
     slot: the engine's slot, by which rounds and replies name the request; `wire` is the slot of the worker's connection
     that the link has given it, None without one. seed: signed 64-bit. support: entries per row, 0 for dense rows.
-    taps: bf16 [positions, taps * d] of every committed position below `known`, kept by the engine for re-seeding;
+    taps: bf16 [positions, taps * d] of the committed positions from `start` to `known`, kept for re-seeding;
+    `start_digest` and `digest` cover the tokens before these two. restart: the worker must begin anew at `start`.
     tokens: the request's own list of committed tokens, at least as long. The rest belongs to the link: `open` while the
     worker holds the slot; `lost` when its generation died and a reset is due at `retry_ns`; no STEP before `ready_ns`;
     `losses` in a row; `replied` when the outcome of the last round may be committed with the next STEP; `misfit` when
@@ -43,10 +50,13 @@ class DraftLease:
     lane: Lane
     support: int
     temperature: float
-    taps: Taps
+    taps: TapRows
     tokens: Sequence[int]
     known: int = 0
     digest: bytes = EMPTY_DIGEST
+    start: int = 0
+    start_digest: bytes = EMPTY_DIGEST
+    restart: bool = False
     open: bool = False
     lost: bool = False
     losses: int = 0
@@ -64,9 +74,9 @@ class DraftLease:
         assert self.wire is not None
         return self.wire
 
-    def raw_taps(self, first: int) -> memoryview | bytes:
-        """The bytes of the known taps from position `first` on, without a copy."""
-        rows = self.taps[first : self.known]
+    def raw_taps(self, first: int, end: int | None = None) -> memoryview | bytes:
+        """The bytes of the taps from position `first` to `end`, by default to the last known one."""
+        rows = self.taps[first : self.known if end is None else end]
         return rows.data.cast("B") if len(rows) else b""
 
     def worker_lost(self, now: int) -> None:

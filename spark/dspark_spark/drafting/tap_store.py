@@ -1,15 +1,115 @@
-"""Where the taps of committed positions are kept, so that any worker can be given a request's whole context."""
+"""Host memory for taps, in blocks, so that any worker can be given a request's context again.
+
+A full block is named by the digest of all tokens up to its end. Requests with the same prefix share it, and it stays
+cached after they end: a hit in an engine's prefix cache computes no taps. All blocks lie in one mapping, whose size is
+the budget; the system supplies its pages as they are first written.
+"""
 
 from __future__ import annotations
 
 import mmap
+from collections import OrderedDict
+from collections.abc import Hashable
 
 import numpy as np
 
 from dspark.models.segments import Taps
 
+BLOCK = 16
+"""Positions in a block. The blocks of engines' prefix caches are multiples of it."""
 
-def new_tap_store(slots: int, positions: int, width: int) -> Taps:
-    """Zeros [slots, positions, width]. Memory is taken page by page, as positions are written."""
-    memory = mmap.mmap(-1, 2 * slots * positions * width, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-    return np.frombuffer(memory, np.uint16).reshape(slots, positions, width)
+
+class TapStore:
+    """Room for `positions` rows of `width` bf16 values. At most `cached_positions` are kept that no request holds."""
+
+    def __init__(self, positions: int, width: int, cached_positions: int = 0) -> None:
+        self.blocks = positions // BLOCK
+        memory = mmap.mmap(-1, 2 * self.blocks * BLOCK * width, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        self.rows: Taps = np.frombuffer(memory, np.uint16).reshape(-1, width)
+        self.cache_limit = cached_positions // BLOCK
+        self._free = list(reversed(range(self.blocks)))
+        self._holders = [0] * self.blocks
+        self._by_key: dict[Hashable, int] = {}
+        self._keys: dict[int, Hashable] = {}
+        self._idle: OrderedDict[int, None] = OrderedDict()  # cached and not held, least recently used first
+
+    @property
+    def cached_bytes(self) -> int:
+        return len(self._idle) * self.rows[:BLOCK].nbytes
+
+    @property
+    def held_bytes(self) -> int:
+        return (self.blocks - len(self._free) - len(self._idle)) * self.rows[:BLOCK].nbytes
+
+    def take(self) -> int | None:
+        """A block to write to; None when running requests hold them all."""
+        if not self._free:
+            if not self._idle:
+                return None
+            self._evict()
+        block = self._free.pop()
+        self._holders[block] = 1
+        return block
+
+    def name(self, block: int, key: Hashable) -> None:
+        """The block is full. It replaces an older one of the same key."""
+        if not self.cache_limit:
+            return
+        older = self._by_key.get(key)
+        if older is not None:
+            del self._keys[older]
+            if older in self._idle:
+                del self._idle[older]
+                self._free.append(older)
+        self._by_key[key], self._keys[block] = block, key
+
+    def find(self, key: Hashable) -> int | None:
+        return self._by_key.get(key)
+
+    def hold(self, block: int) -> None:
+        self._holders[block] += 1
+        self._idle.pop(block, None)
+
+    def release(self, block: int) -> None:
+        self._holders[block] -= 1
+        if self._holders[block]:
+            return
+        if block not in self._keys:
+            self._free.append(block)
+            return
+        self._idle[block] = None
+        if len(self._idle) > self.cache_limit:
+            self._evict()
+
+    def _evict(self) -> None:
+        block, _ = self._idle.popitem(last=False)
+        del self._by_key[self._keys.pop(block)]
+        self._free.append(block)
+
+
+class PagedTaps:
+    """One request's taps, sliced by position. `blocks[0]` holds the positions from `first_block * BLOCK` on."""
+
+    def __init__(self, store: TapStore) -> None:
+        self.blocks: list[int] = []
+        self.first_block = 0
+        self._store = store
+
+    def __getitem__(self, positions: slice, /) -> Taps:
+        """A view where the blocks lie behind each other, else a copy."""
+        rows, count = self._store.rows, positions.stop - positions.start
+        if count <= 0:
+            return rows[:0]
+        index, offset = divmod(positions.start - self.first_block * BLOCK, BLOCK)
+        blocks = self.blocks[index : index + (offset + count - 1) // BLOCK + 1]
+        if len(blocks) == 1 or blocks == list(range(blocks[0], blocks[0] + len(blocks))):
+            first = blocks[0] * BLOCK + offset
+            return rows[first : first + count]
+        return rows.take([blocks[i // BLOCK] * BLOCK + i % BLOCK for i in range(offset, offset + count)], axis=0)
+
+    def drop(self, count: int) -> None:
+        """Release the first blocks. The earliest is evicted first: a context can begin late, but can have no gap."""
+        for block in self.blocks[:count]:
+            self._store.release(block)
+        del self.blocks[:count]
+        self.first_block += count

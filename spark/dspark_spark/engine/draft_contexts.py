@@ -1,67 +1,65 @@
-"""What workers must know of each request: its lease, and the taps of its committed positions."""
+"""Tells the drafting client what becomes of the engine's requests."""
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+
 from dspark.models.segments import Taps
 from dspark.speculative import ResolvedDrafter
-from dspark_proto import Lane, prefix_digest
-from dspark_spark.drafting.leases import DraftLease, DraftSource
-from dspark_spark.drafting.tap_store import new_tap_store
+from dspark_proto import Lane
+from dspark_spark.drafting.client import DraftClient
+from dspark_spark.drafting.leases import DraftSource
+from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
 from dspark_spark.engine.sequence import Sequence
 
 
 class DraftContexts:
-    """Owns the tap store. Sessions are numbered from `last_session` + 1."""
+    """Has room for the taps of all slots at full length, and for `cached_positions` of requests that have ended."""
 
-    def __init__(self, drafter: ResolvedDrafter, link: DraftSource, slots: int, max_context: int) -> None:
-        self.last_session = 0
-        self._drafter, self._link = drafter, link
-        self._store = new_tap_store(slots, max_context, drafter.config.tap_width)
+    def __init__(
+        self,
+        drafter: ResolvedDrafter,
+        link: DraftSource,
+        slots: int,
+        max_context: int,
+        audit_rate: float,
+        cached_positions: int = 0,
+    ) -> None:
+        store = TapStore(slots * (max_context + BLOCK) + cached_positions, drafter.config.tap_width, cached_positions)
+        self.client = DraftClient(drafter, link, store, audit_rate=audit_rate)
 
-    def begin(self, sequence: Sequence) -> None:
-        """Give the request a lease, if it wants drafts."""
+    def begin(self, sequence: Sequence, salt: Hashable = None) -> None:
+        """Give the request a lease, if it wants drafts. What it has computed already gets its taps from the cache."""
         if sequence.request.speculate:
-            sequence.lease = self._new_lease(sequence)
-            self._link.lease(sequence.lease)
+            sequence.lease = self.client.begin(
+                sequence.slot,
+                sequence.tokens,
+                lane=sequence.lane,
+                temperature=self._draft_temperature(sequence),
+                seed=sequence.seed,
+                computed=sequence.computed,
+                salt=salt,
+            )
 
     def extend(self, sequence: Sequence, taps: Taps) -> None:
         """Keep the taps of the next committed positions. They go to the worker with the next STEP."""
-        lease = sequence.lease
-        if lease is not None:
-            start, end = lease.known, lease.known + len(taps)
-            lease.taps[start:end] = taps
-            lease.digest = prefix_digest(sequence.tokens[start:end], lease.digest)
-            lease.known = end
+        if sequence.lease is not None:
+            self.client.context(sequence.lease, taps)
 
     def prefill(self, sequence: Sequence, taps: Taps) -> None:
-        """Keep the taps of a prompt's chunk and send them at once: the worker takes them in beside the next chunk."""
+        """Keep the taps of a prompt's chunk and send them at once."""
         if sequence.lease is not None:
-            self.extend(sequence, taps)
-            self._link.feed(sequence.lease)
+            self.client.context(sequence.lease, taps, send=True)
 
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:
-            self._link.release(sequence.lease)
+            self.client.end(sequence.lease)
 
-    def _new_lease(self, sequence: Sequence) -> DraftLease:
-        drafter = self._drafter
-        self.last_session += 1
-        lane, wanted = sequence.lane, drafter.draft_temperature
-        own = sequence.policy.temperature
-        if lane is Lane.MATCH:
-            own = min(own, MATCH_DRAFT_TEMPERATURE)
-        temperature = own if wanted is None else wanted
-        if lane is Lane.GREEDY:
-            temperature = 0.0
-        return DraftLease(
-            slot=sequence.slot,
-            session=self.last_session,
-            seed=sequence.seed,
-            lane=lane,
-            # Ids are all that the match and greedy lanes use: their rows have one entry.
-            support=drafter.support(temperature) if lane is Lane.RATIO else 1,
-            temperature=temperature,
-            taps=self._store[sequence.slot],
-            tokens=sequence.tokens,
-        )
+    def _draft_temperature(self, sequence: Sequence) -> float:
+        wanted, own = self.client.drafter.draft_temperature, sequence.policy.temperature
+        if sequence.lane is Lane.GREEDY:
+            return 0.0
+        if wanted is not None:
+            return wanted
+        return min(own, MATCH_DRAFT_TEMPERATURE) if sequence.lane is Lane.MATCH else own

@@ -8,7 +8,7 @@ Depths are chosen before anything is drawn, and from nothing that depends on a d
 
 from __future__ import annotations
 
-from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftSource
+from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.depth import DepthPlanner
 from dspark_spark.engine.group_choice import GroupChoice
@@ -18,11 +18,14 @@ from dspark_spark.engine.tally import Tally
 
 
 class DraftRounds:
-    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a link no round has drafts."""
+    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client no round has drafts."""
 
-    def __init__(self, link: DraftSource | None, depth: int, groups: GroupChoice, planner: DepthPlanner | None) -> None:
+    def __init__(
+        self, client: DraftClient | None, depth: int, groups: GroupChoice, planner: DepthPlanner | None
+    ) -> None:
         self.under_way: list[GroupRound] = []
-        self._link, self._deepest, self._groups, self._planner = link, depth, groups, planner
+        self._client, self._link = client, client.link if client else None
+        self._deepest, self._groups, self._planner = depth, groups, planner
 
     def start(self, decoding: list[Sequence], prefilling: list[tuple[Sequence, int]], tally: Tally) -> list[GroupRound]:
         """Start a round for requests that have none under way; returns the rounds to verify in this turn."""
@@ -49,22 +52,27 @@ class DraftRounds:
 
     def _ask(self, batch: Batch, tally: Tally) -> GroupRound:
         """Start the next round of these requests, and ask for drafts of everyone who can use them."""
-        asked: dict[int, DraftRequest] = {}
+        asks: list[Ask] = []
         reasons: dict[int, str] = {}
-        tokens = 0.0
         planned = self._plan(batch)
         for sequence, _ in batch.decoding:
             sequence.round += 1
-            depth, reason = self._depth(sequence, [r.lease for r in asked.values()], planned.get(sequence.slot))
+            depth, reason = self._depth(sequence, planned.get(sequence.slot))
+            if depth and sequence.lease is not None:
+                asks.append(Ask(sequence.lease, depth, sequence.last_accepted, sequence.round))
+            else:
+                reasons[sequence.slot] = reason
+        pending = self._client.ask(asks) if self._client else Pending({}, {}, None)
+        tokens = 0.0
+        for sequence, _ in batch.decoding:
+            depth = pending.asked[sequence.slot].depth if sequence.slot in pending.asked else 0
             tokens += self._planner.expected_tokens(sequence.slot, sequence.lane, depth) if self._planner else 1
             if depth:
                 tally.asked(depth)
-                asked[sequence.slot] = self._draft_request(sequence, depth)
-            else:
-                reasons[sequence.slot] = reason
-        replies = self._link.step(list(asked.values())) if asked and self._link is not None else None
-        curve = self._planner.curve if self._planner and asked else None
-        return GroupRound(batch, asked, reasons, replies, tokens, curve)
+                sequence.counters.drafted += depth
+                sequence.last_accepted = None
+        curve = self._planner.curve if self._planner and pending.asked else None
+        return GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, curve)
 
     def _plan(self, batch: Batch) -> dict[int, int]:
         """Depths by slot when they are adaptive, else none: fixed before any draw, from earlier rounds only."""
@@ -79,7 +87,7 @@ class DraftRounds:
             return 0
         return max(0, min(self._deepest, self._link.depth_limit(sequence.lease), sequence.depth_limit()))
 
-    def _depth(self, sequence: Sequence, asked: list[DraftLease], planned: int | None) -> tuple[int, str]:
+    def _depth(self, sequence: Sequence, planned: int | None) -> tuple[int, str]:
         """How deep to draft, or 0 and why not. Looks at budgets, plan and link, never at tokens or confidences."""
         if sequence.lease is None or self._link is None:
             return 0, "speculation_off"
@@ -90,19 +98,4 @@ class DraftRounds:
             return 0, "budget"
         if planned is not None and (depth := min(depth, planned)) == 0:
             return 0, "adaptive_depth"
-        refusal = self._link.refusal(sequence.lease, asked)
-        return (0, refusal) if refusal else (depth, "")
-
-    def _draft_request(self, sequence: Sequence, depth: int) -> DraftRequest:
-        assert sequence.lease is not None
-        sequence.counters.drafted += depth
-        accepted, sequence.last_accepted = sequence.last_accepted, None
-        return DraftRequest(
-            lease=sequence.lease,
-            round=sequence.round,
-            anchor_token=sequence.tokens[-1],
-            anchor_position=sequence.anchor_position,
-            depth=depth,
-            accepted_count=accepted,
-            commit_token=sequence.tokens[-1],
-        )
+        return depth, ""

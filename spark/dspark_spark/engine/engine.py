@@ -35,7 +35,6 @@ from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.early_stop import cut_proposals
 from dspark_spark.engine.events import Abandon, Cancel, Event, Stage, StepOutput, Submit, Veto
 from dspark_spark.engine.group_choice import GroupChoice
-from dspark_spark.engine.reply_reader import ReplyReader
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.stopwatch import Stopwatch
@@ -83,9 +82,10 @@ class Engine:
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
         adaptive = settings.adaptive_depth and depth
         self.planner = DepthPlanner(depth, slots * (depth + 1), forward_timer(model)) if adaptive else None
-        self.rounds = DraftRounds(link, depth, self.groups, self.planner)
-        self.contexts = DraftContexts(drafter, link, slots, settings.max_context) if drafter and link else None
-        self.reader = ReplyReader(link, vocab, settings.audit_rate) if link else None
+        self.contexts: DraftContexts | None = None
+        if drafter and link:
+            self.contexts = DraftContexts(drafter, link, slots, settings.max_context, settings.audit_rate)
+        self.rounds = DraftRounds(self.contexts.client if self.contexts else None, depth, self.groups, self.planner)
         self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
         self._cache = model.new_cache(slots, settings.max_context + depth + 1)
@@ -176,11 +176,14 @@ class Engine:
             return self._wait()
         for round_ in turn.due:
             proposals: dict[int, Proposal] = {}
-            if round_.replies is not None and self.reader is not None:
+            if round_.replies is not None and self.contexts is not None:
                 self.stopwatch.lap = "validate"
                 ready = round_.replies.ready
                 turn.drafter_s += max((reply.draft_us for reply in ready.values()), default=0) / 1e6
-                proposals = self.reader.read(round_.asked, ready, tally)
+                answers = self.contexts.client.reader.read(round_.asked, ready)
+                proposals = answers.proposals
+                tally.audits_passed += answers.audits_passed
+                tally.audits_failed += answers.audits_failed
                 if round_.curve is not None:
                     proposals = cut_proposals(round_.curve, round_.batch, proposals)
             turn.batch.decoding += [(s, proposals.get(s.slot)) for s, _ in round_.batch.decoding]

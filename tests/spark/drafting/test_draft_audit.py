@@ -194,7 +194,7 @@ def test_what_a_found_out_worker_sent_to_others_is_used_only_if_it_was_audited_w
     rig = build_rig(parts, settings=replace(rig.engine.settings, audit_rate=rate))
     readers = [rig.ask(PROMPT, temperature=1.0, seed=seed, max_tokens=40) for seed in (1, 2, 3)]
     rig.turns(4)
-    honest, used = rig.engine.core.reader.read, []
+    honest, used = rig.engine.core.contexts.client.reader.read, []
 
     def read(*arguments: Any) -> Any:
         used.append(honest(*arguments))
@@ -206,7 +206,7 @@ def test_what_a_found_out_worker_sent_to_others_is_used_only_if_it_was_audited_w
         return _another_token(proposal) if keys.seed == 2 else proposal
 
     sample = rig.wire.worker._chain.sample
-    monkeypatch.setattr(rig.engine.core.reader, "read", read)
+    monkeypatch.setattr(rig.engine.core.contexts.client.reader, "read", read)
     monkeypatch.setattr(rig.wire.worker._chain, "sample", lie_to_one)
     while rig.link.up:
         rig.turns(1)

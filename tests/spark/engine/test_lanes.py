@@ -12,7 +12,7 @@ import pytest
 from dspark.sampling.dyadic import greedy_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import Lane, MessageType
-from dspark_spark.engine import reply_reader
+from dspark_spark.drafting import reply_reader
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.lanes import LANES, choose_lane

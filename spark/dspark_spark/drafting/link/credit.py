@@ -9,11 +9,15 @@ from __future__ import annotations
 from array import array
 
 from dspark_proto import (
+    Cause,
     LocalProtocolError,
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS, SILENT_HEARTBEATS
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.drafting.link.channel import Channel
+
+PIECE_ROWS = 256
+"""Rows that are offered at a time: those that lie in scattered blocks are copied, also where credit then ends."""
 
 
 class ContextCredit:
@@ -49,11 +53,15 @@ class ContextCredit:
         """Send all but the last `keep` rows as CONTEXT; True when at most `keep` rows are left for the STEP."""
         wire = lease.open_slot()
         end = self._channel.connection.context_end(wire)
+        if lease.restart or end < lease.start:
+            if not self.restart(lease, Cause.REBALANCED):
+                return False
+            end = lease.start
         while lease.known - end > keep:
-            ids = array("i", lease.tokens[end : lease.known])
+            ids = array("i", lease.tokens[end : min(lease.known, end + PIECE_ROWS)])
             try:
                 sent = self._channel.connection.context(
-                    wire, end, len(ids), lease.raw_taps(end), memoryview(ids).cast("B")
+                    wire, end, len(ids), lease.raw_taps(end, end + len(ids)), memoryview(ids).cast("B")
                 )
             except LocalProtocolError as error:
                 return self._channel.refused(error)
@@ -66,6 +74,11 @@ class ContextCredit:
             if lease.known - end <= keep:
                 self._starved_ns = None
         return True
+
+    def restart(self, lease: DraftLease, cause: Cause) -> bool:
+        """RESET the slot: its context is empty, and begins at the first tap that the lease still has."""
+        lease.restart = lease.replied = False
+        return self._channel.tell(self._channel.connection.reset, lease.wire, cause, lease.start, lease.start_digest)
 
     def _starve(self) -> bool:
         """Note that there is no credit, and whether that has lasted too long. Always False."""

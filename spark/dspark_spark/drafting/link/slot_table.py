@@ -108,7 +108,7 @@ class SlotTable:
         if not self.room or lease.misfit:
             return
         wire = next(slot for slot in range(self.capacity) if slot not in self.by_wire)
-        lease.replied = False
+        lease.replied = lease.restart = False
         try:
             frame = self._channel.connection.open(
                 wire,
@@ -117,6 +117,8 @@ class SlotTable:
                 support=SupportPolicy(lease.support),
                 lane=lease.lane,
                 draft_temperature_micro=round(lease.temperature * MICRO),
+                context_start=lease.start,
+                start_digest=lease.start_digest,
             )
         except LocalProtocolError as error:
             # The worker negotiated less than this lease needs (support, lane): the request stays target-only.
@@ -136,7 +138,7 @@ class SlotTable:
     def _renew(self, lease: DraftLease) -> None:
         """RESET the slot. After a second loss OPEN it anew: a worker that missed the first OPEN ignores RESET."""
         if lease.losses < 2:
-            if self._channel.tell(self._channel.connection.reset, lease.wire, Cause.ROUND_TIMED_OUT):
+            if self._credit.restart(lease, Cause.ROUND_TIMED_OUT):
                 self._credit.feed(lease)
             return
         self.close(lease, Cause.ROUND_TIMED_OUT)

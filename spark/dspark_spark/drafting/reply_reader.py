@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import secrets
+from dataclasses import dataclass, field
 
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.dyadic import RowError
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftSource
 from dspark_spark.drafting.proposals import Proposal, audit_proposal, read_proposal
-from dspark_spark.engine.tally import Tally
+
+
+@dataclass(slots=True)
+class Answers:
+    """The sound proposals of a round, by slot, and how many drafts passed and failed the audit."""
+
+    proposals: dict[int, Proposal] = field(default_factory=dict)
+    audits_passed: int = 0
+    audits_failed: int = 0
 
 
 class ReplyReader:
@@ -19,11 +28,9 @@ class ReplyReader:
         self._link, self._vocab, self._audits_all = link, vocab, audit_rate == 1
         self._audits = AuditPlan(audit_rate, secrets.randbits(64))
 
-    def read(
-        self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady], tally: Tally
-    ) -> dict[int, Proposal]:
-        """The sound proposals, by slot. Takes every reply out of `ready` and releases its staging."""
-        proposals = {}
+    def read(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> Answers:
+        """Takes every reply out of `ready` and releases its staging."""
+        answers = Answers()
         for slot, request in asked.items():
             reply = ready.pop(slot, None)
             if reply is None:
@@ -33,20 +40,20 @@ class ReplyReader:
             except RowError as error:
                 self._link.invalid(request.lease, str(error))
             else:
-                if self._passes_audit(request, proposal, tally):
-                    proposals[slot] = proposal
+                if self._passes_audit(request, proposal, answers):
+                    answers.proposals[slot] = proposal
             finally:
                 reply.lease.release()
-        if self._audits_all:
-            return proposals
-        # A worker that was found out may also have lied in draws that were not audited.
-        return {slot: proposal for slot, proposal in proposals.items() if not self._link.distrusts(asked[slot].lease)}
+        if not self._audits_all:  # a worker that was found out may also have lied in draws that were not audited
+            for slot in [slot for slot in answers.proposals if self._link.distrusts(asked[slot].lease)]:
+                del answers.proposals[slot]
+        return answers
 
-    def _passes_audit(self, request: DraftRequest, proposal: Proposal, tally: Tally) -> bool:
+    def _passes_audit(self, request: DraftRequest, proposal: Proposal, answers: Answers) -> bool:
         """Whether the audited tokens are the draws of their rows."""
         report = audit_proposal(proposal, request.anchor_position, self._link.proposal_keys(request), self._audits)
-        tally.audits_passed += report.passed
+        answers.audits_passed += report.passed
         if report.failure is not None:
-            tally.audits_failed += 1
+            answers.audits_failed += 1
             self._link.invalid(request.lease, str(report.failure), "audit_failed")
         return report.failure is None

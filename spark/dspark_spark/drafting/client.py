@@ -1,0 +1,116 @@
+"""What an engine calls to get drafts from workers: `begin`, `context`, `ask`, `collect`, `end`.
+
+No call raises for a worker's fault: the request then has no proposal in that round. Only `collect` waits. The client is
+not thread-safe, and its owner calls `link.pump()` in every step and while it is idle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from dspark.models.segments import Taps
+from dspark.speculative import ResolvedDrafter
+from dspark_proto import Lane
+from dspark_spark.drafting.kept_contexts import KeptContexts
+from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, DraftSource
+from dspark_spark.drafting.reply_reader import Answers, ReplyReader
+from dspark_spark.drafting.tap_store import TapStore
+
+
+class Ask(NamedTuple):
+    """Up to `depth` drafts behind the lease's last token.
+
+    accepted: how many drafts of its last proposal were committed, None if it had none. round: keys the worker's draws,
+    so it must grow from one ask to the next; by default it is the anchor's position.
+    """
+
+    lease: DraftLease
+    depth: int
+    accepted: int | None = None
+    round: int | None = None
+
+
+@dataclass(slots=True)
+class Pending:
+    """A round under way. By slot: what was `asked`, and for the other requests the `reasons` why nothing was."""
+
+    asked: dict[int, DraftRequest]
+    reasons: dict[int, str]
+    replies: DraftRound | None
+
+
+class DraftClient:
+    """window: the most positions that a worker takes for a request. audit_rate: share of draws that are repeated."""
+
+    def __init__(
+        self,
+        drafter: ResolvedDrafter,
+        link: DraftSource,
+        store: TapStore,
+        *,
+        window: int | None = None,
+        audit_rate: float = 1.0,
+    ) -> None:
+        self.drafter, self.link = drafter, link
+        self.contexts = KeptContexts(store, window)
+        self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate)
+        self.last_session = 0
+
+    def begin(
+        self,
+        slot: int,
+        tokens: Sequence[int],
+        *,
+        lane: Lane = Lane.GREEDY,
+        temperature: float = 0.0,
+        seed: int = 0,
+        computed: int = 0,
+        salt: Hashable = None,
+    ) -> DraftLease:
+        """Start drafting for a request, or resume it after `end`.
+
+        slot: any number that no other running request has. tokens: the prompt, in a list to which the engine appends
+        what it commits. temperature, seed (signed 64-bit): of the worker's draws. computed: positions that the engine
+        has from its prefix cache. salt: whatever else than tokens the taps depend on, such as an adapter.
+        """
+        self.last_session += 1
+        # Ids are all that the match and greedy lanes use: their rows have one entry.
+        support = self.drafter.support(temperature) if lane is Lane.RATIO else 1
+        no_taps = self.contexts.store.rows[:0]
+        lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, no_taps, tokens)
+        self.contexts.begin(lease, computed, salt)
+        self.link.lease(lease)
+        return lease
+
+    def context(self, lease: DraftLease, taps: Taps, *, send: bool = False) -> None:
+        """Copy the taps of the next committed positions. They travel with the next ask, or with `send` at once, so that
+        the worker takes in one chunk of a prompt while the engine computes the next.
+        """
+        if self.contexts.extend(lease, taps) and send:
+            self.link.feed(lease)
+
+    def ask(self, asks: Iterable[Ask]) -> Pending:
+        """Send one round. Each lease must have the taps of all its tokens but the last."""
+        asked: dict[int, DraftRequest] = {}
+        reasons: dict[int, str] = {}
+        leases: list[DraftLease] = []
+        for lease, depth, accepted, round_ in asks:
+            if refusal := self.link.refusal(lease, leases):
+                reasons[lease.slot] = refusal
+                continue
+            leases.append(lease)
+            anchor, position = lease.tokens[-1], len(lease.tokens) - 1
+            number, depth = position if round_ is None else round_, min(depth, self.link.depth_limit(lease))
+            asked[lease.slot] = DraftRequest(lease, number, anchor, position, depth, accepted, anchor)
+        return Pending(asked, reasons, self.link.step(list(asked.values())) if asked else None)
+
+    def collect(self, pending: Pending) -> Answers:
+        """Wait for the replies, at most until the round's deadline, then validate and audit them."""
+        return self.reader.read(pending.asked, self.link.collect(pending.replies) if pending.replies else {})
+
+    def end(self, lease: DraftLease) -> None:
+        """The request has ended or is preempted. Its taps stay cached as far as there is room."""
+        self.link.release(lease)
+        self.contexts.end(lease)

@@ -1,0 +1,145 @@
+"""Which taps each running request keeps in the store, and so where its context begins.
+
+A context begins at position 0 unless the taps of a cached prefix are gone, the request has outgrown the window, or the
+store is full. A late start can lower acceptance; it never changes the output.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
+
+from dspark.models.segments import Taps
+from dspark_proto import EMPTY_DIGEST, prefix_digest
+from dspark_spark.drafting.leases import DraftLease
+from dspark_spark.drafting.tap_store import BLOCK, PagedTaps, TapStore
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Kept:
+    """floor: where the window begins. cut: the request has lost taps to a full store."""
+
+    lease: DraftLease
+    taps: PagedTaps
+    salt: Hashable
+    floor: int = 0
+    cut: bool = False
+
+
+class KeptContexts:
+    """The store needs at least two blocks for each running request.
+
+    window: the most positions that a worker takes for a request, None for no limit.
+    positions: totals of cached positions whose taps were "restored" or "missed", and of those "dropped" for room.
+    """
+
+    def __init__(self, store: TapStore, window: int | None = None) -> None:
+        self.store, self._window = store, window
+        self.positions: Counter[str] = Counter()
+        self._kept: dict[int, _Kept] = {}
+
+    def cached(self, tokens: Sequence[int], salt: Hashable = None) -> int:
+        """How many of the first tokens have their taps in the store: a multiple of `BLOCK`."""
+        ends = _block_digests(tokens)[1:]
+        return BLOCK * next((i for i, end in enumerate(ends) if self.store.find((salt, end)) is None), len(ends))
+
+    def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
+        """Start the context of a request whose first `computed` positions will bring no taps."""
+        kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), salt)
+        lease.taps = kept.taps
+        self._move_window(kept)
+        if computed:
+            self._restore(kept, computed)
+            self.positions["restored"] += computed - lease.start
+            self.positions["missed"] += max(0, lease.start - kept.floor)
+
+    def extend(self, lease: DraftLease, taps: Taps) -> bool:
+        """Keep the taps of the next positions. False while they lie before the window, where no worker needs them."""
+        kept = self._kept[lease.slot]
+        self._move_window(kept)
+        done, blocks = 0, kept.taps.blocks
+        while done < len(taps):
+            known, offset = lease.known, lease.known % BLOCK
+            if not offset or not blocks:
+                blocks.append(self._new_block())
+            count, row = min(BLOCK - offset, len(taps) - done), blocks[-1] * BLOCK + offset
+            self.store.rows[row : row + count] = taps[done : done + count]
+            lease.digest = prefix_digest(lease.tokens[known : known + count], lease.digest)
+            lease.known += count
+            done += count
+            if offset + count == BLOCK and lease.known - BLOCK >= lease.start:
+                self.store.name(blocks[-1], (kept.salt, lease.digest))
+            if lease.start < kept.floor:
+                self._drop_before(kept, min(kept.floor, lease.known) // BLOCK)
+        return lease.known > kept.floor
+
+    def end(self, lease: DraftLease) -> None:
+        taps = self._kept.pop(lease.slot).taps
+        taps.drop(len(taps.blocks))
+
+    def _restore(self, kept: _Kept, computed: int) -> None:
+        """Take cached blocks from `computed` backwards, up to the first that is missing."""
+        lease, store = kept.lease, self.store
+        last, rest = divmod(computed, BLOCK)
+        digests = _block_digests(lease.tokens[: computed + BLOCK - 1])
+        partial = store.find((kept.salt, digests[last + 1])) if last + 1 < len(digests) else None
+        if rest and partial is None:
+            kept.taps.first_block = last
+            lease.start = lease.known = computed
+            lease.start_digest = lease.digest = prefix_digest(lease.tokens[last * BLOCK : computed], digests[last])
+            return
+        first = last
+        while first * BLOCK > kept.floor and (block := store.find((kept.salt, digests[first]))) is not None:
+            store.hold(block)
+            kept.taps.blocks.append(block)
+            first -= 1
+        kept.taps.blocks.reverse()
+        kept.taps.first_block = first
+        lease.start, lease.start_digest = first * BLOCK, digests[first]
+        lease.known, lease.digest = last * BLOCK, digests[last]
+        if partial is not None:  # the request goes on writing in this block, so it needs its own
+            self.extend(lease, store.rows[partial * BLOCK :][:rest])
+
+    def _move_window(self, kept: _Kept) -> None:
+        """By half its length at a time, since the worker then takes the rest in again."""
+        length = len(kept.lease.tokens)
+        if self._window is not None and length - kept.floor > self._window:
+            kept.floor = (length - self._window // 2) // BLOCK * BLOCK
+            kept.lease.restart = True
+
+    def _new_block(self) -> int:
+        """In a full store the longest context loses its oldest block, which its worker has usually got already."""
+        while (block := self.store.take()) is None:
+            longest = max(self._kept.values(), key=lambda kept: len(kept.taps.blocks))
+            if len(longest.taps.blocks) < 2:
+                raise ValueError(f"the tap store needs {2 * BLOCK} positions for each running request")
+            if not longest.cut:
+                longest.cut = True
+                logger.warning(
+                    "the taps of a request of %d tokens do not fit into the tap memory (%.3g GiB, %d tokens for all "
+                    "requests): its oldest are dropped, and fewer drafts may be accepted; give it more memory",
+                    len(longest.lease.tokens), self.store.rows.nbytes / 2**30, len(self.store.rows),
+                )
+            self._drop_before(longest, longest.taps.first_block + 1)
+            self.positions["dropped"] += BLOCK
+        return block
+
+    def _drop_before(self, kept: _Kept, block: int) -> None:
+        lease, start = kept.lease, block * BLOCK
+        if start > lease.start:
+            kept.taps.drop(block - kept.taps.first_block)
+            lease.start_digest = prefix_digest(lease.tokens[lease.start : start], lease.start_digest)
+            lease.restart |= lease.start < kept.floor
+            lease.start = start
+
+
+def _block_digests(tokens: Sequence[int]) -> list[bytes]:
+    """The digests of the first 0, `BLOCK`, 2 `BLOCK`, ... tokens."""
+    digests = [EMPTY_DIGEST]
+    for end in range(BLOCK, len(tokens) + 1, BLOCK):
+        digests.append(prefix_digest(tokens[end - BLOCK : end], digests[-1]))
+    return digests

@@ -1,0 +1,117 @@
+"""The drafting client without an engine: what it keeps of contexts, and what a real worker makes of them."""
+
+import random
+
+import numpy as np
+import pytest
+
+from dspark_proto import Lane, prefix_digest
+from dspark_spark.drafting.client import Ask, DraftClient
+from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.tap_store import BLOCK, TapStore
+from tests.rig import Wire, check_link_idle
+
+pytestmark = pytest.mark.usefixtures("retry_at_once")
+
+TEXT = random.Random(0).choices(range(200), k=400)
+TAPS = (np.random.default_rng(0).standard_normal((400, 128), np.float32).view(np.uint32) >> 16).astype(np.uint16)
+
+
+def connect(parts, positions=1024, window=None):
+    wire = Wire(parts.worker(length=window or 256, step_deadline_ms=600_000))
+    link = DraftLink("memory", parts.parameters(step_deadline_ms=60_000), 60_000, client=wire)
+    link.pump()
+    link.pump()
+    return DraftClient(parts.drafter, link, TapStore(positions, 128, positions), window=window), wire
+
+
+def prefill(client, length, slot=0, first=0, computed=0, chunk=20, **options):
+    """A request whose prompt is TEXT[first:length], with the token behind it sampled."""
+    lease = client.begin(slot, TEXT[first:length], lane=Lane.RATIO, temperature=1.0, computed=computed, **options)
+    for start in range(first + computed, length, chunk):
+        client.context(lease, TAPS[start : min(length, start + chunk)], send=True)
+    lease.tokens.append(TEXT[length])
+    return lease
+
+
+def opinion(client, lease):
+    """The confidence of the first draft depends on the whole context, and on no random number."""
+    return client.collect(client.ask([Ask(lease, 4)])).proposals[lease.slot].confidences[0]
+
+
+def fresh_opinion(parts, length, first=0):
+    client, _ = connect(parts)
+    return pytest.approx(opinion(client, prefill(client, length, first=first)), abs=5e-5)
+
+
+@pytest.mark.parametrize("computed", [64, 70])
+def test_a_cached_prefix_drafts_like_a_fresh_one(parts, computed):
+    client, _ = connect(parts)
+    client.end(prefill(client, 85))
+    assert client.contexts.cached(TEXT) == 80
+    assert opinion(client, prefill(client, 90, computed=computed)) == fresh_opinion(parts, 90)
+    assert +client.contexts.positions == {"restored": computed}
+
+
+@pytest.mark.parametrize("computed", [64, 70])
+def test_without_the_taps_of_a_prefix_the_context_begins_behind_it(parts, computed):
+    client, _ = connect(parts)
+    client.end(prefill(client, 85, salt="another adapter"))
+    late = opinion(client, prefill(client, 90, computed=computed))
+    assert late == fresh_opinion(parts, 90, first=computed)
+    assert late != fresh_opinion(parts, 90)
+    assert +client.contexts.positions == {"missed": computed}
+
+
+def test_running_requests_share_the_memory_of_their_prefix(parts):
+    client, _ = connect(parts)
+    prefill(client, 64)
+    prefill(client, 70, slot=1, computed=64)
+    assert client.contexts.store.held_bytes == TAPS[:80].nbytes
+
+
+@pytest.mark.parametrize(("chunk", "first"), [(20, 0), (200, 144)])
+def test_a_prompt_larger_than_the_store_drafts_from_what_reached_the_worker(parts, caplog, chunk, first):
+    client, _ = connect(parts, positions=64)
+    assert opinion(client, prefill(client, 200, chunk=chunk)) == fresh_opinion(parts, 200, first)
+    assert caplog.text.count("a request of 200 tokens do not fit into the tap memory") == 1
+
+
+def test_a_request_drafts_in_every_round_far_beyond_the_workers_context(parts):
+    client, wire = connect(parts, window=64)
+    lease = prefill(client, 200)
+    assert wire.worker.counters.context_rows == 200 - 160
+    for position in range(200, 290, 3):
+        opinion(client, lease)
+        lease.tokens.extend(TEXT[position + 1 : position + 4])
+        client.context(lease, TAPS[position : position + 3])
+    assert opinion(client, lease) == fresh_opinion(parts, 290, lease.start)
+    client.end(lease)
+    check_link_idle(client.link)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_every_request_keeps_its_own_taps_whatever_is_shared_and_evicted(parts, seed):
+    def taps_of(tokens):
+        return np.cumsum(tokens).astype(np.uint16)[:, None].repeat(128, 1)
+
+    rng, leases = random.Random(seed), {}
+    client, _ = connect(parts, positions=(8 + 6 * seed) * BLOCK, window=96 if seed % 2 else None)
+    client.link.up = False
+    for _ in range(600):
+        slot = rng.randrange(4)
+        if (lease := leases.get(slot)) is None:
+            tokens = TEXT[: rng.randrange(100)] + [rng.randrange(2)] * rng.randrange(1, 60)
+            leases[slot] = client.begin(slot, tokens, computed=rng.randrange(len(tokens)) // 8 * 8 * rng.randrange(2))
+        elif lease.known == len(lease.tokens):
+            client.end(leases.pop(slot))
+        else:
+            client.context(lease, taps_of(lease.tokens)[lease.known :][: rng.randrange(1, 70)])
+        for lease in leases.values():
+            assert bytes(lease.raw_taps(lease.start)) == taps_of(lease.tokens)[lease.start : lease.known].tobytes()
+            assert lease.start_digest == prefix_digest(lease.tokens[: lease.start])
+            assert lease.digest == prefix_digest(lease.tokens[: lease.known])
+    for lease in leases.values():
+        client.end(lease)
+    assert client.contexts.store.held_bytes == 0
+    assert client.contexts.positions["restored"] > 0
