@@ -10,12 +10,9 @@ import hashlib
 import struct
 from pathlib import Path
 
-import numpy as np
-
-from dspark.models import safetensors_file
-from dspark.models.config import ModelConfigError
 from dspark.models.drafter_config import DrafterConfig
 from dspark.models.source import TargetSource, file_digest
+from dspark.models.stored_drafter import StoredDrafter
 from dspark.models.tokenizer import ChatTokenizer
 from dspark_proto import Compatibility, Dtype
 
@@ -29,12 +26,9 @@ def tokenizer_hash(tokenizer: ChatTokenizer) -> bytes:
     return digest.digest()
 
 
-def token_map_hash(directory: Path, config: DrafterConfig) -> bytes:
+def token_map_hash(directory: Path) -> bytes:
     """SHA-256 over the target id of every draft id, as little-endian int32."""
-    ids = np.arange(config.draft_vocab_size)
-    offsets = safetensors_file.integers(directory / "model.safetensors", "d2t")
-    if offsets is not None:
-        ids = ids + offsets
+    ids = StoredDrafter(directory).draft_ids
     return hashlib.sha256(ids.astype("<i4").tobytes()).digest()
 
 
@@ -42,16 +36,13 @@ def compatibility(
     source: TargetSource, tokenizer: ChatTokenizer, directory: Path, config: DrafterConfig
 ) -> Compatibility:
     """Everything that must be equal on both sides of the wire. Raises ModelConfigError for an unreadable checkpoint."""
-    weights = directory / "model.safetensors"
-    if not weights.is_file():
-        raise ModelConfigError(f"{directory} has no model.safetensors")
     return Compatibility(
         vocab_size=config.vocab_size,
-        token_map_hash=token_map_hash(directory, config),
-        draft_identity=file_digest([weights], source.digest_whole_files),
+        token_map_hash=token_map_hash(directory),
+        draft_identity=file_digest(StoredDrafter(directory).files, source.digest_whole_files),
         target_identity=source.identity(),
         tokenizer_hash=tokenizer_hash(tokenizer),
         tap_layers=config.target_layer_ids,
         tap_dtype=Dtype.BF16,
-        tap_width=config.hidden_size,
+        tap_width=config.tap_size,
     )

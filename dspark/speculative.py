@@ -2,7 +2,7 @@
 
     {"method": "dspark", "num_speculative_tokens": 5}
 
-Fields: `method` ("dspark"), `model` (a drafter directory; default: the one that ships for the target),
+Fields: `method` ("dspark"), `model` (a directory or ORG/NAME; default: the one that ships for the target),
 `num_speculative_tokens` (default: the drafter's block size; 0 serves the target alone and then nothing else of the
 drafter is read, loaded or validated), `rejection_sample_method` ("block", the default, judges a proposal as a whole and
 accepts more; "standard" judges token by token; both are exact), and two of our own: `draft_temperature` (null follows
@@ -20,7 +20,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from dspark.models import drafter_config
+from dspark.models import drafter_config, hub
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.drafter_config import DrafterConfig
 from dspark.models.source import open_target
@@ -129,7 +129,7 @@ def resolve(speculative: SpeculativeConfig, target_name: str, target: DecoderCon
     if not speculative.enabled:
         return None
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
-    directory = Path(speculative.model).expanduser() if speculative.model else shipped_drafter(target_name, option)
+    directory = hub.locate_drafter(speculative.model) if speculative.model else shipped_drafter(target_name, option)
     config = drafter_config.read(directory)
     config.check_target(target)
     depth = speculative.num_speculative_tokens or config.block_size

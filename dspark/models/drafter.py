@@ -5,6 +5,8 @@
     layer    q from the block; k, v from [H ; block]                  H gets no input norm; the block is bidirectional
     heads    U = lm_head(norm(h)); row j drafts the token after it    the anchor row already drafts the first token
     Markov   logits_j = U_j + W2 W1[prev]                             prev in target ids, starting with the anchor
+      gated  W1[prev] times sigmoid(G [h_j ; W1[prev]])
+      rnn    tanh(o) for W1[prev]; g, c, o = J [s ; W1[prev] ; h_j]   s starts at 0, and g blends it with tanh(c)
     conf.    c_j = sigmoid(w . [h_j ; W1[prev]])                      sees x_<j only
 
 Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. The same code trains (weights are
@@ -14,23 +16,22 @@ factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
 import numpy as np
 import torch
-from safetensors.torch import load_file
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models import drafter_config
-from dspark.models.config import ModelConfigError
 from dspark.models.drafter_config import DrafterConfig
 from dspark.models.drafter_contexts import TorchContexts
 from dspark.models.linear import Linear
 from dspark.models.rope import RopeTable, rotate
-from dspark.models.shapes import EMBED, check_drafter, draft_ids
+from dspark.models.shapes import EMBED, MARKOV_MIXERS, check_drafter
+from dspark.models.stored_drafter import StoredDrafter
+from dspark.models.torch_loading import as_tensor
 
 _Product = Callable[[Tensor], Tensor]
 
@@ -88,9 +89,11 @@ class DrafterNetwork:
         self._markov_w2 = linear(weights["markov_head.markov_w2.weight"])
         self._confidence_weight = weights.get("confidence_head.proj.weight")
         self._confidence_bias = weights.get("confidence_head.proj.bias")
-        length = min(config.max_context, max_positions or config.max_context) + config.block_size
+        mixer = MARKOV_MIXERS.get(config.markov_head)
+        self._mixer = [weights[f"{mixer}.{part}"] for part in ("weight", "bias") if mixer]
+        length = (max_positions or config.max_context) + config.block_rows
         self._rope = RopeTable(
-            config.head_dim, config.rope_theta, length, self.embed.device, self.embed.dtype
+            config.head_dim, config.rope_theta, length, self.embed.device, self.embed.dtype, config.rope_scaling
         )
 
     def context_rows(self, taps: Tensor) -> Tensor:
@@ -136,6 +139,22 @@ class DrafterNetwork:
         return logits
 
     @torch.inference_mode()
+    def steered_logits(self, base: Tensor, hidden: Tensor, previous: Sequence[int]) -> np.ndarray:
+        """`step_logits` of a gated or rnn head, from the block's hidden rows and previous tokens up to this draft."""
+        rows = self.markov_w1[torch.tensor(previous, device=base.device)]
+        if self.config.markov_head == "gated":
+            steered = rows[-1] * F.linear(torch.cat([hidden[-1], rows[-1]]), *self._mixer).sigmoid()
+        else:
+            # From the anchor each time, so that no state is kept: these products are tiny beside the one with W2.
+            state = torch.zeros_like(rows[0])
+            for row, h in zip(rows, hidden, strict=True):
+                gate, candidate, output = F.linear(torch.cat([state, row, h]), *self._mixer).chunk(3)
+                state = torch.lerp(candidate.tanh(), state, gate.sigmoid())
+            steered = output.tanh()
+        logits: np.ndarray = (base + self._markov_w2(steered[None])[0]).float().cpu().numpy()
+        return logits
+
+    @torch.inference_mode()
     def confidence_logit(self, hidden: Tensor, previous: int) -> float | None:
         """`confidence_logits` of one row."""
         logit = self.confidence_logits(hidden[None], torch.tensor([previous], device=hidden.device))
@@ -160,21 +179,13 @@ class DrafterNetwork:
 
 
 class DrafterCheckpoint:
-    """A drafter directory in the native layout: config, tensors, and the draft-to-target vocabulary map.
-
-    `draft_ids`: int64 [draft vocab], strictly increasing target ids (on disk: `d2t`, the offset to add to a draft id).
-    """
+    """A `StoredDrafter` as tensors of torch."""
 
     def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.config = drafter_config.read(directory)
-        file = directory / "model.safetensors"
-        if not file.is_file():
-            raise ModelConfigError(f"{directory} has no model.safetensors")
-        self.tensors = load_file(str(file))
-        offsets = self.tensors.pop("d2t", None)
-        self.tensors.pop("t2d", None)
-        self.draft_ids = torch.from_numpy(draft_ids(self.config, None if offsets is None else offsets.numpy()))
+        stored = StoredDrafter(directory)
+        self.directory, self.config = directory, stored.config
+        self.tensors = {name: as_tensor(tensor) for name, tensor in stored.tensors().items()}
+        self.draft_ids = torch.from_numpy(stored.draft_ids)
 
     def network(
         self, embedding: Tensor, *, device: str = "cpu", dtype: torch.dtype = torch.float32,

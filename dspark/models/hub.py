@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any, NamedTuple
 
+from dspark.models import drafter_config
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.families import from_hf
 from dspark.models.weight_files import INDEX, SINGLE, listed_weights
@@ -23,20 +25,38 @@ _DESCRIPTIONS = [
 ]
 
 
-def locate(where: str) -> Path:
-    """The file or directory that a target's name stands for; what exists on disk wins. Raises ModelConfigError."""
+class _Role(NamedTuple):
+    """option: how errors call it. needed: files beside the weights. check: raises for a config.json of no use."""
+
+    option: str
+    needed: tuple[str, ...]
+    check: Callable[[dict[str, Any]], object]
+
+
+_TARGET = _Role("--target", ("config.json", "tokenizer.json"), from_hf)
+_DRAFTER = _Role("the drafter", ("config.json",), drafter_config.from_json)
+
+
+def locate_drafter(where: str | Path) -> Path:
+    """The directory of a drafter. `run/checkpoint` of a training that has not ended is no name on the hub."""
+    path = Path(where).expanduser()
+    return path if path.parent.is_dir() else locate(str(where), _DRAFTER)
+
+
+def locate(where: str, role: _Role = _TARGET) -> Path:
+    """The file or directory that a model's name stands for; what exists on disk wins. Raises ModelConfigError."""
     path = Path(where).expanduser()
     if path.exists() or not _NAME.fullmatch(where):
         return path
     repository, _, tag = where.partition(":")
-    found = _cached(repository, tag)
+    found = _cached(repository, tag, role)
     if found is not None:
         return found
-    with _explained(repository, tag):
-        return _download(repository, tag)
+    with _explained(repository, tag, role):
+        return _download(repository, tag, role)
 
 
-def _cached(repository: str, tag: str) -> Path | None:
+def _cached(repository: str, tag: str, role: _Role) -> Path | None:
     import huggingface_hub
 
     try:
@@ -47,11 +67,11 @@ def _cached(repository: str, tag: str) -> Path | None:
         files = _tagged([str(file.relative_to(folder)) for file in folder.rglob("*.gguf")], tag)
         return folder / files[0] if len(files) == 1 else None
     # Weights are fetched last, so a download that was interrupted lacks some of them.
-    needed = ["config.json", "tokenizer.json", *listed_weights(folder)]
+    needed = [*role.needed, *listed_weights(folder)]
     return folder if all((folder / name).is_file() for name in needed) else None
 
 
-def _download(repository: str, tag: str) -> Path:
+def _download(repository: str, tag: str, role: _Role) -> Path:
     import huggingface_hub
 
     def fetch(names: Sequence[str]) -> Path:
@@ -65,10 +85,10 @@ def _download(repository: str, tag: str) -> Path:
     listing = huggingface_hub.model_info(repository, files_metadata=True, timeout=30).siblings or []
     sizes = {file.rfilename: file.size or 0 for file in listing}
     if tag or not ("config.json" in sizes and {SINGLE, INDEX} & set(sizes)):
-        name = _one_gguf(repository, list(sizes), tag)
+        name = _one_gguf(repository, list(sizes), tag, role)
         return fetch_weights([name]) / name
     folder = fetch(_DESCRIPTIONS)
-    from_hf(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
+    role.check(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
     return fetch_weights(listed_weights(folder))
 
 
@@ -78,26 +98,26 @@ def _tagged(names: Sequence[str], tag: str) -> list[str]:
     return [name for name in names if ending.search(name) and "mmproj" not in name]
 
 
-def _one_gguf(repository: str, names: Sequence[str], tag: str) -> str:
+def _one_gguf(repository: str, names: Sequence[str], tag: str, role: _Role) -> str:
     matching = _tagged(names, tag)
     if len(matching) == 1:
         return matching[0]
     offered = matching or [name for name in names if name.endswith(".gguf")]
     if not offered:
         lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
-        raise ModelConfigError(f"--target {repository}: the repository has {lacking}")
+        raise ModelConfigError(f"{role.option} {repository}: the repository has {lacking}")
     raise ModelConfigError(
-        f"--target {repository}: name one file or its ending, as in {repository}:{Path(offered[0]).stem}; "
+        f"{role.option} {repository}: name one file or its ending, as in {repository}:{Path(offered[0]).stem}; "
         f"it has {', '.join(offered)}"
     )
 
 
 @contextmanager
-def _explained(repository: str, tag: str) -> Iterator[None]:
+def _explained(repository: str, tag: str, role: _Role) -> Iterator[None]:
     """The client's errors as one line with the next command."""
     from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
 
-    start = f"--target {repository}: it is not on this disk, and"
+    start = f"{role.option} {repository}: it is not on this disk, and"
     try:
         yield
     except ModelConfigError:
@@ -113,5 +133,5 @@ def _explained(repository: str, tag: str) -> Iterator[None]:
         only, result = (f" --include '*{tag}*'", "DIR/FILE.gguf") if tag else ("", "DIR")
         raise ModelConfigError(
             f"{start} the download failed ({reason}): where the hub can be reached, run "
-            f"`hf download {repository}{only} --local-dir DIR`, then give --target {result}"
+            f"`hf download {repository}{only} --local-dir DIR`, then give {role.option} {result}"
         ) from None

@@ -27,9 +27,16 @@ _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
 _NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
 
 
-def is_supported(config: DrafterConfig) -> bool:
-    """Whether the native passes have code for these sizes, and this machine has the library."""
-    return packed_network.is_supported(config) and not (config.markov_rank % BLOCK or config.tap_width % BLOCK)
+def is_supported(config: DrafterConfig, max_positions: int | None = None) -> bool:
+    """Whether the native passes have code for this drafter, and this machine has the library."""
+    positions = max_positions or config.max_context
+    return (
+        packed_network.is_supported(config)
+        and not (config.markov_rank % BLOCK or config.tap_width % BLOCK)
+        and config.markov_head == "vanilla"
+        and len(config.causal) in (0, config.layers)
+        and all(window >= positions for window in config.windows if window)
+    )
 
 
 class PackedDrafter:
@@ -53,9 +60,10 @@ class PackedDrafter:
             config,
             packed,
             Names("layers.", EMBED, "norm.weight", "lm_head.weight"),
-            positions=min(config.max_context, max_positions or config.max_context) + config.block_size,
+            positions=(max_positions or config.max_context) + config.block_rows,
             vocabulary=config.draft_vocab_size,
-            whole_block=True,
+            rope_scaling=config.rope_scaling,
+            whole_block=not config.causal,
             narrow=_NARROW,
             instructions=instructions,
         )
@@ -67,7 +75,7 @@ class PackedDrafter:
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
         """Room for the keys and values of `slots` requests with contexts of `length` tokens."""
-        return PackedContexts(self, PackedCache(self.config, slots, length + self.config.block_size))
+        return PackedContexts(self, PackedCache(self.config, slots, length + self.config.block_rows))
 
     def extend(self, cache: PackedCache, slot: int, first: int, taps: np.ndarray) -> None:
         """Context rows at positions first, first + 1, ...: taps [rows, taps * d] in bf16, as uint16."""
@@ -80,9 +88,9 @@ class PackedDrafter:
 
         A place is a slot, where its context ends, and the anchor, which stands there.
         """
-        size, mask = self.config.block_size, self.config.mask_token_id
+        size, first, mask = self.config.block_rows, self.config.first_row, self.config.mask_token_id
         segments = [Segment(slot, end, [anchor] + [mask] * (size - 1)) for slot, end, anchor in places]
-        wanted = [index * size + row for index, depth in enumerate(depths) for row in range(depth)]
+        wanted = [index * size + first + row for index, depth in enumerate(depths) for row in range(depth)]
         found = self._network.run(cache, segments, logit_rows=wanted)
         parts = [slice(end - depth, end) for end, depth in zip(accumulate(depths), depths, strict=True)]
         return [(found.logits[part], found.hidden[part]) for part in parts]

@@ -19,6 +19,7 @@ import numpy as np
 
 from dspark.models import step_library
 from dspark.models.config import ModelConfigError
+from dspark.models.quantize import rows_in
 from dspark.models.step_library import padded
 from dspark.models.stored_tensor import StoredTensor, as_floats
 
@@ -26,7 +27,6 @@ logger = logging.getLogger(__name__)
 
 _HUGE_PAGE = 1 << 21
 _LINE = 64
-_QUANTIZED_AT_ONCE = 1 << 22
 
 
 def anonymous_memory(size: int) -> mmap.mmap:
@@ -96,7 +96,7 @@ class Panels:
         tensor = self._stored[name]
         rows, inputs = tensor.shape
         kind = _packed_kind(tensor)
-        data = tensor.data if kind == tensor.kind else _quantized(tensor, kind)
+        data = tensor.data if kind == tensor.kind else rows_in(tensor, kind)
         if heads and not tensor.paired:
             data = data.reshape(heads, 2, rows // heads // 2, -1).transpose(0, 2, 1, 3).reshape(rows, -1)
         data = np.ascontiguousarray(data)
@@ -131,15 +131,6 @@ def _warn_once(kind: str) -> None:
 
 def _packed_kind(tensor: StoredTensor) -> int:
     return tensor.kind if tensor.packed_kind is None else tensor.packed_kind
-
-
-def _quantized(tensor: StoredTensor, kind: int) -> np.ndarray:
-    """The rows in another format, some at a time: a head in fp32 can be as large as all layers in 4 bits."""
-    rows, inputs = tensor.shape
-    step = max(1, _QUANTIZED_AT_ONCE // inputs)
-    pieces = (replace(tensor, data=tensor.data[first : first + step]) for first in range(0, rows, step))
-    wanted = gguf.GGMLQuantizationType(kind)
-    return np.concatenate([gguf.quantize(as_floats(piece), wanted).view(np.uint8) for piece in pieces])
 
 
 @cache

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import gguf
 import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
@@ -18,6 +19,8 @@ from dspark.models.config import ModelConfigError
 from dspark.models.stored_tensor import StoredTensor
 
 _KINDS = {"F32": Kind.F32, "F16": Kind.F16, "BF16": Kind.BF16}
+_CODED = {kind.name: kind for kind in (Kind.Q8_0, Kind.Q4_0)}
+"""A compact drafter keeps a matrix NAME as the bytes of GGUF's blocks, in a tensor NAME:Q8_0 or NAME:Q4_0."""
 _INTEGERS: dict[str, type[np.integer[Any]]] = {"I64": np.int64, "I32": np.int32}
 _LONGEST_HEADER = 100_000_000
 """The bound of the library."""
@@ -28,6 +31,11 @@ def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str
     data, tensors = _open(file)
     for name, entry in tensors.items():
         if only is not None and name not in only:
+            continue
+        matrix, _, code = name.partition(":")
+        if code in _CODED and entry["dtype"] == "U8":
+            shape = gguf.quant_shape_from_byte_shape(entry["shape"], _CODED[code])
+            yield matrix, StoredTensor(int(_CODED[code]), _bytes(data, entry, file).reshape(shape[0], -1), shape)
             continue
         if entry["dtype"] not in _KINDS:
             raise ModelConfigError(f"{file}: {name} is stored as {entry['dtype']}: convert the weights to bf16")

@@ -74,14 +74,11 @@ def load_drafter(
     checkpoint: StoredDrafter, source: TargetSource, *, device: str, dtype: str, max_positions: int | None = None
 ) -> DrafterNetwork | PackedDrafter:
     """The drafter of a worker, with the target's embedding."""
-    if dtype in (PACKED, PACKED16) and packed_drafter.is_supported(checkpoint.config):
-        return PackedDrafter(checkpoint.config, checkpoint.with_embedding(source), max_positions=max_positions)
-    from dspark.models import torch_loading
-    from dspark.models.drafter import DrafterCheckpoint
+    stored = checkpoint.with_embedding(source)
+    if dtype in (PACKED, PACKED16) and packed_drafter.is_supported(checkpoint.config, max_positions):
+        return PackedDrafter(checkpoint.config, stored, max_positions=max_positions)
+    from dspark.models.drafter import DrafterNetwork
+    from dspark.models.torch_loading import DTYPES, as_tensor
 
-    return DrafterCheckpoint(checkpoint.directory).network(
-        torch_loading.load_embedding(source),
-        device=device,
-        dtype=torch_loading.DTYPES[dtype],
-        max_positions=max_positions,
-    )
+    weights = {name: as_tensor(tensor).to(device=device, dtype=DTYPES[dtype]) for name, tensor in stored.items()}
+    return DrafterNetwork(checkpoint.config, weights, max_positions=max_positions)

@@ -12,6 +12,8 @@ from dspark.models.drafter_config import DrafterConfig
 
 EMBED = "embed_tokens.weight"
 """The target's embedding among the tensors of a drafter."""
+HEAD = "lm_head.weight"
+MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
 
 
 class Shaped(Protocol):
@@ -91,6 +93,9 @@ def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
             f"layers.{i}.mlp.up_proj.weight": (c.intermediate_size, c.hidden_size),
             f"layers.{i}.mlp.down_proj.weight": (c.hidden_size, c.intermediate_size),
         }
+    if mixer := MARKOV_MIXERS.get(c.markov_head):
+        outputs, inputs = (ranks * c.markov_rank for ranks in ((3, 2) if c.markov_head == "rnn" else (1, 1)))
+        shapes |= {f"{mixer}.weight": (outputs, inputs + c.hidden_size), f"{mixer}.bias": (outputs,)}
     if c.confidence_head:
         width = c.hidden_size + (c.markov_rank if c.confidence_with_markov else 0)
         shapes |= {"confidence_head.proj.weight": (1, width), "confidence_head.proj.bias": (1,)}
@@ -107,6 +112,9 @@ def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embed
             raise ModelConfigError(f"the drafter checkpoint lacks the tensor {name}")
         if tuple(weights[name].shape) != shape:
             raise ModelConfigError(f"{name} has shape {tuple(weights[name].shape)}, config.json implies {shape}")
+    for name in weights:
+        if name.startswith(("layers.", "markov_head.", "fc.")) and name not in shapes and "rotary_emb" not in name:
+            raise ModelConfigError(f"the drafter checkpoint has the tensor {name}, which config.json does not imply")
 
 
 def draft_ids(config: DrafterConfig, offsets: np.ndarray | None) -> np.ndarray:

@@ -86,6 +86,7 @@ _SIGNATURES: dict[str, tuple[tuple[object, ...], object]] = {
     "dspark_step_instructions": ((), _INT),
     "dspark_step_matrix_bytes": ((_INT, _LONG, _LONG), _LONG),
     "dspark_step_pack": ((_INT, ctypes.POINTER(Matrix), _INT, _POINTER, _SIZE, _INT), None),
+    "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT), None),
     "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Pass, Tapped)), _INT), _SIZE),
     "dspark_step_product": ((_INT, ctypes.POINTER(Product), _INT), _SIZE),
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),

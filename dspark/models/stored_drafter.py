@@ -1,4 +1,4 @@
-"""A drafter's directory in the native layout, as its files have it: config, tensors and the vocabulary map."""
+"""A drafter's directory as its files have it: config, tensors and the vocabulary map."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ from pathlib import Path
 
 from dspark.models import drafter_config, safetensors_file
 from dspark.models.config import ModelConfigError
-from dspark.models.shapes import EMBED, draft_ids
+from dspark.models.shapes import EMBED, HEAD, draft_ids
 from dspark.models.source import TargetSource
 from dspark.models.stored_tensor import StoredTensor
+from dspark.models.weight_files import listed_weights
 
 _TARGET_EMBEDDING = "model.embed_tokens.weight"
-_VOCABULARY_MAPS = frozenset({"d2t", "t2d"})
+_TOKEN_MAPS = frozenset({"d2t", "t2d"})
 
 
 class StoredDrafter:
@@ -23,15 +24,41 @@ class StoredDrafter:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.config = drafter_config.read(directory)
-        self._file = directory / "model.safetensors"
-        if not self._file.is_file():
-            raise ModelConfigError(f"{directory} has no model.safetensors")
-        self.draft_ids = draft_ids(self.config, safetensors_file.integers(self._file, "d2t"))
+        self.files = [directory / name for name in listed_weights(directory)]
+        for file in self.files:
+            if not file.is_file():
+                raise ModelConfigError(f"{directory} has no {file.name}")
+        maps = (safetensors_file.integers(file, "d2t") for file in self.files)
+        self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
+
+    def tensors(self) -> dict[str, StoredTensor]:
+        """The checkpoint's own weights."""
+        return {
+            name: tensor
+            for file in self.files
+            for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
+        }
 
     def with_embedding(self, source: TargetSource) -> dict[str, StoredTensor]:
-        """All tensors, and the embedding: the target's, unless the checkpoint brings its own."""
-        names = frozenset(safetensors_file.names(self._file)) - _VOCABULARY_MAPS
-        tensors = dict(safetensors_file.stored(self._file, names))
+        """All weights: embedding and head are the target's, unless the checkpoint brings its own."""
+        tensors = self.tensors()
         if EMBED not in tensors:
-            tensors[EMBED] = dict(source.stored(frozenset({_TARGET_EMBEDDING})))[_TARGET_EMBEDDING]
+            tensors[EMBED] = target_embedding(source)
+        if HEAD not in tensors and self.config.draft_vocab_size == self.config.vocab_size:
+            tensors[HEAD] = target_head(source)
         return tensors
+
+
+def target_embedding(source: TargetSource) -> StoredTensor:
+    return _of_target(source, _TARGET_EMBEDDING)
+
+
+def target_head(source: TargetSource) -> StoredTensor:
+    return _of_target(source, _TARGET_EMBEDDING if source.config.tied_embeddings else HEAD)
+
+
+def _of_target(source: TargetSource, name: str) -> StoredTensor:
+    tensor = dict(source.stored(frozenset({name}))).get(name)
+    if tensor is None:
+        raise ModelConfigError(f"the target {source.name} has no tensor {name}, and the drafter brings none")
+    return tensor

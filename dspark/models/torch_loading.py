@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import torch
+from gguf import GGMLQuantizationType as Kind
 from torch import Tensor
 
 from dspark.models.config import ModelConfigError
 from dspark.models.source import TargetSource
+from dspark.models.stored_tensor import StoredTensor, as_floats
 from dspark.models.target import TargetModel
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
 """What torch computes in for a `--dtype`; where weights were to stay packed and cannot, in fp32."""
 EMBED_TENSOR = "model.embed_tokens.weight"
+
+
+def as_tensor(stored: StoredTensor) -> Tensor:
+    """A copy: in bf16 where the file has that, else in fp32."""
+    if stored.kind == Kind.BF16:
+        return torch.from_numpy(stored.data.copy()).view(torch.bfloat16).reshape(stored.shape)
+    return torch.from_numpy(as_floats(stored)).reshape(stored.shape)
 
 
 def load_target(

@@ -13,6 +13,7 @@ from dspark.lab.proof.tiny_pair import write_target
 from dspark.models import quantize, step_library
 from dspark.models.config import ModelConfigError
 from dspark.models.packed_target import PackedTarget
+from dspark.models.quantize import rows_in
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
 from dspark.models.source import GgufSource, TargetSource, open_target
@@ -52,7 +53,7 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
     source: TargetSource, how: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # So few values at once that every matrix is quantised in several pieces, the last one shorter.
-    monkeypatch.setattr("dspark.models.packed_weights._QUANTIZED_AT_ONCE", 64 * 7)
+    monkeypatch.setattr("dspark.models.quantize._AT_ONCE", 64 * 7)
     model, used = load_for_serving(source, device="cpu", dtype=PACKED16, quantization=how)
     assert used == PACKED16
     assert isinstance(model, PackedTarget)
@@ -99,3 +100,11 @@ def test_sizes_that_cannot_be_packed_are_refused(tmp_path: Path) -> None:
     small = open_target(str(write_target(tmp_path / "small", head_dim=16)))
     with pytest.raises(ModelConfigError, match=r"--quantization int8: .*multiples of 32"):
         load_for_serving(small, device="cpu", dtype=PACKED, quantization="int8")
+
+
+def test_bf16_becomes_the_bytes_that_the_gguf_library_makes() -> None:
+    kinds, random = gguf.GGMLQuantizationType, np.random.default_rng(1)
+    values = (random.normal(size=(300, 96)) * 10 ** random.uniform(-9, 3, (300, 1))).astype(np.float32)
+    values[0], values[1], values[1, ::32] = 0, np.arange(96) - 47.5, 127  # nothing, and ties
+    tensor = StoredTensor(int(kinds.BF16), gguf.quantize(values, kinds.BF16), values.shape)
+    assert np.array_equal(rows_in(tensor, kinds.Q8_0), gguf.quantize(as_floats(tensor), kinds.Q8_0))

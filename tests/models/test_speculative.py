@@ -158,16 +158,19 @@ def test_identity_separates_what_must_not_be_mixed(tiny_pair: TinyPair, tmp_path
 
 def test_the_token_map_hash_is_of_target_ids(tiny_pair: TinyPair, tmp_path: Path) -> None:
     checkpoint = DrafterCheckpoint(tiny_pair.drafter)
-    before = token_map_hash(tiny_pair.drafter, checkpoint.config)
+    (tmp_path / "config.json").write_text(json.dumps(checkpoint.config.to_json()))
+    before = token_map_hash(tiny_pair.drafter)
     tensors = load_file(str(tiny_pair.drafter / "model.safetensors"))
     tensors["d2t"][-1] += 1
     save_file(tensors, str(tmp_path / "model.safetensors"))
-    assert token_map_hash(tmp_path, checkpoint.config) != before
+    assert token_map_hash(tmp_path) != before
     del tensors["d2t"]
+    whole = {"vocab_size": 192, "mask_token_id": 0}
+    (tmp_path / "config.json").write_text(json.dumps(checkpoint.config.to_json() | whole))
     save_file(tensors, str(tmp_path / "model.safetensors"))
-    identity = token_map_hash(tmp_path, checkpoint.config)
+    identity = token_map_hash(tmp_path)
     save_file(tensors | {"d2t": torch.zeros(192, dtype=torch.int64)}, str(tmp_path / "model.safetensors"))
-    assert token_map_hash(tmp_path, checkpoint.config) == identity
+    assert token_map_hash(tmp_path) == identity
 
 
 def test_the_tokenizer_hash_is_of_the_pieces(tiny_pair: TinyPair, tmp_path: Path) -> None:
@@ -181,6 +184,7 @@ def test_the_tokenizer_hash_is_of_the_pieces(tiny_pair: TinyPair, tmp_path: Path
 def test_a_drafter_without_weights_has_no_identity(tiny_pair: TinyPair, tmp_path: Path) -> None:
     source = open_target(str(tiny_pair.target))
     config = DrafterCheckpoint(tiny_pair.drafter).config
+    (tmp_path / "config.json").write_text(json.dumps(config.to_json()))
     with pytest.raises(ModelConfigError, match=r"has no model\.safetensors"):
         compatibility(source, source.tokenizer(), tmp_path, config)
 

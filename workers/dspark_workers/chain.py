@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from math import log1p, tanh
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -25,7 +25,7 @@ from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import Row, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, Lane, SupportPolicy
-from dspark_workers.drafter import Drafter
+from dspark_workers.drafter import Drafter, SteeredDrafter
 from dspark_workers.history import LONGEST, TokenHistory
 
 COLD = 0.5
@@ -111,7 +111,7 @@ class MarkovChain:
             if matched == LONGEST and self._is_beyond_drafter(repeated):
                 row, belief = greedy_row(repeated), None if head is None else OUTRIGHT_LOGIT
             else:
-                logits = self._network.step_logits(base[j], text[-1])
+                logits = self._logits(base, hidden, text, j)
                 if repeated in self._places:
                     logits[self._places[repeated]] += (COLD_COPY_BIAS if policy.cold else SAMPLED_COPY_BIAS)[matched]
                 row = self._row(logits, policy, word)
@@ -121,6 +121,11 @@ class MarkovChain:
             text.append(tokens[-1])
             rows.append(row)
         return Proposal(tokens, rows, confidences)
+
+    def _logits(self, base: Any, hidden: Any, text: list[int], j: int) -> np.ndarray:
+        if self._network.config.markov_head == "vanilla":
+            return self._network.step_logits(base[j], text[-1])
+        return cast(SteeredDrafter, self._network).steered_logits(base[j], hidden[: j + 1], text[-j - 1 :])
 
     def _is_beyond_drafter(self, token: int) -> bool:
         return token not in self._places and 0 <= token < self._network.config.vocab_size

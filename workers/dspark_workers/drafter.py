@@ -39,3 +39,11 @@ class Drafter(Protocol):
     def confidence_logit(self, hidden: Any, previous: int) -> float | None:
         """Logit of the confidence that this draft is accepted; None without a confidence head."""
         ...
+
+
+class SteeredDrafter(Drafter, Protocol):
+    """A drafter whose Markov head is gated or an rnn."""
+
+    def steered_logits(self, base: Any, hidden: Any, previous: Sequence[int]) -> np.ndarray:
+        """In place of `step_logits`: with the block's hidden rows and previous tokens up to this draft."""
+        ...

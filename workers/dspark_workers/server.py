@@ -18,6 +18,7 @@ from pathlib import Path
 
 from dspark.errors import UserError
 from dspark.identity import compatibility
+from dspark.models.hub import locate_drafter
 from dspark.models.serving import load_drafter
 from dspark.models.source import open_target
 from dspark.models.stored_drafter import StoredDrafter
@@ -64,7 +65,8 @@ class WorkerSettings:
 def build(settings: WorkerSettings) -> Worker:
     """Load the checkpoint and the target's embedding. Raises ModelConfigError before anything listens."""
     source = open_target(settings.target, settings.digest_whole_files)
-    checkpoint = StoredDrafter(settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint"))
+    drafter = settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint")
+    checkpoint = StoredDrafter(locate_drafter(drafter))
     checkpoint.config.check_target(source.config)
     versions = (WireVersion.V2_0, WireVersion.V1_0)
     parameters = HelloParameters(
