@@ -11,7 +11,7 @@ from typer.core import TyperCommand, TyperGroup
 
 TOPICS = {
     "Serve": ("serve", "chat", "spark", "worker", "keys", "doctor"),
-    "Train": ("train",),
+    "Train": ("train", "export"),
     "Measure": ("bench", "prove"),
     "Develop": ("conformance", "fuzz", "sim", "chaos"),
 }

@@ -1,7 +1,6 @@
 """Write a drafter checkpoint in the native layout: config.json and model.safetensors (bf16), and a model card.
 
-The shared embedding is not written: the drafter uses the target's, like the reduced-vocabulary checkpoints that other
-engines load. `d2t` holds offsets (target id = draft id + d2t[draft id]).
+An embedding that is the target's is not written. `d2t` holds offsets (target id = draft id + d2t[draft id]).
 """
 
 from __future__ import annotations
@@ -11,20 +10,29 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import torch
+from gguf import GGMLQuantizationType as Kind
 from safetensors.torch import save_file
 from torch import Tensor
 
 from dspark.models.drafter_config import DrafterConfig
-from dspark.models.shapes import check_drafter, drafter_shapes
+from dspark.models.quantize import rows_in
+from dspark.models.shapes import EMBED, check_drafter, drafter_shapes
+from dspark.models.step_library import BLOCK
+from dspark.models.stored_tensor import from_floats
 
 
 def write_checkpoint(
-    directory: Path, config: DrafterConfig, weights: Mapping[str, Tensor], draft_ids: Tensor, card: str
+    directory: Path, config: DrafterConfig, weights: Mapping[str, Tensor], draft_ids: Tensor, card: str, *,
+    own_embedding: bool = False, compact: bool = False,
 ) -> int:
-    """Write the checkpoint; returns the size of the weights file in bytes. `weights` may hold more than is written."""
-    check_drafter(config, weights, embedding=False)
+    """Write the checkpoint; returns the size of the weights file in bytes. `weights` may hold more than is written.
+
+    compact: matrices in the 8 bits that a worker on a CPU runs them in, an own embedding in 4.
+    """
+    check_drafter(config, weights, embedding=own_embedding)
     directory.mkdir(parents=True, exist_ok=True)
-    tensors = {n: weights[n].detach().to(torch.bfloat16).contiguous() for n in drafter_shapes(config)}
+    names = [*drafter_shapes(config), *([EMBED] if own_embedding else [])]
+    tensors = dict(_entry(name, weights[name].detach().contiguous(), compact) for name in names)
     if config.draft_vocab_size != config.vocab_size:
         tensors["d2t"] = draft_ids - torch.arange(len(draft_ids))
     file = directory / "model.safetensors"
@@ -32,3 +40,10 @@ def write_checkpoint(
     (directory / "config.json").write_text(json.dumps(config.to_json(), indent=2) + "\n", "utf-8")
     (directory / "README.md").write_text(card, "utf-8")
     return file.stat().st_size
+
+
+def _entry(name: str, weight: Tensor, compact: bool) -> tuple[str, Tensor]:
+    if not compact or weight.ndim != 2 or len(weight) == 1 or weight.shape[1] % BLOCK:
+        return name, weight.to(torch.bfloat16)
+    kind = Kind.Q4_0 if name == EMBED else Kind.Q8_0
+    return f"{name}:{kind.name}", torch.from_numpy(rows_in(from_floats(weight.float().numpy()), kind))

@@ -32,6 +32,8 @@ from dspark.training.dataset import Batch, Conversation, Corpus, make_batch
 from dspark.training.losses import BlockLosses, block_losses, cross_entropy_weights, position_weights
 
 STATE_FILE = "state.safetensors"
+STEP_SEQUENCES, STEP_ANCHORS = 8, 40
+STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
 FROZEN = (EMBED, "lm_head.weight")
 
 
@@ -40,8 +42,8 @@ class TrainSettings:
     """Optimisation settings. A step trains `sequences * anchors` blocks."""
 
     steps: int
-    sequences: int = 8
-    anchors: int = 40
+    sequences: int = STEP_SEQUENCES
+    anchors: int = STEP_ANCHORS
     learning_rate: float = 1e-3
     warmup: float = 0.04
     clip: float = 1.0
@@ -88,7 +90,10 @@ def initial_weights(
 
 
 class Trainer:
-    """One training run in `directory`; construct, then `run`."""
+    """One training run in `directory`; construct, then `run`.
+
+    teacher_head: the target's head on the draft vocabulary, where the drafter has another one.
+    """
 
     def __init__(
         self,
@@ -98,12 +103,13 @@ class Trainer:
         corpus: Corpus,
         settings: TrainSettings,
         directory: Path,
+        teacher_head: Tensor | None = None,
     ) -> None:
         self.config, self.settings, self.directory = config, settings, directory
         self.corpus, self.draft_ids = corpus, draft_ids
         self.state = TrainState()
         self.weights = {n: t.float().requires_grad_(n not in FROZEN) for n, t in weights.items()}
-        self._head = weights["lm_head.weight"].float()
+        self._head = (weights["lm_head.weight"] if teacher_head is None else teacher_head).float()
         self._to_draft = torch.full((config.vocab_size,), -1, dtype=torch.int64)
         self._to_draft[draft_ids] = torch.arange(len(draft_ids))
         self._generator = torch.Generator().manual_seed(settings.seed)
@@ -200,7 +206,7 @@ class Trainer:
     @torch.no_grad()
     def teacher(self, batch: Batch) -> Tensor:
         """Target probabilities on the draft vocabulary [S*A*B, Vd] at temperature 1."""
-        hidden = batch.teacher_hidden.reshape(-1, self.config.hidden_size)
+        hidden = batch.teacher_hidden.reshape(-1, self.config.tap_size)
         return torch.exp(F.linear(hidden, self._head) - batch.teacher_lse.reshape(-1, 1))
 
     @torch.no_grad()
@@ -235,7 +241,6 @@ class Trainer:
         for i, p in enumerate(self._optimiser.param_groups[0]["params"]):
             keys = ("step", "exp_avg", "exp_avg_sq")
             self._optimiser.state[p] = {k: tensors[f"optimiser.{i}.{k}"].clone() for k in keys}
-
 
     def _check_resumable(self, tensors: Mapping[str, Tensor]) -> None:
         """Rows of the Markov head mean draft ids: under another vocabulary they would be silently wrong."""

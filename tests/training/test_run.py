@@ -22,9 +22,11 @@ from dspark.models.torch_loading import load_embedding
 from dspark.speculative import parse, resolve
 from dspark.training import run
 from dspark.training.corpus import CorpusProgress, CorpusWriter, read_progress
+from dspark.training.dataset import Corpus
 from dspark.training.report import write_report
 from dspark.training.run import TrainOptions, parse_taps, train
 from dspark.training.trainer import Trainer, read_state
+from dspark.training.transfer import fitted_fc
 
 
 def options_for(target: Path, output: Path) -> TrainOptions:
@@ -237,3 +239,37 @@ def test_time_left_is_said_only_once_there_is_a_rate() -> None:
     options, start = SimpleNamespace(rows=32, tokens=66_000), CorpusProgress()
     assert "left" not in run.corpus_line(CorpusProgress(answer_tokens=9, sequences=1), start, options, 10)
     assert run.corpus_line(CorpusProgress(answer_tokens=6000, sequences=40), start, options, 60).endswith("10 min left")
+
+
+def test_a_drafter_moves_to_a_wider_target(finished: TrainOptions, tmp_path: Path, capsys) -> None:
+    other = write_target(tmp_path / "other", seed=3, scale=0.06, num_hidden_layers=5, hidden_size=96)
+    options = replace(
+        finished, output=tmp_path / "run", target=str(other), initial=finished.output / "checkpoint", taps="1,3",
+        initial_target=finished.target, blocks=320, learning_rate=1e-6, compact=True, export=tmp_path / "export",
+    )
+    train(options)
+    assert capsys.readouterr().err.startswith("estimate: 1 min of writing")
+    before, after = DrafterCheckpoint(options.initial), DrafterCheckpoint(options.output / "checkpoint")
+    after.config.check_target(open_target(str(other)).config)
+    assert after.tensors["fc.weight"].shape == (64, 2 * 96)
+    assert torch.allclose(after.tensors["lm_head.weight"], before.tensors["lm_head.weight"].float(), atol=0.02)
+    assert torch.allclose(after.tensors["embed_tokens.weight"], load_embedding(open_target(finished.target)), atol=0.3)
+    assert DrafterCheckpoint(options.export).config.hidden_size == 96
+    written = files(options.output / "checkpoint")
+    assert b"fc.weight:Q8_0" in written["model.safetensors"]
+    train(replace(options, export=None))
+    assert capsys.readouterr().err.startswith("estimate: 0 min of writing, 0 min of training")
+    assert files(options.output / "checkpoint") == written
+
+
+def test_the_fit_finds_the_old_context_rows_in_other_taps(finished: TrainOptions) -> None:
+    initial, corpus = DrafterCheckpoint(finished.output / "checkpoint"), Corpus(finished.output / "corpus", (0, 1, 2))
+    mirrored = [replace(conversation, taps=conversation.taps.flip(1)) for conversation in corpus.training]
+    fc, taps = fitted_fc(initial, open_target(finished.target), mirrored), corpus.held_out[0].taps.float()
+    assert torch.cosine_similarity(taps.flip(1) @ fc.T, taps @ initial.tensors["fc.weight"].float().T).min() > 0.98
+
+
+def test_a_corpus_that_no_disk_holds_is_refused_at_once(finished: TrainOptions, tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="fewer --tokens"):
+        train(replace(finished, output=tmp_path / "a" / "run", tokens=10**15))
+    assert not (tmp_path / "a").exists()

@@ -1,4 +1,4 @@
-"""`dspark train`."""
+"""`dspark train` and `dspark export`."""
 
 from __future__ import annotations
 
@@ -8,15 +8,13 @@ from typing import Annotated
 import typer
 
 from dspark.app import binding, roles
-from dspark.app.options import (
-    Target,
-    Threads,
-)
+from dspark.app.options import Quantization, Target, Threads
 
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command()(binding.command(train))
+    app.command()(binding.command(export))
 
 
 def train(
@@ -37,6 +35,13 @@ def train(
     initial: Annotated[
         Path | None, typer.Option(help="Drafter checkpoint to go on from; its shape, taps and vocabulary then hold.")
     ] = None,
+    initial_target: Annotated[
+        str | None,
+        typer.Option(help="Start from the drafter of another target with the same tokenizer: --initial, or its own."),
+    ] = None,
+    compact: Annotated[bool, typer.Option("--compact", help="Write the checkpoint in 8 bits instead of bf16.")] = False,
+    export: Annotated[Path | None, typer.Option(help="New directory for a copy that vLLM and DeepSpec load.")] = None,
+    quantization: Quantization = "none",
     seed: Annotated[int, typer.Option(help="Seed of the corpus and of the training.")] = 1,
     threads: Threads = None,
 ) -> None:
@@ -48,6 +53,20 @@ def train(
         run.TrainOptions(
             output=output, target=target, tokens=tokens, blocks=blocks, layers=layers, taps=taps, block=block,
             rank=rank, draft_vocab=draft_vocab, learning_rate=learning_rate, rows=rows, seed=seed,
-            greedy_share=greedy_share, initial=initial,
+            greedy_share=greedy_share, initial=initial, initial_target=initial_target, quantization=quantization,
+            compact=compact, export=export,
         )
     )
+
+
+def export(
+    checkpoint: Annotated[Path, typer.Argument(help="Drafter directory.")],
+    output: Annotated[Path, typer.Argument(help="New directory.")],
+    target: Target = "embedded",
+) -> None:
+    """Write a drafter in the form that vLLM and DeepSpec's evaluator load."""
+    from dspark.models.source import open_target
+    from dspark.training import portable
+
+    size = portable.export(checkpoint, open_target(target), output)
+    roles.say(f"{output}: {size / 1e6:.1f} MB")

@@ -1,0 +1,72 @@
+"""What a training will take, said before it starts: operations counted from the shapes, over this machine's rate."""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import dataclass
+
+import torch
+
+from dspark.models.config import DecoderConfig
+from dspark.models.drafter_config import DrafterConfig
+from dspark.models.shapes import drafter_shapes, target_shapes
+from dspark.training.trainer import STEP_BLOCKS
+
+SHARE_OF_PEAK = 0.6
+"""What writing and training reach of the rate of one large product."""
+FED, STORED = 1.25, 1.45
+"""Positions per answer token: with the instruction, and with the chat template's own text too."""
+CONVERSATION = 300
+PROCESS_BYTES = 500e6
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    writing_s: float
+    training_s: float
+    memory_bytes: float
+    disk_bytes: float
+
+    def __str__(self) -> str:
+        return (
+            f"estimate: {duration(self.writing_s)} of writing, {duration(self.training_s)} of training, "
+            f"{self.memory_bytes / 1e9:.1f} GB of memory, {self.disk_bytes / 1e9:.1f} GB more on disk"
+        )
+
+
+def duration(seconds: float) -> str:
+    return f"{math.ceil(seconds / 60)} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
+
+
+def operations_per_second() -> float:
+    """The best of a few products in fp32, on the threads that the training has."""
+    square, best = torch.ones(768, 768), math.inf
+    for _ in range(5):
+        started = time.perf_counter()
+        square.mm(square)
+        best = min(best, time.perf_counter() - started)
+    return 2 * len(square) ** 3 / best
+
+
+def estimate(
+    target: DecoderConfig, drafter: DrafterConfig, *,
+    tokens: int, blocks: int, rows: int, target_bytes: int, rate: float,
+) -> Estimate:
+    """tokens, blocks: still to do. target_bytes: of the loaded target. rate: `operations_per_second`."""
+    target_weights = sum(map(math.prod, target_shapes(target).values()))
+    drafter_weights = sum(map(math.prod, drafter_shapes(drafter).values()))
+    multiplied = drafter_weights - drafter.vocab_size * drafter.markov_rank
+    kept = 2 * (drafter.tap_width + target.hidden_size)
+    keys_and_values = 4 * target.layers * target.kv_heads * target.head_dim
+    writing = target_bytes + rows * CONVERSATION * (keys_and_values + kept) if tokens else 0
+    # A weight has a gradient and two moments; a row keeps some tensors as wide as the head, and as each layer's MLP.
+    row = 6 * drafter.draft_vocab_size + 10 * drafter.layers * drafter.intermediate_size
+    embedding = target.vocab_size * target.hidden_size
+    training = 4 * (4 * drafter_weights + embedding + STEP_BLOCKS * drafter.block_size * row)
+    return Estimate(
+        writing_s=tokens * FED * 2 * target_weights / (rate * SHARE_OF_PEAK),
+        training_s=blocks * drafter.block_size * 6 * multiplied / (rate * SHARE_OF_PEAK),
+        memory_bytes=PROCESS_BYTES + max(writing, training),
+        disk_bytes=tokens * STORED * kept + (26 * drafter_weights if blocks else 0),
+    )

@@ -1,0 +1,75 @@
+"""Move a trained drafter to another target with the same tokenizer, such as the next size of a family.
+
+Most of what a drafter learns is the language, and that carries over. It keeps its width, its layers, and the old
+target's embedding and head. Only `fc` is new: the old target reads the new one's conversations, and least squares finds
+the map from the new taps to the context rows that the drafter is used to. Training goes on from there.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.errors import UserError
+from dspark.models.config import DecoderConfig
+from dspark.models.drafter import DrafterCheckpoint
+from dspark.models.drafter_config import DrafterConfig
+from dspark.models.segments import Segment
+from dspark.models.serving import PACKED, load_for_serving
+from dspark.models.source import TargetSource
+from dspark.training.dataset import Conversation
+
+ROWS_PER_FEATURE = 12
+RIDGE = 0.01
+"""Of the median energy of a feature."""
+
+
+def check_tokenizers(old: TargetSource, new: TargetSource) -> None:
+    """Raises UserError unless token ids mean the same to both targets."""
+    one, other = old.tokenizer(), new.tokenizer()
+    ids = list(range(min(one.vocab_size, other.vocab_size)))
+    if old.config.vocab_size != new.config.vocab_size or one.decode_bytes(ids) != other.decode_bytes(ids):
+        raise UserError(f"--initial-target {old.name} has another tokenizer than {new.name}: train without --initial")
+
+
+def moved_config(config: DrafterConfig, target: DecoderConfig, taps: tuple[int, ...]) -> DrafterConfig:
+    width = None if target.hidden_size == config.hidden_size else target.hidden_size
+    return replace(config, target_hidden_size=width, target_layer_ids=taps, num_target_layers=target.layers)
+
+
+def fitted_fc(initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation]) -> Tensor:
+    """`fc` for the taps of `conversations`, with the magnitude of the old one: learning rates then mean the same."""
+    old_fc = initial.tensors["fc.weight"].float()
+    fc = _least_squares(_pairs(initial, old, conversations), conversations[0].taps.shape[1], len(old_fc))
+    return (fc * (old_fc.std() / fc.std())).contiguous()
+
+
+def _pairs(
+    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation]
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """New taps and old context rows, each of length 1: a norm follows `fc`, and a text's first taps are huge."""
+    longest = max(len(conversation.taps) for conversation in conversations)
+    target, _ = load_for_serving(old, device="cpu", dtype=PACKED, max_positions=longest)
+    cache, fc = target.new_cache(1, longest), initial.tensors["fc.weight"].float()
+    for conversation in conversations:
+        text = Segment(0, 0, conversation.tokens[:-1].tolist())
+        read = target.forward(cache, [text], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
+        taps = torch.as_tensor(read.taps).view(torch.bfloat16).float()
+        yield F.normalize(conversation.taps.float()), F.normalize(F.linear(taps, fc))
+
+
+def _least_squares(pairs: Iterable[tuple[Tensor, Tensor]], inputs: int, outputs: int) -> Tensor:
+    gram, cross, rows = torch.zeros(inputs, inputs), torch.zeros(inputs, outputs), 0
+    for x, y in pairs:
+        gram.addmm_(x.T, x)
+        cross.addmm_(x.T, y)
+        rows += len(x)
+        if rows >= ROWS_PER_FEATURE * inputs:
+            break
+    gram.diagonal().add_(RIDGE * gram.diagonal().median())
+    solution: Tensor = torch.linalg.solve(gram.double(), cross.double())
+    return solution.T.float()
