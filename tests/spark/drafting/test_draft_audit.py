@@ -211,7 +211,7 @@ def test_what_a_found_out_worker_sent_to_others_is_used_only_if_it_was_audited_w
     while rig.link.up:
         rig.turns(1)
     assert audits(rig)["failed"] == 1
-    assert len(used[-1]) == (2 if rate == 1 else 0)
+    assert len(used[-1].proposals) == (2 if rate == 1 else 0)
     rig.finish(*readers)
     assert [r.finish for r in readers] == ["length"] * 3
     rig.check_idle()
