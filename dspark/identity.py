@@ -10,6 +10,7 @@ import hashlib
 import struct
 from pathlib import Path
 
+from dspark.foreign_drafter import ForeignDrafter
 from dspark.models.drafter_config import DrafterConfig
 from dspark.models.source import TargetSource, file_digest
 from dspark.models.stored_drafter import StoredDrafter
@@ -33,9 +34,11 @@ def token_map_hash(directory: Path) -> bytes:
 
 
 def compatibility(
-    source: TargetSource, tokenizer: ChatTokenizer, directory: Path, config: DrafterConfig
+    source: TargetSource, tokenizer: ChatTokenizer, directory: Path, config: DrafterConfig | ForeignDrafter
 ) -> Compatibility:
     """Everything that must be equal on both sides of the wire. Raises ModelConfigError for an unreadable checkpoint."""
+    if isinstance(config, ForeignDrafter):
+        return config.compatibility(source.identity(), tokenizer_hash(tokenizer))
     return Compatibility(
         vocab_size=config.vocab_size,
         token_map_hash=token_map_hash(directory),

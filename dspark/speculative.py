@@ -2,7 +2,7 @@
 
     {"method": "dspark", "num_speculative_tokens": 5}
 
-Fields: `method` ("dspark"), `model` (a directory or ORG/NAME; default: the one that ships for the target),
+Fields: `method` ("dspark"), `model` (a directory, facts file or ORG/NAME; default: the one that ships for the target),
 `num_speculative_tokens` (default: the drafter's block size; 0 serves the target alone and then nothing else of the
 drafter is read, loaded or validated), `rejection_sample_method` ("block", the default, judges a proposal as a whole and
 accepts more; "standard" judges token by token; both are exact), and two of our own: `draft_temperature` (null follows
@@ -20,6 +20,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from dspark.foreign_drafter import ForeignDrafter, read_drafter
 from dspark.models import drafter_config, hub
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.drafter_config import DrafterConfig
@@ -68,7 +69,7 @@ class ResolvedDrafter:
     """
 
     directory: Path
-    config: DrafterConfig
+    config: DrafterConfig | ForeignDrafter
     depth: int
     draft_temperature: float | None
     draft_support: int | None
@@ -130,8 +131,11 @@ def resolve(speculative: SpeculativeConfig, target_name: str, target: DecoderCon
         return None
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
     directory = hub.locate_drafter(speculative.model) if speculative.model else shipped_drafter(target_name, option)
-    config = drafter_config.read(directory)
+    config = read_drafter(directory)
     config.check_target(target)
+    if isinstance(config, ForeignDrafter):  # its limits are not known yet, and rows wider than it offers get no drafts
+        usual = {"num_speculative_tokens": config.USUAL_DEPTH, "draft_support": USUAL_SUPPORT}
+        speculative = speculative.model_copy(update=usual | speculative.model_dump(exclude_none=True))
     depth = speculative.num_speculative_tokens or config.block_size
     if depth > config.block_size:
         raise ModelConfigError(

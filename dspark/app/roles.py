@@ -151,6 +151,8 @@ def local_workers(
         log(reason)
         yield []
         return
+    if resolved.directory.is_file():
+        raise UserError(f"{resolved.directory} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
     arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]

@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import argparse
 import hashlib
+import json
 import secrets
 import struct
 import time
 from collections import Counter
+from pathlib import Path
 
+import msgpack
 import zmq
 from crc32c import crc32c
 from plain_codec import (
@@ -197,6 +200,7 @@ class Peer:
     def answer(self, name, control):
         """PING, PONG, STATS and ERROR."""
         if name == "ERROR":
+            self.counters[control[0]] += 1
             return []
         require(control[0] == self.verifier, "WRONG_EPOCH")
         if name != "STATS":
@@ -351,14 +355,25 @@ def serve(endpoint, compat):
                 peers.pop(routing_id, None)  # it is gone, or reads nothing
 
 
+def compat_of(path):
+    """`compat` (section 6) of a facts file, which may leave out the last seven fields."""
+    fields = dict(zip(list(COMPAT)[-7:], (1, 1, 1, 1, 1, 7, 2), strict=True))
+    try:
+        fields |= json.loads(Path(path).read_bytes())["compatibility"]
+        return msgpack.packb([bytes.fromhex(fields[name]) if "hash" in name else fields[name] for name in COMPAT])
+    except (OSError, KeyError, TypeError, ValueError) as error:
+        raise argparse.ArgumentTypeError(f"give what `dspark conformance facts` prints: {error}") from None
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--listen", default="tcp://127.0.0.1:0", help="a loopback address")
     parser.add_argument("--compat", default="", help="hex of the compatibility fields; empty: those of the verifier")
+    parser.add_argument("--facts", type=compat_of, help="a facts file with them, instead")
     options = parser.parse_args()
     if not options.listen.startswith("tcp://127.0.0.1:"):
         parser.error("it authenticates nobody, so it listens on 127.0.0.1 only")
-    serve(options.listen, bytes.fromhex(options.compat))
+    serve(options.listen, options.facts or bytes.fromhex(options.compat))
 
 
 if __name__ == "__main__":

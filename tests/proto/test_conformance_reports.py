@@ -17,10 +17,12 @@ from dspark_proto.conformance import (
     as_junit,
     as_object,
     exit_code,
+    facts_from_file,
+    facts_to_json,
     read_known_failures,
+    reference_facts,
     summary,
 )
-from dspark_proto.conformance.facts import facts_from_file, facts_to_json, reference_facts
 from dspark_proto.conformance.matrix import hex_lines
 from dspark_proto.conformance.record import Case, Level, Role
 from dspark_proto.conformance.report import SCHEMA_FILE

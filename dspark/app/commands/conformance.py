@@ -10,9 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from dspark.app import roles
-from dspark.app.options import (
-    Json,
-)
+from dspark.app.options import Json, Target
 
 if TYPE_CHECKING:
     from dspark_proto.conformance import Peer
@@ -21,6 +19,7 @@ if TYPE_CHECKING:
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command("run")(conformance_run)
+    app.command("facts")(conformance_facts)
     app.command("selftest")(conformance_selftest)
     app.command("list")(conformance_list)
     app.command("show")(conformance_show)
@@ -85,6 +84,32 @@ def _own_verifiers() -> Sequence[Peer]:
     from dspark_spark.drafting.proposals import read_proposal
 
     return verifier_peers(VerifierParts(DraftLink, DraftLease, DraftRequest, read_proposal))
+
+
+def conformance_facts(
+    target: Target,
+    draft_identity: Annotated[str | None, typer.Option(help="Name of a drafter of your own, e.g. my-draft@1.")] = None,
+    taps: Annotated[str, typer.Option(help="Target layers that it wants, e.g. 2,14,26; default the middle one.")] = "",
+    drafter: Annotated[
+        Path | None, typer.Option(help="Instead: a checkpoint directory; default the one that ships for the target.")
+    ] = None,
+    digest_whole_files: Annotated[
+        bool, typer.Option("--digest-whole-files", help="For a verifier that runs with this option.")
+    ] = False,
+) -> None:
+    """Print the identities that a verifier of this target says in HELLO, as a facts file."""
+    if draft_identity is not None and drafter is not None:
+        raise typer.BadParameter("give --draft-identity or --drafter, not both")
+    if taps and draft_identity is None:
+        raise typer.BadParameter("--taps needs --draft-identity: a checkpoint names its own taps")
+    from dspark.lab.conformance import identities
+    from dspark.models.source import open_target
+
+    source = open_target(target, digest_whole_files)
+    if draft_identity is None:
+        typer.echo(identities.for_checkpoint(source, target, drafter))
+    else:
+        typer.echo(identities.for_foreign(source, draft_identity, taps))
 
 
 def conformance_selftest(case: Cases = None, as_json: Json = False) -> None:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 from .as_codec import Codec, CodecAnswer, ReferenceCodec
 from .catalogue import all_cases, select
-from .facts import Facts, facts_from_file, facts_to_json, reference_facts
+from .facts import Facts, reference_facts
+from .facts_file import facts_from_file, facts_to_json
 from .matrix import as_html
 from .mutants import Mutant, gallery
 from .record import Case, Level, Role

@@ -1,16 +1,14 @@
 """What the harness must know of a testee: its compatibility fields, and what it promises beyond the standard.
 
 A drafter compares identities before it talks, so the harness has to offer its own. Facts come from a JSON file
-(`docs/guides/conformance.md` shows one) or, for the reference peers, from here. It never guesses a value.
+(`facts_file`) or, for the reference peers, from here. It never guesses a value.
 """
 
 from __future__ import annotations
 
-import json
-from dataclasses import asdict, dataclass, field, fields, replace
+from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
-from pathlib import Path
 from secrets import token_bytes
 from typing import Any
 
@@ -18,7 +16,7 @@ from ..auth import Authentication
 from ..hello import Compatibility
 from ..limits import AUTH_NONCE_BYTES
 from ..negotiation import HelloParameters
-from ..registry import DraftLayout, Dtype, Precision, RngAbi, SemanticId, VerifierId, WireVersion
+from ..registry import Dtype, WireVersion
 
 DRAFTER_EPOCH = 0xD0
 VERIFIER_EPOCH = 0x5E
@@ -26,15 +24,6 @@ VERIFIER_EPOCH = 0x5E
 
 REFERENCE_SECRET = bytes(range(32))
 """Of the reference peers that have one."""
-
-_IDS: dict[str, type] = {
-    "tap_dtype": Dtype,
-    "draft_layout": DraftLayout,
-    "semantic_id": SemanticId,
-    "verifier_id": VerifierId,
-    "rng_abi": RngAbi,
-    "precision": Precision,
-}
 
 
 @dataclass(frozen=True)
@@ -103,33 +92,3 @@ def verifier_parameters(facts: Facts) -> HelloParameters:
     """What the reference verifier brings to HELLO: version 2 first, version 1 too, and dense rows."""
     versions = (WireVersion.V2_0, WireVersion.V1_0)
     return facts.parameters(VERIFIER_EPOCH, dense_rows=True, versions=versions, authentication=facts.authentication)
-
-
-def facts_to_json(facts: Facts) -> str:
-    """The file that :func:`facts_from_file` reads."""
-    compatibility = {
-        name: value.hex() if isinstance(value, bytes) else value for name, value in asdict(facts.compatibility).items()
-    }
-    rest = {name.name: getattr(facts, name.name) for name in fields(facts) if name.name != "compatibility"}
-    rest["secret"] = facts.secret.hex()
-    return json.dumps({"compatibility": compatibility, **rest}, indent=2)
-
-
-def facts_from_file(path: Path) -> Facts:
-    """Read a facts file. Raises ``ValueError`` with the name of the field that is wrong."""
-    try:
-        values = json.loads(path.read_text("utf-8"))
-        given = dict(values.pop("compatibility"))
-    except (OSError, KeyError, AttributeError, TypeError, ValueError) as error:
-        raise ValueError(f"{path}: not a facts file: {error}") from None
-    try:
-        for name, registry in _IDS.items():
-            if name in given:
-                given[name] = registry(given[name])
-        for name in ("token_map_hash", "tokenizer_hash"):
-            given[name] = bytes.fromhex(given[name])
-        given["tap_layers"] = tuple(given["tap_layers"])
-        values["secret"] = bytes.fromhex(values.get("secret", ""))
-        return replace(Facts(Compatibility(**given)), **values)
-    except Exception as error:
-        raise ValueError(f"{path}: {error}") from None

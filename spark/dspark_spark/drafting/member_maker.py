@@ -13,8 +13,8 @@ from functools import partial
 from pathlib import Path
 
 from dspark.errors import UserError
+from dspark.foreign_drafter import ForeignDrafter, read_drafter
 from dspark.identity import compatibility
-from dspark.models import drafter_config
 from dspark.models.drafter_config import DrafterConfig
 from dspark.models.source import TargetSource
 from dspark.models.tokenizer import ChatTokenizer
@@ -63,7 +63,7 @@ class MemberMaker:
         connect = partial(open_client, line.address, self.security)
         return Member(line.address, parameters, self.deadline_ms, connect, str(directory))
 
-    def _checked_config(self, line: WorkerLine) -> DrafterConfig:
+    def _checked_config(self, line: WorkerLine) -> DrafterConfig | ForeignDrafter:
         """Of the checkpoint that this worker serves. What is wrong with the line is said with its place."""
         try:
             check_fits(line.address, self.security)
@@ -71,8 +71,8 @@ class MemberMaker:
         except (TransportError, UserError) as error:
             raise UserError(f"{line.where} {error}") from None
 
-    def _other_config(self, directory: Path) -> DrafterConfig:
-        config = drafter_config.read(directory)
+    def _other_config(self, directory: Path) -> DrafterConfig | ForeignDrafter:
+        config = read_drafter(directory)
         config.check_target(self.source.config)
         wanted = self.drafter.config.target_layer_ids
         if config.target_layer_ids != wanted:

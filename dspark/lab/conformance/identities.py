@@ -1,0 +1,54 @@
+"""`dspark conformance facts`: what a verifier of a target says in HELLO, as a facts file."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+import numpy as np
+
+from dspark import identity, speculative
+from dspark.errors import UserError
+from dspark.foreign_drafter import ForeignDrafter, read_drafter
+from dspark.models.source import TargetSource
+from dspark_proto import Compatibility, Dtype, LocalProtocolError
+from dspark_proto.conformance import Facts, facts_to_json
+
+QUIET_MS = 20
+
+
+def for_checkpoint(source: TargetSource, target: str, drafter: Path | None) -> str:
+    """With a drafter of ours: `drafter`, or the one that ships for the target."""
+    directory = drafter or speculative.shipped_drafter(target, "--drafter run/checkpoint; or give --draft-identity")
+    config = read_drafter(directory)
+    config.check_target(source.config)
+    return _file(identity.compatibility(source, source.tokenizer(), directory, config))
+
+
+def for_foreign(source: TargetSource, name: str, taps: str) -> str:
+    """With a drafter called `name`, which drafts over the target's whole vocabulary."""
+    config = source.config
+    try:
+        layers = tuple(int(part) for part in taps.split(",")) if taps else ((config.layers - 1) // 2,)
+    except ValueError:
+        raise UserError(f"--taps {taps!r}: give zero-based layer numbers, for example 2,14,26") from None
+    try:
+        declared = Compatibility(
+            vocab_size=config.vocab_size,
+            token_map_hash=hashlib.sha256(np.arange(config.vocab_size, dtype="<i4").tobytes()).digest(),
+            draft_identity=name,
+            target_identity=source.identity(),
+            tokenizer_hash=identity.tokenizer_hash(source.tokenizer()),
+            tap_layers=layers,
+            tap_dtype=Dtype.BF16,
+            tap_width=config.hidden_size,
+        )
+    except LocalProtocolError as error:
+        option = "--draft-identity" if error.where.endswith("draft_identity") else "--taps"
+        raise UserError(f"{option}: {error.remedy}") from None
+    ForeignDrafter("--taps", declared).check_target(config)
+    return _file(declared)
+
+
+def _file(compatibility: Compatibility) -> str:
+    return facts_to_json(Facts(compatibility, quiet_ms=QUIET_MS))

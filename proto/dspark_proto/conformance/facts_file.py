@@ -1,0 +1,121 @@
+"""The facts file: `Facts` as JSON. People edit it, so every refusal names the field and what to write there."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import MISSING, asdict, fields
+from difflib import get_close_matches
+from enum import IntEnum
+from pathlib import Path
+from typing import Any, Final
+
+from ..errors import ProtocolError
+from ..hello import Compatibility
+from ..limits import AUTH_BINDING_BYTES_MAX, AUTH_SECRET_BYTES_MIN
+from ..registry import DraftLayout, Dtype, Precision, RngAbi, SemanticId, VerifierId
+from ..transports.text_file import decode
+from .facts import Facts
+
+_BYTES_MAX: Final = 65536
+_HINT: Final = "`dspark conformance facts` prints one"
+_DAY_MS: Final = 86_400_000
+_IDS: Final[dict[str, tuple[IntEnum, ...]]] = {
+    "tap_dtype": (Dtype.BF16, Dtype.FP32),
+    "draft_layout": tuple(DraftLayout),
+    "semantic_id": tuple(SemanticId),
+    "verifier_id": tuple(VerifierId),
+    "rng_abi": tuple(RngAbi),
+    "precision": tuple(Precision),
+}
+
+
+def facts_to_json(facts: Facts) -> str:
+    """The file that :func:`facts_from_file` reads."""
+    return json.dumps(asdict(facts), indent=2, default=bytes.hex)
+
+
+def facts_from_file(path: Path) -> Facts:
+    """Read a facts file. Raises ``ValueError``, whose text begins with the path."""
+    document = _document(path)
+    try:
+        return Facts(**_arguments(Facts, document, ""))
+    except ProtocolError as error:
+        raise ValueError(f"{path}: {error.where.lower()}: {error.remedy.replace(' (no subclass)', '')}") from None
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from None
+
+
+def _document(path: Path) -> dict[str, Any]:
+    try:
+        with path.open("rb") as file:
+            raw = file.read(_BYTES_MAX + 1)
+    except OSError as error:
+        raise ValueError(f"{path}: {error.strerror}: give a facts file; {_HINT}") from None
+    try:
+        document = json.loads(decode(raw, path)) if len(raw) <= _BYTES_MAX else None
+    except json.JSONDecodeError as error:
+        raise ValueError(f"{path}: line {error.lineno}, column {error.colno}: not JSON: {error.msg}") from None
+    except RecursionError:
+        document = None
+    if not isinstance(document, dict) or not isinstance(document.get("compatibility"), dict):
+        raise ValueError(f'{path}: not a facts file, which is a JSON object with an object "compatibility"; {_HINT}')
+    return document
+
+
+def _arguments(record: type[Facts | Compatibility], given: dict[str, Any], prefix: str) -> dict[str, Any]:
+    names = [field.name for field in fields(record)]
+    arguments = {}
+    for name, value in given.items():
+        if name not in names:
+            raise ValueError(f"{prefix}{name}: no such field: use {', '.join(get_close_matches(name, names) or names)}")
+        if name == "compatibility":
+            arguments[name] = Compatibility(**_arguments(Compatibility, value, "compatibility."))
+            continue
+        try:
+            arguments[name] = _converted(name, value)
+        except ValueError as error:
+            raise ValueError(f"{prefix}{name}: must be {error}") from None
+    missing = [prefix + field.name for field in fields(record) if field.default is MISSING and field.name not in given]
+    if missing:
+        raise ValueError(f"add {', '.join(missing)}; `dspark conformance facts` prints every field")
+    return arguments
+
+
+def _converted(name: str, value: Any) -> Any:
+    """Raises ``ValueError`` that says what the value must be. `Compatibility` checks its own numbers and texts."""
+    if name in _IDS:
+        known = {int(member): member for member in _IDS[name]}
+        _need(type(value) is int and value in known, " or ".join(f"{n} ({one.name})" for n, one in known.items()))
+        return known[value]
+    if name.endswith("_hash"):
+        _need(len(_from_hex(value)) == 32, "64 hex digits")
+        return _from_hex(value)
+    if name == "secret":
+        long_enough = len(_from_hex(value)) >= AUTH_SECRET_BYTES_MIN
+        _need(value == "" or long_enough, f"empty, or at least {AUTH_SECRET_BYTES_MIN} bytes in hex")
+        return _from_hex(value)
+    if name == "tap_layers":
+        _need(isinstance(value, list), "a list of layer numbers")
+        return tuple(value)
+    if name.endswith("_ms"):
+        least = 1 if name == "deadline_ms" else 0
+        _need(type(value) is int and least <= value <= _DAY_MS, f"a whole number from {least} to {_DAY_MS}")
+    elif name == "binding":
+        fits = isinstance(value, str) and len(value.encode()) <= AUTH_BINDING_BYTES_MAX
+        _need(fits, f"a text of at most {AUTH_BINDING_BYTES_MAX} bytes")
+    elif name in ("deterministic", "version_1"):
+        _need(value in (True, False), "true or false")
+    return value
+
+
+def _need(holds: bool, wanted: str) -> None:
+    if not holds:
+        raise ValueError(wanted)
+
+
+def _from_hex(value: Any) -> bytes:
+    """Empty for what is not hex."""
+    try:
+        return bytes.fromhex(value)
+    except (TypeError, ValueError):
+        return b""
