@@ -27,6 +27,7 @@ ROOMS = {
     "dspark_spark.ranks": {"dspark_proto"},
     "dspark_spark.engine": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting"},
     "dspark_spark.http": {"dspark", "dspark_spark.engine"},
+    "dspark_spark.ui": {"dspark.models", "dspark_spark.engine"},
     "dspark_spark": {
         "dspark_proto", "dspark", "dspark.models", "dspark_spark.drafting", "dspark_spark.engine",
     },

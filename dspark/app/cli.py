@@ -15,7 +15,20 @@ import typer
 
 from dspark import __version__, logs
 from dspark.app import help_pages, interrupts
-from dspark.app.commands import bench, chaos, conformance, fuzz, peers, perplexity, prove, serving, sim, training, wire
+from dspark.app.commands import (
+    bench,
+    chaos,
+    conformance,
+    fuzz,
+    operating,
+    peers,
+    perplexity,
+    prove,
+    serving,
+    sim,
+    training,
+    wire,
+)
 from dspark.app.options import Json
 from dspark.app.wrong_usage import ConformanceGroup
 
@@ -55,7 +68,7 @@ for group, name, parts in (
     app.add_typer(group, name=name)
     for part in parts:
         part.register(group)
-for part in (serving, training, prove, fuzz, sim, chaos):
+for part in (serving, operating, training, prove, fuzz, sim, chaos):
     part.register(app)
 
 

@@ -10,9 +10,9 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 TOPICS = {
-    "Serve": ("serve", "chat", "spark", "worker", "keys", "doctor"),
+    "Serve": ("serve", "chat", "spark", "worker", "keys", "check", "doctor"),
     "Train": ("train", "export"),
-    "Measure": ("bench", "prove"),
+    "Measure": ("bench", "prove", "soak"),
     "Develop": ("conformance", "fuzz", "sim", "chaos"),
 }
 """The headings of `dspark --help`, and their commands."""

@@ -15,17 +15,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import __version__, logs
+from dspark import __version__, certificates, logs
 from dspark.api_keys import read_api_keys
 from dspark.app import binding, cores, interrupts, launch, ports
-from dspark.app.settings import Decoding, Drafting, Http, Link, Machine
+from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.speculative import ResolvedDrafter
-    from dspark_proto.transports import Security
+    from dspark_proto.transports import Security, TlsFiles
     from dspark_spark.build import Spark
     from dspark_spark.http.defaults import SamplingDefaults
 
@@ -208,7 +208,8 @@ def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
 
 
 def run_worker(
-    machine: Machine, drafting: Drafting, link: Link, drafter: Path | None, listen: str, parent_pid: int | None
+    machine: Machine, drafting: Drafting, link: Link, http: WorkerHttp, drafter: Path | None, listen: str,
+    parent_pid: int | None,
 ) -> None:
     """Serve drafts until SIGTERM."""
     security = link_security(link)
@@ -216,7 +217,7 @@ def run_worker(
     from dspark_workers.server import WorkerSettings, serve
 
     settings = binding.fill(
-        WorkerSettings, machine, drafting, link,
+        WorkerSettings, machine, drafting, link, http,
         endpoint=listen, drafter=drafter, length=machine.max_context, security=security, parent_pid=parent_pid,
     )
     serve(settings, lambda endpoint: say(f"{launch.READY_PREFIX}{endpoint}"))
@@ -245,11 +246,12 @@ def build_spark(
     return load_spark(machine, decoding, Link(), worker=worker, **others)
 
 
-def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults) -> None:
+def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:
     """Run the engine and the HTTP endpoint until a signal; the first drains, the second ends at once.
 
     Raises SystemExit, with status 1, after the engine has died.
     """
+    from dspark_spark import ui
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import EndpointSettings, build_app, fingerprint
 
@@ -265,13 +267,16 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults)
     )
     bridge = EngineBridge(spark.engine, name, spark.facts)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
+    app.router.routes += ui.routes(bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui)
     try:
         spark.engine.start()
         if spark.watch is not None:
             spark.watch.start()
         if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
-            say(f"the drafter worker does not answer yet (target-only until it does): {spark.engine.link.last_error}")
-        _listen(app, endpoint, name, bridge.is_alive)
+            why = spark.engine.link.last_error or "no worker is listed"
+            say(f"the drafter worker does not answer yet (target-only until it does): {why}")
+        with certificates.watched(tls, spark.metrics.alarms):
+            _listen(app, endpoint, name, bridge.is_alive)
     finally:
         with interrupts.ignored():
             if spark.watch is not None:

@@ -76,6 +76,18 @@ class Logs:
         logs.configure(self.log_level, self.log_format, role, self.access_log)
 
 
+@dataclass(frozen=True, slots=True)
+class WorkerHttp:
+    """For `WorkerSettings`."""
+
+    TITLE: ClassVar[str] = Logs.TITLE
+
+    http_port: Annotated[
+        int | None, Option(min=0, max=65535, help="Serve /health, /ready, /metrics and /version on this port.")
+    ] = None
+    http_host: Annotated[str, Option(help="Interface of --http-port, which asks for no key.")] = "127.0.0.1"
+
+
 class RequestGroups(StrEnum):
     """How many groups of requests take turns on the link."""
 
@@ -145,6 +157,7 @@ class Http:
     client_timeout: Annotated[
         int, Option(min=1, help="Seconds that a client may take to send a request, or to read on in an answer.")
     ] = 60
+    ui: Annotated[bool, Option(help="Serve the page at /: chat, rounds, workers and alarms.")] = True
     served_model_name: Annotated[
         list[str] | None,
         Option(help="The model's name in requests and answers; repeat it for further names that requests may use."),

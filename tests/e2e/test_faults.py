@@ -288,7 +288,7 @@ def pool(tiny_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 
 def test_a_rolling_swap_by_file_edit_and_a_killed_worker_are_noticed_by_no_stream(pool: Pool) -> None:
-    """Four streams each time: undisturbed, over a swap of b for another checkpoint, and over a's death."""
+    """Four streams each time: undisturbed, over a swap of b for another checkpoint, and over a worker's death."""
     url, v2 = pool.endpoint.url, pool.workers["v2"].endpoint
     a, b = pool.workers["a"].endpoint, pool.workers["b"].endpoint
     wait_until(lambda: metrics(url)['dspark:pool_workers{state="up"}'] == 2)
@@ -316,18 +316,21 @@ def test_a_rolling_swap_by_file_edit_and_a_killed_worker_are_noticed_by_no_strea
 
     pool.pace.seconds = 0.05
     streams = pool.streams()
-    assert sorted(one["leases"] for one in pool.version().values()) == [2, 2]
-    os.kill(pool.workers["a"].pid, signal.SIGKILL)
-    wait_until(lambda: metrics(url)["dspark:request_respeculate_seconds_count"] == 2)
-    assert {address: one["leases"] for address, one in pool.version().items()} == {a: 0, v2: 4}
+    # Placement follows the loads of the last PONGs, so any split is right: the worker with the most requests dies.
+    held = {address: one["leases"] for address, one in pool.version().items()}
+    assert sum(held.values()) == 4
+    survivor, victim = sorted(held, key=held.get)
+    os.kill(pool.workers["a" if victim == a else "v2"].pid, signal.SIGKILL)
+    wait_until(lambda: metrics(url)["dspark:request_respeculate_seconds_count"] == held[victim])
+    assert {address: one["leases"] for address, one in pool.version().items()} == {victim: 0, survivor: 4}
     assert all(stream.thread.is_alive() for stream in streams)
     marks = [len(stream.ids) for stream in streams]
     pool.pace.seconds = 0.0
     assert [stream.result() for stream in streams] == undisturbed
     assert all(sum(s.from_draft[mark:]) > 0 for s, mark in zip(streams, marks, strict=True))
     after = metrics(url)
-    assert after['dspark:lease_takeovers_total{cause="worker_down"}'] == 2
-    print("seconds until two requests speculated again:", after["dspark:request_respeculate_seconds_sum"])
+    assert after['dspark:lease_takeovers_total{cause="worker_down"}'] == held[victim]
+    print("seconds until its requests speculated again:", after["dspark:request_respeculate_seconds_sum"])
     assert b not in pool.version()
     watch.stop()
 

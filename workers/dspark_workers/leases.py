@@ -6,7 +6,6 @@ has none until its next RESET, and no other lease suffers from that.
 
 from __future__ import annotations
 
-import traceback
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -17,7 +16,7 @@ from dspark_proto import (
 )
 from dspark_workers.chain import DraftPolicy
 from dspark_workers.history import TokenHistory
-from dspark_workers.report import WorkerCounters, log
+from dspark_workers.report import WorkerCounters, logger
 from dspark_workers.slots import ContextFullError, DraftSlots
 
 STALE_NS = 5_000_000_000
@@ -48,6 +47,8 @@ class Peer:
     connection: DrafterConnection
     heard_ns: int
     leases: dict[int, Lease] = field(default_factory=dict)
+    host: str = "local"
+    is_probe: bool = False  # `dspark check`
 
 
 class Leases:
@@ -75,6 +76,8 @@ class Leases:
             if not self.free:
                 self._steal(now_ns)
             lease.state_slot = self.free.pop() if self.free else None
+            if lease.state_slot is None:
+                logger.warning("verifier %s: all slots are taken: raise --slots, or add a worker", peer.host)
         if lease.state_slot is not None:
             self._state.open(lease.state_slot, context_start)
 
@@ -89,9 +92,9 @@ class Leases:
             values = np.frombuffer(taps, dtype="<u2").reshape(rows, -1)
             self._state.extend(lease.state_slot, first, values)
         except ContextFullError as error:
-            log(str(error))
+            logger.warning("verifier %s: %s", peer.host, error)
         except Exception:  # see the invariants: a failing request costs itself only
-            log(f"context of slot {slot}:\n{traceback.format_exc()}")
+            logger.exception("verifier %s: a context could not be extended", peer.host)
         else:
             self._counters.context_rows += rows
             return True

@@ -1,14 +1,30 @@
-"""What a worker tells its operator: counters and log lines."""
+"""What a worker tells its operator: counters, and log lines about its verifiers."""
 
 from __future__ import annotations
 
-import sys
-from dataclasses import dataclass
+import logging
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from dspark import logs
+from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain
+from dspark_proto import ErrorCode
+from dspark_proto.negotiation import Mismatch
+from dspark_proto.transports.base import PeerFrame
+
+if TYPE_CHECKING:
+    from dspark_workers.leases import Peer
+
+logger = logging.getLogger(__name__)
+# The conformance harness is refused hundreds of times, and sets up no log.
+logger.addHandler(logging.NullHandler())
 
 
 @dataclass(slots=True)
 class WorkerCounters:
-    """Totals since start; `draft_ns` is time inside drafting, link excluded."""
+    """Totals since start; `draft_ns` is time inside drafting, link excluded. refusals: of verifiers, by cause."""
 
     rounds: int = 0
     drafted_tokens: int = 0
@@ -17,8 +33,41 @@ class WorkerCounters:
     failed_steps: int = 0
     stolen_slots: int = 0
     unsent_messages: int = 0
+    refusals: Counter[str] = field(default_factory=Counter)
 
 
-def log(text: str) -> None:
-    """Standard error: standard output belongs to whoever runs the worker."""
-    print(f"dspark worker: {text}", file=sys.stderr, flush=True)
+class VerifierLog:
+    """Who joins, is refused and is lost. The server sets `names`, and `origin`, which finds a frame's host."""
+
+    def __init__(self, counters: WorkerCounters) -> None:
+        self.names = ModelNames()
+        self.origin: Callable[[PeerFrame], str] = lambda arrival: "local"
+        self._counters = counters
+
+    def joined(self, peer: Peer) -> None:
+        """Its HELLO was accepted."""
+        _say(logging.INFO, peer, "joined", "accepted", "joined")
+
+    def refused(self, peer: Peer, code: ErrorCode, mismatch: Mismatch | None = None) -> None:
+        """Its HELLO was refused. `dspark check` learns the identities from refusals, which are no trouble."""
+        found = mismatch or Mismatch("", "", "")
+        peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
+        self._counters.refusals[code.counter] += not peer.is_probe
+        reason = explain(code, found.field, found.local, found.peer, self.names)
+        _say(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
+
+    def turned_away(self, host: str, cause: str, remedy: str) -> None:
+        """The transport has refused its key or certificate."""
+        self._counters.refusals[cause] += 1
+        fields = logs.event("refused", verifier=host, cause=cause)
+        logger.warning("verifier %s was refused: %s", host, remedy, extra=fields)
+
+    def lost(self, peer: Peer) -> None:
+        """It has fallen silent. The wire has no farewell, so one that holds no slot has probably just ended."""
+        level = logging.WARNING if peer.leases else logging.INFO
+        _say(level, peer, "lost", "silent", f"has fallen silent; {len(peer.leases)} slots are free again")
+
+
+def _say(level: int, peer: Peer, event: str, cause: str, text: str) -> None:
+    fields = logs.event(event, verifier=peer.host, cause=cause)
+    logger.log(logging.DEBUG if peer.is_probe else level, "verifier %s %s", peer.host, text, extra=fields)

@@ -16,19 +16,23 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dspark import certificates, logs
 from dspark.errors import UserError
 from dspark.identity import compatibility
 from dspark.models.hub import locate_drafter
 from dspark.models.serving import load_drafter
 from dspark.models.source import open_target
 from dspark.models.stored_drafter import StoredDrafter
+from dspark.refusals import ModelNames
 from dspark.speculative import shipped_drafter
 from dspark_proto import HelloParameters, LocalProtocolError, WireVersion
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
+from dspark_proto.transports.base import KnowsHosts
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
+from dspark_workers.health import Health, served
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -60,6 +64,8 @@ class WorkerSettings:
     copy: bool = True
     allow_v1: bool = False
     digest_whole_files: bool = False
+    http_host: str = "127.0.0.1"
+    http_port: int | None = None
 
 
 def build(settings: WorkerSettings) -> Worker:
@@ -86,9 +92,11 @@ def build(settings: WorkerSettings) -> Worker:
     network = load_drafter(
         checkpoint, source, device=settings.device, dtype=settings.dtype, max_positions=length
     )
-    return Worker(
+    worker = Worker(
         network, checkpoint.draft_ids, parameters, slots=settings.slots, length=length, copy=settings.copy
     )
+    worker.log.names = ModelNames(source.name, str(checkpoint.directory))
+    return worker
 
 
 def _authentication(settings: WorkerSettings) -> Authentication | None:
@@ -107,7 +115,15 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
     # What is wrong with the address shows before the model loads. The port closes again: an open one says that the
     # worker answers.
     _listen(settings).close()
-    worker = build(settings)
+    health = Health(settings.slots)
+    with (
+        served(health, settings.http_host, settings.http_port),
+        certificates.watched(settings.security.tls, health.alarms),
+    ):
+        _run(build(settings), settings, health, on_ready)
+
+
+def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Callable[[str], None]) -> None:
     stop = threading.Event()
     abort = threading.Event()
 
@@ -117,10 +133,15 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
     signal.signal(signal.SIGTERM, ask_to_stop)
     signal.signal(signal.SIGINT, ask_to_stop)
     server = _listen(settings)
+    if isinstance(server, KnowsHosts):
+        worker.log.origin, server.on_refusal = server.origin, worker.log.turned_away
+    health.turned_s, health.worker = time.monotonic(), worker
     try:
         on_ready(server.endpoint)
         while not stop.is_set() and _parent_lives(settings.parent_pid):
             turn(worker, server, IDLE_POLL_MS)
+            health.turned_s = time.monotonic()
+        health.is_draining = True
         _drain(worker, server, abort)
     finally:
         server.close()
@@ -170,6 +191,8 @@ def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> N
     turn(worker, server, 0)
     while time.monotonic() < until and not abort.is_set() and any(p.leases for p in worker.peers.values()):
         turn(worker, server, 20)
+    held = sum(len(peer.leases) for peer in worker.peers.values())
+    logger.info("drained after %d rounds, %d slots held", worker.counters.rounds, held, extra=logs.event("drained"))
 
 
 def _parent_lives(pid: int | None) -> bool:

@@ -13,7 +13,6 @@ worker: what it cannot do it refuses, and counts. A worker that drains finishes 
 from __future__ import annotations
 
 import time
-import traceback
 from collections.abc import Iterable, Iterator, Sequence
 from functools import singledispatchmethod
 from typing import Any
@@ -44,7 +43,7 @@ from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
 from dspark_workers.chain import DraftPolicy, MarkovChain, Proposal
 from dspark_workers.drafter import Drafter
 from dspark_workers.leases import Lease, Leases, Peer
-from dspark_workers.report import WorkerCounters, log
+from dspark_workers.report import VerifierLog, WorkerCounters, logger
 from dspark_workers.slots import DraftSlots
 
 Block = tuple[Any, Any]
@@ -70,6 +69,7 @@ class Worker:
         """`copy`: continue what a request's text has said before (see `history`)."""
         self.parameters = parameters
         self.counters = WorkerCounters()
+        self.log = VerifierLog(self.counters)
         self.peers: dict[bytes, Peer] = {}
         self._state = DraftSlots(network, slots, length)
         self._chain = MarkovChain(network, draft_ids)
@@ -98,7 +98,7 @@ class Worker:
         for arrival in arrivals:
             peer = self.peers.get(arrival.peer)
             if peer is None:
-                peer = Peer(arrival.peer, DrafterConnection(self.parameters), now_ns)
+                peer = Peer(arrival.peer, DrafterConnection(self.parameters), now_ns, host=self.log.origin(arrival))
                 self.peers[arrival.peer] = peer
             peer.heard_ns = now_ns
             # All verifiers' slots count: each of them compares workers by it, and sees only its own leases.
@@ -192,7 +192,7 @@ class Worker:
 
     def _fail(self, peer: Peer, item: StepItem) -> None:
         """Refuse a step because of the exception at hand."""
-        log(f"slot {item.slot} round {item.round}:\n{traceback.format_exc()}")
+        logger.exception("verifier %s: a draft failed", peer.host)
         self._refuse(peer, item)
 
     def _refuse(self, peer: Peer, item: StepItem) -> None:
@@ -254,11 +254,13 @@ class Worker:
     def _(self, event: HelloReceived, peer: Peer, now_ns: int) -> None:
         self._leases.release_all(peer)
         if self._draining:
+            self.log.refused(peer, ErrorCode.DRAINING)
             self._send(peer, [peer.connection.reject(ErrorCode.DRAINING)])
         elif event.code is None:
+            self.log.joined(peer)
             self._send(peer, [peer.connection.accept(now_ns)])
         else:
-            log(f"refused a verifier: {event.code.counter}: {event.mismatch}")
+            self.log.refused(peer, event.code, event.mismatch)
             self._send(peer, [peer.connection.reject()])
 
     @_on.register
@@ -303,6 +305,7 @@ class Worker:
     @_on.register
     def _(self, event: PeerSilent, peer: Peer, now_ns: int) -> None:
         # A verifier that comes back is a new connection with a new name; this one's leases are free again.
+        self.log.lost(peer)
         self._leases.forget(peer)
 
 

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from dspark.app import binding, roles
-from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine
+from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, WorkerHttp
 
 Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
 
@@ -98,7 +98,7 @@ def spark(
     machine = roles.prepare(_with_model(context, machine, model))
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     built = roles.load_spark(machine, decoding, link, worker=worker, workers_file=workers_file, security=security)
-    roles.serve_endpoint(built, endpoint, defaults)
+    roles.serve_endpoint(built, endpoint, defaults, security.tls)
 
 
 def worker(
@@ -107,6 +107,7 @@ def worker(
     drafting: Drafting,
     link: Link,
     logs: Logs,
+    http: WorkerHttp,
     model: Model = None,
     drafter: Annotated[
         Path | None, typer.Option(help="Drafter directory; default the one that ships for the target.")
@@ -120,4 +121,4 @@ def worker(
     """Run a drafter for one or more `dspark spark` servers."""
     logs.start("worker")
     machine = roles.prepare(_with_model(context, machine, model))
-    roles.run_worker(machine, drafting, link, drafter, listen, parent_pid)
+    roles.run_worker(machine, drafting, link, http, drafter, listen, parent_pid)

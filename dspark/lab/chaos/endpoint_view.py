@@ -29,7 +29,13 @@ class Metrics:
 
     series: dict[str, float]
 
-    def total(self, name: str, **labels: str) -> float:
+    @staticmethod
+    def parse(page: str) -> Metrics:
+        """Raises ValueError for a text that is no page of metrics."""
+        lines = (line.rpartition(" ") for line in page.splitlines() if not line.startswith("#"))
+        return Metrics({name.removeprefix(_PREFIX): float(value) for name, _, value in lines if name})
+
+    def total(self, name: str, /, **labels: str) -> float:
         """Sum over the labels that are not given; 0 when there is no such series."""
         wanted = [f'{label}="{value}"' for label, value in labels.items()]
         return sum(
@@ -56,8 +62,7 @@ class EndpointView:
 
     def metrics(self) -> Metrics:
         """Raises OSError when the endpoint does not answer."""
-        lines = (line.rpartition(" ") for line in self._get("/metrics").splitlines() if not line.startswith("#"))
-        return Metrics({name.removeprefix(_PREFIX): float(value) for name, _, value in lines if name})
+        return Metrics.parse(self._get("/metrics"))
 
     def model(self) -> str:
         """Name of the served model. Raises OSError."""

@@ -49,9 +49,10 @@ class Sampler:
             metrics = self._cluster.view.metrics()
         except (OSError, ValueError):
             return
+        alarm = metrics.total("alarm", name="zero_acceptance")  # faults raise the others, and rightly so
         if metrics.has("alarm"):
-            self.alarm = max(self.alarm or 0.0, metrics.total("alarm"))
+            self.alarm = max(self.alarm or 0.0, alarm)
         self._history.write(
-            "sample", running=metrics.total("num_requests_running"), alarm=metrics.total("alarm"),
+            "sample", running=metrics.total("num_requests_running"), alarm=alarm,
             trouble=metrics.trouble(), rss_kib={name: kib for name, (_, kib) in sizes.items()},
         )

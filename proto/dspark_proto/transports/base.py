@@ -11,9 +11,9 @@ receive the last body of a large frame where that says, see ``placement``. Spec:
 from __future__ import annotations
 
 import errno
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 from ..buffers import Buffer
 from ..placement import Place, Received
@@ -21,6 +21,15 @@ from ..placement import Place, Received
 LARGE_SEND_BYTES: Final = 256 * 1024
 """So many bytes are worth a ``send`` of their own, and so is what follows them in the same reply: they travel while the
 rest is made. Smaller replies are sent together."""
+
+NOBODY_LISTENS: Final = "nobody listens there: start the worker, or check the address and the firewall"
+
+OnRefusal = Callable[[str, str, str], None]
+"""Told of a client that was turned away before its HELLO: its host, a cause of one word, and the remedy."""
+
+
+def ignore_refusal(host: str, cause: str, remedy: str) -> None:
+    """The :data:`OnRefusal` of a server that nobody watches."""
 
 
 class TransportError(Exception):
@@ -40,6 +49,16 @@ class PeerFrame:
 
     peer: bytes
     frame: memoryview = field(repr=False)
+
+
+@runtime_checkable
+class KnowsHosts(Protocol):
+    """A server on a network, which can say who its clients are."""
+
+    on_refusal: OnRefusal
+
+    def origin(self, arrival: PeerFrame) -> str:
+        """The host that sent a frame of the last ``poll``."""
 
 
 class ClientTransport(Protocol):

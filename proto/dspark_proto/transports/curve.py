@@ -15,7 +15,8 @@ from typing import Final
 import zmq
 from zmq.utils import z85
 
-from .base import TransportError
+from .base import OnRefusal, TransportError
+from .renewal import Renewed
 from .security import CurveFiles, read_private
 from .text_file import Entry, TextFileError, entries
 
@@ -49,36 +50,39 @@ def connect_curve(socket: zmq.Socket[bytes], files: CurveFiles) -> None:
 
 
 class CurveGate:
-    """Answers ZeroMQ's authentication requests (ZAP) from a list of public keys, read once.
+    """Answers ZeroMQ's authentication requests (ZAP) from a list of public keys, read again when it changes.
 
     ``socket`` becomes readable when there is something to answer. Raises :class:`TransportError` for a list
     that cannot be used.
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], files: CurveFiles) -> None:
-        self._allowed = frozenset(z85.decode(key) for key in read_public_keys(files.peers))
+        self._allowed = Renewed([files.peers], lambda: frozenset(map(z85.decode, read_public_keys(files.peers))))
         self.refused = 0
         self.socket: zmq.Socket[bytes] = context.socket(zmq.ROUTER)
         self.socket.linger = 0
         self.socket.bind(_ZAP_ENDPOINT)
 
-    def answer(self) -> None:
+    def answer(self, on_refusal: OnRefusal) -> None:
         """Answer every request that has arrived."""
         while True:
             try:
                 route, empty, *request = self.socket.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return
-            self.socket.send_multipart([route, empty, *self._verdict(request)], zmq.NOBLOCK)
+            self.socket.send_multipart([route, empty, *self._verdict(request, on_refusal)], zmq.NOBLOCK)
 
-    def _verdict(self, request: list[bytes]) -> list[bytes]:
+    def _verdict(self, request: list[bytes], on_refusal: OnRefusal) -> list[bytes]:
         allowed = (
             len(request) == _ZAP_PARTS
             and request[0] == _ZAP_VERSION
             and request[5] == b"CURVE"
-            and request[6] in self._allowed
+            and request[6] in self._allowed.current()
         )
         self.refused += not allowed
+        if not allowed and len(request) == _ZAP_PARTS:
+            host, key = request[3].decode(), z85.encode(request[6]).decode()
+            on_refusal(host, "curve", f"its CURVE key is not listed: to admit it, add {key} to --curve-clients")
         status, text = (b"200", b"OK") if allowed else (b"400", b"key not allowed")
         return [_ZAP_VERSION, request[1] if len(request) > 1 else b"", status, text, b"", b""]
 

@@ -15,6 +15,7 @@ import socket
 import time
 from typing import Final
 
+from .base import NOBODY_LISTENS
 from .endpoint import Address, is_local, parse_address
 
 _PAUSE_S: Final = 0.05
@@ -89,12 +90,12 @@ class Dialer:
         except BlockingIOError:
             pass
         except OSError as error:
-            self.retry_later(error.strerror)
+            self.retry_later(_trouble(error))
 
     def _finish(self, connecting: socket.socket, now: float) -> socket.socket | None:
         if not wait_for(connecting, select.POLLOUT, 0):
             if now >= self._attempt_ends_s:
-                self.retry_later("no answer")
+                self.retry_later("no answer: check the address and the firewall")
             return None
         try:
             failed = connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
@@ -104,10 +105,24 @@ class Dialer:
                 raise OSError(errno.ECONNREFUSED, "nobody listens")  # on loopback, a socket can even meet itself
             tune(connecting, UNREACHABLE_S)
         except OSError as error:
-            self.retry_later(error.strerror)
+            self.retry_later(_trouble(error))
             return None
+        if self.trouble == NOBODY_LISTENS:
+            self.trouble = None
         self._connecting = None
         return connecting
+
+
+def _trouble(error: OSError) -> str | None:
+    return NOBODY_LISTENS if error.errno == errno.ECONNREFUSED else error.strerror
+
+
+def host_of(connected: socket.socket) -> str:
+    """The other end's address, without its port."""
+    try:
+        return str(connected.getpeername()[0])
+    except OSError:
+        return "unknown"
 
 
 def tune(connected: socket.socket, unreachable_s: int) -> None:

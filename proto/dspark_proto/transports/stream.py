@@ -21,6 +21,7 @@ from ..buffers import Buffer, byte_view
 from ..placement import Received
 from .dialer import wait_for
 from .frame_buffer import FrameBuffer
+from .tls import explain
 
 STALL_MS: Final = 5
 """How long ``send`` waits for a peer that takes nothing before it copies the rest into the queue."""
@@ -44,6 +45,8 @@ class Stream:
         self.is_closed = False
         self.trouble: str | None = None
         """What closed the stream, where the system or TLS said so."""
+        self.tls_refused = False
+        """Whether TLS closed it; a port probe that just leaves does not count."""
         self.is_ready = True
         self.has_pending = False
         """Whether bytes wait above the socket, where its readiness does not show."""
@@ -138,7 +141,8 @@ class Stream:
 
     def _fail(self, error: OSError) -> None:
         """End the stream because of what the system or TLS says."""
-        self.trouble = _reason(error)
+        self.trouble = explain(error)
+        self.tls_refused = type(error) in (ssl.SSLError, ssl.SSLCertVerificationError)
         self.close()
 
     def _write(self, parts: Sequence[memoryview]) -> int:
@@ -237,15 +241,6 @@ class TlsStream(Stream):
         except OSError as error:
             self._fail(error)
             return 0
-
-
-def _reason(error: OSError) -> str:
-    """What a person needs to know of it."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not accepted: {error.verify_message}"
-    if isinstance(error, ssl.SSLError):
-        return f"TLS failed: {error.reason or error}"
-    return error.strerror or str(error)
 
 
 def _after(parts: list[memoryview], written: int) -> list[memoryview]:

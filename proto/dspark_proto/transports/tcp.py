@@ -24,18 +24,20 @@ from typing import Final
 
 from ..buffers import Buffer
 from ..placement import Place, Received
-from .base import PeerFrame
+from .base import OnRefusal, PeerFrame, ignore_refusal
 from .bounds import LinkCounters, LinkLimits
-from .dialer import UNREACHABLE_WORKER_S, Dialer, listen, tune
+from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
 from .frame_buffer import START_BYTES, FrameBuffer
 from .patience import SLEEP_AT_ONCE, Patience
+from .renewal import Renewed
 from .security import NO_SECURITY, Security, check_fits, check_listen
 from .stream import Stream, TlsStream
-from .tls import client_context, server_context
+from .tls import client_context, renewed, server_context
 
 _ACCEPT_BURST: Final = 16
 _READ_WRITE: Final = select.POLLIN | select.POLLOUT
+_CLOSED: Final = "the other end closed the connection: if it still runs, check that both name the same scheme"
 _SWEEP_MS: Final = 500
 """How often deadlines of connections are looked at."""
 
@@ -53,7 +55,7 @@ class TcpClient:
         self.place: Place | None = None
         self._address = parse_address(endpoint)
         self._limits = limits or LinkLimits()
-        self._tls = None if security.tls is None else client_context(security.tls)
+        self._tls = renewed(security.tls, client_context)
         self._dialer = Dialer(self._address)
         self._stream: Stream | None = None
         self._waiting = select.poll()
@@ -66,6 +68,14 @@ class TcpClient:
     def trouble(self) -> str | None:
         """Why there is no connection, see ``ClientTransport``."""
         return self._dialer.trouble
+
+    @property
+    def peer_certificate(self) -> bytes | None:
+        """The worker's certificate as DER, while there is a TLS connection."""
+        stream = self._stream
+        if stream is None or stream.is_closed or not stream.is_ready or not isinstance(stream.socket, ssl.SSLSocket):
+            return None
+        return stream.socket.getpeercert(binary_form=True)
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames`` in order, see ``ClientTransport``; waits up to ``timeout_ms`` for the connection."""
@@ -119,7 +129,7 @@ class TcpClient:
                 stream.close()
         if stream is not None and stream.is_closed:
             self._stream = None
-            self._dialer.retry_later(stream.trouble or "the other end closed the connection")
+            self._dialer.retry_later(stream.trouble or _CLOSED)
         return self._stream
 
     def _connect(self) -> None:
@@ -168,7 +178,8 @@ class TcpServer:
         address = parse_address(endpoint)
         self.counters = LinkCounters()
         self._limits = limits or LinkLimits()
-        self._tls = None if security.tls is None else server_context(security.tls)
+        self._tls = renewed(security.tls, server_context)
+        self.on_refusal: OnRefusal = ignore_refusal
         self._listener = listen(address)
         self._endpoint = str(Address(address.scheme, address.host, self._listener.getsockname()[1]))
         self._waiting = select.poll()
@@ -185,6 +196,11 @@ class TcpServer:
     def endpoint(self) -> str:
         """The bound address."""
         return self._endpoint
+
+    def origin(self, arrival: PeerFrame) -> str:
+        """See ``KnowsHosts``."""
+        peer = self._peers.get(arrival.peer)
+        return "unknown" if peer is None else peer.host
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames`` to ``peer``, see ``ServerTransport``."""
@@ -253,6 +269,8 @@ class TcpServer:
             peer.events = events
 
     def _forget(self, peer: _Peer) -> None:
+        if peer.stream.tls_refused and not peer.is_known:
+            self.on_refusal(peer.host, "tls", str(peer.stream.trouble))
         del self._peers[peer.name]
         self._receive_bytes -= peer.stream.buffer.capacity
         # A closed socket does not know its descriptor any more.
@@ -278,11 +296,12 @@ class TcpServer:
 
     def _admit(self, accepted: socket.socket) -> None:
         self._serial += 1
+        host = host_of(accepted)
         tune(accepted, UNREACHABLE_WORKER_S)
         stream = _make_stream(
             accepted, FrameBuffer(self._limits.frame_bytes_max, self._grow), self._limits, self._tls, None
         )
-        peer = _Peer(self._serial.to_bytes(8, "big"), stream, stream.socket.fileno(), time.monotonic())
+        peer = _Peer(self._serial.to_bytes(8, "big"), host, stream, stream.socket.fileno(), time.monotonic())
         self._peers[peer.name] = self._of_descriptor[peer.descriptor] = peer
         self._waiting.register(peer.descriptor, peer.events)
 
@@ -311,6 +330,7 @@ class _Peer:
     """One accepted connection; ``is_known`` once a whole frame has come. ``heard_s`` is of the last frame."""
 
     name: bytes
+    host: str
     stream: Stream
     descriptor: int
     heard_s: float
@@ -322,7 +342,7 @@ def _make_stream(
     connected: socket.socket,
     buffer: FrameBuffer,
     limits: LinkLimits,
-    tls: ssl.SSLContext | None,
+    tls: Renewed[ssl.SSLContext] | None,
     host: str | None,
 ) -> Stream:
     """The stream over a connected socket; ``host`` is the name that a server's certificate must have.
@@ -331,5 +351,6 @@ def _make_stream(
     """
     if tls is None:
         return Stream(connected, buffer, limits.queue_bytes_max)
-    wrap = partial(tls.wrap_socket, server_side=host is None, do_handshake_on_connect=False, server_hostname=host)
+    context = tls.current()
+    wrap = partial(context.wrap_socket, server_side=host is None, do_handshake_on_connect=False, server_hostname=host)
     return TlsStream(connected, buffer, limits.queue_bytes_max, wrap)

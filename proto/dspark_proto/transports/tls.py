@@ -8,9 +8,38 @@ to others. Spec: SPEC.md, section "TLS mapping". It opens no connection.
 from __future__ import annotations
 
 import ssl
+from collections.abc import Callable
+from typing import Final
 
 from .base import TransportError
+from .renewal import Renewed
 from .security import TlsFiles, read_private
+
+_SAME_CA: Final = "both ends need the --tls-ca that signed the other's certificate"
+_REMEDIES: Final = {
+    "expired": "renew the certificate",
+    "not yet valid": "check the clocks of both machines",
+    "mismatch": "connect by a name or address that the worker's certificate lists in subjectAltName",
+    "wrong_version": "give both ends the scheme tls+tcp://",
+    "eof": "give both ends the scheme tls+tcp://, and see the other's log",
+    "bad_certificate": "the other end refuses this one's certificate, and its log says why",
+}
+
+
+def explain(error: OSError) -> str:
+    """Why a connection failed; if it was TLS, with the remedy."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        reason = f"its certificate is not accepted: {error.verify_message.rstrip('.')}"
+    elif isinstance(error, ssl.SSLError):
+        reason = f"TLS failed: {error.reason or error}"
+    else:
+        return error.strerror or str(error)
+    return f"{reason}: {next((text for word, text in _REMEDIES.items() if word in reason.lower()), _SAME_CA)}"
+
+
+def renewed(files: TlsFiles | None, make: Callable[[TlsFiles], ssl.SSLContext]) -> Renewed[ssl.SSLContext] | None:
+    """A context that follows its files; None without TLS."""
+    return None if files is None else Renewed([files.ca, files.certificate, files.key], lambda: make(files))
 
 
 def server_context(files: TlsFiles) -> ssl.SSLContext:

@@ -18,9 +18,9 @@ from typing import Final
 
 from ..buffers import Buffer
 from ..placement import Place
-from .base import PeerFrame
+from .base import OnRefusal, PeerFrame, ignore_refusal
 from .bounds import LinkCounters, LinkLimits
-from .dialer import UNREACHABLE_WORKER_S, Dialer, listen, tune
+from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
 from .patience import SLEEP_AT_ONCE, Patience
 from .security import NO_SECURITY, Security, check_fits, check_listen
@@ -157,6 +157,7 @@ class UcxServer:
         check_fits(endpoint, security)
         check_listen(endpoint, security)
         address = parse_address(endpoint)
+        self.on_refusal: OnRefusal = ignore_refusal
         self.counters = LinkCounters()
         self._limits = limits or LinkLimits()
         self._link = UcxLink(self._limits)
@@ -174,6 +175,11 @@ class UcxServer:
     def endpoint(self) -> str:
         """The bound address."""
         return self._endpoint
+
+    def origin(self, arrival: PeerFrame) -> str:
+        """See ``KnowsHosts``."""
+        guest = self._guests.get(arrival.peer)
+        return "unknown" if guest is None else host_of(guest.meeting.socket)
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send copies of ``frames`` to ``peer``, see ``ServerTransport``."""

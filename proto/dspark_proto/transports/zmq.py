@@ -14,18 +14,21 @@ import time
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final
+from functools import partial
+from typing import Final, cast
 
 import zmq
 
 from ..buffers import Buffer
 from ..limits import FRAME_BYTES_MAX
 from ..placement import Place
-from .base import PeerFrame, TransportError, with_remedy
+from .base import OnRefusal, PeerFrame, TransportError, ignore_refusal, with_remedy
 from .curve import CurveGate, connect_curve, serve_curve
 from .dialer import has_name, is_ipv6_only
 from .message_memory import keep_message_memory
+from .renewal import Renewed
 from .security import NO_SECURITY, Security, check_fits, check_listen
+from .zmq_monitor import ConnectMonitor
 
 QUEUE_MESSAGES: Final = 256
 PARTS_MAX: Final = 64
@@ -59,7 +62,9 @@ refused, the library never tries that address again."""
 
 def _close_sockets(poller: zmq.Poller) -> None:
     for socket, _ in poller.sockets:
-        socket.close(0)
+        if not socket.closed:
+            socket.monitor(None, 0)  # an event for a monitor that is closed would block the library for ever
+            socket.close(0)
 
 
 class _Link:
@@ -74,6 +79,7 @@ class _Link:
         self._poller.register(self._socket, zmq.POLLIN)
         # Collected in a cycle, a context has forgotten its sockets and waits for them for ever. The poller has them.
         weakref.finalize(self, _close_sockets, self._poller).atexit = False
+        self.on_refusal: OnRefusal = ignore_refusal
         self._patience_ms = 0
         self.dropped_messages = 0
         for option, value in (
@@ -133,7 +139,7 @@ class _Link:
         until = time.monotonic() + timeout_ms / 1000
         while True:
             ready = self._poller.poll(max(0, math.ceil((until - time.monotonic()) * 1000)))
-            gate.answer()
+            gate.answer(self.on_refusal)
             if any(socket is self._socket for socket, _ in ready):
                 return True
             if not ready or time.monotonic() >= until:
@@ -163,7 +169,7 @@ class _Link:
 
     def close(self) -> None:
         """Close the sockets and their context; queued messages are dropped."""
-        self._socket.close(0)
+        _close_sockets(self._poller)
         if self._gate is not None:
             self._gate.close()
         self._context.term()
@@ -182,8 +188,10 @@ class ZmqClient(_Link):
         super().__init__(zmq.DEALER)
         self.endpoint = endpoint
         with self._closing_on_error():
-            if security.curve is not None:
-                connect_curve(self._socket, security.curve)
+            curve = security.curve
+            self._keys = curve and Renewed([curve.secret_key, curve.peers], partial(connect_curve, self._socket, curve))
+            self._monitor = ConnectMonitor(self._socket, curve is not None)
+            self._poller.register(self._monitor.socket, zmq.POLLIN)  # to be closed with the others
             self._socket.setsockopt(zmq.IMMEDIATE, 1)
             self._socket.setsockopt(zmq.RECONNECT_IVL, _RECONNECT_MS)
             self._socket.setsockopt(zmq.RECONNECT_IVL_MAX, _RECONNECT_MAX_MS)
@@ -191,6 +199,11 @@ class ZmqClient(_Link):
             self._look_up(is_ipv6_only(endpoint))
             self._socket.connect(endpoint)
         self._stuck_s: float | None = None
+
+    @property
+    def trouble(self) -> str | None:
+        """Why there is no connection, see ``ClientTransport``."""
+        return self._monitor.read()
 
     def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames`` in runs; waits up to ``timeout_ms`` for a connection with room, for each of them."""
@@ -203,6 +216,9 @@ class ZmqClient(_Link):
         elif now - self._stuck_s >= _RENEW_S:
             self._stuck_s = now
             self._socket.disconnect(self.endpoint)
+            self._monitor.read()  # also if nobody asks: its queue has no bound
+            if self._keys is not None:
+                self._keys.current()
             if has_name(self.endpoint):  # it may have addresses of both families, and the worker listen on one
                 self._look_up(not self._socket.getsockopt(zmq.IPV6))
             self._socket.connect(self.endpoint)
@@ -234,6 +250,13 @@ class ZmqServer(_Link):
             self._look_up(is_ipv6_only(endpoint))
             self._socket.bind(endpoint)
         self.endpoint = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
+
+    def origin(self, arrival: PeerFrame) -> str:
+        """See ``KnowsHosts``."""
+        try:
+            return str(cast(zmq.Frame, arrival.frame.obj)["Peer-Address"])
+        except zmq.ZMQError:
+            return "local"
 
     def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
         """Send ``frames`` to ``peer`` in runs, each after the name in a message."""

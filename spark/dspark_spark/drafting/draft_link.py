@@ -22,6 +22,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from dspark.refusals import ModelNames
 from dspark.sampling.philox import Keys
 from dspark_proto import (
     Cause,
@@ -38,7 +39,7 @@ from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.link.credit import ContextCredit
 from dspark_spark.drafting.link.dispatch import Dispatcher
 from dspark_spark.drafting.link.guard import contained
-from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, Handshake, pause_ns
+from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, FarEnd, Handshake, pause_ns
 from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
 from dspark_spark.drafting.link.part_attribute import PartAttribute
 from dspark_spark.drafting.link.rounds import Rounds
@@ -56,6 +57,7 @@ class DraftLink:
     up = PartAttribute[bool]("_channel")
     last_error = PartAttribute[str | None]("_channel")
     state = PartAttribute[WorkerState]("_handshake")
+    far_end = PartAttribute[FarEnd]("_handshake")
     reconnects = PartAttribute[int]("_handshake")
     capacity = PartAttribute[int]("_slots")
     room = PartAttribute[int]("_slots")
@@ -75,6 +77,7 @@ class DraftLink:
         now_ns: Callable[[], int] = time.monotonic_ns,
         quarantine: set[int] | None = None,
         connect: Callable[[], ClientTransport] | None = None,
+        names: ModelNames | None = None,
     ) -> None:
         """`now_ns` is the clock of every deadline and pause; a simulation gives its own, with its own client.
 
@@ -88,7 +91,8 @@ class DraftLink:
         self._channel = channel = Channel(
             endpoint, self._connection, client or connect(), connect, now_ns, lambda cause: self._events.down(cause)
         )
-        self._handshake = Handshake(channel, set() if quarantine is None else quarantine)
+        self._handshake = Handshake(channel, set() if quarantine is None else quarantine, names)
+        self.journal = channel.journal
         self._credit = ContextCredit(channel)
         self._liveness = Liveness(channel)
         self._slots = SlotTable(channel, self._handshake, self._credit)
@@ -100,7 +104,7 @@ class DraftLink:
     @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """Its one worker; may be read from any thread."""
-        return (WorkerStatus(self.address, self.state, len(self._slots.by_wire), self.last_error),)
+        return (WorkerStatus(self.address, self.state, len(self._slots.by_wire), self.last_error, *self.far_end),)
 
     @property
     def held(self) -> int:
@@ -287,7 +291,10 @@ class DraftLink:
         epoch = self._rounds.asked_epochs[lease.slot]
         assert epoch is not None
         self.discards[cause] += 1
-        self._handshake.distrust(epoch, f"{cause.replace('_', ' ')} ({reason})")
+        finding = f"{cause.replace('_', ' ')} ({reason})"
+        if epoch not in self._handshake.quarantine:
+            self.journal.quarantined(cause, finding)
+        self._handshake.distrust(epoch, finding)
 
     def distrusts(self, lease: DraftLease) -> bool:
         """Whether the worker process that the lease's last STEP went to has been found out since."""

@@ -170,6 +170,7 @@ class DraftPool:
             if worker.link.held:
                 continue
             self._workers.remove(worker)
+            worker.link.journal.removed()
             self._gone_reconnects += worker.link.reconnects
             self._gone_bumps += worker.link.generation_bumps
             self._gone_drops.update(worker.link.drops)

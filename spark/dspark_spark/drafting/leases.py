@@ -116,12 +116,18 @@ class DraftRound:
 
 @dataclass(frozen=True, slots=True)
 class WorkerStatus:
-    """One worker as operators see it: how many requests it drafts for, and what went wrong last."""
+    """One worker as operators see it: how many requests it drafts for, and what went wrong last.
+
+    While it is up: the wire version and the slots that were agreed, and the epoch that names its process.
+    """
 
     address: str
     state: WorkerState
     leases: int
     last_error: str | None
+    wire_version: str | None = None
+    slots: int | None = None
+    epoch: str | None = None
 
 
 class DraftSource(Protocol):

@@ -61,7 +61,7 @@ class MemberMaker:
             authentication=self._authentication(line.address),
         )
         connect = partial(open_client, line.address, self.security)
-        return Member(line.address, parameters, self.deadline_ms, connect, str(directory))
+        return Member(line.address, parameters, self.deadline_ms, connect, str(directory), self.source.name)
 
     def _checked_config(self, line: WorkerLine) -> DrafterConfig | ForeignDrafter:
         """Of the checkpoint that this worker serves. What is wrong with the line is said with its place."""

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from dspark.refusals import ModelNames
 from dspark_proto import HelloParameters
 from dspark_proto.transports.base import ClientTransport
 from dspark_spark.drafting.draft_link import DraftLink
@@ -25,6 +26,7 @@ class Member:
 
     address: names it, also in metrics. parameters: HELLO, for the drafter checkpoint that this worker serves; the same
     address with another `drafter` (a label, such as its directory) is another member. connect: opens the transport.
+    target: the target's name, for messages.
     """
 
     address: str
@@ -32,6 +34,7 @@ class Member:
     deadline_ms: int
     connect: Callable[[], ClientTransport]
     drafter: str = ""
+    target: str = ""
 
     @property
     def key(self) -> tuple[str, str]:
@@ -40,9 +43,8 @@ class Member:
 
     def link(self, now_ns: Callable[[], int] = time.monotonic_ns, quarantine: set[int] | None = None) -> DraftLink:
         """Open the transport, and a link on it. Raises TransportError."""
-        return DraftLink(
-            self.address, self.parameters, self.deadline_ms, None, now_ns, quarantine, connect=self.connect
-        )
+        names = ModelNames(self.target, self.drafter)
+        return DraftLink(self.address, self.parameters, self.deadline_ms, None, now_ns, quarantine, self.connect, names)
 
 
 @dataclass(slots=True, eq=False)
@@ -81,7 +83,8 @@ class PoolWorker:
         return "late" if state == "up" and now < self.rest_until_ns else state
 
     def status(self, now: int) -> WorkerStatus:
-        return WorkerStatus(self.member.address, self.state(now), self.link.held, self.link.last_error)
+        link = self.link
+        return WorkerStatus(self.member.address, self.state(now), link.held, link.last_error, *link.far_end)
 
 
 @dataclass(slots=True, eq=False)

@@ -1,13 +1,20 @@
-"""The alarm for a drafter that answers and is never right: every draft of a long run of proposals was rejected.
+"""The rules that raise a verifier's alarms.
 
-Text stays right then, only speed is gone, so nothing else shows it: a wrong checkpoint, a wrong layer, a dangling
-buffer. Acceptance that is low is a statistic; acceptance that is exactly zero is a defect.
+When speculation fails, text stays right and only speed is gone, so nothing else shows it. The rules are told the time,
+and run in the engine's thread.
 """
 
 from __future__ import annotations
 
 import logging
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from statistics import median
 from typing import Final
+
+from dspark import logs
+from dspark.alarms import Alarms
+from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)
 
@@ -15,26 +22,153 @@ PROPOSALS = 64
 """Verified proposals without one accepted draft that raise the alarm."""
 
 
-class ZeroAcceptanceAlarm:
-    """Raised by `threshold` verified proposals in a row without an accepted draft, cleared by one accepted draft."""
+class ZeroAcceptance:
+    """Low acceptance is a statistic; none at all is a defect, such as a wrong checkpoint or a wrong layer."""
 
     NAME: Final = "zero_acceptance"
 
-    def __init__(self, threshold: int = PROPOSALS) -> None:
-        self.raised = False
-        self._threshold = threshold
+    def __init__(self, alarms: Alarms) -> None:
+        self._alarms = alarms
         self._fruitless = 0
+        self._reason = (
+            f"no draft was accepted in the last {PROPOSALS} proposals: the drafter does not fit the target, or it is "
+            "broken; answers are right but no faster than without it"
+        )
 
-    def judged(self, proposals: int, accepted: int) -> bool:
-        """`proposals` were verified, and `accepted` tokens of them taken; whether the alarm is raised now."""
+    def judged(self, proposals: int, accepted: int) -> None:
+        """`proposals` were verified, and the first draft of `accepted` of them was taken."""
         self._fruitless = 0 if accepted else self._fruitless + proposals
-        raised = self._fruitless >= self._threshold
-        if raised and not self.raised:
-            logger.warning(
-                "alarm %s: no draft was accepted in the last %d proposals: the drafter does not fit the target, or "
-                "it is broken; answers are right but no faster than without it", self.NAME, self._fruitless
-            )
-        if self.raised and not raised:
-            logger.warning("alarm %s is over: drafts are accepted again", self.NAME)
-        self.raised = raised
-        return raised
+        self._alarms.set(self.NAME, self._reason if self._fruitless >= PROPOSALS else None)
+
+
+class FadingAcceptance:
+    """Compares the latest windows with the first ones; a moving reference would follow a slow decline.
+
+    Only first drafts count, because their acceptance does not depend on the depth.
+    """
+
+    NAME: Final = "fading_acceptance"
+    WINDOW_S, WINDOW_PROPOSALS = 300.0, 1000
+    FIRST_WINDOWS, LATEST_WINDOWS = 5, 3
+    RAISED_BELOW, CLEARED_FROM = 0.75, 0.85
+
+    def __init__(self, alarms: Alarms) -> None:
+        self._alarms = alarms
+        self._first: list[float] = []
+        self._latest: deque[float] = deque(maxlen=self.LATEST_WINDOWS)
+        self._proposals = self._accepted = 0
+        self._began_s = 0.0
+
+    def judged(self, proposals: int, accepted: int, now_s: float) -> None:
+        """As `ZeroAcceptance.judged`."""
+        if not self._proposals:
+            self._began_s = now_s
+        self._proposals += proposals
+        self._accepted += accepted
+        if self._proposals >= self.WINDOW_PROPOSALS and now_s - self._began_s >= self.WINDOW_S:
+            self._end_window(self._accepted / self._proposals)
+            self._proposals = self._accepted = 0
+
+    def _end_window(self, rate: float) -> None:
+        self._latest.append(rate)
+        if len(self._first) < self.FIRST_WINDOWS:
+            self._first.append(rate)
+            return
+        first, latest = median(self._first), median(self._latest)
+        limit = self.CLEARED_FROM if self.NAME in self._alarms.raised else self.RAISED_BELOW
+        reason = (
+            f"{latest:.0%} of first drafts are accepted, against {first:.0%} after the start: the requests or a "
+            "checkpoint have changed; if neither has, restart the workers"
+        )
+        self._alarms.set(self.NAME, reason if latest < limit * first else None)
+
+
+class RestingDrafts:
+    """Raised when most steps of a window had no drafts, with the most frequent cause."""
+
+    NAME: Final = "drafts_resting"
+    WINDOW_S, WINDOW_STEPS = 60.0, 500
+    RAISED_FROM, CLEARED_BELOW = 0.8, 0.5
+    CAUSES: Final = {
+        "adaptive_depth": "the target is quicker alone at this load, link and acceptance",
+        "worker_down": "no worker answers",
+        "no_lease": "the workers are full or behind: add one, or raise their --slots",
+        "in_flight_limit": "the workers take no more rounds at once: add one",
+        "discarded": "proposals are late or refused: see the workers' logs",
+    }
+
+    def __init__(self, alarms: Alarms) -> None:
+        self._alarms = alarms
+        self._without: Counter[str] = Counter()
+        self._steps = 0
+        self._began_s = 0.0
+
+    def stepped(self, with_drafts: int, without: Mapping[str, int], now_s: float) -> None:
+        """Count a turn's steps. Those that wanted no drafts, such as a request's last one, do not count."""
+        if not self._steps:
+            self._began_s = now_s
+        self._steps += with_drafts
+        for cause, count in without.items():
+            if cause in self.CAUSES:
+                self._without[cause] += count
+                self._steps += count
+        if self._steps >= self.WINDOW_STEPS and now_s - self._began_s >= self.WINDOW_S:
+            self._alarms.set(self.NAME, self._reason())
+            self._without.clear()
+            self._steps = 0
+
+    def _reason(self) -> str | None:
+        share = self._without.total() / self._steps
+        if share < (self.CLEARED_BELOW if self.NAME in self._alarms.raised else self.RAISED_FROM):
+            return None
+        cause = self._without.most_common(1)[0][0]
+        return f"{share:.0%} of the last {self._steps} steps had no drafts: {self.CAUSES[cause]} ({cause})"
+
+
+class DegradedPool:
+    """Raised when at most half of the workers have been up for longer than a restart takes.
+
+    Also logs, at once, when the last worker goes and when the first one is back.
+    """
+
+    NAME: Final = "pool_degraded"
+    PATIENCE_S = 30.0
+
+    def __init__(self, alarms: Alarms) -> None:
+        self._alarms = alarms
+        self._well_s: float | None = None
+        self._any_up: bool | None = None  # None until the first worker joins
+
+    def seen(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
+        """The pool as it is now; call it also while nothing changes."""
+        up = sum(worker.state in ("up", "late") for worker in workers)
+        if self._any_up and not up:
+            logger.error("all workers are gone: requests go on without drafts", extra=logs.event("all_gone"))
+            self._any_up = False
+        elif up and not self._any_up:
+            if self._any_up is not None:
+                logger.warning("drafts are back: %d of %d workers up", up, len(workers), extra=logs.event("pool_back"))
+            self._any_up = True
+        if self._well_s is None or 2 * up > len(workers):
+            self._well_s = now_s
+            self._alarms.set(self.NAME, None)
+        elif now_s - self._well_s >= self.PATIENCE_S:
+            self._alarms.set(self.NAME, f"{up} of {len(workers)} workers up: `dspark status` says why")
+
+
+class AlarmRules:
+    """All of them."""
+
+    NAMES: Final = (ZeroAcceptance.NAME, FadingAcceptance.NAME, RestingDrafts.NAME, DegradedPool.NAME)
+
+    def __init__(self, alarms: Alarms) -> None:
+        self.pool = DegradedPool(alarms)
+        self._zero, self._fading = ZeroAcceptance(alarms), FadingAcceptance(alarms)
+        self._resting = RestingDrafts(alarms)
+
+    def turned(self, proposals: int, accepted: int, target_only: Mapping[str, int], now_s: float) -> None:
+        """A turn verified `proposals`, and took the first draft of `accepted` of them."""
+        if proposals:
+            self._zero.judged(proposals, accepted)
+            self._fading.judged(proposals, accepted, now_s)
+        self._resting.stepped(proposals, target_only, now_s)

@@ -80,6 +80,7 @@ class EngineBridge:
             if link.last_error:
                 state["worker_error"] = link.last_error
             state["workers"] = [asdict(worker) for worker in link.workers]
+            state["alarms"] = self._engine.metrics.alarms.raised
         return {**self._facts, **state}
 
 

@@ -8,16 +8,26 @@ that does nothing is visible as zeros; an alarm is raised while no draft is acce
 
 from __future__ import annotations
 
+import time
 from collections import Counter as Tally
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import get_args
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
+from prometheus_client import (
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    Histogram,
+    ProcessCollector,
+    disable_created_metrics,
+    generate_latest,
+)
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
+from dspark.alarms import Alarms
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
-from dspark_spark.engine.alarm import ZeroAcceptanceAlarm
+from dspark_spark.engine.alarm import AlarmRules
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
 
 # A `_created` series beside every counter would double the page and tell when the process started.
@@ -41,7 +51,8 @@ class RoundRecord:
     i was accepted. discards: cause -> proposals thrown away whole. target_only: cause -> requests that took
     one token without a proposal. residual_identity_failures: corrections refused because sum(a-Kc)+ !=
     sum(Kc-a)+. stage_seconds: stage -> wall time in seconds (for example draft_wait, validate, verify,
-    sample, commit). audits_passed, audits_failed: drafted tokens whose draw was repeated.
+    sample, commit). audits_passed, audits_failed: drafted tokens whose draw was repeated. verified_drafts: proposals
+    that the target judged.
     """
 
     drafts: int = 0
@@ -54,6 +65,7 @@ class RoundRecord:
     stage_seconds: Mapping[str, float] = field(default_factory=dict)
     audits_passed: int = 0
     audits_failed: int = 0
+    verified_drafts: int = 0
 
 
 class Metrics:
@@ -62,7 +74,9 @@ class Metrics:
     def __init__(self, num_speculative_tokens: int) -> None:
         """`num_speculative_tokens` is k: the number of per-position series; 0 makes none."""
         self._registry = CollectorRegistry()
-        self._zero_acceptance = ZeroAcceptanceAlarm()
+        ProcessCollector(registry=self._registry)
+        self.alarms = Alarms(self._registry, AlarmRules.NAMES)
+        self.rules = AlarmRules(self.alarms)
         self._addresses: set[str] = set()
         self._make_request_series()
         self._make_speculation_series(num_speculative_tokens)
@@ -86,10 +100,9 @@ class Metrics:
         self.record_audits(record.audits_passed, record.audits_failed)
         for stage, seconds in record.stage_seconds.items():
             self._round_stage.labels(stage).observe(seconds)
-        verified = record.drafts - sum(record.discards.values()) if record.verified_tokens else 0
-        if verified:
-            raised = self._zero_acceptance.judged(verified, sum(record.accepted_per_position))
-            self._alarm.labels(ZeroAcceptanceAlarm.NAME).set(int(raised))
+        first_accepted = record.accepted_per_position[0] if record.accepted_per_position else 0
+        self._verified_drafts.inc(record.verified_drafts)
+        self.rules.turned(record.verified_drafts, first_accepted, record.target_only, time.monotonic())
 
     def set_load(self, running: int, waiting: int) -> None:
         """Requests in the decode batch, and requests that wait for a slot."""
@@ -182,6 +195,7 @@ class Metrics:
 
     def _make_speculation_series(self, num_speculative_tokens: int) -> None:
         self._drafts = self._counter("spec_decode_num_drafts", "Proposals")
+        self._verified_drafts = self._counter("spec_decode_num_verified_drafts", "Proposals that were judged")
         self._drafted_tokens = self._counter("spec_decode_num_draft_tokens", "Tokens in proposals")
         self._verified_tokens = self._counter(
             "spec_decode_num_verified_tokens", "Draft tokens that were judged"
@@ -218,8 +232,6 @@ class Metrics:
         self._respeculate = self._histogram(
             "request_respeculate_seconds", "Loss of a request's worker to its next proposal", _RECOVERY_SECONDS
         )
-        self._alarm = self._gauge("alarm", "1 while something is wrong that no request shows", "name")
-        self._alarm.labels(ZeroAcceptanceAlarm.NAME)
         self._generation_bumps = self._counter("generation_bumps", "Slot generations that went up")
         self._wire_drops = self._counter("wire_drops", "Messages dropped on arrival, by cause", "cause")
 

@@ -16,6 +16,7 @@ from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Sink, Stage, StepOutput, Submit
 from dspark_spark.engine.metrics import Metrics, RoundRecord
 from dspark_spark.engine.request_queue import RequestQueue
+from dspark_spark.engine.round_trace import RoundTrace
 from dspark_spark.engine.tally import LinkReporter
 
 IDLE_WAIT_S = 0.05
@@ -32,6 +33,7 @@ class EngineRunner:
         self.settings, self.link, self.groups, self.stopwatch = core.settings, core.link, core.groups, core.stopwatch
         self.on_delivered: list[Callable[[], None]] = []
         self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
+        self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
         self._reporter = LinkReporter(metrics)
         self._deltas: deque[tuple[Sink, Delta]] = deque()
@@ -110,6 +112,7 @@ class EngineRunner:
             self._deltas += output.deltas
         if output.record is not None:
             self._records.append(output.record)
+            self.trace.add(output.record, self.stopwatch.now_s())
         return output
 
     def _publish(self) -> None:

@@ -5,6 +5,7 @@ Invariant: drafts asked for = proposals verified + proposals discarded by cause.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ class Tally:
     drafts: int = 0
     drafted: int = 0
     verified: int = 0
+    verified_drafts: int = 0
     per_position: list[int] = field(default_factory=list)
     target_only: Counter[str] = field(default_factory=Counter)
     discards: Counter[str] = field(default_factory=Counter)
@@ -35,6 +37,7 @@ class Tally:
     def judged(self, depth: int, accepted: int) -> None:
         """A proposal was verified, and its first `accepted` tokens taken."""
         self.verified += depth
+        self.verified_drafts += depth > 0
         self.per_position += [0] * (accepted - len(self.per_position))
         for position in range(accepted):
             self.per_position[position] += 1
@@ -43,6 +46,7 @@ class Tally:
         return RoundRecord(
             drafts=self.drafts,
             drafted_tokens=self.drafted,
+            verified_drafts=self.verified_drafts,
             verified_tokens=self.verified,
             accepted_per_position=tuple(self.per_position),
             discards=self.discards,
@@ -80,6 +84,7 @@ class LinkReporter:
 
     def _publish_pool(self, link: DraftSource) -> None:
         workers = link.workers
+        self._metrics.rules.pool.seen(workers, time.monotonic())
         if workers != self._workers:
             self._workers = workers
             self._metrics.set_pool(workers)

@@ -26,8 +26,8 @@ from dspark_spark.http.errors import ApiError, answer_any, clip
 logger = logging.getLogger("dspark_spark.http.access")
 
 REQUEST_ID_HEADER = "x-request-id"
-OPEN_PATHS = frozenset({"/health", "/ready"})
-"""Load balancers ask these without a key."""
+OPEN_PATHS = frozenset({"/health", "/ready", "/", "/ui/page.js", "/ui/page.css"})
+"""Load balancers ask these without a key, and so do browsers for the static files of the page."""
 
 _PLAIN_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 

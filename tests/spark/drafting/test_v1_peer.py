@@ -121,7 +121,7 @@ def test_version_of_a_link(parts: Parts, spark: Any, worker: Any, agreed: WireVe
     assert (terms.version if terms is not None else None) is agreed
     if agreed is None:
         assert not rig.link.up
-        assert rig.link.last_error == "the worker refused: bad_version: HELLO.wire_versions"
+        assert rig.link.last_error.endswith("--allow-v1 (bad_version)")
         assert MessageType.OPEN not in rig.wire.sent
 
 
@@ -171,7 +171,7 @@ def test_without_the_same_secret_the_target_answers_alone(
     assert {hello.wire_versions for hello in hellos} == {(0x0200,)}
     assert reader.ids == rig.answer(PROMPT, speculate=False).ids
     assert not rig.link.up
-    assert rig.link.last_error == f"the worker refused: {said}: HELLO.auth"
+    assert rig.link.last_error.endswith(f"({said})")
     assert MessageType.OPEN not in rig.wire.sent
     assert rig.wire.worker.free_slots == 4
     rig.check_idle()
@@ -264,7 +264,7 @@ def test_a_rank_without_the_secret_is_told_so(tiny_pair: TinyPair, served: str) 
     assert link is not None
     assert link._connection.parameters.versions == (V2,)
     pump(link)
-    assert link.last_error == "the worker refused: auth_required: HELLO.auth"
+    assert link.last_error.endswith("copy its --secret-file to the verifier (auth_required)")
     link.close()
 
 

@@ -1,39 +1,69 @@
-"""The acceptance alarm: exactly zero over a long run is an alarm, anything else is a statistic."""
+"""Each alarm is raised by its condition and cleared after it, and by nothing less."""
 
 from __future__ import annotations
-
-import logging
 
 import pytest
 from torch import Tensor
 
-from dspark_spark.engine.alarm import PROPOSALS, ZeroAcceptanceAlarm
+from dspark_spark.drafting.leases import WorkerStatus
+from dspark_spark.engine.alarm import PROPOSALS
 from dspark_spark.engine.metrics import Metrics, RoundRecord
 from tests.rig import Parts, build_rig
 
-FRUITLESS = RoundRecord(drafts=4, drafted_tokens=16, verified_tokens=16)
+FRUITLESS = RoundRecord(drafts=4, drafted_tokens=16, verified_tokens=16, verified_drafts=4)
 
 
-def value(metrics: Metrics) -> float:
-    (line,) = [x for x in metrics.render().decode().splitlines() if x.startswith("dspark:alarm{")]
-    assert 'name="zero_acceptance"' in line
+def value(metrics: Metrics, name: str = "zero_acceptance") -> float:
+    (line,) = [x for x in metrics.render().decode().splitlines() if x.startswith(f'dspark:alarm{{name="{name}"')]
     return float(line.rpartition(" ")[2])
 
 
-def test_raised_at_the_threshold_and_cleared_by_one_accepted_draft(caplog: pytest.LogCaptureFixture) -> None:
-    alarm = ZeroAcceptanceAlarm(threshold=5)
-    with caplog.at_level(logging.WARNING):
-        assert [alarm.judged(2, 0) for _ in range(4)] == [False, False, True, True]
-        assert [record.message.startswith("alarm zero_acceptance: no draft") for record in caplog.records] == [True]
-        assert not alarm.judged(1, 1)
-        assert "is over" in caplog.records[1].message
-        assert [alarm.judged(2, 0) for _ in range(3)] == [False, False, True]
-        assert len(caplog.records) == 3
+def test_an_alarm_is_logged_when_it_is_raised_and_when_it_is_over(caplog: pytest.LogCaptureFixture) -> None:
+    rules = Metrics(4).rules
+    for accepted in (0, 0, 0, 0, 1, 0):
+        rules.turned(PROPOSALS // 2, accepted, {}, 0)
+    raised, over = caplog.messages
+    assert raised.startswith("alarm zero_acceptance: no draft")
+    assert over == "alarm zero_acceptance is over"
 
 
-def test_an_accepted_draft_now_and_then_is_no_alarm() -> None:
-    alarm = ZeroAcceptanceAlarm(threshold=5)
-    assert not any(alarm.judged(1, int(i % 5 == 4)) for i in range(100))
+def test_an_accepted_draft_now_and_then_is_no_alarm(caplog: pytest.LogCaptureFixture) -> None:
+    rules = Metrics(4).rules
+    for turn in range(1000):
+        rules.turned(1, int(turn % PROPOSALS == 0), {}, 0)
+    assert caplog.messages == []
+
+
+def test_acceptance_that_fades_over_a_day_is_an_alarm_and_a_short_dip_is_none() -> None:
+    metrics, raised = Metrics(4), []
+    rates = [600] * 60 + [100] * 5 + [600 - minute // 6 for minute in range(1440)] + [480] * 60 + [600] * 30
+    for minute, accepted in enumerate(rates):
+        metrics.rules.turned(1000, accepted, {}, 60 * minute)
+        raised.append("fading_acceptance" in metrics.alarms.raised)
+    assert 445 <= rates[raised.index(True)] < 450
+    assert all(raised[raised.index(True) : -30])
+    assert not raised[-1]
+
+
+@pytest.mark.parametrize(("cause", "expected"), [("adaptive_depth", 1), ("no_lease", 1), ("speculation_off", 0)])
+def test_resting_drafts_name_their_cause(cause: str, expected: int) -> None:
+    metrics = Metrics(4)
+    for second in range(61):
+        assert not metrics.alarms.raised
+        metrics.rules.turned(1, 1, {cause: 20, "discarded": 1}, second)
+    assert value(metrics, "drafts_resting") == expected
+    assert (cause in str(metrics.alarms.raised)) == expected
+    for second in range(61, 130):
+        metrics.rules.turned(20, 10, {cause: 1}, second)
+    assert value(metrics, "drafts_resting") == 0
+
+
+def test_one_worker_of_eight_is_an_alarm_and_a_restart_is_none() -> None:
+    metrics = Metrics(4)
+    for second, up, expected in [(0, 8, 0), (1, 0, 0), (20, 7, 0), (99, 7, 0), (100, 1, 0), (131, 1, 1), (132, 5, 0)]:
+        workers = [WorkerStatus(str(n), "up" if n < up else "connecting", 0, None) for n in range(8)]
+        metrics.rules.pool.seen(workers, second)
+        assert value(metrics, "pool_degraded") == expected
 
 
 def test_the_metric_follows_verified_proposals_only() -> None:
@@ -50,7 +80,7 @@ def test_the_metric_follows_verified_proposals_only() -> None:
     assert value(metrics) == 1
     metrics.record_round(RoundRecord(target_only={"worker_down": 4}))
     assert value(metrics) == 1
-    metrics.record_round(RoundRecord(drafts=1, drafted_tokens=4, verified_tokens=4, accepted_per_position=(1,)))
+    metrics.record_round(RoundRecord(drafts=1, verified_drafts=1, verified_tokens=4, accepted_per_position=(1,)))
     assert value(metrics) == 0
 
 

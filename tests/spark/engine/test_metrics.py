@@ -153,6 +153,9 @@ def test_takeovers_and_recoveries_are_published_once() -> None:
 def test_version_names_every_worker() -> None:
     engine = SimpleNamespace(link=DraftPool([]), settings=SimpleNamespace(max_context=8), on_delivered=[])
     engine.link.workers = (WorkerStatus("tcp://a:1", "up", 3, None), WorkerStatus("tcp://b:2", "late", 1, "slow"))
+    engine.metrics = Metrics(1)
+    engine.metrics.alarms.set("pool_degraded", "why")
+    unknown = {"wire_version": None, "slots": None, "epoch": None}
     engine.link.trouble = "--workers-file x: line 2"
     facts = EngineBridge(engine, "target", {"dtype": "fp32"}).describe()  # type: ignore[arg-type]
     assert facts == {
@@ -161,9 +164,10 @@ def test_version_names_every_worker() -> None:
         "worker_reconnects": 0,
         "worker_error": "--workers-file x: line 2",
         "workers": [
-            {"address": "tcp://a:1", "state": "up", "leases": 3, "last_error": None},
-            {"address": "tcp://b:2", "state": "late", "leases": 1, "last_error": "slow"},
+            {"address": "tcp://a:1", "state": "up", "leases": 3, "last_error": None, **unknown},
+            {"address": "tcp://b:2", "state": "late", "leases": 1, "last_error": "slow", **unknown},
         ],
+        "alarms": {"pool_degraded": "why"},
     }
     engine.link = None
     assert EngineBridge(engine, "target", {}).describe() == {"worker": "none"}  # type: ignore[arg-type]

@@ -15,6 +15,7 @@ from dspark_proto import (
 )
 from dspark_proto.transports.base import ClientTransport
 from dspark_spark.drafting.link.guard import Reopening
+from dspark_spark.drafting.link.journal import Journal
 
 
 class Channel:
@@ -35,6 +36,7 @@ class Channel:
         self.down = down
         self.up = False
         self.last_error: str | None = None
+        self.journal = Journal(address, now_ns)
         self._connect = connect
         self._use(client)
 
@@ -67,7 +69,7 @@ class Channel:
     def trouble(self) -> str | None:
         """Why there is no connection, where the transport knows."""
         trouble: str | None = getattr(self.client, "trouble", None)
-        return trouble and f"no connection to {self.address}: {trouble}"
+        return trouble
 
     def give_up_client(self, pause_s: float) -> None:
         """Close a transport that is not to be trusted any more, and have another one opened after a pause."""

@@ -98,6 +98,7 @@ class Dispatcher:
                 # The worker holds the slot for a request that is over: a CLOSE was lost. HELLO frees every slot.
                 self.down("slot_busy")
             case StepFailed():
+                self._channel.journal.step_failed(event.code.counter)
                 self._rounds.discard(event.slot, event.code.counter)
                 if event.needs_reset:
                     self._slots.lose(event.slot)

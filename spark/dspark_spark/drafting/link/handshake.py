@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from dspark.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain
 from dspark_proto import (
     ErrorCode,
     Rejected,
@@ -18,6 +19,11 @@ from dspark_spark.drafting.link.channel import Channel
 
 RETRY_S, RETRY_MAX_S = 0.5, 2.0
 QUARANTINE_MAX_S = 60.0
+SILENT_HELLOS = 3
+"""After so many without an answer the link says so, even if the transport knows no cause."""
+
+FarEnd = tuple[str | None, int | None, str | None]
+"""The last fields of a `WorkerStatus`."""
 
 
 def pause_ns(failures: int, longest_s: float) -> int:
@@ -28,16 +34,18 @@ def pause_ns(failures: int, longest_s: float) -> int:
 class Handshake:
     """Brings the channel up and down. quarantine: epochs of worker processes that sent invalid content."""
 
-    def __init__(self, channel: Channel, quarantine: set[int]) -> None:
+    def __init__(self, channel: Channel, quarantine: set[int], names: ModelNames | None = None) -> None:
+        self._names = names or ModelNames()
         self._channel = channel
         self.quarantine = quarantine
         self.reconnects = 0
+        self.far_end: FarEnd = None, None, None
         self.next_hello_ns = 0
         self.leaves_ns: int | None = None  # while the worker drains: when to look for its successor
         self.answered = True  # whether the worker has answered a round since its ACCEPT
         self._version = 0
-        self._hellos_unanswered = self._fruitless = self._quarantines = 0
-        self._was_up = self._has_left = False
+        self._hellos_unanswered = self._fruitless = self._quarantines = self._silent_hellos = 0
+        self._was_up = self._has_left = self._last_sent = False
 
     @property
     def state(self) -> WorkerState:
@@ -54,7 +62,18 @@ class Handshake:
         sent = self._channel.client.send([self._channel.connection.hello(now, version)])
         self.next_hello_ns = now + pause_ns(self._hellos_unanswered, RETRY_MAX_S)
         self._hellos_unanswered += sent
-        self._channel.last_error = self._channel.trouble() or self._channel.last_error
+        self._note_trouble(sent)
+
+    def _note_trouble(self, sent: bool) -> None:
+        """Say why the worker is silent. Not at the first HELLO that leaves: it may be about to answer."""
+        self._silent_hellos = self._silent_hellos + 1 if sent == self._last_sent else 1
+        self._last_sent = sent
+        trouble = None if sent and self._silent_hellos == 1 else self._channel.trouble()
+        if self._silent_hellos > SILENT_HELLOS:
+            trouble = trouble or (NO_ANSWER if sent else NO_CONNECTION)
+        if trouble is not None:
+            self._channel.last_error = f"no connection to {self._channel.address}: {trouble}"
+            self._channel.journal.unreachable(trouble)
 
     def prove(self, frames: Sequence[memoryview]) -> None:
         """Send the answer to a CHALLENGE, and put off the next HELLO, which would void it."""
@@ -63,20 +82,25 @@ class Handshake:
 
     def rejected(self, event: Rejected) -> None:
         """No connection. Only a refused version, and a configuration that allows another one, is a reason to go on."""
-        values = f": ours {event.local!r}, theirs {event.peer!r}" if event.local or event.peer else ""
-        self._channel.last_error = f"the worker refused: {event.code.counter}: {event.field}{values}"
+        reason = explain(event.code, event.field, event.local, event.peer, self._names)
+        self._channel.last_error = f"the worker refused: {reason}"
+        self._silent_hellos = 0
         following = self._version + 1
         if event.code is ErrorCode.BAD_VERSION and following < len(self._channel.connection.parameters.versions):
             self._version, self.next_hello_ns = following, 0
         else:
             self._version = 0
+            self._channel.journal.refused(event.code.counter, reason)
 
     def accepted(self) -> bool:
         """Bring the channel up; False, and it stays down, when the worker process is in quarantine."""
-        self._version = 0
+        self._version = self._silent_hellos = 0
         if self._channel.epoch() in self.quarantine:
             return False
         self._channel.up, self._channel.last_error = True, None
+        if (terms := self._channel.connection.negotiated) is not None:
+            self.far_end = f"{terms.version.major}.0", terms.max_slots, f"{terms.peer_epoch:016x}"
+            self._channel.journal.joined(terms)
         self.reconnects += self._was_up
         self._was_up = True
         self.leaves_ns, self._has_left, self.answered = None, False, False
@@ -90,7 +114,9 @@ class Handshake:
             self._fruitless = 0 if self.answered else self._fruitless + 1
             self.next_hello_ns = channel.now_ns() + pause_ns(self._fruitless, RETRY_MAX_S)
             channel.last_error = channel.last_error or f"the link to {channel.address} went down: {cause}"
+            channel.journal.ended(cause)
         channel.up, self.leaves_ns = False, None
+        self.far_end, self._silent_hellos = (None, None, None), 0
 
     def leave(self, until_ns: int) -> None:
         """End the link to a worker that drains, and look for its successor from `until_ns` on."""

@@ -88,6 +88,7 @@ class Rounds:
         if round_ is not None and round_ not in self._late:
             self._late.add(round_)
             self._liveness.late_rounds += 1
+            self._channel.journal.late(self._deadline_ms)
 
     def expire(self, now: int) -> None:
         """End the link if a round is still awaited after its deadline, though the connection's timers have run."""

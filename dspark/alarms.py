@@ -1,0 +1,38 @@
+"""Alarms of a process: conditions that no request shows. Each is a series of `dspark:alarm` and two lines of log."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Iterable
+
+from prometheus_client import CollectorRegistry, Gauge
+
+from dspark import logs
+
+logger = logging.getLogger(__name__)
+
+
+class Alarms:
+    """Safe from any thread. `raised` maps names to reasons; it is replaced, never changed, so readers need no lock."""
+
+    def __init__(self, registry: CollectorRegistry, names: Iterable[str] = ()) -> None:
+        self.registry = registry
+        self.raised: dict[str, str] = {}
+        self._lock = threading.Lock()
+        text = "1 while something is wrong that no request shows"
+        self._gauge = Gauge("dspark:alarm", text, ["name"], registry=registry)
+        for name in names:
+            self._gauge.labels(name)
+
+    def set(self, name: str, reason: str | None) -> None:
+        """Raise an alarm or renew its reason; None clears it."""
+        if reason == self.raised.get(name):
+            return
+        with self._lock:
+            self._gauge.labels(name).set(reason is not None)
+            if reason is None:
+                logger.warning("alarm %s is over", name, extra=logs.event("alarm_over", alarm=name))
+            elif name not in self.raised:
+                logger.warning("alarm %s: %s", name, reason, extra=logs.event("alarm", alarm=name))
+            self.raised = {one: why for one, why in {**self.raised, name: reason}.items() if why is not None}

@@ -1,0 +1,89 @@
+"""`dspark check` and `dspark soak`: test a deployment that runs."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from dspark.app import binding, options, roles
+from dspark.app.settings import Link
+from dspark.errors import UserError
+
+if TYPE_CHECKING:
+    from dspark.refusals import ModelNames
+    from dspark_proto import Compatibility
+
+
+def register(app: typer.Typer) -> None:
+    """Add the commands."""
+    app.command()(binding.command(check, without=["curve_clients"]))
+    app.command()(soak)
+
+
+def check(
+    link: Link,
+    address: Annotated[str, typer.Argument(help="The worker, as --worker of `dspark spark` takes it.")],
+    target: Annotated[str | None, typer.Option(help="Fail unless the worker serves this target.")] = None,
+    drafter: Annotated[
+        str | None, typer.Option(help="With --target: its drafter; default the one that ships for the target.")
+    ] = None,
+    digest_whole_files: Annotated[
+        bool, typer.Option("--digest-whole-files", help="With --target: give it if the worker has it.")
+    ] = False,
+    timeout: Annotated[float, typer.Option(min=0.05, max=600, help="Seconds to wait for each answer.")] = 1.0,
+    as_json: options.Json = False,
+) -> None:
+    """Shake hands with a worker: its wire version, identities and round trip, or what is in the way.
+
+    Exit code 0: it would draft; 1: it is unreachable or refuses; 2: the address or an option cannot be used.
+    """
+    from dspark.app import worker_check
+
+    if target is None and (drafter or digest_whole_files):
+        raise UserError("--drafter and --digest-whole-files belong to a target: give --target too")
+    security = roles.link_security(link)
+    expected = None if target is None else _expected(target, drafter, digest_whole_files)
+    report = worker_check.check(address, security, timeout, expected, link.allow_v1)
+    typer.echo(json.dumps(report.as_object(), indent=1) if as_json else report.as_text())
+    raise typer.Exit(0 if report.problem is None else 1)
+
+
+def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
+    from dspark.identity import compatibility
+    from dspark.models.source import open_target
+    from dspark.refusals import ModelNames
+
+    source = open_target(target, digest_whole_files)
+    found = roles.resolve_drafter(target, json.dumps({"method": "dspark", **({"model": drafter} if drafter else {})}))
+    assert found is not None
+    names = ModelNames(source.name, str(found.directory))
+    return compatibility(source, source.tokenizer(), found.directory, found.config), names
+
+
+def soak(
+    url: Annotated[str, typer.Option(help="Base URL of a running endpoint.")] = "http://127.0.0.1:8000",
+    worker_url: Annotated[
+        list[str] | None, typer.Option(help="URL of a worker's --http-port, to judge its memory too; repeat it.")
+    ] = None,
+    hours: Annotated[float, typer.Option(min=0.0001, max=10_000, help="How long; Ctrl-C judges earlier.")] = 24.0,
+    concurrency: Annotated[int, typer.Option(min=1, max=256, help="Requests at once.")] = 2,
+    max_tokens: Annotated[int, typer.Option(min=2, help="Longest answer.")] = 128,
+    api_key_file: Annotated[Path | None, typer.Option(help="File whose first line is the API key, not its hash.")] = None,
+    report: Annotated[Path | None, typer.Option(help="Directory for the samples and the result.")] = None,
+    as_json: options.Json = False,
+) -> None:
+    """Load a running endpoint for a day; exit code 0 if memory and acceptance stay flat and no request fails."""
+    from dspark.api_keys import read_api_keys
+    from dspark.lab.chaos import soak as soaks
+    from dspark.lab.chaos import soak_report
+
+    key = read_api_keys(api_key_file, "--api-key-file")[0] if api_key_file else None
+    directory = report or Path("runs") / time.strftime("soak-%Y%m%d-%H%M%S")
+    plan = soaks.Plan(url, worker_url or [], 3600 * hours, concurrency, max_tokens, key, directory)
+    result = soaks.run(plan, lambda text: typer.echo(text, err=True))
+    typer.echo(json.dumps(result, indent=1) if as_json else soak_report.as_text(result))
+    raise typer.Exit(0 if result["ok"] else 1)

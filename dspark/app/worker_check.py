@@ -1,0 +1,198 @@
+"""`dspark check`: shake hands with a worker as a verifier would, and time a few PINGs. It takes no slot.
+
+It needs no model files. A REJECT names the first field that differs and the worker's value, so the check offers
+placeholders and adopts one value after the other until the worker accepts. A worker with a secret or keys answers only
+those who have them.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from contextlib import closing
+from dataclasses import asdict, dataclass, field, replace
+from enum import Enum
+from statistics import median
+from typing import Any
+
+from dspark import certificates
+from dspark.errors import UserError
+from dspark.refusals import NO_ANSWER, NO_CONNECTION, PROBE_VOCABULARY, ModelNames, explain
+from dspark_proto import (
+    Accepted,
+    Compatibility,
+    Dtype,
+    ErrorCode,
+    HelloParameters,
+    LocalProtocolError,
+    Negotiated,
+    PongReceived,
+    Rejected,
+    VerifierConnection,
+    WireVersion,
+)
+from dspark_proto.limits import DEPTH_MAX, IN_FLIGHT_MIN, SLOTS_MAX
+from dspark_proto.transports import ClientTransport, Security, TransportError, open_client
+from dspark_proto.transports.dialer import has_name
+
+PINGS = 5
+_SLICE_MS = 20
+_PLACEHOLDERS = Compatibility(PROBE_VOCABULARY, bytes(32), "unknown", "unknown", bytes(32), (0,), Dtype.BF16, 1)
+
+
+class CheckError(Exception):
+    """Why a verifier would get no drafts, and the remedy."""
+
+
+@dataclass(slots=True)
+class Report:
+    """What the check has found; `problem` is None when the worker is fit."""
+
+    address: str
+    problem: str | None = None
+    facts: dict[str, object] = field(default_factory=dict)
+    warnings: list[str] = field(default_factory=list)
+
+    def as_object(self) -> dict[str, object]:
+        head = {"ok": self.problem is None, "address": self.address, "problem": self.problem}
+        return {**head, **self.facts, "warnings": self.warnings}
+
+    def as_text(self) -> str:
+        lines = [f"{self.address}: {self.problem or 'ok'}"]
+        lines += [f"  {name:<17} {value}" for name, value in self.facts.items()]
+        return "\n".join([*lines, *(f"warning: {warning}" for warning in self.warnings)])
+
+
+class Probe:
+    """One conversation with a worker, which has `timeout_s` for each answer."""
+
+    def __init__(self, address: str, client: ClientTransport, offer: HelloParameters, timeout_s: float) -> None:
+        self.offer = offer
+        self._address, self._client, self._timeout_s = address, client, timeout_s
+        self._connection = VerifierConnection(offer)
+
+    def shake_hands(self, names: ModelNames | None) -> Negotiated:
+        """With `names`, the offer is that of these models and must fit as it is. Raises CheckError."""
+        learnt: set[str] = set()
+        while True:
+            answer = self._ask(self._connection.hello(time.monotonic_ns()), Accepted, Rejected)
+            if isinstance(answer, Accepted):
+                return answer.negotiated
+            if answer.code is ErrorCode.BAD_VERSION and self.offer.versions[1:]:
+                self.offer = replace(self.offer, versions=self.offer.versions[1:])
+            elif answer.code is ErrorCode.INCOMPATIBLE and names is None and answer.field not in learnt:
+                learnt.add(answer.field)
+                self._adopt(answer)
+            else:
+                reason = explain(answer.code, answer.field, answer.local, answer.peer, names or ModelNames())
+                raise CheckError(f"refused: {reason}")
+            # A new connection counts its HELLOs from the start, as a new process does.
+            self._connection = VerifierConnection(replace(self.offer, epoch=secrets.randbits(64)))
+
+    def ping(self) -> tuple[float, int]:
+        """The round trip in milliseconds, and the worker's load in thousandths. Raises CheckError."""
+        started = time.monotonic_ns()
+        pong = self._ask(self._connection.ping(started), PongReceived)
+        return (time.monotonic_ns() - started) / 1e6, pong.load_permille
+
+    def _adopt(self, refusal: Rejected) -> None:
+        ours = self.offer.compatibility
+        try:
+            value = _parsed(refusal.peer, asdict(ours)[refusal.field])
+            self.offer = replace(self.offer, compatibility=replace(ours, **{refusal.field: value}))
+        except (KeyError, ValueError, LocalProtocolError):
+            raise CheckError("it answers, but does not say which models it serves: name them with --target") from None
+
+    def _ask(self, frame: memoryview, *kinds: type) -> Any:
+        until = time.monotonic() + self._timeout_s
+        sent = False
+        while time.monotonic() < until:
+            sent = sent or self._client.send([frame], _SLICE_MS)
+            for arrived in self._client.poll(_SLICE_MS if sent else 0):
+                for event in self._connection.receive(arrived, time.monotonic_ns()):
+                    if isinstance(event, kinds):
+                        return event
+                self._client.send(self._connection.frames_to_send())
+            if self._trouble() and not has_name(self._address):  # a name may have another address to try
+                break
+        raise CheckError(self._trouble() or (NO_ANSWER if sent else NO_CONNECTION))
+
+    def _trouble(self) -> str | None:
+        return getattr(self._client, "trouble", None)
+
+
+def _parsed(text: str, like: Any) -> Any:
+    """A value as a REJECT writes it."""
+    if isinstance(like, bytes):
+        return bytes.fromhex(text)
+    if isinstance(like, tuple):
+        return tuple(map(int, text.split(",")))
+    return text if isinstance(like, str) else type(like)(int(text))
+
+
+def _shown(value: object) -> object:
+    if isinstance(value, bytes):
+        return value.hex()
+    if isinstance(value, tuple):
+        return list(value)
+    return value.name if isinstance(value, Enum) else value
+
+
+def check(
+    address: str,
+    security: Security,
+    timeout_s: float,
+    expected: tuple[Compatibility, ModelNames] | None = None,
+    allow_v1: bool = False,
+) -> Report:
+    """expected: the models that the worker must serve. Raises UserError for an address or keys that cannot be used."""
+    compatibility, names = expected or (_PLACEHOLDERS, None)
+    try:
+        # The largest offer, so that the agreed terms are the worker's own limits.
+        offer = HelloParameters(
+            compatibility,
+            secrets.randbits(64),
+            max_slots=SLOTS_MAX,
+            max_depth=DEPTH_MAX,
+            max_in_flight=IN_FLIGHT_MIN,
+            versions=(WireVersion.V2_0, WireVersion.V1_0)[: 1 + allow_v1],
+            authentication=security.authentication(address),
+        )
+        client = open_client(address, security)
+    except TransportError as error:
+        raise UserError(str(error)) from None
+    report = Report(address)
+    with closing(client):
+        try:
+            report.facts = _facts(Probe(address, client, offer, timeout_s), names)
+        except CheckError as error:
+            report.problem = str(error)
+        _look_at_certificates(report, security, getattr(client, "peer_certificate", None))
+    return report
+
+
+def _facts(probe: Probe, names: ModelNames | None) -> dict[str, object]:
+    terms = probe.shake_hands(names)
+    times, loads = zip(*(probe.ping() for _ in range(PINGS)), strict=True)
+    shown = ("target_identity", "draft_identity", "tokenizer_hash", "token_map_hash", "vocab_size", "tap_layers")
+    return {
+        "wire_version": f"{terms.version.major}.0",
+        "epoch": f"{terms.peer_epoch:016x}",
+        "round_trip_ms": round(median(times), 3),
+        "slots": terms.max_slots,
+        "load": loads[-1] / 1000,
+        "max_depth": terms.max_depth,
+        **(asdict(names) if names else {}),
+        **{name: _shown(getattr(probe.offer.compatibility, name)) for name in (*shown, "tap_width", "tap_dtype")},
+    }
+
+
+def _look_at_certificates(report: Report, security: Security, theirs: bytes | None) -> None:
+    own = certificates.first_end(security.tls) if security.tls else None
+    if own and (warning := certificates.warning(*own)):
+        report.warnings.append(warning)
+    if theirs:
+        end = certificates.not_after(theirs)
+        report.facts["certificate_end"] = end.isoformat()
+        if warning := certificates.warning(end, "the worker"):
+            report.warnings.append(warning)

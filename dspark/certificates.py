@@ -1,0 +1,92 @@
+"""When the link's TLS certificates end: a warning 30 days ahead, since an expired one shows only at a reconnect."""
+
+from __future__ import annotations
+
+import base64
+import re
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from dspark.alarms import Alarms
+    from dspark_proto.transports import TlsFiles
+
+ALARM = "certificate_ending"
+NOTICE = timedelta(days=30)
+LOOK_EVERY_S = 60.0
+
+_PEM = re.compile(rb"-----BEGIN CERTIFICATE-----(.*?)-----END", re.S)
+_SEQUENCE, _UTC_TIME = 0x30, 0x17
+
+
+def not_after(der: bytes) -> datetime:
+    """The end of a certificate's validity. The ssl module offers it for peers and authorities only."""
+    signed = _elements(_elements(der)[0][1])[0][1]
+    _algorithm, _issuer, validity, *_ = (body for tag, body in _elements(signed) if tag == _SEQUENCE)
+    tag, text = _elements(validity)[1]
+    century = "" if tag != _UTC_TIME else "19" if text >= b"50" else "20"
+    return datetime.strptime(century + text.decode(), "%Y%m%d%H%M%S%z")
+
+
+def _elements(der: bytes) -> list[tuple[int, bytes]]:
+    """Tags and bodies of consecutive DER elements."""
+    found = []
+    while der:
+        tag, size = der[:2]
+        start = 2
+        if size & 0x80:
+            start += size & 0x7F
+            size = int.from_bytes(der[2:start])
+        found.append((tag, der[start : start + size]))
+        der = der[start + size :]
+    return found
+
+
+def first_end(files: TlsFiles) -> tuple[datetime, Path] | None:
+    """The earliest end among this side's certificates and authorities, and its file."""
+    ends: list[tuple[datetime, Path]] = []
+    for path in (files.certificate, files.ca):
+        with suppress(OSError, ValueError, IndexError):  # the transport reports files that cannot be used
+            ends += [(not_after(base64.b64decode(body)), path) for body in _PEM.findall(path.read_bytes())]
+    return min(ends, default=None)
+
+
+def warning(end: datetime, whose: object) -> str | None:
+    """What to tell the operator about a certificate; None while its end is far."""
+    left = end - datetime.now(UTC)
+    if left > NOTICE:
+        return None
+    ends = "ends" if left > timedelta() else "ended"
+    return f"the certificate of {whose} {ends} on {end:%Y-%m-%d %H:%M} UTC: replace its file; no restart is needed"
+
+
+@contextmanager
+def watched(files: TlsFiles | None, alarms: Alarms) -> Iterator[None]:
+    """Keep the alarm, and a gauge of the earliest end, up to date for the block's duration."""
+    if files is None:
+        yield
+        return
+    from prometheus_client import Gauge
+
+    gauge = Gauge("dspark:certificate_end_timestamp_seconds", "First end of a certificate", registry=alarms.registry)
+    over = threading.Event()
+
+    def look() -> None:
+        if found := first_end(files):
+            gauge.set(found[0].timestamp())
+            alarms.set(ALARM, warning(*found))
+
+    def keep_looking() -> None:
+        while not over.wait(LOOK_EVERY_S):
+            look()
+
+    look()
+    threading.Thread(target=keep_looking, name="dspark-certificates", daemon=True).start()
+    try:
+        yield
+    finally:
+        over.set()

@@ -1,0 +1,94 @@
+"""The verdict of a soak, and its lines. What could not be judged is a problem, never a pass."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+from dspark.lab.chaos.memory import MemoryTable
+
+POINTS = 24
+FADE_SHARE, SIGMAS, PROPOSALS_MIN = 0.05, 4.0, 100
+"""Acceptance has faded when the last third is below the first by this share, and by more than chance."""
+HARMLESS_ALARMS = {"drafts_resting", "certificate_ending"}
+_BARS = "▁▂▃▄▅▆▇█"
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """Totals at one time. accepted: proposals whose first draft was taken. rss_kib, started: by process."""
+
+    at_s: float
+    requests: int
+    proposals: float
+    accepted: float
+    rss_kib: dict[str, int]
+    started: dict[str, float]
+    alarms: list[str]
+
+
+def judge(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str, Any]:
+    """The result object; each of its `lines` has at most `POINTS` values, evenly spread over the run."""
+    alarms = sorted({name for sample in samples for name in sample.alarms})
+    problems = [f"{count} times: {error}" for error, count in failures.items()]
+    problems += [f"alarm {name} was raised" for name in alarms if name not in HARMLESS_ALARMS]
+    problems += [*_memory_problems(samples), *_acceptance_problems(samples)]
+    marks = [samples[index] for index in sorted({step * (len(samples) - 1) // POINTS for step in range(POINTS + 1)})]
+    lines = {"acceptance": [_acceptance(*span) for span in pairwise(marks)]}
+    lines |= {f"MiB of {url}": [mark.rss_kib[url] / 1024 for mark in marks[1:]] for url in samples[0].rss_kib}
+    return {
+        "ok": not problems,
+        "hours": round(samples[-1].at_s / 3600, 3),
+        "requests": samples[-1].requests,
+        "failed": sum(failures.values()),
+        "lines": lines,
+        "alarms": alarms,
+        "problems": problems,
+    }
+
+
+def _acceptance(start: Sample, end: Sample) -> float | None:
+    proposals = end.proposals - start.proposals
+    return (end.accepted - start.accepted) / proposals if proposals > 0 else None
+
+
+def _acceptance_problems(samples: Sequence[Sample]) -> Iterator[str]:
+    third = len(samples) // 3
+    spans = (samples[0], samples[third]), (samples[-1 - third], samples[-1])
+    counts = [end.proposals - start.proposals for start, end in spans]
+    first, last = (_acceptance(*span) for span in spans)
+    if first is None or last is None or min(counts) < PROPOSALS_MIN:
+        yield "too few drafts to judge acceptance: run longer, or serve with --fixed-depth"
+    elif first - last > max(FADE_SHARE * first, SIGMAS * math.sqrt(sum(0.25 / count for count in counts))):
+        yield f"acceptance fell from {first:.1%} in the first third to {last:.1%} in the last"
+
+
+def _memory_problems(samples: Sequence[Sample]) -> Iterator[str]:
+    for url in samples[0].rss_kib:
+        table = MemoryTable()
+        for sample in samples:
+            table.add(url, 0, sample.at_s, sample.rss_kib[url])
+        row = next(iter(table.rows()), None)
+        if len({sample.started[url] for sample in samples}) > 1:
+            yield f"{url} was restarted"
+        elif row is None:
+            yield f"{url} reports no memory: only processes on Linux do"
+        elif row.growth_mib is None:
+            yield f"too short to judge the memory of {url}: run two minutes or more"
+        elif not row.flat:
+            yield f"{url} grew by {row.growth_mib:.0f} MiB after its warm-up; the bound is {row.bound_mib:.0f}"
+
+
+def as_text(result: Mapping[str, Any]) -> str:
+    """A bar line for each series, drawn from zero so that flat looks flat."""
+    text = [f"{result['hours']} hours, {result['requests']:,} requests, {result['failed']} failed"]
+    for name, values in result["lines"].items():
+        known = [value for value in values if value is not None] or [0.0]
+        scale = (len(_BARS) - 1) / (max(known) or 1)
+        bars = "".join(" " if value is None else _BARS[round(value * scale)] for value in values)
+        text.append(f"{known[0]:9.2f} {bars} {known[-1]:<9.2f} {name}")
+    text += [f"PROBLEM {problem}" for problem in result["problems"]]
+    return "\n".join([*text, "all right" if result["ok"] else "NOT all right"])

@@ -1,0 +1,46 @@
+"""Keys and certificates that are read again when their files change, so that a renewal needs no restart."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from .base import TransportError
+
+logger = logging.getLogger(__name__)
+
+Loaded = TypeVar("Loaded")
+
+
+class Renewed(Generic[Loaded]):
+    """What ``load`` makes of ``paths``. Raises :class:`TransportError` only when the first reading fails."""
+
+    def __init__(self, paths: Sequence[Path], load: Callable[[], Loaded]) -> None:
+        self._paths, self._load = paths, load
+        self._stamps = [_stamp(path) for path in paths]
+        self._loaded = load()
+
+    def current(self) -> Loaded:
+        """For a new connection. Files that cannot be used, such as a certificate ahead of its key, change nothing."""
+        stamps = [_stamp(path) for path in self._paths]
+        if stamps != self._stamps:
+            self._stamps = stamps
+            try:
+                self._loaded = self._load()
+            except TransportError as error:
+                logger.warning("%s (the keys in use stay)", error, extra={"fields": {"event": "renewal_failed"}})
+            else:
+                names = ", ".join(map(str, self._paths))
+                logger.info("read %s again after a change", names, extra={"fields": {"event": "renewed"}})
+        return self._loaded
+
+
+def _stamp(path: Path) -> tuple[int, ...]:
+    """Differs after a write, a chmod, and a swap of the file or of a link to it."""
+    try:
+        status = path.stat()
+    except OSError:
+        return ()
+    return status.st_ino, status.st_size, status.st_ctime_ns

@@ -1,0 +1,60 @@
+"""Why a ZeroMQ client has no connection. The library connects in its own thread and tells only a monitor socket."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Final
+
+import zmq
+
+from .base import NOBODY_LISTENS
+
+_ADDRESS: Final = "inproc://monitor"
+_GREETING_S: Final = 0.8
+_NO_GREETING: Final = (
+    "the port is open but sends no ZeroMQ greeting: check that the worker is not stopped, and that both ends name "
+    "the same scheme"
+)
+_NOT_LISTED: Final = "the worker does not admit this CURVE key: add the public key to its --curve-clients file"
+_CURVE_FAILED: Final = (
+    "the CURVE handshake failed: --curve-server-key must be the public key of the worker's --curve-secret-key"
+)
+_PLAIN_FAILED: Final = (
+    "the ZeroMQ handshake failed: give both ends the same scheme, and --curve-* keys to both or to neither"
+)
+
+
+class ConnectMonitor:
+    """Follows the attempts of ``watched``. Its owner must stop the monitoring before it closes ``socket``."""
+
+    def __init__(self, watched: zmq.Socket[bytes], has_curve: bool) -> None:
+        failed = _CURVE_FAILED if has_curve else _PLAIN_FAILED
+        self._troubles: dict[int, str | None] = {
+            zmq.EVENT_CLOSED: NOBODY_LISTENS,
+            zmq.EVENT_HANDSHAKE_FAILED_AUTH: _NOT_LISTED,
+            zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: failed,
+            zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: failed,
+            zmq.EVENT_HANDSHAKE_SUCCEEDED: None,
+        }
+        self._trouble: str | None = None
+        self._greeted_s: float | None = None
+        self._is_silent = False
+        watched.monitor(_ADDRESS, sum(self._troubles) | zmq.EVENT_CONNECTED)
+        self.socket: zmq.Socket[bytes] = watched.context.socket(zmq.PAIR)
+        self.socket.setsockopt(zmq.RCVHWM, 0)  # a full queue would block the library's thread
+        self.socket.connect(_ADDRESS)
+
+    def read(self) -> str | None:
+        """What the last attempt came to; None while there is a connection, or nothing is known."""
+        while self.socket.poll(0):
+            event = int.from_bytes(self.socket.recv_multipart()[0][:2], sys.byteorder)
+            # The library gives up a silent port with the same event as a wrong key.
+            timed_out = self._is_silent and event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+            if not timed_out:
+                self._trouble = self._troubles.get(event, self._trouble)
+            self._greeted_s = time.monotonic() if event == zmq.EVENT_CONNECTED else None
+            self._is_silent = False
+        if self._greeted_s is not None and time.monotonic() - self._greeted_s > _GREETING_S:
+            self._trouble, self._is_silent = _NO_GREETING, True
+        return self._trouble

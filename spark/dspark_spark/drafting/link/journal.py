@@ -1,0 +1,95 @@
+"""What a link tells the operator: one line for each thing that happens to its worker, with address and cause.
+
+A round that goes well logs nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from dspark import logs
+from dspark_proto import Negotiated
+from dspark_spark.drafting.leases import NS
+
+logger = logging.getLogger(__name__)
+# The simulator and the conformance harness break thousands of links, and set up no log.
+logger.addHandler(logging.NullHandler())
+
+REMIND_S = 300
+LOSSES = {
+    "send_failed": "the connection is closed or full",
+    "silent": "it missed three heartbeats, so it is stopped or cut off",
+    "step_deadline": "a round outlived its deadline",
+    "peer_error": "it ended the connection, as after a restart",
+    "slot_busy": "it holds a slot that was given back",
+    "refused_locally": "the two ends disagree about a slot",
+    "link_failed": "the link raised an exception",
+}
+
+
+class Journal:
+    """The log of one link."""
+
+    def __init__(self, address: str, now_ns: Callable[[], int]) -> None:
+        self._address, self._now_ns = address, now_ns
+        self._epoch: int | None = None
+        self._down_ns = self._said_ns = now_ns()
+        self._obstacle = ""
+
+    def joined(self, terms: Negotiated) -> None:
+        """The worker has accepted."""
+        offer = f"wire {terms.version.major}.0, {terms.max_slots} slots, depth {terms.max_depth}"
+        if self._epoch is None:
+            self._say(logging.INFO, "joined", "accepted", f"joined: {offer}")
+        else:
+            cause = "reconnected" if terms.peer_epoch == self._epoch else "restarted"
+            self._say(logging.INFO, "back", cause, f"is back after {self._down_s():.1f} s, {cause}: {offer}")
+        self._epoch, self._obstacle = terms.peer_epoch, ""
+
+    def ended(self, cause: str) -> None:
+        """A link that was up has gone down."""
+        self._down_ns = self._now_ns()
+        if cause == "draining":
+            self._say(logging.INFO, "drained", cause, "is drained: its rounds are finished and its slots given back")
+        elif cause in LOSSES:
+            self._say(logging.WARNING, "lost", cause, f"is lost: {LOSSES[cause]}")
+
+    def removed(self) -> None:
+        """The pool has let the worker go."""
+        self._say(logging.INFO, "drained", "removed", "is drained and has left the pool: it is no longer listed")
+
+    def refused(self, cause: str, explanation: str) -> None:
+        """The worker has refused a HELLO."""
+        self._say_obstacle("refused", cause, f"refused this verifier: {explanation}")
+
+    def unreachable(self, trouble: str) -> None:
+        """A HELLO could not be sent, or got no answer."""
+        self._say_obstacle("unreachable", trouble.partition(":")[0], f"is unreachable: {trouble}")
+
+    def late(self, deadline_ms: int) -> None:
+        """A round has missed its deadline."""
+        text = f"is late: no drafts within {deadline_ms} ms; if it is only slow, raise --draft-deadline-ms"
+        self._say(logging.WARNING, "late", "deadline", text)
+
+    def step_failed(self, cause: str) -> None:
+        """A round has ended without drafts, for another reason than time."""
+        self._say(logging.WARNING, "step_failed", cause, f"gave no drafts for a round ({cause}): see its log")
+
+    def quarantined(self, cause: str, reason: str) -> None:
+        """The worker's process has sent invalid content for the first time."""
+        self._say(logging.ERROR, "quarantined", cause, f"is quarantined until it restarts: {reason}")
+
+    def _say_obstacle(self, event: str, cause: str, text: str) -> None:
+        """Every attempt meets the same obstacle: say it when it is new, and remind of it rarely."""
+        is_new = text != self._obstacle
+        if is_new or self._now_ns() - self._said_ns >= REMIND_S * NS:
+            self._obstacle, self._said_ns = text, self._now_ns()
+            self._say(logging.WARNING, event, cause, text if is_new else f"{text} (down for {self._down_s():.0f} s)")
+
+    def _down_s(self) -> float:
+        return (self._now_ns() - self._down_ns) / NS
+
+    def _say(self, level: int, event: str, cause: str, text: str) -> None:
+        fields = logs.event(event, worker=self._address, cause=cause)
+        logger.log(level, "worker %s %s", self._address, text, extra=fields)

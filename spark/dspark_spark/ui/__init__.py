@@ -1,0 +1,60 @@
+"""The page at `/` and the trace at `/trace`.
+
+The page's three files are static and need no API key; all that it shows comes from routes that do. Its content security
+policy lets it load nothing from another origin.
+"""
+
+from __future__ import annotations
+
+from functools import cache, partial
+from importlib.resources import files
+
+import msgspec
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from dspark.models.tokenizer import ChatTokenizer
+from dspark_spark.engine.api import AsyncEngine
+from dspark_spark.engine.round_trace import RoundTrace
+
+FILES = {
+    "/": ("page.html", "text/html"),
+    "/ui/page.js": ("page.js", "text/javascript"),
+    "/ui/page.css": ("page.css", "text/css"),
+}
+ROUNDS_SHOWN = 16
+_HEADERS = {
+    "content-security-policy": "default-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'",
+    "x-content-type-options": "nosniff",
+    "cache-control": "no-cache",
+}
+
+
+def routes(engine: AsyncEngine, tokenizer: ChatTokenizer, trace: RoundTrace, *, page: bool) -> list[Route]:
+    """Plain functions, so that Starlette runs them in threads and no stream waits for them."""
+
+    def trace_file(request: Request) -> Response:
+        return _json(trace.as_chrome_trace(), {"content-disposition": 'attachment; filename="dspark-trace.json"'})
+
+    def state(request: Request) -> Response:
+        return _json({"model": engine.model_name, "engine": engine.describe(), "rounds": trace.latest(ROUNDS_SHOWN)})
+
+    @cache
+    def lengths() -> list[int]:
+        """Bytes of every token: the page finds the drafted part of a chunk's text by them."""
+        return [len(tokenizer.decode_bytes([token])) for token in range(tokenizer.vocab_size)]
+
+    served = [Route("/trace", trace_file)]
+    if page:
+        served += [Route(path, partial(_file, *entry)) for path, entry in FILES.items()]
+        served += [Route("/ui/state", state), Route("/ui/token-lengths", lambda request: _json(lengths()))]
+    return served
+
+
+def _file(name: str, media_type: str, request: Request) -> Response:
+    return Response(files(__name__).joinpath(name).read_bytes(), headers=_HEADERS, media_type=media_type)
+
+
+def _json(value: object, headers: dict[str, str] | None = None) -> Response:
+    return Response(msgspec.json.encode(value), headers=_HEADERS | (headers or {}), media_type="application/json")

@@ -1,0 +1,187 @@
+"""A worker's /health, /ready, /metrics and /version, served by threads beside the drafting loop.
+
+They read the worker's counters when somebody asks, so a round pays nothing for them.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import socket
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+from typing import Any
+
+from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+
+from dspark import __version__, logs
+from dspark.alarms import Alarms
+from dspark.errors import UserError
+from dspark_workers.worker import Worker
+
+logger = logging.getLogger(__name__)
+
+STUCK_S = 60.0
+"""A loop that has not turned for so long is taken to hang."""
+CLIENTS_MAX = 32
+_PREFIX = "dspark:worker_"
+_COUNTERS = {
+    "rounds": "Proposals sent",
+    "drafted_tokens": "Tokens in proposals",
+    "context_rows": "Rows of taps taken in",
+    "failed_steps": "Steps refused: no slot, a context that is too long, or an error",
+    "stolen_slots": "Slots taken from a silent verifier",
+    "unsent_messages": "Messages that did not reach their verifier",
+}
+_USUAL_REFUSALS = ("auth_failed", "auth_required", "auth_unsupported", "bad_version", "curve", "incompatible", "tls")
+
+
+class Health:
+    """The worker as seen from outside. The loop sets `worker` once it listens, `turned_s` and `is_draining`."""
+
+    def __init__(self, slots: int) -> None:
+        self.worker: Worker | None = None
+        self.turned_s = 0.0
+        self.is_draining = False
+        self._slots = slots
+        self._registry = CollectorRegistry()
+        self._registry.register(self)
+        ProcessCollector(registry=self._registry)
+        self.alarms = Alarms(self._registry)
+
+    @property
+    def status(self) -> str:
+        """loading, ready, draining or stuck."""
+        if self.worker is None:
+            return "loading"
+        if time.monotonic() - self.turned_s > STUCK_S:
+            return "stuck"
+        return "draining" if self.is_draining else "ready"
+
+    def answer(self, path: str) -> tuple[int, str, bytes]:
+        """Status code, content type and body for a GET."""
+        if path == "/metrics":
+            return 200, CONTENT_TYPE_LATEST, generate_latest(self._registry)
+        status = self.status
+        passes = {"/health": status != "stuck", "/ready": status == "ready", "/version": True}
+        if path not in passes:
+            return 404, "text/plain", b"a worker serves /health, /ready, /metrics and /version\n"
+        body = {"status": status, **(self._facts() if path == "/version" else {})}
+        return 200 if passes[path] else 503, "application/json", json.dumps(body).encode()
+
+    def collect(self) -> Iterator[Metric]:
+        """The series, for the registry."""
+        yield GaugeMetricFamily(_PREFIX + "ready", "1 while it takes verifiers", self.status == "ready")
+        yield GaugeMetricFamily(_PREFIX + "slots", "Requests that it can draft for at once", self._slots)
+        if self.worker is None:
+            return
+        counters, verifiers = self.worker.counters, _verifiers(self.worker)
+        yield GaugeMetricFamily(_PREFIX + "verifiers", "Verifiers that are connected", len(verifiers))
+        held: Counter[str] = Counter()
+        for verifier in verifiers:
+            held[verifier["host"]] += verifier["slots"]
+        used = GaugeMetricFamily(_PREFIX + "slots_used", "Slots taken, by the verifier's host", labels=["verifier"])
+        for host, count in held.items():
+            used.add_metric([host], count)
+        refusals = CounterMetricFamily(_PREFIX + "refusals", "Handshakes refused, by cause", labels=["cause"])
+        for cause, count in (dict.fromkeys(_USUAL_REFUSALS, 0) | dict(counters.refusals)).items():
+            refusals.add_metric([cause], count)
+        yield from (used, refusals)
+        yield CounterMetricFamily(_PREFIX + "draft_seconds", "Time spent drafting", counters.draft_ns / 1e9)
+        for name, text in _COUNTERS.items():
+            yield CounterMetricFamily(_PREFIX + name, text, getattr(counters, name))
+
+    def _facts(self) -> dict[str, object]:
+        facts: dict[str, object] = {"version": __version__, "slots": self._slots, "alarms": self.alarms.raised}
+        if self.worker is None:
+            return facts
+        names, parameters = self.worker.log.names, self.worker.parameters
+        return facts | {
+            "target": names.target,
+            "drafter": names.drafter,
+            "epoch": f"{parameters.epoch:016x}",
+            "wire_versions": [f"{version.major}.0" for version in parameters.versions],
+            "verifiers": _verifiers(self.worker),
+        }
+
+
+def _verifiers(worker: Worker) -> list[dict[str, Any]]:
+    # The loop changes these dictionaries meanwhile; copying one is a single step for the interpreter.
+    return [
+        {
+            "host": peer.host,
+            "epoch": f"{terms.peer_epoch:016x}",
+            "wire_version": f"{terms.version.major}.0",
+            "slots": sum(lease.state_slot is not None for lease in peer.leases.copy().values()),
+        }
+        for peer in worker.peers.copy().values()
+        if (terms := peer.connection.negotiated) is not None and not peer.is_probe
+    ]
+
+
+class _Server(ThreadingTCPServer):
+    allow_reuse_address = daemon_threads = True
+    request_queue_size = CLIENTS_MAX
+
+    def __init__(self, health: Health, host: str, port: int) -> None:
+        self.health = health
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self._room = threading.Semaphore(CLIENTS_MAX)
+        super().__init__((host, port), _Handler)
+
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        return self._room.acquire(blocking=False)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        try:
+            with suppress(OSError):  # the client has left
+                super().finish_request(request, client_address)
+        finally:
+            self._room.release()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+    timeout = 5
+
+    def do_GET(self) -> None:
+        code, content_type, body = self.server.health.answer(self.path.partition("?")[0].rstrip("/"))
+        self.send_response_only(code)
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body)
+
+    do_HEAD = do_GET
+
+    def log_message(self, format: str, *args: Any) -> None:
+        logger.debug(format, *args)
+
+
+@contextmanager
+def served(health: Health, host: str, port: int | None) -> Iterator[None]:
+    """Answer for the block's duration, if there is a port. Raises UserError when it cannot be opened."""
+    if port is None:
+        yield
+        return
+    try:
+        server = _Server(health, host.strip("[]"), port)
+    except (OSError, TypeError) as error:  # TypeError: a name that cannot be encoded
+        remedy = "give an address of this machine and a free port"
+        raise UserError(f"--http-host {host} --http-port {port}: {error.args[-1]}: {remedy}") from None
+    with server:
+        threading.Thread(target=server.serve_forever, args=(0.2,), name="dspark-health", daemon=True).start()
+        bound, number = server.socket.getsockname()[:2]
+        url = f"http://[{bound}]:{number}" if ":" in bound else f"http://{bound}:{number}"
+        logger.info("health and metrics: %s", url, extra=logs.event("http_listening", url=url))
+        try:
+            yield
+        finally:
+            server.shutdown()
