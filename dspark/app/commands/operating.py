@@ -72,7 +72,7 @@ def soak(
     hours: Annotated[float, typer.Option(min=0.0001, max=10_000, help="How long; Ctrl-C judges earlier.")] = 24.0,
     concurrency: Annotated[int, typer.Option(min=1, max=256, help="Requests at once.")] = 2,
     max_tokens: Annotated[int, typer.Option(min=2, help="Longest answer.")] = 128,
-    api_key_file: Annotated[Path | None, typer.Option(help="File whose first line is the API key, not its hash.")] = None,
+    api_key_file: Annotated[Path | None, typer.Option(help="File with the API key to send, not its hash.")] = None,
     report: Annotated[Path | None, typer.Option(help="Directory for the samples and the result.")] = None,
     as_json: options.Json = False,
 ) -> None:
