@@ -12,14 +12,17 @@ from pathlib import Path
 
 from dspark.foreign_drafter import ForeignDrafter
 from dspark.models.drafter_config import DrafterConfig
-from dspark.models.source import TargetSource, file_digest
+from dspark.models.outline import TargetOutline
+from dspark.models.source import file_digest
 from dspark.models.stored_drafter import StoredDrafter
 from dspark.models.tokenizer import ChatTokenizer
 from dspark_proto import Compatibility, Dtype
 
 
-def tokenizer_hash(tokenizer: ChatTokenizer) -> bytes:
-    """SHA-256 over the byte pieces in id order."""
+def tokenizer_hash(tokenizer: ChatTokenizer | bytes) -> bytes:
+    """SHA-256 over the byte pieces in id order. A tokenizer that cannot be read comes as the digest of its file."""
+    if isinstance(tokenizer, bytes):
+        return tokenizer
     digest = hashlib.sha256()
     for token in range(tokenizer.vocab_size):
         piece = tokenizer.decode_bytes([token])
@@ -34,7 +37,7 @@ def token_map_hash(directory: Path) -> bytes:
 
 
 def compatibility(
-    source: TargetSource, tokenizer: ChatTokenizer, directory: Path, config: DrafterConfig | ForeignDrafter
+    source: TargetOutline, tokenizer: ChatTokenizer | bytes, directory: Path, config: DrafterConfig | ForeignDrafter
 ) -> Compatibility:
     """Everything that must be equal on both sides of the wire. Raises ModelConfigError for an unreadable checkpoint."""
     if isinstance(config, ForeignDrafter):

@@ -22,9 +22,9 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from dspark.foreign_drafter import ForeignDrafter, read_drafter
 from dspark.models import drafter_config, hub
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafter_config import DrafterConfig
-from dspark.models.source import open_target
+from dspark.models.outline import open_outline
 from dspark.models.stored_tensor import as_floats
 from dspark_proto import SupportPolicy
 
@@ -110,7 +110,7 @@ def model_mark(target_name: str) -> str:
     """SHA-256 of the weights of a target's last norm in fp32. Training changes them; converters and quantisers keep
     them, so a directory and every GGUF made from it have one mark, whatever they are called.
     """
-    norms = open_target(target_name).stored(frozenset({"model.norm.weight"}))
+    norms = open_outline(target_name).stored(frozenset({"model.norm.weight"}))
     return hashlib.sha256(b"".join(as_floats(norm).tobytes() for _, norm in norms)).hexdigest()
 
 
@@ -125,7 +125,9 @@ def shipped_drafter(target_name: str, option: str) -> Path:
     return directory
 
 
-def resolve(speculative: SpeculativeConfig, target_name: str, target: DecoderConfig) -> ResolvedDrafter | None:
+def resolve(
+    speculative: SpeculativeConfig, target_name: str, target: DecoderConfig | TargetSizes
+) -> ResolvedDrafter | None:
     """Find the drafter and check it against the target; None when speculation is off (nothing is read then)."""
     if not speculative.enabled:
         return None

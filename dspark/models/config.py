@@ -27,6 +27,16 @@ class RopeScaling:
 
 
 @dataclass(frozen=True, slots=True)
+class TargetSizes:
+    """What a drafter must fit, in a target of any family."""
+
+    hidden_size: int
+    vocab_size: int
+    layers: int
+    tied_embeddings: bool
+
+
+@dataclass(frozen=True, slots=True)
 class DecoderConfig:
     """Sizes of a dense decoder. `max_context` is in tokens; `rope_theta` is the rotary base. Defaults are Llama's."""
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, integer, positive, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, TargetSizes, integer, positive, read_json
 from dspark.models.drafter_layouts import ARCHITECTURE, native_fields
 
 MARKOV_HEADS = ("vanilla", "gated", "rnn")
@@ -154,7 +154,7 @@ class DrafterConfig:
             "dtype": "bfloat16",
         }
 
-    def check_target(self, target: DecoderConfig) -> None:
+    def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Refuse a target that this drafter was not made for. Raises ModelConfigError naming the field."""
         for name, mine, theirs in (
             ("target_hidden_size" if self.target_hidden_size else "hidden_size", self.tap_size, target.hidden_size),

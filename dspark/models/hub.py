@@ -18,8 +18,8 @@ from dspark.models.config import ModelConfigError, read_json
 from dspark.models.families import from_hf
 from dspark.models.weight_files import INDEX, SINGLE, listed_weights
 
-_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
-_DESCRIPTIONS = [
+NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
+DESCRIPTIONS = [
     "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
     "chat_template.jinja", "additional_chat_templates/default.jinja", INDEX,
 ]
@@ -46,13 +46,13 @@ def locate_drafter(where: str | Path) -> Path:
 def locate(where: str, role: _Role = _TARGET) -> Path:
     """The file or directory that a model's name stands for; what exists on disk wins. Raises ModelConfigError."""
     path = Path(where).expanduser()
-    if path.exists() or not _NAME.fullmatch(where):
+    if path.exists() or not NAME.fullmatch(where):
         return path
     repository, _, tag = where.partition(":")
     found = _cached(repository, tag, role)
     if found is not None:
         return found
-    with _explained(repository, tag, role):
+    with explained(repository, tag, role):
         return _download(repository, tag, role)
 
 
@@ -87,7 +87,7 @@ def _download(repository: str, tag: str, role: _Role) -> Path:
     if tag or not ("config.json" in sizes and {SINGLE, INDEX} & set(sizes)):
         name = _one_gguf(repository, list(sizes), tag, role)
         return fetch_weights([name]) / name
-    folder = fetch(_DESCRIPTIONS)
+    folder = fetch(DESCRIPTIONS)
     role.check(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
     return fetch_weights(listed_weights(folder))
 
@@ -113,7 +113,7 @@ def _one_gguf(repository: str, names: Sequence[str], tag: str, role: _Role) -> s
 
 
 @contextmanager
-def _explained(repository: str, tag: str, role: _Role) -> Iterator[None]:
+def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator[None]:
     """The client's errors as one line with the next command."""
     from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
 

@@ -7,7 +7,7 @@ computes nothing with it. The container is a header in JSON, after its length, a
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,20 @@ def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str
         shape = tuple(entry["shape"])
         rows = shape[0] if shape else 1
         yield name, StoredTensor(int(_KINDS[entry["dtype"]]), _bytes(data, entry, file).reshape(rows, -1), shape)
+
+
+def write(file: Path, tensors: Mapping[str, StoredTensor]) -> None:
+    """Tensors in floats, with the bytes that they have."""
+    header, end = {}, 0
+    for name, tensor in tensors.items():
+        begin, end = end, end + tensor.data.nbytes
+        header[name] = {"dtype": Kind(tensor.kind).name, "shape": tensor.shape, "data_offsets": [begin, end]}
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    with file.open("wb") as out:
+        out.write(len(text).to_bytes(8, "little") + text)
+        for tensor in tensors.values():
+            tensor.data.tofile(out)
 
 
 def names(file: Path) -> list[str]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from dspark.models import native_support, packed_drafter, quantize
 from dspark.models.config import ModelConfigError
+from dspark.models.outline import TargetOutline
 from dspark.models.packed_drafter import PackedDrafter
 from dspark.models.packed_target import PackedTarget
 from dspark.models.segments import Target
@@ -71,7 +72,7 @@ def load_for_serving(
 
 
 def load_drafter(
-    checkpoint: StoredDrafter, source: TargetSource, *, device: str, dtype: str, max_positions: int | None = None
+    checkpoint: StoredDrafter, source: TargetOutline, *, device: str, dtype: str, max_positions: int | None = None
 ) -> DrafterNetwork | PackedDrafter:
     """The drafter of a worker, with the target's embedding."""
     stored = checkpoint.with_embedding(source)

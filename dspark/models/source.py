@@ -7,7 +7,7 @@ lazily, so that a worker can read the embedding alone and `--help` reads nothing
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 EMBEDDED = "embedded"
+END_BYTES = 1 << 20
 
 
 class TargetSource(Protocol):
@@ -145,7 +146,7 @@ class DirectorySource:
 
 def file_digest(paths: list[Path], whole: bool = False) -> str:
     """The identity of weights in HELLO. Peers of every release can compute that of the ends, so it is the default."""
-    return _whole_digest(paths) if whole else _ends_digest(paths)
+    return _whole_digest(paths) if whole else ends_digest(map(_ends, paths))
 
 
 def _whole_digest(paths: list[Path]) -> str:
@@ -158,17 +159,20 @@ def _whole_digest(paths: list[Path]) -> str:
     return f"digest-whole-files:{digest.hexdigest()}"
 
 
-def _ends_digest(paths: list[Path]) -> str:
+def ends_digest(files: Iterable[tuple[int, bytes, bytes]]) -> str:
     """SHA-256 over the size and the first and last MiB of each file."""
     digest = hashlib.sha256()
-    for path in paths:
-        size = path.stat().st_size
-        digest.update(size.to_bytes(8, "little"))
-        with path.open("rb") as file:
-            digest.update(file.read(1 << 20))
-            file.seek(max(0, size - (1 << 20)))
-            digest.update(file.read(1 << 20))
+    for size, first, last in files:
+        digest.update(size.to_bytes(8, "little") + first + last)
     return digest.hexdigest()
+
+
+def _ends(path: Path) -> tuple[int, bytes, bytes]:
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        first = file.read(END_BYTES)
+        file.seek(max(0, size - END_BYTES))
+        return size, first, file.read(END_BYTES)
 
 
 def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:

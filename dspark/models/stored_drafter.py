@@ -6,8 +6,8 @@ from pathlib import Path
 
 from dspark.models import drafter_config, safetensors_file
 from dspark.models.config import ModelConfigError
+from dspark.models.outline import TargetOutline
 from dspark.models.shapes import EMBED, HEAD, draft_ids
-from dspark.models.source import TargetSource
 from dspark.models.stored_tensor import StoredTensor
 from dspark.models.weight_files import listed_weights
 
@@ -39,7 +39,7 @@ class StoredDrafter:
             for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
         }
 
-    def with_embedding(self, source: TargetSource) -> dict[str, StoredTensor]:
+    def with_embedding(self, source: TargetOutline) -> dict[str, StoredTensor]:
         """All weights: embedding and head are the target's, unless the checkpoint brings its own."""
         tensors = self.tensors()
         if EMBED not in tensors:
@@ -49,15 +49,15 @@ class StoredDrafter:
         return tensors
 
 
-def target_embedding(source: TargetSource) -> StoredTensor:
+def target_embedding(source: TargetOutline) -> StoredTensor:
     return _of_target(source, _TARGET_EMBEDDING)
 
 
-def target_head(source: TargetSource) -> StoredTensor:
+def target_head(source: TargetOutline) -> StoredTensor:
     return _of_target(source, _TARGET_EMBEDDING if source.config.tied_embeddings else HEAD)
 
 
-def _of_target(source: TargetSource, name: str) -> StoredTensor:
+def _of_target(source: TargetOutline, name: str) -> StoredTensor:
     tensor = dict(source.stored(frozenset({name}))).get(name)
     if tensor is None:
         raise ModelConfigError(f"the target {source.name} has no tensor {name}, and the drafter brings none")

@@ -20,8 +20,8 @@ from dspark import certificates, logs
 from dspark.errors import UserError
 from dspark.identity import compatibility
 from dspark.models.hub import locate_drafter
+from dspark.models.outline import open_outline
 from dspark.models.serving import load_drafter
-from dspark.models.source import open_target
 from dspark.models.stored_drafter import StoredDrafter
 from dspark.refusals import ModelNames
 from dspark.speculative import shipped_drafter
@@ -70,7 +70,7 @@ class WorkerSettings:
 
 def build(settings: WorkerSettings) -> Worker:
     """Load the checkpoint and the target's embedding. Raises ModelConfigError before anything listens."""
-    source = open_target(settings.target, settings.digest_whole_files)
+    source = open_outline(settings.target, settings.digest_whole_files)
     drafter = settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint")
     checkpoint = StoredDrafter(locate_drafter(drafter))
     checkpoint.config.check_target(source.config)

@@ -16,7 +16,7 @@ from dspark.errors import UserError
 from dspark.foreign_drafter import ForeignDrafter, read_drafter
 from dspark.identity import compatibility
 from dspark.models.drafter_config import DrafterConfig
-from dspark.models.source import TargetSource
+from dspark.models.outline import TargetOutline
 from dspark.models.tokenizer import ChatTokenizer
 from dspark.speculative import ResolvedDrafter
 from dspark_proto import HelloParameters, WireVersion
@@ -32,8 +32,8 @@ from dspark_spark.drafting.workers_file import WorkerLine
 class MemberMaker:
     """What all members have in common. slots: the engine's. deadline_ms: of a round."""
 
-    source: TargetSource
-    tokenizer: ChatTokenizer
+    source: TargetOutline
+    tokenizer: ChatTokenizer | bytes
     drafter: ResolvedDrafter
     security: Security
     slots: int

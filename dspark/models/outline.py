@@ -1,0 +1,140 @@
+"""What drafting needs of a target of any family: three sizes, its identities, and its embedding and head.
+
+Workers and the vLLM plugin never compute the target, so they take models that `families` does not know. For those that
+it knows, the identities are those of `source`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import shutil
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Protocol
+
+from dspark.models import safetensors_file
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, read_json
+from dspark.models.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
+from dspark.models.source import EMBEDDED, open_target
+from dspark.models.stored_tensor import StoredTensor
+from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.tokenizer_files import stored_tokenizer
+from dspark.models.weight_files import SINGLE
+
+IDENTITY = "dspark-outline.json"
+_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+_TENSORS = {
+    _EMBEDDING: "embed_tokens|tok_embeddings|wte|word_embeddings|embed_in|embeddings?|embed",
+    _HEAD: "lm_head|embed_out|output_layer|output|head",
+    "model.norm.weight": "norm",
+}
+"""By Llama's name, what other families call the tensor."""
+_TEXT_MODEL = r"((model|language_model|text_model|llm|thinker|transformer|decoder|gpt_neox|backbone|embedding)\.)*"
+_TEXT_CONFIGS = ("thinker_config", "text_config", "llm_config", "language_config")
+_SIZES = (
+    ("hidden_size", "n_embd", "d_model", "dim"),
+    ("vocab_size", "padded_vocab_size"),
+    ("num_hidden_layers", "n_layer", "num_layers", "n_layers"),
+)
+
+
+class TargetOutline(Protocol):
+    """Every `TargetSource` is one."""
+
+    name: str
+    digest_whole_files: bool
+
+    @property
+    def config(self) -> DecoderConfig | TargetSizes: ...
+
+    def tokenizer(self) -> ChatTokenizer | bytes:
+        """The tokenizer, or the digest of one that cannot be read."""
+        ...
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]: ...
+
+    def identity(self) -> str: ...
+
+
+@dataclass
+class DirectoryOutline:
+    """Of a Hugging Face directory, of a model on the hub, or of what `write` has made."""
+
+    name: str
+    files: ModelFiles
+    digest_whole_files: bool = False
+
+    @cached_property
+    def config(self) -> TargetSizes:
+        file = self.files.first_of(CONFIGS)
+        raw = read_json(file)
+        for part in _TEXT_CONFIGS:
+            if isinstance(raw.get(part), dict):
+                raw = {"tie_word_embeddings": raw.get("tie_word_embeddings")} | raw[part]
+        hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
+        return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")))
+
+    def tokenizer(self) -> ChatTokenizer | bytes:
+        file = self.files.first_of(VOCABULARIES)
+        if file.name == "tokenizer.json":
+            return ChatTokenizer(stored_tokenizer(file.parent), "", special_tokens={}, eos_ids=())
+        return hashlib.sha256(file.read_bytes()).digest()
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        """Embedding, head and last norm, under Llama's names."""
+        places = self.files.tensors()
+        for name in sorted(_TENSORS.keys() & (only or _TENSORS)):
+            found = _find(name, places)
+            # Many families tie their embeddings without saying so. A quantised head has tensors of other names.
+            if found is None and name == _HEAD and not any("lm_head" in other for other in places):
+                found = _find(_EMBEDDING, places)
+            if found is not None:
+                yield name, dict(safetensors_file.stored(self.files.path(places[found]), frozenset({found})))[found]
+
+    def identity(self) -> str:
+        record = self.files.directory / IDENTITY
+        if not record.is_file():
+            return self.files.digest(self.digest_whole_files)
+        identity = read_json(record).get("whole_files" if self.digest_whole_files else "ends")
+        if not isinstance(identity, str):
+            raise ModelConfigError(f"{record} lacks this digest: run `dspark outline --digest-whole-files` again")
+        return identity
+
+    def write(self, directory: Path) -> None:
+        """A small directory that stands for the target on a worker's machine. Raises ModelConfigError, OSError."""
+        if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+            raise ModelConfigError(f"{directory} exists already: name a new or empty directory")
+        descriptions = [self.files.first_of(CONFIGS), self.files.first_of(VOCABULARIES)]
+        identities = {"ends": DirectoryOutline(self.name, self.files).identity()}
+        if self.digest_whole_files:
+            identities["whole_files"] = self.identity()
+        tensors = dict(self.stored(frozenset(_TENSORS) - ({_HEAD} if self.config.tied_embeddings else set())))
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / IDENTITY).write_text(json.dumps(identities, indent=2) + "\n")
+        safetensors_file.write(directory / SINGLE, tensors)
+        for file in descriptions:
+            shutil.copyfile(file, directory / file.name)
+
+
+def _size(raw: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:
+    for name in names:
+        if name in raw:
+            return integer(raw, name)
+    raise ModelConfigError(f"{file} does not state the text model's {names[0]}: add the field")
+
+
+def _find(name: str, places: Mapping[str, str]) -> str | None:
+    pattern = re.compile(rf"{_TEXT_MODEL}({_TENSORS[name]})\.weight")
+    return name if name in places else min(filter(pattern.fullmatch, places), default=None)
+
+
+def open_outline(where: str, digest_whole_files: bool = False, revision: str | None = None) -> TargetOutline:
+    """Takes the names that `open_target` takes. revision: of a model on the hub. Raises ModelConfigError."""
+    files = None if where == EMBEDDED else find_files(where, revision)
+    if files is None:
+        return open_target(where, digest_whole_files)
+    return DirectoryOutline(files.repository or files.directory.resolve().name.lower(), files, digest_whole_files)
