@@ -34,7 +34,7 @@ test: setup
 
 check: setup
 	$(BIN)/ruff check .
-	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark
+	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm
 
 CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.py placement.py rounds.py slots.py) \
 	$(addprefix tests/proto/test_wire_,staging.py v1.py) tests/proto/test_philox.py \

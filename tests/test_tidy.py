@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-SOURCES = sorted(p for room in ("dspark", "proto", "workers", "spark") for p in (ROOT / room).rglob("*.py"))
+FOLDERS = ("dspark", "proto", "workers", "spark", "dspark_vllm")
+SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]
 LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
@@ -28,6 +29,9 @@ ROOMS = {
     "dspark_spark.engine": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting"},
     "dspark_spark.http": {"dspark", "dspark_spark.engine"},
     "dspark_spark.ui": {"dspark.models", "dspark_spark.engine"},
+    "dspark_vllm": {
+        "dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting", "dspark_spark.engine",
+    },
     "dspark_spark": {
         "dspark_proto", "dspark", "dspark.models", "dspark_spark.drafting", "dspark_spark.engine",
     },
@@ -37,14 +41,14 @@ OLD_NAMES = {"dspark/cli.py", "dspark/model_check/__main__.py"}
 """Entry points that stay where they were released; each of them is one import."""
 
 
-PACKAGES = {"dspark", "dspark_proto", "dspark_workers", "dspark_spark"}
+PACKAGES = {"dspark", "dspark_proto", "dspark_workers", "dspark_spark", "dspark_vllm"}
 INNER = {*ROOMS, "dspark.app", "dspark.lab"}
 
 
 def room_folder(path: Path) -> str:
     """Where the import root of a source file lies."""
     top = path.relative_to(ROOT).parts[0]
-    return "." if top == "dspark" else top
+    return "." if top in PACKAGES else top
 
 
 def name(path: Path) -> str:

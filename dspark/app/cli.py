@@ -23,6 +23,7 @@ from dspark.app.commands import (
     operating,
     peers,
     perplexity,
+    plugin,
     prove,
     serving,
     sim,
@@ -70,6 +71,7 @@ for group, name, parts in (
         part.register(group)
 for part in (serving, operating, training, prove, fuzz, sim, chaos):
     part.register(app)
+plugin.register(app, bench_app)
 
 
 @app.command()

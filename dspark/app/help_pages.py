@@ -10,7 +10,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 TOPICS = {
-    "Serve": ("serve", "chat", "spark", "worker", "keys", "check", "doctor"),
+    "Serve": ("serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor"),
     "Train": ("train", "export"),
     "Measure": ("bench", "prove", "soak"),
     "Develop": ("conformance", "fuzz", "sim", "chaos"),

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from importlib import metadata
 from pathlib import Path
 
-from dspark.errors import UserError
 from dspark.models import decode_library
 from dspark.models.config import ModelConfigError
 from dspark.models.packed_weights import best_instructions
@@ -17,18 +14,16 @@ from dspark.models.serving import PACKED, PACKED16, load_for_serving
 from dspark.models.source import TargetSource, open_target
 from dspark.models.tokenizer import ChatTokenizer
 from dspark.speculative import ResolvedDrafter, SpeculativeConfig, resolve
-from dspark_proto.transports import Security, TransportError
+from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
-from dspark_spark.drafting import workers_file
+from dspark_spark.drafting.connect import open_links
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.member_maker import MemberMaker
-from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch
+from dspark_spark.drafting.workers_file import WorkersWatch
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.runner import EngineRunner
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,10 +119,6 @@ def _kernels(dtype: str) -> str:
 def _drafts(
     settings: SparkSettings, drafter: ResolvedDrafter, source: TargetSource, tokenizer: ChatTokenizer
 ) -> tuple[DraftLink | DraftPool, WorkersWatch | None]:
-    """The pool of the configured workers, and the watch of their file when there is one; a lone worker needs no pool.
-
-    Raises UserError for a file, address, secret or key that cannot be used.
-    """
     maker = MemberMaker(
         source,
         tokenizer,
@@ -137,35 +128,4 @@ def _drafts(
         settings.draft_deadline_ms,
         settings.allow_v1,
     )
-    path = settings.workers_file
-    if path is None:
-        if len(set(settings.workers)) < len(settings.workers):
-            raise UserError("--worker: an address is there twice: name every worker once")
-        with _named("--worker"):
-            members = maker.make([WorkerLine(address) for address in settings.workers])
-            return members[0].link() if len(members) == 1 else DraftPool(members), None
-    raw = workers_file.read(path)
-    option = f"--workers-file {path}:"
-    with _named(option):
-        pool = DraftPool(maker.make(workers_file.parse(raw, path)))
-
-    def apply(changed: Sequence[WorkerLine]) -> None:
-        with _named(option):
-            pool.set_members(maker.make(changed))
-        logger.info("%s %d workers", option, len(changed))
-
-    def report(trouble: str | None) -> None:
-        pool.trouble = trouble
-        if trouble is not None:
-            logger.warning("%s (nothing was changed)", trouble)
-
-    return pool, WorkersWatch(path, raw, apply, report)
-
-
-@contextmanager
-def _named(option: str) -> Iterator[None]:
-    """Transport errors name the option that they come from."""
-    try:
-        yield
-    except TransportError as error:
-        raise UserError(f"{option} {error}") from None
+    return open_links(maker, settings.workers_file or settings.workers)

@@ -54,7 +54,7 @@ class DraftClient:
         audit_rate: float = 1.0,
     ) -> None:
         self.drafter, self.link = drafter, link
-        self.contexts = KeptContexts(store, window)
+        self.contexts = KeptContexts(store, window, drafter.config.tail)
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate)
         self.last_session = 0
 
@@ -106,9 +106,12 @@ class DraftClient:
             asked[lease.slot] = DraftRequest(lease, number, anchor, position, depth, accepted, anchor)
         return Pending(asked, reasons, self.link.step(list(asked.values())) if asked else None)
 
-    def collect(self, pending: Pending) -> Answers:
-        """Wait for the replies, at most until the round's deadline, then validate and audit them."""
-        return self.reader.read(pending.asked, self.link.collect(pending.replies) if pending.replies else {})
+    def collect(self, pending: Pending, *, rows: bool = True) -> Answers:
+        """Wait for the replies, at most until the round's deadline, then validate and audit them.
+
+        rows: False for an engine that judges without q. Its proposals have tokens only, and need no audit.
+        """
+        return self.reader.read(pending.asked, self.link.collect(pending.replies) if pending.replies else {}, rows=rows)
 
     def end(self, lease: DraftLease) -> None:
         """The request has ended or is preempted. Its taps stay cached as far as there is room."""

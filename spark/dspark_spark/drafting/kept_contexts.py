@@ -34,11 +34,12 @@ class KeptContexts:
     """The store needs at least two blocks for each running request.
 
     window: the most positions that a worker takes for a request, None for no limit.
+    tail: how many of the last positions the drafter attends to, None for all. Earlier ones are neither held nor sent.
     positions: totals of cached positions whose taps were "restored" or "missed", and of those "dropped" for room.
     """
 
-    def __init__(self, store: TapStore, window: int | None = None) -> None:
-        self.store, self._window = store, window
+    def __init__(self, store: TapStore, window: int | None = None, tail: int | None = None) -> None:
+        self.store, self._window, self._tail = store, window, tail
         self.positions: Counter[str] = Counter()
         self._kept: dict[int, _Kept] = {}
 
@@ -51,6 +52,8 @@ class KeptContexts:
         """Start the context of a request whose first `computed` positions will bring no taps."""
         kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), salt)
         lease.taps = kept.taps
+        if self._tail is not None:
+            kept.floor = max(0, len(lease.tokens) - 1 - self._tail) // BLOCK * BLOCK
         self._move_window(kept)
         if computed:
             self._restore(kept, computed)
@@ -61,6 +64,8 @@ class KeptContexts:
         """Keep the taps of the next positions. False while they lie before the window, where no worker needs them."""
         kept = self._kept[lease.slot]
         self._move_window(kept)
+        if self._tail is not None:
+            self._drop_before(kept, (lease.known - self._tail) // BLOCK)
         done, blocks = 0, kept.taps.blocks
         while done < len(taps):
             known, offset = lease.known, lease.known % BLOCK

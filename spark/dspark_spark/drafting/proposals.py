@@ -8,7 +8,7 @@ import numpy as np
 
 from dspark.sampling.audit import AuditPlan, AuditReport, audit_rows
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import Row, validate_reply
+from dspark.sampling.dyadic import Row, RowError, RowFault, validate_reply
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 
@@ -33,6 +33,13 @@ def read_proposal(event: ProposalReady, vocab: int) -> Proposal:
     """Validate a whole reply in one pass. Raises RowError; the staging lease stays the caller's to release."""
     rows = _dense_rows(event, vocab) if event.support == SupportPolicy.DENSE else _sparse_rows(event, vocab)
     return Proposal(list(event.tokens), rows, tuple(units / CONFIDENCE_MAX for units in event.confidences))
+
+
+def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
+    """The drafts alone, for a verifier whose rule is exact for any token of the vocabulary. Raises RowError."""
+    if min(event.tokens) < 0 or max(event.tokens) >= vocab:
+        raise RowError(RowFault.ID_RANGE, "tokens")
+    return Proposal(list(event.tokens), [])
 
 
 def _dense_rows(event: ProposalReady, vocab: int) -> list[Row]:

@@ -9,16 +9,17 @@ from dspark.sampling.audit import AuditPlan
 from dspark.sampling.dyadic import RowError
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftSource
-from dspark_spark.drafting.proposals import Proposal, audit_proposal, read_proposal
+from dspark_spark.drafting.proposals import Proposal, audit_proposal, read_proposal, read_tokens
 
 
 @dataclass(slots=True)
 class Answers:
-    """The sound proposals of a round, by slot, and how many drafts passed and failed the audit."""
+    """The sound proposals of a round, by slot; drafts that passed and failed the audit; the slowest worker's time."""
 
     proposals: dict[int, Proposal] = field(default_factory=dict)
     audits_passed: int = 0
     audits_failed: int = 0
+    drafter_s: float = 0.0
 
 
 class ReplyReader:
@@ -28,19 +29,20 @@ class ReplyReader:
         self._link, self._vocab, self._audits_all = link, vocab, audit_rate == 1
         self._audits = AuditPlan(audit_rate, secrets.randbits(64))
 
-    def read(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> Answers:
-        """Takes every reply out of `ready` and releases its staging."""
+    def read(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady], *, rows: bool = True) -> Answers:
+        """Takes every reply out of `ready` and releases its staging. Without `rows`, q is not looked at."""
         answers = Answers()
         for slot, request in asked.items():
             reply = ready.pop(slot, None)
             if reply is None:
                 continue
+            answers.drafter_s = max(answers.drafter_s, reply.draft_us / 1e6)
             try:
-                proposal = read_proposal(reply, self._vocab)
+                proposal = read_proposal(reply, self._vocab) if rows else read_tokens(reply, self._vocab)
             except RowError as error:
                 self._link.invalid(request.lease, str(error))
             else:
-                if self._passes_audit(request, proposal, answers):
+                if not rows or self._passes_audit(request, proposal, answers):
                     answers.proposals[slot] = proposal
             finally:
                 reply.lease.release()

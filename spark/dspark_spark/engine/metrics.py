@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter as Tally
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import get_args
 
@@ -19,6 +19,7 @@ from prometheus_client import (
     Counter,
     Gauge,
     Histogram,
+    Metric,
     ProcessCollector,
     disable_created_metrics,
     generate_latest,
@@ -168,6 +169,10 @@ class Metrics:
         """A request ended `seconds` after it was handed to the engine; one of the FINISH_* reasons."""
         self._finished.labels(finished_reason).inc()
         self._e2e_latency.observe(seconds)
+
+    def collect(self) -> Iterable[Metric]:
+        """All series, for another server's registry."""
+        return self._registry.collect()
 
     def render(self) -> bytes:
         """The Prometheus text format; its content type is `CONTENT_TYPE`."""

@@ -1,6 +1,7 @@
 """The drafting client without an engine: what it keeps of contexts, and what a real worker makes of them."""
 
 import random
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -88,6 +89,23 @@ def test_a_request_drafts_in_every_round_far_beyond_the_workers_context(parts):
     assert opinion(client, lease) == fresh_opinion(parts, 290, lease.start)
     client.end(lease)
     check_link_idle(client.link)
+
+
+def test_a_drafter_with_sliding_windows_is_seeded_with_their_tail_only(parts):
+    drafter = replace(parts.drafter, config=replace(parts.drafter.config, windows=(20, 40)))
+    client, wire = connect(replace(parts, drafter=drafter))
+    lease = prefill(client, 100)
+    for position in range(100, 150, 5):
+        opinion(client, lease)
+        lease.tokens.extend(TEXT[position + 1 : position + 6])
+        client.context(lease, TAPS[position : position + 5])
+    assert wire.worker.counters.context_rows == 145 - 48
+    wire.replace_worker(parts.worker(step_deadline_ms=600_000))
+    client.link._events.down("silent")
+    client.link.pump()
+    client.link.pump()
+    opinion(client, lease)
+    assert wire.worker.counters.context_rows == 150 - 96
 
 
 @pytest.mark.parametrize("seed", range(6))

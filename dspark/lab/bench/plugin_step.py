@@ -1,0 +1,107 @@
+"""`dspark bench vllm`: the plugin's own time in a step, with a link whose replies are there at once.
+
+Everything runs on one core, also what a GPU would do: joining the taps, and writing q. The tap store is small, so that
+its pages have been written before, as in a server that has run for a while.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import count, islice
+from types import SimpleNamespace
+from typing import Any, cast
+
+import numpy as np
+import torch
+
+from dspark.lab.fake_vllm import input_batch, request_data
+from dspark.models import drafter_config
+from dspark.sampling.dyadic import MASS, Row, draw
+from dspark.sampling.philox import Domain, Keys, upper24
+from dspark.speculative import SHIPPED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter
+from dspark_spark.drafting.client import DraftClient
+from dspark_spark.drafting.leases import DraftRequest, DraftRound, DraftSource
+from dspark_spark.drafting.tap_store import BLOCK, TapStore
+from dspark_spark.engine.metrics import Metrics
+from dspark_vllm.batch_drafter import BatchDrafter
+from dspark_vllm.proposer import Proposer
+
+DEPTH, ACCEPTED, VOCAB, WINDOW, WARM_STEPS = 5, 2, 128_000, 128, 60
+KEYS = Keys(1, generation=0, round=1)
+
+
+class _InstantLink:
+    """As much of a `DraftSource` as a step calls. `spent_s`: its time for making up the last replies."""
+
+    def __init__(self) -> None:
+        self.discards: Counter[str] = Counter()
+        self.spent_s = 0.0
+        self.pump = self.lease = self.refusal = lambda *_: ""
+        self.depth_limit, self.proposal_keys = lambda _: DEPTH, lambda _: KEYS
+        self.collect = lambda round_: round_.ready
+
+    def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
+        started = time.perf_counter()
+        round_ = DraftRound(0, set(), {request.lease.slot: _reply(request) for request in requests})
+        self.spent_s = time.perf_counter() - started
+        return round_
+
+
+def _reply(request: DraftRequest) -> Any:
+    """Uniform rows over scattered ids, and drafts that pass the audit."""
+    support, first = request.lease.support, request.anchor_position + 1
+    ids = np.arange(support, dtype=np.int32) * 1000 + (first + 37 * request.lease.slot) % 1000
+    row = Row(ids, np.full(support, MASS // support))
+    return SimpleNamespace(
+        tokens=[draw(row, upper24(KEYS.words(Domain.PROPOSAL, first + i))) for i in range(DEPTH)],
+        ids=ids.tobytes() * DEPTH,
+        q=np.full(DEPTH * support, 1 / support, np.float32).tobytes(),
+        entries=[support] * DEPTH, confidences=[0] * DEPTH, depth=DEPTH, support=support, draft_us=0,
+        lease=SimpleNamespace(release=lambda: None),
+    )
+
+
+def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Iterator[float]:
+    config = replace(drafter_config.read(SHIPPED_DRAFTER), vocab_size=VOCAB)
+    link, positions = _InstantLink(), requests * (WINDOW + 2 * BLOCK)
+    drafter = ResolvedDrafter(SHIPPED_DRAFTER, config, DEPTH, None, USUAL_SUPPORT)
+    store = TapStore(positions, layers * hidden_size, positions)
+    client = DraftClient(drafter, cast(DraftSource, link), store, window=WINDOW)
+    logits = torch.full((requests, DEPTH, VOCAB), -math.inf) if rows else None
+    proposer = Proposer(requests, DEPTH, torch.device("cpu"), lambda message: None, logits, USUAL_SUPPORT)
+    proposer.drafter = BatchDrafter(client, Metrics(DEPTH), {str(slot): slot for slot in range(requests)}, rows=rows)
+    for slot in range(requests):
+        proposer.drafter.add(slot, request_data(str(slot), [slot], temperature=1.0))
+    taps = [torch.ones(requests * (DEPTH + 1), hidden_size, dtype=torch.bfloat16) for _ in range(layers)]
+    sampled, rejected = torch.full((requests,), ACCEPTED + 1), torch.full((requests,), DEPTH - ACCEPTED)
+    anchors, temperature, drafts = torch.arange(requests), torch.ones(requests), proposer.fillers(requests)
+    for first in count(0, ACCEPTED + 1):
+        batch = input_batch([(slot, first, [slot, *tokens]) for slot, tokens in enumerate(drafts.tolist())])
+        started = time.perf_counter()
+        drafts = proposer.propose(batch, taps, sampled, rejected, anchors, temperature)
+        yield time.perf_counter() - started - link.spent_s
+        if proposer.drafter.failures:
+            raise RuntimeError("the plugin failed, so its time means nothing")
+
+
+def measure(requests: int, hidden_size: int, layers: int, steps: int) -> dict[str, float]:
+    """Median milliseconds of a step, by vLLM's `draft_sample_method`. The two take turns."""
+    torch.set_num_threads(1)
+    pairs = zip(*(_step_times(requests, hidden_size, layers, rows) for rows in (False, True)), strict=True)
+    timed = zip(*islice(pairs, WARM_STEPS, WARM_STEPS + steps), strict=True)
+    greedy, probabilistic = (1000 * statistics.median(times) for times in timed)
+    sizes = {"requests": requests, "tap_bytes": 2 * layers * hidden_size}
+    return {**sizes, "greedy_ms": greedy, "probabilistic_ms": probabilistic}
+
+
+def as_text(result: dict[str, float]) -> str:
+    return (
+        f"{result['requests']} requests, {ACCEPTED} of {DEPTH} drafts accepted, {result['tap_bytes']:,} bytes of taps "
+        f"a token\ntokens only      {result['greedy_ms']:.2f} ms a step\n"
+        f"q rows, audited  {result['probabilistic_ms']:.2f} ms a step"
+    )

@@ -1,0 +1,39 @@
+"""What vLLM must know of the method before there is a speculator. Every process of a server imports it."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from typing import Any
+
+import vllm
+from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
+
+from dspark_vllm import metrics_relay, versions
+from dspark_vllm.pair import find_pair
+
+# vLLM gives handlers and a level to its own logger only.
+for _root in ("dspark", "dspark_proto", "dspark_spark", "dspark_vllm"):
+    logging.getLogger(_root).parent = logging.getLogger("vllm")
+
+
+class RemoteConfig(SpeculatorConfig):
+    speculator_class = "dspark_vllm.speculator.RemoteSpeculator"
+    supported_options = frozenset({"speculator_options"})
+
+    @classmethod
+    def configure(cls, spec: Any) -> None:
+        """Runs in the front end, before the model loads and before the other processes start."""
+        versions.check(vllm.__version__)
+        super().configure(spec)
+        drafter = find_pair(spec).drafter
+        spec.num_speculative_tokens = drafter.depth
+        # vLLM reads the layers to tap from the draft model's configuration, and counts the embedding as layer 0.
+        draft = spec.draft_model_config = copy.copy(spec.target_model_config)
+        draft.hf_config = copy.deepcopy(draft.hf_config)
+        draft.hf_config.eagle_aux_hidden_state_layer_ids = [layer + 1 for layer in drafter.config.target_layer_ids]
+        metrics_relay.collect_here()
+
+    @property
+    def uses_aux_hidden_states(self) -> bool:
+        return True

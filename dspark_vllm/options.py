@@ -1,0 +1,111 @@
+"""`speculator_options`. Those that `dspark spark` has too carry the names of its options."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
+
+from dspark.errors import UserError
+from dspark_proto.limits import DEADLINE_MS_MAX
+from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
+from dspark_proto.transports.curve import read_public_keys, read_secret_key
+from dspark_proto.transports.security import check_fits, read_private, read_secret
+from dspark_spark.drafting import workers_file
+
+File = Annotated[Path, AfterValidator(Path.expanduser)]
+_TOGETHER = (("curve_secret_key", "curve_server_key"), ("tls_ca", "tls_certificate", "tls_key"))
+
+
+class Options(BaseModel):
+    """See docs/guides/vllm.md."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
+
+    workers: Annotated[list[str], BeforeValidator(lambda value: [value] if isinstance(value, str) else value)] = []
+    workers_file: File | None = None
+    drafter: str | None = Field(default=None, min_length=1)
+    target: str | None = Field(default=None, min_length=1)
+    digest_whole_files: bool = False
+    draft_deadline_ms: int = Field(default=1000, ge=1, le=DEADLINE_MS_MAX)
+    worker_context: int = Field(default=2048, ge=64)
+    tap_memory_gib: float = Field(default=4.0, gt=0)
+    draft_support: Literal[16, 32, 64, 256] = 32
+    audit_rate: float = Field(default=1.0, ge=0, le=1)
+    secret_file: File | None = None
+    curve_secret_key: File | None = None
+    curve_server_key: File | None = None
+    tls_ca: File | None = None
+    tls_certificate: File | None = None
+    tls_key: File | None = None
+    metrics_host: str = "127.0.0.1"
+    metrics_port: int | None = Field(default=None, ge=1, le=65535)
+
+    @property
+    def security(self) -> Security:
+        secret_key, peers = self.curve_secret_key, self.curve_server_key
+        ca, certificate, key = self.tls_ca, self.tls_certificate, self.tls_key
+        curve = CurveFiles(secret_key, peers) if secret_key and peers else None
+        return Security(self.secret_file, curve, TlsFiles(ca, certificate, key) if ca and certificate and key else None)
+
+    def check_files(self) -> None:
+        """Apart from `parse`, since only the machine that talks to the workers needs the files. Raises UserError."""
+        readers = {
+            "secret_file": read_secret, "curve_secret_key": read_secret_key, "curve_server_key": read_public_keys,
+            "tls_ca": Path.stat, "tls_certificate": Path.stat, "tls_key": read_private,
+        }
+        for name, read in readers.items():
+            try:
+                if (path := getattr(self, name)) is not None:
+                    read(path)  # type: ignore[operator]
+            except (TransportError, OSError) as error:
+                raise UserError(f"speculator_options.{name}: {error}") from None
+        if self.workers_file is not None:
+            with field_names():
+                workers_file.parse(workers_file.read(self.workers_file), self.workers_file)
+
+
+def parse(raw: Mapping[str, Any] | None) -> Options:
+    """Raises UserError that names the field. Reads no file."""
+    try:
+        options = Options.model_validate(raw or {})
+    except ValidationError as error:
+        first = error.errors()[0]
+        name, reason = ".".join(map(str, first["loc"])), first["msg"]
+        if first["type"] == "extra_forbidden":
+            near = difflib.get_close_matches(name, Options.model_fields, 1)
+            reason = f"unknown: did you mean {near[0]}?" if near else f"unknown: use {', '.join(Options.model_fields)}"
+        raise UserError(f"speculator_options.{name}: {reason}") from None
+    if bool(options.workers) == bool(options.workers_file):
+        raise UserError('speculator_options: give either "workers": ["tcp://HOST:PORT"] or "workers_file": "PATH"')
+    for names in _TOGETHER:
+        missing = [name for name in names if getattr(options, name) is None]
+        if 0 < len(missing) < len(names):
+            raise UserError(f"speculator_options.{missing[0]} is missing: give all of {', '.join(names)}")
+    for address in options.workers:
+        line = workers_file.WorkerLine(address, where="speculator_options.workers:")
+        if options.workers.count(address) > 1:
+            raise UserError(f"{line.where} {address} is there twice: name every worker once")
+        try:
+            check_fits(address, options.security)
+        except TransportError as error:
+            raise UserError(f"{line.where} {error}") from None
+    return options
+
+
+@contextmanager
+def field_names() -> Iterator[None]:
+    """Errors of code that the command line shares begin with its options; here they get the field's name."""
+    try:
+        yield
+    except UserError as error:
+        match = re.match(r"(?:--)?([\w-]+)(.*)", str(error), re.DOTALL)
+        name = "" if match is None else {"worker": "workers"}.get(match[1], match[1].replace("-", "_"))
+        if match is None or name not in Options.model_fields:
+            raise
+        raise UserError(f"speculator_options.{name}{match[2]}") from None

@@ -1,0 +1,76 @@
+"""What the plugin keeps of a vLLM request, and what a step tells it about one."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from dspark.models.segments import Taps
+from dspark_proto import Lane
+from dspark_spark.drafting.leases import DraftLease
+from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE
+
+HOTTEST_DRAFTS = 4.0
+
+
+class Computed(NamedTuple):
+    """The `tokens` that a step has computed and kept, from position `first` on, and their `taps`.
+
+    anchor: the token sampled behind them, None for a chunk inside a prompt. rejected: drafts that failed.
+    """
+
+    slot: int
+    first: int
+    tokens: list[int]
+    taps: Taps
+    anchor: int | None
+    rejected: int
+
+
+@dataclass(slots=True)
+class Request:
+    """longest: how many tokens it may come to. lease: from its first step on. drafts: those not yet verified."""
+
+    id: str
+    tokens: list[int]
+    longest: int
+    lane: Lane
+    temperature: float
+    seed: int
+    salt: Hashable
+    lease: DraftLease | None = None
+    drafts: list[int] = field(default_factory=list)
+
+
+def new_request(data: Any, rows: bool) -> Request | None:
+    """From vLLM's `NewRequestData`; None for one that needs no drafts. rows: vLLM takes q, so drafts are sampled."""
+    params = data.sampling_params
+    # vLLM warms its kernels up with requests of nonsense. The ids of real ones never begin like theirs.
+    if params is None or (data.req_id.startswith("_") and "warmup" in data.req_id):
+        return None
+    lane, hottest = (Lane.RATIO, HOTTEST_DRAFTS) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
+    return Request(
+        id=data.req_id,
+        tokens=list(data.prefill_token_ids),
+        longest=data.prompt_len + params.max_tokens,
+        lane=lane if params.temperature else Lane.GREEDY,
+        temperature=min(params.temperature, hottest),
+        seed=_draft_seed(params.seed),
+        salt=_salt(data),
+    )
+
+
+def _draft_seed(seed: int | None) -> int:
+    """Independent of the numbers that vLLM judges with. Not from numpy's global generator, which ranks keep in step."""
+    raw = secrets.token_bytes(8) if seed is None else hashlib.sha256(f"dspark drafts {seed}".encode()).digest()[:8]
+    return int.from_bytes(raw, "little", signed=True)
+
+
+def _salt(data: Any) -> Hashable:
+    """What makes the taps of equal tokens differ."""
+    adapter = data.lora_request.lora_name if data.lora_request else None
+    embeddings = None if data.prompt_embeds is None else data.req_id
+    return adapter, embeddings, *(feature.identifier for feature in data.mm_features)

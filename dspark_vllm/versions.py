@@ -1,0 +1,27 @@
+"""The releases of vLLM that the plugin works with. vLLM calls its speculator interface experimental."""
+
+from __future__ import annotations
+
+import logging
+import re
+
+from dspark.errors import UserError
+
+logger = logging.getLogger(__name__)
+
+TESTED = (0, 35)
+TESTED_NAME = ".".join(map(str, TESTED))
+
+
+def check(version: str) -> None:
+    """Refuse older releases, which do not tell a speculator a request's tokens; warn of all others but the tested."""
+    match = re.match(r"(\d+)\.(\d+)", version)
+    release = (int(match[1]), int(match[2])) if match else None
+    # A build from a checkout without tags calls itself 0.1.devN, whatever its age.
+    if release is not None and release < TESTED and "dev" not in version:
+        raise UserError(f"dspark_remote needs vLLM {TESTED_NAME}, and this is {version}: upgrade vLLM")
+    if release != TESTED:
+        logger.warning(
+            "dspark_remote was tested with vLLM %s only, and this is %s: if it fails or no draft is accepted, "
+            "install vLLM %s", TESTED_NAME, version, TESTED_NAME,
+        )

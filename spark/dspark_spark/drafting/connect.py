@@ -1,0 +1,110 @@
+"""From workers' addresses, or a file of them, to links and to a drafting client."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from dspark.errors import UserError
+from dspark.models.outline import TargetOutline
+from dspark.speculative import ResolvedDrafter
+from dspark_proto.limits import SLOTS_MAX
+from dspark_proto.transports import Security, TransportError
+from dspark_proto.transports.security import NO_SECURITY
+from dspark_spark.drafting import workers_file
+from dspark_spark.drafting.client import DraftClient
+from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.draft_pool import DraftPool
+from dspark_spark.drafting.member_maker import MemberMaker
+from dspark_spark.drafting.tap_store import BLOCK, TapStore
+from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch
+
+logger = logging.getLogger(__name__)
+
+GIB = 2**30
+
+
+@contextmanager
+def connect(
+    target: TargetOutline,
+    drafter: ResolvedDrafter,
+    workers: Sequence[str] | Path,
+    *,
+    slots: int = 16,
+    security: Security = NO_SECURITY,
+    deadline_ms: int = 1000,
+    worker_context: int = 2048,
+    tap_memory_gib: float = 4.0,
+    audit_rate: float = 1.0,
+) -> Iterator[DraftClient]:
+    """A client for up to `slots` running requests. It does not wait for a worker. Raises UserError.
+
+    workers: addresses, or a workers file, which is followed. worker_context: the workers' `--max-context`.
+    """
+    positions = tap_positions(tap_memory_gib, drafter, slots)
+    try:
+        store = TapStore(positions, drafter.config.tap_width, positions)
+    except (OSError, OverflowError):
+        raise UserError(f"tap_memory_gib {tap_memory_gib:g} is more than this machine grants: give less") from None
+    maker = MemberMaker(target, target.tokenizer(), drafter, security, min(slots, SLOTS_MAX), deadline_ms, False)
+    link, watch = open_links(maker, workers)
+    try:
+        if watch is not None:
+            watch.start()
+        window = min(worker_context, drafter.config.max_context)
+        yield DraftClient(drafter, link, store, window=window, audit_rate=audit_rate)
+    finally:
+        if watch is not None:
+            watch.stop()
+        link.close()
+
+
+def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:
+    """How many tokens' taps fit into the memory. Raises UserError if not every slot gets two blocks."""
+    row_bytes, least = 2 * drafter.config.tap_width, 2 * BLOCK * slots
+    positions = int(gib * GIB) // row_bytes
+    if positions < least:
+        needed = math.ceil(1000 * least * row_bytes / GIB) / 1000
+        raise UserError(f"tap_memory_gib {gib:g} is too little for {slots} requests: give at least {needed:g}")
+    return positions
+
+
+def open_links(maker: MemberMaker, workers: Sequence[str] | Path) -> tuple[DraftLink | DraftPool, WorkersWatch | None]:
+    """The pool of the workers, and the watch of their file, not yet started; a lone worker needs no pool.
+
+    Raises UserError for a file, address, secret or key that cannot be used.
+    """
+    if not isinstance(workers, Path):
+        if len(set(workers)) < len(workers):
+            raise UserError("--worker: an address is there twice: name every worker once")
+        with _named("--worker"):
+            members = maker.make([WorkerLine(address) for address in workers])
+            return members[0].link() if len(members) == 1 else DraftPool(members), None
+    path, raw = workers, workers_file.read(workers)
+    option = f"--workers-file {path}:"
+    with _named(option):
+        pool = DraftPool(maker.make(workers_file.parse(raw, path)))
+
+    def apply(changed: Sequence[WorkerLine]) -> None:
+        with _named(option):
+            pool.set_members(maker.make(changed))
+        logger.info("%s %d workers", option, len(changed))
+
+    def report(trouble: str | None) -> None:
+        pool.trouble = trouble
+        if trouble is not None:
+            logger.warning("%s (nothing was changed)", trouble)
+
+    return pool, WorkersWatch(path, raw, apply, report)
+
+
+@contextmanager
+def _named(option: str) -> Iterator[None]:
+    """Transport errors name the option that they come from."""
+    try:
+        yield
+    except TransportError as error:
+        raise UserError(f"{option} {error}") from None

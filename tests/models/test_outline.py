@@ -1,0 +1,106 @@
+"""Targets as workers and the vLLM plugin read them: of any family, and without most of their weights."""
+
+import json
+import shutil
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import huggingface_hub
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.identity import tokenizer_hash
+from dspark.models.config import ModelConfigError, TargetSizes
+from dspark.models.outline import open_outline
+from dspark.models.source import open_target
+from dspark.models.stored_drafter import target_embedding, target_head
+from dspark.models.weight_files import INDEX
+from dspark_workers.server import WorkerSettings, build
+
+SIZES = {"hidden_size": 64, "vocab_size": 288, "num_hidden_layers": 4}
+EMBEDDING, HEAD = torch.ones(288, 64), torch.full((288, 64), 2.0)
+
+
+def foreign(directory, config=SIZES, embedding="model.embed_tokens", head="lm_head"):
+    """A model in two shards that no family of ours reads, with a tokenizer that we cannot read either."""
+    shards = {
+        "1.safetensors": {f"{embedding}.weight": EMBEDDING, **({f"{head}.weight": HEAD} if head else {})},
+        "2.safetensors": {"audio.embed_tokens.weight": torch.arange(700_000, dtype=torch.int32)},
+    }
+    directory.mkdir()
+    for name, tensors in shards.items():
+        save_file(tensors, directory / name)
+    (directory / INDEX).write_text(json.dumps({"weight_map": {t: name for name in shards for t in shards[name]}}))
+    (directory / "config.json").write_text(json.dumps({"architectures": ["Unheard"], **config}), "utf-8-sig")
+    (directory / "tiktoken.model").write_text("IQ== 0\n")
+    return directory
+
+
+def hello(target, drafter, **settings):
+    return build(WorkerSettings("tcp://127.0.0.1:1", str(target), drafter, **settings)).parameters.compatibility
+
+
+@pytest.mark.parametrize("whole", [False, True])
+def test_a_known_family_has_the_identities_that_our_engine_gives_it(tiny_pair, whole):
+    outline, source = open_outline(str(tiny_pair.target), whole), open_target(str(tiny_pair.target), whole)
+    assert (outline.name, outline.identity()) == (source.name, source.identity())
+    assert tokenizer_hash(outline.tokenizer()) == tokenizer_hash(source.tokenizer())
+
+
+@pytest.mark.parametrize(("config", "embedding", "head"), [
+    ({"hidden_size": 8, "text_config": SIZES}, "model.language_model.embed_tokens", "lm_head"),
+    ({"llm_config": SIZES}, "language_model.model.embed_tokens", "language_model.lm_head"),
+    ({"n_embd": 64, "n_layer": 4, "vocab_size": 288}, "transformer.wte", None),
+    ({"dim": 64, "n_layers": 4, "vocab_size": 288}, "tok_embeddings", "output"),
+    (SIZES, "gpt_neox.embed_in", "embed_out"),
+])
+def test_sizes_embedding_and_head_are_found_under_other_names(tmp_path, config, embedding, head):
+    outline = open_outline(str(foreign(tmp_path / "model", config, embedding, head)))
+    assert outline.config == TargetSizes(64, 288, 4, False)
+    assert target_embedding(outline).data.tobytes() == EMBEDDING.numpy().tobytes()
+    assert target_head(outline).data.tobytes() == (HEAD if head else EMBEDDING).numpy().tobytes()
+
+
+def test_a_worker_says_the_same_hello_with_the_outline_as_with_the_model(tiny_pair, tmp_path):
+    model, small = foreign(tmp_path / "model"), tmp_path / "small"
+    assert CliRunner().invoke(app, ["outline", str(model), str(small)]).output == f"{small}: 0.1 MB\n"
+    assert hello(small, tiny_pair.drafter) == hello(model, tiny_pair.drafter)
+    assert load_file(small / "model.safetensors")["lm_head.weight"].equal(HEAD)
+    (model / "tiktoken.model").write_text("Ig== 0\n")
+    assert hello(small, tiny_pair.drafter).tokenizer_hash != hello(model, tiny_pair.drafter).tokenizer_hash
+    with pytest.raises(ModelConfigError, match="dspark outline --digest-whole-files"):
+        hello(small, tiny_pair.drafter, digest_whole_files=True)
+    assert "exists already" in str(CliRunner().invoke(app, ["outline", str(small), str(model)]).exception)
+    (model / "2.safetensors").unlink()
+    with pytest.raises(ModelConfigError, match=r"2\.safetensors is missing: .*dspark outline"):
+        hello(model, tiny_pair.drafter)
+
+
+def test_of_a_model_on_the_hub_a_worker_downloads_the_embeddings_shard_only(tiny_pair, tmp_path, monkeypatch):
+    model, snapshot = foreign(tmp_path / "model"), tmp_path / ("c" * 40)
+    shutil.copytree(model, snapshot, ignore=shutil.ignore_patterns("*.safetensors"))
+
+    class Ranges(BaseHTTPRequestHandler):
+        def do_GET(self):
+            data = (model / self.path[1:]).read_bytes()
+            first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
+            self.send_response(206)
+            self.send_header("Content-Range", f"bytes {first}-{min(last, len(data) - 1)}/{len(data)}")
+            self.end_headers()
+            self.wfile.write(data[first : last + 1])
+
+    with HTTPServer(("127.0.0.1", 0), Ranges) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(huggingface_hub, "snapshot_download", lambda *_, **__: snapshot)
+        monkeypatch.setattr(huggingface_hub, "hf_hub_download", lambda _, n, **__: shutil.copy(model / n, snapshot))
+        monkeypatch.setattr(huggingface_hub, "hf_hub_url", lambda _, name, **__: f"{url}/{name}")
+        monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
+        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
+        first = hello("some/model", tiny_pair.drafter)
+        server.shutdown()
+    assert first == hello("some/model", tiny_pair.drafter) == hello(model, tiny_pair.drafter)
+    assert [file.name for file in snapshot.glob("*.safetensors")] == ["1.safetensors"]

@@ -1,0 +1,275 @@
+"""The plugin between made-up vLLM batches and a real worker."""
+
+import math
+import random
+import threading
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from dspark.lab.bench import plugin_step
+from dspark.lab.fake_vllm import input_batch, request_data
+from dspark.sampling.dyadic import MASS, RowError
+from dspark_proto import MessageType
+from dspark_spark.drafting.client import DraftClient
+from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.proposals import read_tokens
+from dspark_spark.drafting.tap_store import TapStore
+from dspark_spark.engine.metrics import Metrics
+from dspark_vllm import metrics_relay
+from dspark_vllm.batch_drafter import BatchDrafter
+from dspark_vllm.options import Options
+from dspark_vllm.proposer import Proposer
+from tests.rig import Wire, check_link_idle, load_parts, type_of
+
+SLOTS, DEPTH, VOCAB, SUPPORT = 4, 4, 288, 256
+PROMPT = list(range(50, 90))
+FILLERS = [0] * DEPTH
+TABLE = torch.randn(1009, 128, generator=torch.Generator().manual_seed(0))
+
+
+def taps_of(ids, positions):
+    return TABLE[(31 * ids + positions) % len(TABLE)]
+
+
+class Runner:
+    """Two ranks of vLLM's model runner. Tests say what is scheduled and accepted; the link's clock stands still."""
+
+    def __init__(self, parts, rows=False, **hello):
+        self.now, self.tick = 0, 0
+        self.wire = Wire(parts.worker(step_deadline_ms=600_000, **hello))
+        self.link = DraftLink("memory", parts.parameters(step_deadline_ms=50), 50, self.wire, self.clock)
+        self.link.pump()
+        self.client = DraftClient(parts.drafter, self.link, TapStore(1024, 128, 1024))
+        self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
+        self.temperature, self.last = torch.zeros(SLOTS), torch.zeros(SLOTS, 1, dtype=torch.int64)
+        self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf) if rows else None for _ in range(2)]
+        casts = (self.messages.append, lambda message: message.copy_(self.messages.pop()))
+        self.ranks = [Proposer(SLOTS, DEPTH, TABLE.device, casts[i], self.q[i], SUPPORT) for i in range(2)]
+        metrics = Metrics(DEPTH)
+        self.drafter = self.ranks[0].drafter = BatchDrafter(self.client, metrics, self.running, rows=rows)
+        self.series = metrics_relay.DraftingSeries(metrics, self.client.contexts, 0)
+
+    def clock(self):
+        self.now += self.tick
+        return self.now
+
+    def add(self, name, slot, tokens=PROMPT, computed=0, adapter=None, **params):
+        self.running[name], self.texts[name], self.computed[name] = slot, list(tokens), computed
+        self.drafts.pop(name, None)
+        self.temperature[slot] = params.get("temperature", 0)
+        data = request_data(name, tokens, **params)
+        data.lora_request = adapter and SimpleNamespace(lora_name=adapter)
+        self.drafter.add(slot, data)
+
+    def finish(self, *names):
+        self.drafter.finish(set(names))
+        for name in names:
+            del self.running[name]
+
+    def step(self, depth=None, **plan):
+        """For each request the length of its chunk, or, once it has drafts, how many of them are accepted."""
+        scheduled, counts = [], []
+        for name, number in plan.items():
+            text, first, drafts = self.texts[name], self.computed[name], self.drafts.get(name)
+            scheduled.append((self.running[name], first, [text[-1], *drafts] if drafts else text[first:][:number]))
+            self.computed[name] += number + 1 if drafts else number
+            counts.append((number + 1, DEPTH - number) if drafts else (int(first + number == len(text)), 0))
+            if counts[-1][0]:
+                text += [*(drafts or [])[:number], 100 + self.computed[name]]
+                self.last[self.running[name]] = text[-1]
+        batch = input_batch(scheduled)
+        taps = taps_of(batch.input_ids, batch.positions).chunk(2, dim=1)
+        arguments = (batch, taps, *torch.tensor(counts, dtype=torch.int32).T, self.last, self.temperature, depth)
+        first, second = (rank.propose(*arguments).tolist() for rank in self.ranks)
+        assert first == second
+        self.drafts |= {name: row for name, row, (sampled, _) in zip(plan, first, counts, strict=True) if sampled}
+        return first
+
+    def count(self, name, *labels):
+        samples = (sample for family in self.series.collect() for sample in family.samples)
+        return sum(s.value for s in samples if s.name == f"dspark:{name}" and set(labels) <= set(s.labels.values()))
+
+    def check(self):
+        """Every lease holds the committed text and its taps, and ending all requests frees everything."""
+        for name, slot in self.running.items():
+            lease, text = self.link._slots.leases[slot], self.texts[name]
+            assert (lease.tokens, lease.known) == (text, self.computed[name])
+            taps = taps_of(torch.tensor(text), torch.arange(len(text)))[lease.start : lease.known]
+            assert bytes(lease.raw_taps(lease.start)) == taps.bfloat16().view(torch.int16).numpy().tobytes()
+        self.finish(*self.running)
+        check_link_idle(self.link)
+        assert (self.count("tap_memory_bytes", "running"), self.wire.worker.free_slots) == (0, SLOTS)
+        assert self.drafter.failures == 0
+
+
+@pytest.fixture(scope="module")
+def parts(tiny_pair):
+    return load_parts(tiny_pair.target, tiny_pair.drafter)
+
+
+@pytest.fixture
+def runner(parts):
+    return Runner(parts)
+
+
+def test_rejections_and_chunks_share_a_batch(runner):
+    runner.add("a", 2)
+    runner.add("b", 0)
+    (whole,) = runner.step(a=40)
+    assert runner.step(b=25, a=0)[0] == FILLERS
+    assert runner.step(a=4, b=15)[1] == whole != FILLERS
+    runner.step(b=1, a=2)
+    assert runner.count("spec_decode_num_accepted_tokens_total") == 7
+    assert runner.count("spec_decode_num_verified_tokens_total") == 16
+    assert runner.count("target_only_steps_total") == 0
+    runner.check()
+    assert runner.count("proposal_discards_total", "cancelled") == 2
+    assert runner.count("spec_decode_num_drafts_total") == 6
+
+
+def test_a_hit_gets_the_taps_of_a_prefix_from_later_in_the_same_batch(runner):
+    runner.add("a", 0)
+    runner.add("b", 1, computed=32)
+    runner.add("c", 2, computed=16, adapter="other")
+    assert FILLERS not in runner.step(b=8, c=24, a=40)
+    assert [runner.count("tap_positions_total", result) for result in ("restored", "missed")] == [32, 16]
+    runner.check()
+
+
+def test_a_preempted_request_frees_its_worker_and_resumes_in_another_slot(runner):
+    runner.add("a", 0)
+    runner.add("b", 1, PROMPT[5:])
+    runner.step(a=40, b=35)
+    runner.step(a=3, b=0)
+    del runner.running["a"]
+    runner.step(b=1)
+    assert runner.wire.worker.free_slots == SLOTS - 1
+    del runner.running["b"]
+    runner.add("a", 1, runner.texts["a"], computed=32)
+    assert runner.step(a=13) != [FILLERS]
+    assert runner.count("tap_positions_total", "restored") == 32
+    runner.check()
+
+
+def test_a_request_that_vllm_computes_again_starts_over(runner):
+    runner.add("a", 0)
+    runner.step(a=35)
+    runner.computed["a"] = 16
+    assert runner.step(a=24) != [FILLERS]
+    runner.check()
+
+
+def test_a_late_reply_becomes_fillers_and_is_not_taken_for_the_next(runner, parts):
+    runner.add("a", 0)
+    runner.step(a=40)
+    runner.wire.frozen, runner.tick = True, 5_000_000
+    assert runner.step(a=1) == [FILLERS]
+    runner.tick = 0
+    runner.wire.thaw()
+    after = runner.step(a=2)  # fillers can be accepted too
+    fresh = Runner(parts)
+    fresh.add("a", 0, runner.texts["a"][:-1])
+    assert after == fresh.step(a=45)
+    assert runner.count("proposal_discards_total") == runner.count("proposal_discards_total", "late") == 1
+    assert runner.count("spec_decode_num_accepted_tokens_total") == 1
+    runner.check()
+
+
+def test_fillers_behind_a_shallow_workers_drafts_may_be_accepted(parts):
+    runner = Runner(parts, max_depth=2)
+    runner.add("a", 0)
+    assert runner.step(a=40)[0][2:] == [0, 0]
+    assert runner.step(a=4) != [FILLERS]
+    assert runner.count("spec_decode_num_accepted_tokens_total") == 2
+    runner.check()
+
+
+def test_nothing_is_drafted_that_cannot_be_used(runner):
+    runner.add("_warmup_0_", 0)
+    runner.add("short", 1, max_tokens=2)
+    runner.add("a", 2)
+    runner.step(_warmup_0_=40, short=40)
+    runner.step(depth=0, a=40)
+    assert MessageType.STEP not in runner.wire.sent
+    assert runner.step(a=0) != [FILLERS]
+
+
+@pytest.mark.parametrize("broken", ["context", "ask"])
+def test_rank_0_broadcasts_fillers_whatever_fails(runner, monkeypatch, broken):
+    runner.add("a", 0)
+    runner.step(a=40)
+    with monkeypatch.context() as patch:
+        patch.setattr(runner.client, broken, None)
+        assert runner.step(a=1) == [FILLERS]
+    runner.add("b", 1)
+    assert runner.step(a=0, b=40)[1] != FILLERS
+    assert runner.count("target_only_steps_total", "plugin_error") == 1
+
+
+@pytest.mark.parametrize("token", [-1, VOCAB])
+def test_a_token_outside_the_vocabulary_never_reaches_vllm(token):
+    with pytest.raises(RowError):
+        read_tokens(SimpleNamespace(tokens=(5, token)), VOCAB)
+
+
+def test_every_rank_holds_the_workers_q_and_nothing_of_the_round_before(parts, monkeypatch):
+    runner, sent = Runner(parts, rows=True), []
+    sample = runner.wire.worker._chain.sample
+    monkeypatch.setattr(runner.wire.worker._chain, "sample", lambda *a, **k: sent.append(sample(*a, **k)) or sent[-1])
+    runner.add("a", 3, temperature=0.7)
+    for number in (40, 0, 3):
+        assert runner.step(a=number) == [sent[-1].tokens]
+        wanted = [[row.count(token) / MASS for token in range(VOCAB)] for row in sent[-1].rows]
+        for q in runner.q:
+            np.testing.assert_allclose((q[3] / 0.7).softmax(-1), wanted, rtol=1e-5)
+    assert runner.count("draft_audits_total", "passed") == 12
+    runner.wire.connected = False
+    assert runner.step(a=0) == [FILLERS]
+    assert [q.isfinite().nonzero()[:, 2].tolist() for q in runner.q] == [FILLERS * SLOTS] * 2
+
+
+def test_drafts_follow_the_seed_and_leave_global_generators_alone(parts):
+    def states():
+        return random.getstate(), np.random.get_state()[2], torch.get_rng_state().tolist()
+
+    before, runner = states(), Runner(parts, rows=True)
+    for slot, (name, seed) in enumerate({"a": 1, "b": 1, "c": 2, "d": None}.items()):
+        runner.add(name, slot, temperature=2.0, seed=seed)
+    a, b, c, _ = runner.step(a=40, b=40, c=40, d=40)
+    assert a == b != c
+    assert states() == before
+
+
+def test_pings_go_out_while_vllm_is_idle(runner):
+    pinged = threading.Event()
+    runner.link.pump()
+    runner.wire.up = lambda frame: (type_of(frame) is MessageType.PING and pinged.set()) or [frame]
+    runner.now += 1_500_000_000
+    with runner.drafter.heartbeats():
+        assert pinged.wait(30)
+    assert runner.count("worker_up") == 1
+
+
+def test_the_front_end_shows_the_series_of_all_engines_that_live(runner, tmp_path_factory, monkeypatch):
+    directory = tmp_path_factory.mktemp("m")
+    monkeypatch.setenv(metrics_relay.DIRECTORY, str(directory))
+    front, other = metrics_relay.RelayedSeries(directory), Metrics(DEPTH)
+
+    def accepted():
+        (family,) = (one for one in front.collect() if one.name == "dspark:spec_decode_num_accepted_tokens")
+        return {sample.labels["engine"]: sample.value for sample in family.samples}
+
+    runner.add("a", 0)
+    runner.step(a=40)
+    with metrics_relay.offered(runner.series, Options()):
+        with metrics_relay.offered(metrics_relay.DraftingSeries(other, runner.client.contexts, 1), Options()):
+            runner.step(a=3)
+            assert accepted() == {"0": 3, "1": 0}
+        assert accepted() == {"0": 3}
+
+
+def test_the_benchmark_runs_both_modes():
+    assert "2 requests, 2 of 5 drafts accepted, 32 bytes" in plugin_step.as_text(plugin_step.measure(2, 8, 2, 3))

@@ -1,0 +1,84 @@
+"""What the plugin says before vLLM loads a model."""
+
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from dspark.errors import UserError
+from dspark_spark.drafting.connect import connect
+from dspark_vllm import versions
+from dspark_vllm.options import field_names, parse
+from dspark_vllm.pair import find_pair
+
+ROOT = Path(__file__).parents[2]
+WORKER = "tcp://127.0.0.1:7777"
+
+
+@pytest.mark.parametrize(("options", "message"), [
+    ({"workers": []}, ': give either "workers"'),
+    ({"workers_file": "pool"}, ': give either "workers"'),
+    ({"worker": WORKER}, ".worker: unknown: did you mean workers"),
+    ({"workers": ["127.0.0.1:7777"]}, ".workers: .*tcp://"),
+    ({"workers": [WORKER, WORKER]}, ".workers: .* twice"),
+    ({"workers": [7777]}, ".workers.0: .*string"),
+    ({"workers": "tls+" + WORKER}, ".workers: .*certificates"),
+    ({"tap_memory_gib": float("inf")}, ".tap_memory_gib: .*finite"),
+    ({"draft_support": "dense"}, ".draft_support: .*256"),
+    ({"tls_ca": "ca.pem"}, ".tls_certificate is missing"),
+    ({"secret_file": "nowhere"}, ".secret_file: nowhere"),
+    ({"workers": [], "workers_file": "nowhere"}, ".workers_file nowhere"),
+])
+def test_a_wrong_option_is_named(options, message):
+    with pytest.raises(UserError, match="^speculator_options" + message):
+        parse({"workers": WORKER, **options}).check_files()
+
+
+def spec(pair, depth=None, vocab=288, model=None, **options):
+    target = SimpleNamespace(model=str(pair.target), revision=None, get_vocab_size=lambda: vocab)
+    options = {"workers": WORKER, "drafter": str(pair.drafter), **options}
+    return SimpleNamespace(
+        speculator_options=options, target_model_config=target, model=model, num_speculative_tokens=depth
+    )
+
+
+def test_the_drafter_may_be_named_as_for_vllms_own_methods_and_gives_the_depth(tiny_pair):
+    assert find_pair(spec(tiny_pair, drafter=None, model=str(tiny_pair.drafter))).drafter.depth == 4
+
+
+@pytest.mark.parametrize(("changes", "message"), [
+    ({"depth": 5}, "num_speculative_tokens 5 .* use 4 or less"),
+    ({"drafter": None}, 'no drafter ships .* "drafter"'),
+    ({"model": "another"}, "two drafters"),
+    ({"vocab": 200}, "speculator_options.target: .* 288 tokens"),
+    ({"target": "/nowhere"}, "speculator_options.target '/nowhere'"),
+])
+def test_a_pair_that_does_not_fit_is_refused(tiny_pair, changes, message):
+    with pytest.raises(UserError, match=message):
+        find_pair(spec(tiny_pair, **changes))
+
+
+@pytest.mark.parametrize(("gib", "message"), [(1e-6, "at least 0.001"), (1e12, "give less")])
+def test_tap_memory_that_cannot_work_is_refused(tiny_pair, gib, message):
+    pair = find_pair(spec(tiny_pair))
+    with pytest.raises(UserError, match=f"speculator_options.tap_memory_gib .*{message}"), field_names():
+        connect(pair.target, pair.drafter, [], tap_memory_gib=gib).__enter__()
+
+
+def test_other_versions_of_vllm_are_named(caplog):
+    versions.check("0.35.1+cu130")
+    assert caplog.text == ""
+    for version in ("0.36.0", "0.1.dev1+gabc"):
+        versions.check(version)
+        assert f"tested with vLLM 0.35 only, and this is {version}" in caplog.text
+    with pytest.raises(UserError, match=r"needs vLLM 0\.35, and this is 0\.34\.0"):
+        versions.check("0.34.0")
+
+
+def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_hook():
+    code = "import sys, dspark_vllm; sys.modules['vllm'] = None; dspark_vllm.register(); print('numpy' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert done.stdout == "False\n"
+    assert "install vLLM 0.35" in done.stderr
