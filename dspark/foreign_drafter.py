@@ -11,9 +11,10 @@ from pathlib import Path
 from typing import ClassVar
 
 from dspark.models import drafter_config
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafter_config import DrafterConfig
 from dspark_proto import Compatibility, Dtype
+from dspark_proto.limits import POSITION_MAX
 from dspark_proto.prefix import MAJOR
 
 
@@ -26,7 +27,13 @@ class ForeignDrafter:
 
     block_size: ClassVar[int] = drafter_config.MAX_BLOCK
     """The drafter tells its own limit in ACCEPT."""
+    tail: ClassVar[None] = None
+    max_context: ClassVar[int] = POSITION_MAX
     USUAL_DEPTH: ClassVar[int] = 5
+
+    @property
+    def vocab_size(self) -> int:
+        return self.declared.vocab_size
 
     @property
     def target_layer_ids(self) -> tuple[int, ...]:
@@ -37,7 +44,7 @@ class ForeignDrafter:
         """Features of one row of concatenated taps."""
         return len(self.declared.tap_layers) * self.declared.tap_width
 
-    def check_target(self, target: DecoderConfig) -> None:
+    def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Raises ModelConfigError for a vocabulary or taps that this verifier cannot give."""
         self._expect(vocab_size=target.vocab_size, tap_width=target.hidden_size, tap_dtype=Dtype.BF16, wire_major=MAJOR)
         taps = list(self.target_layer_ids)
