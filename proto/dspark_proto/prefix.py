@@ -147,10 +147,17 @@ def read_prefix(view: memoryview) -> Prefix:
 def frame_bytes(view: memoryview, start: int, end: int) -> int:
     """Length of the frame at ``start`` of ``view``, of which ``end - start`` bytes are there, from its prefix.
 
-    Raises :class:`RemoteProtocolError` as :func:`read_prefix` does.
+    Raises :class:`RemoteProtocolError` as :func:`read_prefix` does, but not for an unknown type: a stream skips it.
     """
     length = 0 if _TABLE is None else _TABLE.frame_bytes(view, start, end)
-    return length or read_prefix(view[start:end]).frame_bytes
+    try:
+        return length or read_prefix(view[start:end]).frame_bytes
+    except RemoteProtocolError as error:
+        if error.code is not ErrorCode.UNKNOWN_TYPE:
+            raise
+    flags, control_bytes, body_count, reserved, body_bytes = _PREFIX.unpack_from(view, start)[4:9]
+    _check_layout(flags | reserved, control_bytes, body_count, body_bytes)
+    return aligned(PREFIX_BYTES + control_bytes) + int(body_bytes)
 
 
 def read_prefix_plainly(view: memoryview) -> Prefix:
@@ -181,13 +188,13 @@ def read_prefix_plainly(view: memoryview) -> Prefix:
         raise RemoteProtocolError(ErrorCode.BAD_VERSION, "prefix.major")
     if kind not in _TYPES:
         raise RemoteProtocolError(ErrorCode.UNKNOWN_TYPE, "prefix.type")
-    if flags or reserved:
-        raise RemoteProtocolError(ErrorCode.RESERVED_NOT_ZERO, "prefix.flags")
-    _check_limits(control_bytes, body_count, body_bytes)
+    _check_layout(flags | reserved, control_bytes, body_count, body_bytes)
     return Prefix(_TYPES[kind], control_bytes, body_count, body_bytes, generation, slot, round_, control_crc)
 
 
-def _check_limits(control_bytes: int, body_count: int, body_bytes: int) -> None:
+def _check_layout(reserved: int, control_bytes: int, body_count: int, body_bytes: int) -> None:
+    if reserved:
+        raise RemoteProtocolError(ErrorCode.RESERVED_NOT_ZERO, "prefix.flags")
     if not 0 < control_bytes <= CONTROL_BYTES_MAX:
         raise RemoteProtocolError(ErrorCode.LIMIT_EXCEEDED, "prefix.control_length")
     if body_count > BODY_COUNT_MAX:

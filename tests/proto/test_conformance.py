@@ -177,6 +177,25 @@ PAIRS = (
     ("drafter-dense-sum", "DSP2-ROW-020"),
     ("drafter-dense-named", "DSP2-ROW-025"),
     ("drafter-dense-unasked", "DSP2-OPN-020"),
+    ("drafter-hello-by-prefix", "DSP2-HEL-072"),
+    ("drafter-error-for-reject", "DSP2-HEL-073"),
+    ("drafter-counts-anew", "DSP2-LIV-016"),
+    ("drafter-errors-uncounted", "DSP2-LIV-017"),
+    ("drafter-obeys-error", "DSP2-LIV-017"),
+    ("drafter-no-nonce-0", "DSP2-LIV-018"),
+    ("drafter-generation-0", "DSP2-GEN-021"),
+    ("drafter-generations-shared", "DSP2-GEN-022"),
+    ("drafter-generations-kept", "DSP2-GEN-023"),
+    ("drafter-exhausted-as-stale", "DSP2-GEN-024"),
+    ("drafter-open-fails-owner", "DSP2-OPN-021"),
+    ("drafter-open-fails-owner", "DSP2-OPN-022"),
+    ("drafter-first-of-a-slot", "DSP2-STP-042"),
+    ("drafter-no-round-0", "DSP2-STP-043"),
+    ("drafter-keyed-batch", "DSP2-STP-044"),
+    ("drafter-excess-uncounted", "DSP2-CTX-015"),
+    ("drafter-dormant-uncounted", "DSP2-CTX-016"),
+    ("drafter-body-as-frame", "DSP2-VER-025"),
+    ("verifier-no-nonce-0", "DSP2-LIV-106"),
 )
 
 
@@ -230,6 +249,8 @@ OVER_A_TRANSPORT = (
     "ROW-100",
     "GEN-106",
     "LIV-100",
+    "VER-025",
+    "VER-103",
 )
 
 
@@ -238,6 +259,7 @@ def test_cases_run_over_real_transports(transport: str) -> None:
     report = run_self([CASES[f"DSP2-{name}"] for name in OVER_A_TRANSPORT], [transport])
     assert report.unavailable == {}
     assert [(r.case.id, r.behaviour, r.closure, r.note) for r in report.results if not r.good] == []
+    assert {r.behaviour for r in report.results} == {Behaviour.PASS}
     assert report.transports == (transport,)
 
 

@@ -307,6 +307,13 @@ def test_a_frame_among_others_says_how_long_it_is() -> None:
     assert caught.value.code is ErrorCode.WRONG_SIZE
 
 
+def test_a_frame_of_an_unknown_type_has_a_length_if_the_rest_of_its_prefix_is_right() -> None:
+    newer = bytes(patched(FRAME, 6, "<B", 99))
+    assert frame_bytes(memoryview(bytes(PING) + newer), len(PING), len(PING) + 48) == len(FRAME)
+    with pytest.raises(RemoteProtocolError, match="RESERVED_NOT_ZERO"):
+        frame_bytes(memoryview(patched(newer, 7, "<B", 1)), 0, 48)
+
+
 def test_a_frame_under_another_key_is_what_encoding_it_gives() -> None:
     frame = memoryview(bytearray(FRAME))
     rewrite_key(frame, Key(2**32 - 1, 2**63, 2**32 - 2), read_prefix(FRAME).control_bytes)

@@ -378,6 +378,18 @@ class Probe:
         same("STATS is report", 1, report.is_report, raw)
         return report
 
+    def is_disconnected(self) -> None:
+        """A PING must get no PONG before the answer to the next HELLO. Ends with a new, empty connection."""
+        refused = self._handshake.offer(auth=b"x")
+        self._wire.send(encode_frame(Ping(self._wire.epoch, 5)), encode_frame(refused))
+        frame, raw = self._wire.next("REJECT")
+        if isinstance(frame.message, ErrorMessage):
+            frame, raw = self._wire.next("REJECT")
+        if not isinstance(frame.message, Reject):
+            raise Unmet("no answer to PING but ERROR", shown(frame), actual_frame=raw)
+        self._handshake.greet(self._handshake.offer())
+        self.holds_nothing()
+
     def holds_nothing(self) -> None:
         """STATS must show no slot, round, reply or credit."""
         report = self.stats()

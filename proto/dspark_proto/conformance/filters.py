@@ -55,6 +55,11 @@ def on(kind: type[Message], edit: Edit) -> Filter:
     return passed
 
 
+def deaf_to(kind: type[Message], when: Callable[[Any], bool]) -> Filter:
+    """A filter that loses the messages of one type for which ``when`` holds."""
+    return on(kind, lambda shell, frame: [] if when(frame.message) else None)
+
+
 def fields(kind: type[Message], change: Callable[[Shell, Any], dict[str, Any]]) -> Filter:
     """A filter that changes fields of one message type."""
 

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from ..buffers import Buffer, byte_view
 from ..errors import RemoteProtocolError
-from ..prefix import read_prefix
+from ..prefix import frame_bytes
 from ..transports import ClientTransport, ServerTransport
 from .clock import NS_PER_MS, Clock
 from .peers import Host
@@ -47,7 +47,7 @@ class Link(Protocol):
 def fits_a_stream(frame: Buffer) -> bool:
     """Whether a stream transport can carry ``frame``: there its own prefix is all that tells where it ends."""
     try:
-        return read_prefix(byte_view(frame)).frame_bytes == len(frame)
+        return frame_bytes(byte_view(frame), 0, len(frame)) == len(frame)
     except RemoteProtocolError:
         return False
 

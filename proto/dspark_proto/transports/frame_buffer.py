@@ -3,7 +3,7 @@
 The bytes of a stream are received into the buffer itself and frames are handed out as views of it, so
 between the kernel and the connection nothing is copied. The last body of a large frame goes elsewhere when ``place``
 says so: what has come of it by then is copied there, and the rest is received there. What is checked, before anything
-is sized by it: the whole prefix (magic, crc, version, type, limits) as soon as its 48 bytes are there. Invariants:
+is sized by it: the prefix (magic, crc, version, limits; any type) as soon as its 48 bytes are there. Invariants:
 memory follows bytes that have arrived, doubling, and never the length that a prefix announces; it never exceeds the
 frame limit; a bad prefix ends the stream, for there is no way to find the next frame; nothing but the body's own bytes
 goes to its place, and nothing after its frame is whole. Frames are valid until ``recycle``; the frames before a bad

@@ -484,6 +484,14 @@ def no_error_back(t: VerifierUnderTest) -> None:
         raise Unmet("no ERROR", "ERROR")
 
 
+@LIV.case(106, "PING 0 is answered like any other", "REQ-PNG-1", "a refusal of nonce 0")
+def nonce_zero(t: VerifierUnderTest) -> None:
+    t.peer.connect()
+    t.serves()
+    t.wire.say(Ping(t.peer.epoch, 0))
+    t.pong(0)
+
+
 @LIV.case(105, "an unasked STATS report", "REQ-STA-1", "a report that ends the connection")
 def unasked(t: VerifierUnderTest) -> None:
     t.peer.connect()

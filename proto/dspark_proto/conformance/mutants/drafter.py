@@ -31,6 +31,7 @@ from . import (
     Shell,
     drafter_auth,
     drafter_draws,
+    drafter_edges,
     drafter_rare,
     drafter_silence,
     drafter_version,
@@ -300,11 +301,11 @@ def drafter_mutants() -> list[Mutant]:
     both = {"remembers": on(Accept, _keep_accept)}
     found = [
         Mutant(f"drafter-{name}", Role.DRAFTER, bug, partial(_shelled, incoming=change, outgoing=both.get(name)))
-        for name, bug, change in (*INCOMING, *drafter_rare.INCOMING)
+        for name, bug, change in (*INCOMING, *drafter_rare.INCOMING, *drafter_edges.INCOMING)
     ]
     found += [
         Mutant(f"drafter-{name}", Role.DRAFTER, bug, partial(_shelled, incoming=_keep_session, outgoing=change))
-        for name, bug, change in (*_OUTGOING, *drafter_rare.OUTGOING)
+        for name, bug, change in (*_OUTGOING, *drafter_rare.OUTGOING, *drafter_edges.OUTGOING)
     ]
     kinds = (drafter_silence.KINDS, drafter_version.KINDS, drafter_draws.KINDS)
     replaced = (*_REPLACED, *chain.from_iterable(kinds))

@@ -25,7 +25,7 @@ from .. import repairs
 from ..blocks import Block, layout_of
 from ..clock import NS_PER_MS
 from ..facts import reference_facts, verifier_parameters
-from ..filters import VOCAB_SIZE, again, fields, items, on, read
+from ..filters import VOCAB_SIZE, again, deaf_to, fields, items, on, read
 from ..forge import changed, field_of
 from ..record import Role
 from ..reference_verifier import ReferenceVerifier
@@ -585,6 +585,7 @@ def verifier_mutants() -> list[Mutant]:
     ]
     kinds: list[tuple[str, str, Callable[[], Any]]] = [
         ("believing", "believes every ACCEPT", _believing),
+        ("no-nonce-0", "does not answer PING 0", partial(_shelled, incoming=deaf_to(Ping, lambda p: p.nonce == 0))),
         ("any-row", "samples from rows that are no distribution", partial(_kind, "rows")),
         ("no-deadlines", "waits for ever", partial(_kind, "deadlines")),
         ("leaks-refused", "loses the staging of refused rounds", partial(_kind, "lease")),
