@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+import socket
 from dataclasses import replace
 from pathlib import Path
+from queue import SimpleQueue
 from typing import Any
 from xml.etree import ElementTree
 
@@ -14,7 +16,7 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.wrong_usage import USAGE
-from dspark.lab.conformance import runs
+from dspark.lab.conformance import progress, runs
 from dspark_proto.conformance import (
     ExitCode,
     InProcess,
@@ -40,7 +42,7 @@ MUTANTS = {mutant.name: mutant for mutant in gallery()}
 def run(*words: str) -> tuple[int, str]:
     result = RUN.invoke(app, ["conformance", *words])
     assert result.exception is None or isinstance(result.exception, SystemExit), result.exception
-    return result.exit_code, result.output
+    return result.exit_code, result.stdout or result.output
 
 
 def judged(name: str, options: runs.RunOptions) -> tuple[ExitCode, str]:
@@ -154,6 +156,9 @@ def test_report_writes_three_files_and_the_json_fits_its_schema(tmp_path: Path) 
         ["run", *QUICK, "--known-failures", "/nowhere/at-all"],
         ["run", "--drafter", "tcp://127.0.0.1:7777"],
         ["run", "--drafter", "tcp://127.0.0.1:7777", "--facts", "/nowhere/at-all"],
+        ["run", "--self", "--exclude", "NOPE"],
+        ["run", *QUICK, "--exclude", "LIV"],
+        ["run", *QUICK, "--report", __file__],
         ["selftest", "--case", "NOPE"],
         ["list", "--case", "NOPE"],
         ["show"],
@@ -217,11 +222,40 @@ def test_nobody_there_exits_with_4(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     facts = tmp_path / "facts.json"
     facts.write_text(facts_to_json(reference_facts()))
     words = ("--facts", str(facts), "--case", "LIV")
-    code, text = run("run", "--drafter", "tcp://127.0.0.1:1", *words)
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        code, text = run("run", "--drafter", f"tcp://127.0.0.1:{reserved.getsockname()[1]}", *words)
     assert code == ExitCode.UNREACHABLE
-    assert "tcp://127.0.0.1:1: the testee takes no frames" in text
+    assert "the testee takes no frames: nobody listens there" in text
+    assert run("run", "--drafter", "plain+tcp://127.0.0.1", *words)[0] == USAGE
     assert run("run", "--drafter", "carrier-pigeon://loft", *words)[0] == USAGE
     assert run("run", "--listen", "carrier-pigeon://loft")[0] == USAGE
+
+
+@pytest.mark.parametrize(("spoken", "typed", "greeting_s"), [("tcp", "plain+tcp", 60), ("plain+tcp", "tcp", 0.2)])
+def test_a_wrong_scheme_is_told_from_an_absent_peer(tmp_path, monkeypatch, spoken, typed, greeting_s) -> None:
+    monkeypatch.setattr(links, "SEND_MS", 100)
+    monkeypatch.setattr("dspark_proto.conformance.doors._GREETING_S", greeting_s)
+    (facts := tmp_path / "facts.json").write_text(facts_to_json(replace(reference_facts(), deadline_ms=100)))
+    server = opening.open_server(f"{spoken}://127.0.0.1:0")
+    code, text = run("run", "--drafter", server.endpoint.replace(spoken, typed), "--facts", str(facts))
+    server.close()
+    assert code == ExitCode.UNREACHABLE
+    assert f"try {server.endpoint}" in text
+
+
+def test_cases_are_left_out_and_a_failure_is_told_at_once(capsys) -> None:
+    options = runs.RunOptions(("DSP2-LIV-00[127]",), as_json=True, exclude=("DSP2-LIV-002",))
+    assert json.loads(judged("drafter-small-nonce", options)[1])["cases"] == 2
+    assert "DSP2-LIV-001 [inproc] failed: expected" in capsys.readouterr().err
+
+
+def test_progress_is_told_while_a_case_waits(monkeypatch) -> None:
+    lines = SimpleQueue()
+    monkeypatch.setattr(progress, "PERIOD_S", 0.01)
+    monkeypatch.setattr(progress, "tell", lines.put)
+    with progress.Progress(7):
+        assert "0 of 7, 0 failed" in lines.get(timeout=60)
 
 
 def test_a_drafter_that_does_not_answer_hello_exits_with_4() -> None:

@@ -293,7 +293,7 @@ def test_what_a_testee_left_behind_is_residue() -> None:
 def test_a_dead_testee_is_hung() -> None:
     testee = InProcess(Role.DRAFTER, reference_facts(), MUTANTS["drafter-dies-short"].machine)
     result = run_case(testee, scripted(lambda t: (t.hello(), t.wire.send(b"short"))))
-    assert result.closure is Closure.HUNG
+    assert (result.behaviour, result.closure) == (Behaviour.FAIL, Closure.HUNG)
     assert result.must_failed
 
 
@@ -308,7 +308,7 @@ def test_a_refusal_with_the_right_code_is_told_from_one_with_another() -> None:
     case = CASES["DSP2-CTX-003"]
     assert run_case(answering(lambda shell, raw: [raw]), case).closure is Closure.RIGHT_CODE
     other = run_case(answering(counted_as(ErrorCode.CONTEXT_GAP, ErrorCode.ANCHOR_MISMATCH)), case)
-    assert (other.behaviour, other.closure, other.must_failed) == (Behaviour.PASS, Closure.WRONG_CODE, True)
+    assert (other.behaviour, other.closure, other.must_failed) == (Behaviour.FAIL, Closure.WRONG_CODE, True)
     assert (other.expected, other.actual) == ("ERROR CONTEXT_GAP", "ERROR ANCHOR_MISMATCH")
     silent = run_case(answering(on(ErrorMessage, lambda shell, frame: [])), case)
     assert silent.behaviour is not Behaviour.PASS
@@ -332,7 +332,7 @@ def test_a_decoder_that_refuses_with_another_code_is_told_from_one_that_accepts(
     ]
     assert verdicts == [
         (Behaviour.PASS, Closure.RIGHT_CODE),
-        (Behaviour.PASS, Closure.WRONG_CODE),
+        (Behaviour.FAIL, Closure.WRONG_CODE),
         (Behaviour.FAIL, Closure.NOT_JUDGED),
     ]
 
@@ -367,13 +367,14 @@ def test_a_verifier_that_leaves_a_lying_drafter_is_told_and_not_failed() -> None
 def test_peers_run_where_they_are_told_to() -> None:
     (drafter, *_) = reference_peers()
     inside = replace(drafter, name="inside", transports=("inproc",))
-    beside = replace(drafter, name="beside", skips=frozenset({"slow", "here"}))
-    cases = [CASES["DSP2-LIV-001"], replace(CASES["DSP2-LIV-002"], tags=("here",))]
+    beside = replace(drafter, name="beside")
+    cases = [CASES["DSP2-LIV-001"], CASES["DSP2-LIV-002"]]
     report = run_self(cases, ["inproc", "tcp"], peers=[inside, beside])
     assert sorted((r.testee, r.transport, r.case.id) for r in report.results) == [
         ("beside", "inproc", "DSP2-LIV-001"),
         ("beside", "inproc", "DSP2-LIV-002"),
         ("beside", "tcp", "DSP2-LIV-001"),
+        ("beside", "tcp", "DSP2-LIV-002"),
         ("inside", "inproc", "DSP2-LIV-001"),
         ("inside", "inproc", "DSP2-LIV-002"),
     ]

@@ -38,6 +38,10 @@ def conformance_run(
     listen: Annotated[str | None, typer.Option(help="Address that a verifier will connect to.")] = None,
     facts: Annotated[Path | None, typer.Option(help="JSON file with the testee's identities.")] = None,
     case: Cases = None,
+    exclude: Annotated[list[str] | None, typer.Option(help="Case ids or families to leave out; repeatable.")] = None,
+    max_wait: Annotated[
+        int | None, typer.Option(min=0, help="Skip cases that must stay silent for more seconds than this; default 70.")
+    ] = None,
     transport: Annotated[
         list[str] | None, typer.Option(help="With --self: inproc, zmq, tcp or ucx; repeatable.")
     ] = None,
@@ -52,7 +56,9 @@ def conformance_run(
 
     if sum((own, own_worker, own_verifier, drafter is not None, listen is not None)) != 1:
         raise typer.BadParameter("give one of --self, --worker, --verifier, --drafter, --listen")
-    options = runs.RunOptions(tuple(case or ()), tuple(transport or ()), known_failures, strict, as_json, report)
+    options = runs.RunOptions(
+        tuple(case or ()), tuple(transport or ()), known_failures, strict, as_json, report, tuple(exclude or ())
+    )
     if (own or own_worker or own_verifier) and "torch" not in sys.modules:
         roles.prepare_machine("", "cpu", "fp32", 1, 1, 16)
     if own:
@@ -63,9 +69,9 @@ def conformance_run(
     if own_verifier:
         raise typer.Exit(runs.run_peers(_own_verifiers, Role.VERIFIER, options, typer.echo))
     testee = (
-        runs.remote_drafter(drafter, facts)
+        runs.remote_drafter(drafter, facts, max_wait)
         if drafter is not None
-        else runs.remote_verifier(listen or "", facts, lambda text: typer.echo(text, err=True))
+        else runs.remote_verifier(listen or "", facts, max_wait)
     )
     raise typer.Exit(runs.run_testee(testee, drafter or listen or "", options, typer.echo))
 

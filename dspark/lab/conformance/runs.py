@@ -1,7 +1,7 @@
 """The command line of wire conformance: which testee, which cases, which reports, which exit code.
 
 The cases and the judging are in `dspark_proto.conformance`, which needs no torch; here are the parts that touch files
-and the terminal. Our own peers are testees in `conformance_worker` and `conformance_verifier`.
+and the terminal. Our own peers are testees in `worker` and `verifier`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
+from dspark.lab.conformance.progress import Progress, tell
+from dspark_proto import LocalProtocolError
 from dspark_proto.conformance import (
     Case,
     ExitCode,
@@ -42,8 +44,10 @@ from dspark_proto.conformance import (
     select,
     summary,
 )
-from dspark_proto.conformance.doors import SCHEMES
+from dspark_proto.conformance.doors import SCHEMES, unavailable, why_silent
 from dspark_proto.conformance.report import where
+from dspark_proto.transports import TransportError
+from dspark_proto.transports.endpoint import parse_address
 from dspark_proto.transports.text_file import TextFileError, decode
 
 
@@ -57,6 +61,7 @@ class RunOptions:
     strict: bool = False
     as_json: bool = False
     report: Path | None = None
+    exclude: tuple[str, ...] = ()
 
 
 Say = Callable[[str], None]
@@ -68,16 +73,20 @@ def run_own(own: Callable[[], Sequence[Peer]], options: RunOptions, say: Say) ->
     The reference peers are made of the same core as ours; over a transport they would show nothing that ours do not.
     ``own`` makes our peers, once the options are known to be right.
     """
-    known, cases = _known(options.known_failures), _chosen(options.cases)
+    known, cases = _checked(options, None)
     transports = _transports(options)
     peers = [*(replace(peer, transports=("inproc",)) for peer in reference_peers()), *own()]
-    return finish(run_self(cases, transports, peers=peers, name="own peers"), known, options, say)
+    usable = [transport for transport in transports if not unavailable(transport)]
+    with Progress(sum(len(peer.cases(cases, transport)) for peer in peers for transport in usable)) as progress:
+        report = run_self(cases, transports, progress, peers, "own peers")
+    return finish(report, known, options, say)
 
 
 def run_peers(own: Callable[[], Sequence[Peer]], role: Role, options: RunOptions, say: Say) -> ExitCode:
     """`run --worker` and `run --verifier`: our peers of one role in process, without a secret and with one."""
-    known, cases = _known(options.known_failures), _chosen(options.cases, role)
-    results = [peer.run(cases, "inproc", lambda result: None) for peer in own()]
+    known, cases = _checked(options, role)
+    with Progress(len(cases)) as progress:
+        results = [peer.run(cases, "inproc", progress) for peer in own()]
     return finish(merged(f"own {role}", results, {}), known, options, say)
 
 
@@ -91,53 +100,78 @@ def _transports(options: RunOptions) -> tuple[str, ...]:
 def run_testee(testee: Testee, name: str, options: RunOptions, say: Say) -> ExitCode:
     """Cases of the testee's role; the testee is closed at the end."""
     try:
-        known, cases = _known(options.known_failures), _chosen(options.cases, testee.role)
+        known, cases = _checked(options, testee.role)
         if testee.role is Role.DRAFTER:
             reach(testee)
-        results = run(testee, cases)
+        with Progress(len(cases)) as progress:
+            results = run(testee, cases, progress)
+    except TransportError as error:
+        raise UserError(f"--drafter {error}") from None
     except Unreachable as error:
-        say(f"{name}: {error}")
+        reason = f": {why_silent(testee.address)}" if isinstance(testee, RemoteDrafter) else ""
+        say(f"{name}: {error}{reason}")
         return ExitCode.UNREACHABLE
     finally:
         testee.close()
     return finish(merged(name, [results], {}), known, options, say)
 
 
-def _chosen(patterns: tuple[str, ...], role: Role | None = None) -> tuple[Case, ...]:
+def _checked(options: RunOptions, role: Role | None) -> tuple[KnownFailures | None, tuple[Case, ...]]:
+    """Known failures and cases. Raises `UserError` now for what would otherwise end the run after minutes."""
+    known = _known(options.known_failures)
+    _chosen(options.cases, role)
+    _chosen(options.exclude, option="--exclude")
+    cases = select(role, options.cases, options.exclude)
+    if not cases:
+        raise UserError("--exclude leaves no case to run")
+    if options.report is not None:
+        try:
+            options.report.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise UserError(f"--report {options.report}: {error.strerror}: give a directory") from None
+    return known, cases
+
+
+def _chosen(patterns: tuple[str, ...], role: Role | None = None, option: str = "--case") -> tuple[Case, ...]:
     """The cases that `patterns` name. Raises `UserError` for a pattern that names none."""
     for pattern in patterns:
         if not select(role, [pattern]):
             whose = "" if role is None else f" for a {role}"
-            raise UserError(f"--case {pattern}: no such case{whose} (dspark conformance list shows all)")
+            raise UserError(f"{option} {pattern}: no such case{whose} (dspark conformance list shows all)")
     return select(role, patterns)
 
 
-def remote_drafter(address: str, facts: Path | None) -> Testee:
+def remote_drafter(address: str, facts: Path | None, max_wait_s: int | None) -> Testee:
     """A drafter that listens at `address`; its facts come from a file."""
     if facts is None:
-        raise UserError("--facts: a drafter is asked with its own identities: give its facts file (see the guide)")
+        raise UserError("--facts: give a file with the drafter's identities; `dspark conformance facts` prints one")
     try:
-        return RemoteDrafter(address, _facts(facts))
-    except Unreachable as error:
+        testee = RemoteDrafter(address, _facts(facts, max_wait_s))
+        parse_address(address)
+        return testee
+    except (Unreachable, TransportError) as error:
         raise UserError(f"--drafter {error}") from None
 
 
-def remote_verifier(listen: str, facts: Path | None, say: Say) -> Testee:
+def remote_verifier(listen: str, facts: Path | None, max_wait_s: int | None) -> Testee:
     """A verifier that will connect to `listen`; it tells its identities itself."""
-    known = replace(_facts(facts) if facts else reference_facts(), quiet_ms=20)
+    known = replace(_facts(facts, max_wait_s), quiet_ms=20)
     try:
         testee = RemoteVerifier(listen, known)
-    except (Unreachable, OSError, ValueError) as error:
-        raise UserError(f"--listen {listen}: {error}") from None
-    say(f"listening at {testee.endpoint}: start the verifier now")
+    except (Unreachable, TransportError) as error:
+        raise UserError(f"--listen {error}") from None
+    except (LocalProtocolError, ValueError):
+        raise UserError(f"--listen {listen}: the harness listens on loopback only: use 127.0.0.1") from None
+    tell(f"listening at {testee.endpoint}: start the verifier now")
     return testee
 
 
-def _facts(path: Path) -> Facts:
+def _facts(path: Path | None, max_wait_s: int | None) -> Facts:
     try:
-        return facts_from_file(path)
+        facts = facts_from_file(path) if path else reference_facts()
     except ValueError as error:
         raise UserError(f"--facts {error}") from None
+    return facts if max_wait_s is None else replace(facts, max_wait_ms=max_wait_s * 1000)
 
 
 def _known(path: Path | None) -> KnownFailures | None:
@@ -154,7 +188,6 @@ def _known(path: Path | None) -> KnownFailures | None:
 def finish(report: Report, known: KnownFailures | None, options: RunOptions, say: Say) -> ExitCode:
     """Print, write the report files, and decide the exit code. A run that could judge nothing has not passed."""
     if options.report is not None:
-        options.report.mkdir(parents=True, exist_ok=True)
         files = {"json": json.dumps(as_object(report), indent=1), "xml": as_junit(report), "html": as_html(report)}
         for ending, text in files.items():
             (options.report / f"report.{ending}").write_text(text, "utf-8")
@@ -170,7 +203,7 @@ def _short(report: Report) -> dict[str, Any]:
 
 def selftest(cases: tuple[str, ...], *, as_json: bool, say: Say) -> ExitCode:
     """Planted bugs against the cases; see `dspark_proto.conformance.selftest`."""
-    found = run_selftest(_chosen(cases))
+    found = run_selftest(_chosen(cases), tell=tell)
     killed = len(found.mutants) - len(found.survivors)
     idle, survivors, wrong = (
         [case.id for case in found.idle],

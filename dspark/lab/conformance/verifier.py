@@ -2,8 +2,7 @@
 
 A `Requests` has a few requests that never end for long: it leases, steps, collects, judges rows with the engine's own
 check, commits, and goes on target-only where a proposal is missing. The link blocks in its transport while a round is
-under way. Over a real transport that is what it does here too (`LinkHost`, in a thread of its own); in process, where
-time is the harness's, `LinkMachine` lets it run until it would block and then hands back control.
+under way. Time is the harness's, so `LinkMachine` lets it run until it would block and then hands back control.
 
 Draws are not audited: the harness in the drafter's place has no drafter's random numbers.
 """
@@ -11,7 +10,6 @@ Draws are not audited: the harness in the drafter's place has no drafter's rando
 from __future__ import annotations
 
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -22,7 +20,7 @@ import numpy as np
 from dspark.sampling.dyadic import RowError
 from dspark_proto import EMPTY_DIGEST, HelloParameters, Lane, ProposalReady, WireVersion, prefix_digest
 from dspark_proto.buffers import Buffer
-from dspark_proto.conformance import Facts, InProcess, Peer, Role, ServedVerifier, Testee, reference_facts
+from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee, reference_facts
 from dspark_proto.conformance.facts import REFERENCE_SECRET, VERIFIER_EPOCH
 from dspark_proto.placement import Place
 from dspark_proto.transports import ClientTransport
@@ -183,24 +181,6 @@ class Requests:
         request.extend()
 
 
-class LinkHost:
-    """The link on a real transport: it polls the client itself. A `Host`."""
-
-    def __init__(self, parts: VerifierParts, facts: Facts, client: ClientTransport) -> None:
-        self._requests = Requests(parts, parameters(facts), client)
-
-    def turn(self, now_ns: int, wait_ms: int) -> bool:
-        """One round, or a short rest when nothing could be asked for."""
-        busy = self._requests.turn()
-        if not busy:
-            time.sleep(min(wait_ms, 2) / 1000)
-        return busy
-
-    def close(self) -> None:
-        """Leave the drafter."""
-        self._requests.link.close()
-
-
 class _Stopped(BaseException):
     """Ends the thread of a `LinkMachine`."""
 
@@ -297,33 +277,28 @@ class LinkMachine:
 class LinkTestee(InProcess):
     """The link on virtual time, a new one for each case; the one before is ended."""
 
-    def __init__(self, parts: VerifierParts, facts: Facts) -> None:
-        super().__init__(Role.VERIFIER, facts, self._next)
+    def __init__(self, parts: VerifierParts, facts: Facts, transport: str) -> None:
+        super().__init__(Role.VERIFIER, facts, self._next, transport)
         self._parts = parts
         self._machine: LinkMachine | None = None
 
     def _next(self) -> LinkMachine:
-        self.close()
         self._machine = LinkMachine(self._parts, self.facts)
         return self._machine
 
     def close(self) -> None:
         """See `Testee`."""
+        super().close()
         if self._machine is not None:
             self._machine.end()
             self._machine = None
 
 
 def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
-    """Our verifier, without a secret and with one. Over a real transport the cases of ten lost generations in a row are
-    left out: the link rests ever longer between them.
-    """
+    """Our verifier, without a secret and with one."""
 
     def opened(transport: str, facts: Facts) -> Testee:
-        if transport == "inproc":
-            return LinkTestee(parts, facts)
-        return ServedVerifier(transport, facts, lambda client: LinkHost(parts, facts, client))
+        return LinkTestee(parts, facts, transport)
 
     found = [replace(reference_facts(secret), deadline_ms=PATIENCE_MS) for secret in (b"", REFERENCE_SECRET)]
-    skips = frozenset({"slow", "losses"})
-    return tuple(Peer("own verifier", Role.VERIFIER, facts, opened, skips=skips) for facts in found)
+    return tuple(Peer("own verifier", Role.VERIFIER, facts, opened) for facts in found)

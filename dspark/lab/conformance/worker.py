@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dspark_proto import HelloParameters, WireVersion
-from dspark_proto.conformance import Facts, InProcess, Peer, Role, ServedDrafter, Testee
+from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee
 from dspark_proto.conformance.facts import REFERENCE_SECRET
 from dspark_proto.transports import PeerFrame
 
@@ -106,9 +106,7 @@ def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
         def make() -> WorkerMachine:
             return tiny.worker(worker_class, facts)
 
-        if transport == "inproc":
-            return InProcess(Role.DRAFTER, facts, make)
-        return ServedDrafter(transport, facts, make)
+        return InProcess(Role.DRAFTER, facts, make, transport)
 
     found = [replace(tiny.facts, secret=secret) for secret in (b"", REFERENCE_SECRET)]
     return tuple(Peer("own worker", Role.DRAFTER, facts, opened) for facts in found)

@@ -18,7 +18,7 @@ from .report import ExitCode, KnownFailures, as_junit, as_object, exit_code, rea
 from .runner import Report, merged, reach, run, run_case, run_codec
 from .self_run import Peer, reference_peers, run_self
 from .selftest import SelfTest, finds, run_selftest
-from .testees import InProcess, RemoteDrafter, RemoteVerifier, ServedDrafter, ServedVerifier, Testee
+from .testees import InProcess, RemoteDrafter, RemoteVerifier, Testee
 from .verdicts import Behaviour, CaseResult, Closure, Residue, Unreachable
 
 __all__ = (
@@ -42,8 +42,6 @@ __all__ = (
     "Residue",
     "Role",
     "SelfTest",
-    "ServedDrafter",
-    "ServedVerifier",
     "Testee",
     "Unreachable",
     "all_cases",

@@ -34,7 +34,7 @@ from ..messages import Completion, ErrorMessage, Message, Ping, Pong, Row, StepI
 from ..negotiation import HelloParameters, accept_message, common_version, compatibility_of, negotiate
 from ..prefix import NO_KEY, Key
 from ..registry import ErrorCode, MessageType, Scope, SupportPolicy, WireVersion
-from .clock import NS_PER_MS, VirtualClock
+from .clock import NS_PER_MS
 from .drafted_rows import TOTAL, DraftedRow, pack
 from .facts import Facts
 from .links import Link
@@ -134,7 +134,7 @@ class StandInDrafter:
     def __init__(self, wire: Traffic) -> None:
         self._wire = wire
         self.link, self.facts = wire.link, wire.facts
-        self.step_ms = FAST_MS if isinstance(wire.link.clock, VirtualClock) else REAL_MS
+        self.step_ms = REAL_MS if wire.link.clock.real else FAST_MS
         self.epoch = next(_EPOCHS)
         self.left = False
         self.hello: Hello | None = None
@@ -151,7 +151,7 @@ class StandInDrafter:
 
     def await_hello(self, timeout_ms: int = _HELLO_MS) -> Hello:
         """The testee's next HELLO; anything before it belongs to the connection that ended."""
-        while True:
+        for _ in self._wire.until(timeout_ms, "HELLO"):
             raw = self._wire.next_raw(timeout_ms, "HELLO")
             try:
                 message = decode_frame(raw).message
@@ -159,8 +159,10 @@ class StandInDrafter:
                 raise Unmet("a well-formed frame", str(error), actual_frame=raw) from None
             if isinstance(message, Hello):
                 self.hello, self.hello_frame = message, raw
+                self.step_ms = min(self.step_ms, message.step_deadline_ms)
                 self._forget()
                 return message
+        raise AssertionError("the loop ends by a result or by TimedOut")
 
     def _forget(self) -> None:
         self.steps, self.outcomes, self.replied, self.log = [], {}, {}, []
@@ -369,6 +371,8 @@ class ContextCredit:
 class VerifierUnderTest(Remarks):
     """Answers rounds and judges what becomes of them; the rest is in ``wire``, ``peer`` and ``credit``."""
 
+    timed = True  # every round has a deadline
+
     def __init__(self, link: Link, facts: Facts) -> None:
         self.link = link
         self.facts = facts
@@ -398,7 +402,7 @@ class VerifierUnderTest(Remarks):
         """Rounds of two slots that have not been answered. Skips the case on a verifier that has one at a time."""
         for _ in range(_ATTEMPTS):
             first = self.await_step()
-            self.peer.drain_frames(BESIDE_MS)
+            self.peer.drain_frames(self.paced(BESIDE_MS))
             second = next((item for item in self.peer.steps if item.slot != first.slot), None)
             if second is not None:
                 self.peer.steps.remove(second)
@@ -467,7 +471,7 @@ class VerifierUnderTest(Remarks):
     def lost(self, item: StepItem) -> Outcome:
         """What becomes of a round that gets no whole answer; other slots' rounds may have ended with it."""
         outcome = self.outcome(item, 5 * self.peer.step_ms + self.facts.deadline_ms)
-        self.peer.drain_frames(0)
+        self.peer.drain_frames(self.paced(BESIDE_MS) if self.link.clock.real else 0)
         return outcome
 
     def attempt(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> Outcome:

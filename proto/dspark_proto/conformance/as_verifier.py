@@ -7,6 +7,7 @@ dropped.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from secrets import token_bytes
@@ -56,7 +57,7 @@ from .clock import NS_PER_MS
 from .facts import Facts
 from .judging import Reply, SlotBook, judged, same, shown
 from .links import Link, joined
-from .verdicts import Remarks, TimedOut, Unmet, Unsupported, WrongCode
+from .verdicts import Remarks, Skipped, TimedOut, Unmet, Unsupported, WrongCode
 
 EPOCH = 0x1122334455667788
 SESSION = 1000
@@ -90,19 +91,24 @@ class Traffic:
         return frame
 
     def next(self, what: str = "an answer") -> tuple[Frame, bytes]:
-        """The next frame that is not housekeeping: PINGs are answered, credit is noted."""
+        """The next frame that is not housekeeping."""
         end_ns = self.link.clock.now_ns() + self.facts.deadline_ms * NS_PER_MS
         while self.link.clock.now_ns() <= end_ns:
             raw = self.next_raw(what=what)
             frame = self.decoded(raw)
-            message = frame.message
-            if isinstance(message, Ping):
-                self.say(Pong(self.epoch, message.nonce, 0, 0))
-            elif isinstance(message, Pong) and message.nonce == 0:
-                self.note_credit(message)
-            else:
+            if not self.housekeeping(frame.message):
                 return frame, raw
         raise TimedOut(f"{what} did not come")
+
+    def housekeeping(self, message: Message) -> bool:
+        """Answer a PING, or note the credit of a PONG 0; False for any other message."""
+        if isinstance(message, Ping):
+            self.say(Pong(self.epoch, message.nonce, 0, 0))
+        elif isinstance(message, Pong) and message.nonce == 0:
+            self.note_credit(message)
+        else:
+            return False
+        return True
 
     def expect(self, kind: type[Message], what: str = "") -> tuple[Frame, bytes]:
         """The next frame must be of ``kind``."""
@@ -113,6 +119,8 @@ class Traffic:
 
     def wait(self, ms: int) -> None:
         """Say nothing for ``ms``; what arrives meanwhile must be housekeeping."""
+        if self.link.clock.real and ms > self.facts.max_wait_ms:
+            raise Skipped(f"it waits for {ms / 1000:g} s: --max-wait {math.ceil(ms / 1000)} runs it")
         end_ns = self.link.clock.now_ns() + ms * NS_PER_MS
         while (left := (end_ns - self.link.clock.now_ns()) // NS_PER_MS) > 0:
             raw = self.link.receive(left)
@@ -359,9 +367,17 @@ class Probe:
         late: list[tuple[Frame, bytes]] = []
         if not self.facts.quiet_ms:
             return late
-        while (raw := self.link.receive(self.facts.quiet_ms)) is not None:
-            late.append((self._wire.decoded(raw), raw))
+        end_ns = self.link.clock.now_ns() + self.facts.quiet_ms * NS_PER_MS
+        while (raw := self.link.receive(max(0, end_ns - self.link.clock.now_ns()) // NS_PER_MS)) is not None:
+            frame = self._wire.decoded(raw)
+            if not self._wire.housekeeping(frame.message):
+                late.append((frame, raw))
+                end_ns = self.link.clock.now_ns() + self.facts.quiet_ms * NS_PER_MS
         return late
+
+    def stay_silent(self, heartbeats: int) -> None:
+        """Say nothing for so many of the agreed intervals."""
+        self._wire.wait(heartbeats * self._handshake.terms.heartbeat_ms)
 
     def silence(self) -> None:
         """The testee must have sent nothing."""

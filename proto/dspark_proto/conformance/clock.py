@@ -12,7 +12,10 @@ NS_PER_MS = 1_000_000
 
 
 class Clock(Protocol):
-    """Monotonic time that can be waited on."""
+    """Monotonic time that can be waited on. ``stall_ns``: the longest real time between two readings."""
+
+    real: bool
+    stall_ns: int
 
     def now_ns(self) -> int:
         """Nanoseconds since some start."""
@@ -22,11 +25,19 @@ class Clock(Protocol):
 
 
 class RealClock:
-    """The machine's monotonic clock."""
+    """The machine's monotonic clock. A harness that waits reads it every few milliseconds, unless it gets no CPU."""
+
+    real = True
+
+    def __init__(self) -> None:
+        self.stall_ns = 0
+        self._read_ns = time.monotonic_ns()
 
     def now_ns(self) -> int:
         """Nanoseconds since some start."""
-        return time.monotonic_ns()
+        before, self._read_ns = self._read_ns, time.monotonic_ns()
+        self.stall_ns = max(self.stall_ns, self._read_ns - before)
+        return self._read_ns
 
     def pass_ms(self, ms: float) -> None:
         """Sleep."""
@@ -35,6 +46,9 @@ class RealClock:
 
 class VirtualClock:
     """Time that stands still until somebody waits."""
+
+    real = False
+    stall_ns = 0
 
     def __init__(self) -> None:
         self._now_ns = 0

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import suppress
 from typing import Final
 
 from ..transports import ClientTransport, ServerTransport, opening
+from ..transports.endpoint import parse_address
 from .verdicts import Unreachable
 
 LOOPBACK: Final = {
@@ -20,6 +23,13 @@ STREAMS: Final = frozenset({"tcp"})
 SCHEMES: Final = ("inproc", *LOOPBACK)
 """``inproc`` is pumped (see `testees.InProcess`); the others are opened here."""
 
+_GREETING_S: Final = 2.0
+_GREETINGS: Final = {
+    b"\xff": ("tcp", "speaks ZeroMQ"),
+    b"D": ("ucx", "speaks UCX"),
+    b"": ("plain+tcp", "speaks neither ZeroMQ (tcp://) nor UCX"),
+}
+
 
 def transport_of(address: str) -> str:
     """The transport that an address belongs to. Raises :class:`Unreachable` for an unknown scheme."""
@@ -27,7 +37,25 @@ def transport_of(address: str) -> str:
     for name, loopback in LOOPBACK.items():
         if loopback.startswith(f"{scheme}://"):
             return name
-    raise Unreachable(f"{address}: no transport has the scheme {scheme!r}")
+    raise Unreachable(f"{address}: the harness speaks tcp:// (ZeroMQ), plain+tcp:// and ucx://")
+
+
+def why_silent(address: str) -> str:
+    """What is at an address that gave no answer. ZeroMQ and UCX greet a new connection; a plain stream waits."""
+    where = parse_address(address)
+    try:
+        connection = socket.create_connection((where.host, where.port), _GREETING_S)
+    except OSError as error:
+        return f"nobody listens there ({error.strerror or error}): start the drafter, or check host and port"
+    greeting = b""
+    with connection, suppress(OSError):
+        greeting = connection.recv(1)
+    if greeting not in _GREETINGS:
+        return "the port belongs to another kind of server"
+    scheme, sign = _GREETINGS[greeting]
+    if scheme != where.scheme:
+        return f"the port is open and {sign}: try {scheme}{address.removeprefix(where.scheme)}"
+    return "the port is open: see the drafter's log, and run it without TLS or CURVE"
 
 
 def unavailable(transport: str) -> str:

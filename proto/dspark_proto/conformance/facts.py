@@ -31,7 +31,7 @@ class Facts:
     """``deterministic``: equal keys and context give equal proposals in every slot. ``quiet_ms``: how long after a PONG
     an unwanted frame may still come. ``deadline_ms``: how long the harness waits for an answer that is due. ``secret``:
     what the testee asks proofs of, at least 16 bytes, or empty. ``binding``: what proofs are bound to (SPEC.md 6.1).
-    ``version_1``: a drafter speaks version 1 too.
+    ``version_1``: a drafter speaks version 1 too. ``max_wait_ms``: a case that must stay silent for longer is skipped.
     """
 
     compatibility: Compatibility
@@ -41,6 +41,7 @@ class Facts:
     secret: bytes = field(default=b"", repr=False)
     binding: str = ""
     version_1: bool = False
+    max_wait_ms: int = 70_000
 
     @property
     def authentication(self) -> Authentication | None:

@@ -16,7 +16,7 @@ from ..prefix import frame_bytes
 from ..transports import ClientTransport, ServerTransport
 from .clock import NS_PER_MS, Clock
 from .peers import Host
-from .verdicts import Unreachable, Unsupported
+from .verdicts import TimedOut, Unreachable, Unsupported
 
 SEND_MS = 5000
 _TICK_MS = 5
@@ -30,6 +30,9 @@ class Link(Protocol):
     @property
     def clock(self) -> Clock:
         """The time of both ends, or the machine's."""
+
+    def begin_case(self, limit_ms: int) -> None:
+        """On the real clock `receive` raises :class:`TimedOut` after ``limit_ms``, whatever the testee sends."""
 
     def send(self, *frames: Buffer) -> None:
         """Send whole frames in order. Raises :class:`Unreachable`."""
@@ -66,23 +69,33 @@ class _Waiting:
         self.clock = clock
         self._host = host
         self._arrived: deque[bytes] = deque()
+        self._limit_ns: int | None = None
+
+    def begin_case(self, limit_ms: int) -> None:
+        """See :class:`Link`."""
+        self._limit_ns = self.clock.now_ns() + limit_ms * NS_PER_MS if self.clock.real else None
+        self.clock.stall_ns = 0
 
     def _turn(self) -> bool:
         """Let an in-process testee work; whether it did anything."""
         return self._host is not None and self._host.turn(self.clock.now_ns(), 0)
 
     def _wait(self, timeout_ms: int, poll: Callable[[int], list[bytes]]) -> bytes | None:
+        if self._limit_ns is not None and self.clock.now_ns() > self._limit_ns:
+            raise TimedOut("the case did not come to an end")
         end_ns = self.clock.now_ns() + timeout_ms * NS_PER_MS
         tick_ms = _TICK_MS
         while not self._arrived:
+            # The time is read first: after a stall the harness looks once more before it says that nothing came.
+            left_ns = end_ns - self.clock.now_ns()
             busy = self._turn()
-            self._arrived.extend(poll(0 if self._host else _POLL_MS))
+            self._arrived.extend(poll(0 if self._host or left_ns <= 0 else min(_POLL_MS, left_ns // NS_PER_MS + 1)))
             if self._arrived:
                 break
-            if self.clock.now_ns() >= end_ns:
+            if left_ns <= 0:
                 return None
             if self._host is not None and not busy:
-                self.clock.pass_ms(min(tick_ms, max(1, (end_ns - self.clock.now_ns()) // NS_PER_MS)))
+                self.clock.pass_ms(min(tick_ms, max(1, left_ns // NS_PER_MS)))
                 tick_ms = min(2 * tick_ms, _TICK_MAX_MS)
         return self._arrived.popleft()
 

@@ -44,7 +44,7 @@ def as_html(report: Report) -> str:
 <h1>Wire conformance: {escape(report.testee)}</h1>
 <p>{len(cases)} cases, {len(report.results)} runs: {len(report.must_failed)} MUST failed,
 {len(report.should_failed)} SHOULD failed, {len(report.residue)} left residue, {_count(report, SKIPPED)} not supported
-by the testee, {_count(report, NOTED)} passed with a remark.</p>{unavailable}
+by the testee or skipped, {_count(report, NOTED)} passed with a remark.</p>{unavailable}
 <table><thead><tr><th>case</th><th>rule</th>{head}</tr></thead><tbody>
 {rows}
 </tbody></table></body></html>
@@ -55,7 +55,7 @@ def _standing(result: CaseResult) -> int:
     """Where a result stands: the lower, the earlier it is shown."""
     if not result.good:
         return BAD
-    if result.behaviour is Behaviour.UNSUPPORTED:
+    if result.left_out:
         return SKIPPED
     return GOOD if result.behaviour is Behaviour.PASS else NOTED
 
@@ -87,7 +87,8 @@ def _cell(result: CaseResult | None) -> str:
         return "<td></td>"
     kind = _KINDS[_standing(result)]
     text = (
-        f"{result.behaviour.value}<br><span class='small'>{result.closure.value}, residue {result.residue.value}</span>"
+        f"{result.behaviour.value}<br><span class='small'>{result.closure.value}, residue {result.residue.value}, "
+        f"{result.duration_ms} ms</span>"
     )
     if not result.note:
         return f'<td class="{kind}">{text}</td>'

@@ -1,19 +1,16 @@
 """What a testee is made of when it lives in this process: a sans-IO machine, and a host that puts it on a transport.
 
 A machine serves one connection. Hosts own a transport end, keep one machine per peer, and run in the caller's thread
-(`turn`) or in one of their own (`ThreadedHost`). The reference machines are in `reference_drafter` and
-`reference_verifier`; mutants wrap them.
+(`turn`). The reference machines are in `reference_drafter` and `reference_verifier`; mutants wrap them.
 """
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from ..buffers import Buffer
 from ..transports import ClientTransport, ServerTransport
-from .clock import Clock
 
 
 class PeerMachine(Protocol):
@@ -132,27 +129,3 @@ class VerifierHost:
     def close(self) -> None:
         """Leave the drafter."""
         self._client.close()
-
-
-class ThreadedHost:
-    """A host that turns in its own thread until it is closed."""
-
-    def __init__(self, make: Callable[[], Host], clock: Clock) -> None:
-        self._make = make
-        self._clock = clock
-        self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._run, daemon=True)
-        self._thread.start()
-
-    def _run(self) -> None:
-        host = self._make()
-        try:
-            while not self._stopped.is_set():
-                host.turn(self._clock.now_ns(), 5)
-        finally:
-            host.close()
-
-    def close(self) -> None:
-        """Stop the thread; the transport end is closed by it."""
-        self._stopped.set()
-        self._thread.join()

@@ -46,7 +46,7 @@ class KnownFailures:
 
     def outdated(self, results: Iterable[CaseResult]) -> list[str]:
         """Entries whose case was run and did not fail: they must be taken off the list."""
-        seen = list(results)
+        seen = [result for result in results if result.behaviour is not Behaviour.SKIPPED]
         old = []
         for case, transport in sorted(self.entries):
             matching = [r for r in seen if r.case.id == case and transport in ("*", r.transport)]
@@ -98,6 +98,9 @@ def as_object(report: Report) -> dict[str, Any]:
         "should_failed": len(report.should_failed),
         "residue": len(report.residue),
         "unsupported": sum(r.behaviour is Behaviour.UNSUPPORTED for r in report.results),
+        "skipped": sum(r.behaviour is Behaviour.SKIPPED for r in report.results),
+        "repeated": sum(r.attempts > 1 for r in report.results),
+        "duration_ms": sum(r.duration_ms for r in report.results),
         "transports": list(report.transports),
         "unavailable": dict(report.unavailable),
         "behaviour": dict(Counter(result.behaviour.value for result in report.results)),
@@ -121,6 +124,8 @@ def _result(result: CaseResult) -> dict[str, Any]:
         "behaviour": result.behaviour.value,
         "closure": result.closure.value,
         "residue": result.residue.value,
+        "duration_ms": result.duration_ms,
+        "attempts": result.attempts,
         "note": result.note,
         "expected": result.expected,
         "actual": result.actual,
@@ -138,8 +143,8 @@ def as_junit(report: Report) -> str:
     lines = ['<?xml version="1.0" encoding="UTF-8"?>', f"<testsuites name={quoteattr(report.testee)}>"]
     for name, results in suites.items():
         failures = sum(not result.good for result in results)
-        skipped = sum(result.behaviour is Behaviour.UNSUPPORTED for result in results)
-        head = f'tests="{len(results)}" failures="{failures}" skipped="{skipped}"'
+        skipped = sum(result.left_out for result in results)
+        head = f'tests="{len(results)}" failures="{failures}" skipped="{skipped}" time="{_seconds(results):.3f}"'
         lines.append(f"  <testsuite name={quoteattr(name)} {head}>")
         lines += [_junit_case(name, result) for result in results]
         lines.append("  </testsuite>")
@@ -148,13 +153,18 @@ def as_junit(report: Report) -> str:
 
 def _junit_case(suite: str, result: CaseResult) -> str:
     head = f"    <testcase classname={quoteattr(suite)} name={quoteattr(f'{result.case.id} {result.case.title}')}"
-    if result.behaviour is Behaviour.UNSUPPORTED:
+    head += f' time="{_seconds([result]):.3f}"'
+    if result.left_out:
         return f"{head}><skipped message={quoteattr(_printable(result.note))}/></testcase>"
     if result.good:
         return f"{head}/>"
     verdict = f"{result.behaviour.value}, {result.closure.value}, residue {result.residue.value}"
     text = f"{result.case.requirement}\n{result.note}"
     return f"{head}><failure message={quoteattr(verdict)}>{escape(_printable(text))}</failure></testcase>"
+
+
+def _seconds(results: Iterable[CaseResult]) -> float:
+    return sum(result.duration_ms for result in results) / 1000
 
 
 def _printable(text: str) -> str:
@@ -174,13 +184,20 @@ def summary(report: Report) -> str:
         f"{result.residue.value}: {result.case.title}\n    {result.case.anchor} ({result.case.level.value}): "
         f"{result.case.requirement}\n    {result.note}"
         for result in report.results
-        if not result.good
+        if not result.good and result.attempts
+    ]
+    unasked = Counter(result.note for result in report.results if not result.attempts)
+    lines += [f"TIMEOUT for {count} cases: {note}" for note, count in unasked.items()]
+    lines += [
+        f"{result.case.id} [{where(result)}] {result.behaviour.value}: {result.note}"
+        for result in report.results
+        if result.good and result.note and (result.attempts > 1 or result.behaviour is Behaviour.SKIPPED)
     ]
     skipped = sum(result.behaviour is Behaviour.UNSUPPORTED for result in report.results)
     lines += [f"transport {name} not available: {reason}" for name, reason in report.unavailable.items()]
     lines.append(
         f"{len(report.results)} runs on {', '.join(report.transports) or 'no transport'}: "
         f"{len(report.must_failed)} MUST failed, {len(report.should_failed)} SHOULD failed, "
-        f"{len(report.residue)} left residue, {skipped} not supported by the testee"
+        f"{len(report.residue)} left residue, {skipped} not supported by the testee; {_seconds(report.results):.0f} s"
     )
     return "\n".join(lines)

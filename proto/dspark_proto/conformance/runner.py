@@ -1,12 +1,14 @@
 """Runs cases against testees and collects the three verdicts of each.
 
-Nothing that a testee sends ends the run: an unforeseen exception of the harness is the verdict ERROR.
+Nothing that a testee sends ends the run: an unforeseen exception of the harness is the verdict ERROR. On the real
+clock a failure that a busy machine can cause counts only when it repeats (`run_case`).
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ..errors import RemoteProtocolError
 from ..frame import encode_frame
@@ -14,6 +16,7 @@ from ..negotiation import hello_message
 from .as_codec import Codec, CodecUnderTest
 from .as_drafter import VerifierUnderTest
 from .as_verifier import DrafterUnderTest
+from .clock import NS_PER_MS
 from .record import Case, Level, Role
 from .testees import Testee
 from .verdicts import (
@@ -22,6 +25,7 @@ from .verdicts import (
     Closure,
     Remarks,
     Residue,
+    Skipped,
     TimedOut,
     Unmet,
     Unreachable,
@@ -30,6 +34,12 @@ from .verdicts import (
 )
 
 FRAME_BYTES_SHOWN = 1024
+PACES = (1, 3, 9)
+"""By how much the short intervals of a case are stretched in each attempt."""
+STALL_MS = 250
+"""An attempt at pace 1 is in doubt when the harness itself did not run for so long."""
+CASE_DEADLINES = 24
+"""Beside its longest silence, an attempt may take as long as so many answers that come at their deadline."""
 
 
 @dataclass(frozen=True)
@@ -71,14 +81,18 @@ class _Findings:
     note: str = ""
     fault: Unmet | None = None
     code: Closure | None = None
+    real: bool = False
+    timed: bool = False
+    stall_ms: int = 0
 
     def result(self, case: Case, transport: str) -> CaseResult:
         fault = self.fault
         stood = self.closure in (Closure.CLEAN, Closure.NOT_JUDGED)
+        faulted = self.behaviour in (Behaviour.TIMEOUT, Behaviour.ERROR)
         return CaseResult(
             case,
             transport,
-            self.behaviour,
+            self.behaviour if stood or faulted else Behaviour.FAIL,
             self.code if stood and self.code else self.closure,
             self.residue,
             self.note,
@@ -90,19 +104,41 @@ class _Findings:
 
 
 def run(
-    testee: Testee, cases: Iterable[Case], on_result: Callable[[CaseResult], None] = lambda result: None
+    testee: Testee,
+    cases: Iterable[Case],
+    on_result: Callable[[CaseResult], None] = lambda result: None,
+    name: str = "",
 ) -> list[CaseResult]:
-    """Run the cases of the testee's role, one after the other. Raises `Unreachable` when nobody is there at all."""
+    """Run the cases of the testee's role, one after the other. Raises `Unreachable` when nobody is there at all.
+
+    Once the testee was absent twice in a row, the remaining cases fail without being waited for.
+    """
     results: list[CaseResult] = []
+    absences = 0
     for case in [case for case in cases if case.role is testee.role]:
         try:
-            results.append(run_case(testee, case))
+            if absences >= 2:
+                raise Unreachable("not run: the testee has stopped answering")
+            result = run_case(testee, case)
+            absences = absences + 1 if result.closure is Closure.HUNG and _is_gone(testee) else 0
         except Unreachable as reason:
             if not results:
                 raise
-            results.append(_Findings(Behaviour.TIMEOUT, note=str(reason)).result(case, testee.transport))
+            result = replace(_Findings(Behaviour.TIMEOUT, note=str(reason)).result(case, testee.transport), attempts=0)
+            absences += 1
+        results.append(replace(result, testee=name))
         on_result(results[-1])
     return results
+
+
+def _is_gone(testee: Testee) -> bool:
+    """Asks a drafter. A verifier's absence shows in the next case, which begins with its HELLO."""
+    try:
+        if testee.role is Role.DRAFTER:
+            reach(testee)
+    except Unreachable:
+        return True
+    return False
 
 
 def reach(testee: Testee) -> None:
@@ -128,13 +164,51 @@ def run_codec(codec: Codec, cases: Iterable[Case], transport: str = "none") -> l
 
 
 def run_case(testee: Testee, case: Case) -> CaseResult:
-    """One case on a fresh connection."""
+    """One case on a fresh connection; again, with longer intervals, while its verdict is in doubt."""
     if case.needs_secret and not testee.facts.secret:
         nothing = _Findings(Behaviour.UNSUPPORTED, note="the testee does not offer a secret")
         return nothing.result(case, testee.transport)
-    if testee.role is Role.DRAFTER:
-        return _run_drafter_case(testee, case)
-    return _run_verifier_case(testee, case)
+    began_ns = time.monotonic_ns()
+    attempts: list[CaseResult] = []
+    for pace in PACES:
+        try:
+            findings = _attempt(testee, case, pace)
+        except Unreachable:
+            if attempts:
+                break
+            raise
+        if attempts and findings.behaviour is Behaviour.SKIPPED:
+            break
+        attempts.append(findings.result(case, testee.transport))
+        if not _in_doubt(attempts[-1], findings, pace):
+            break
+    first, last = attempts[0], attempts[-1]
+    note = last.note or ("" if first.good else f"at the first attempt: {first.note}")
+    return replace(last, note=note, attempts=len(attempts), duration_ms=(time.monotonic_ns() - began_ns) // NS_PER_MS)
+
+
+def _in_doubt(result: CaseResult, findings: _Findings, pace: int) -> bool:
+    """Whether the machine's load may have decided. A harness that oversleeps can also let a late timer pass."""
+    if not findings.real:
+        return False
+    if findings.timed:
+        return findings.stall_ms > STALL_MS * pace or not result.good
+    return pace == PACES[0] and (result.behaviour is Behaviour.TIMEOUT or result.closure is Closure.HUNG)
+
+
+def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
+    link, facts = testee.connect(), testee.facts
+    link.begin_case(facts.max_wait_ms + CASE_DEADLINES * facts.deadline_ms)
+    findings = _Findings(real=link.clock.real)
+    is_drafter = testee.role is Role.DRAFTER
+    handle = DrafterUnderTest(link, facts, testee.another) if is_drafter else VerifierUnderTest(link, facts)
+    handle.pace = pace
+    if isinstance(handle, DrafterUnderTest):
+        _run_drafter_case(handle, case, findings)
+    else:
+        _run_verifier_case(handle, case, findings)
+    findings.timed, findings.stall_ms = handle.timed, link.clock.stall_ns // NS_PER_MS
+    return findings
 
 
 def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
@@ -142,12 +216,13 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
         case.script(handle)
         findings.behaviour, findings.note = handle.behaviour, handle.note
         findings.code = Closure.RIGHT_CODE if handle.refused else None
-    except WrongCode as fault:
-        findings.code, findings.fault, findings.note = Closure.WRONG_CODE, fault, str(fault)
     except Unmet as fault:
+        findings.code = Closure.WRONG_CODE if isinstance(fault, WrongCode) else None
         findings.behaviour, findings.fault, findings.note = Behaviour.FAIL, fault, str(fault)
     except TimedOut as fault:
         findings.behaviour, findings.note = Behaviour.TIMEOUT, str(fault)
+    except Skipped as reason:
+        findings.behaviour, findings.note = Behaviour.SKIPPED, str(reason)
     except Unsupported as reason:
         findings.behaviour, findings.note = Behaviour.UNSUPPORTED, f"the testee does not offer {reason}"
     except Unreachable as reason:
@@ -158,16 +233,13 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
         findings.behaviour, findings.note = Behaviour.ERROR, f"harness: {type(fault).__name__}: {fault}"
 
 
-def _run_drafter_case(testee: Testee, case: Case) -> CaseResult:
-    handle = DrafterUnderTest(testee.connect(), testee.facts, testee.another)
-    findings = _Findings()
+def _run_drafter_case(handle: DrafterUnderTest, case: Case, findings: _Findings) -> None:
     try:
         _script(case, handle, findings)
         _close_drafter(handle, findings)
     finally:
         for link in (handle.link, *handle.opened):
             link.close()
-    return findings.result(case, testee.transport)
 
 
 def _close_drafter(handle: DrafterUnderTest, findings: _Findings) -> None:
@@ -192,9 +264,7 @@ def _close_drafter(handle: DrafterUnderTest, findings: _Findings) -> None:
         findings.note = findings.note or str(fault)
 
 
-def _run_verifier_case(testee: Testee, case: Case) -> CaseResult:
-    handle = VerifierUnderTest(testee.connect(), testee.facts)
-    findings = _Findings()
+def _run_verifier_case(handle: VerifierUnderTest, case: Case, findings: _Findings) -> None:
     try:
         _begin(handle)
         _script(case, handle, findings)
@@ -203,7 +273,6 @@ def _run_verifier_case(testee: Testee, case: Case) -> CaseResult:
         raise Unreachable(f"no HELLO from the verifier: {fault}") from None
     finally:
         handle.link.close()
-    return findings.result(case, testee.transport)
 
 
 def _begin(handle: VerifierUnderTest) -> None:

@@ -1,6 +1,6 @@
 """Testees: how the harness gets a fresh connection to one, for each case.
 
-`InProcess` pumps a machine on virtual time, `Served` runs one in a thread behind a real transport, `RemoteDrafter` and
+`InProcess` pumps a machine on virtual time, in memory or behind a real transport; `RemoteDrafter` and
 `RemoteVerifier` are somebody else's processes.
 """
 
@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from ..transports import ClientTransport
 from ..transports.inproc import InprocServer
 from .clock import RealClock, VirtualClock
-from .doors import LOOPBACK, STREAMS, open_client, open_server, transport_of
+from .doors import STREAMS, open_client, open_server, transport_of
 from .facts import Facts
 from .links import ClientLink, Link, ServerLink
-from .peers import DrafterHost, Host, PeerMachine, ThreadedHost, VerifierHost
+from .lockstep import LockstepServer
+from .peers import DrafterHost, Host, PeerMachine, VerifierHost
 from .record import Role
 
 MachineFactory = Callable[[], PeerMachine]
@@ -49,33 +49,41 @@ class Testee(Protocol):
 class InProcess:
     """A machine in this process, on virtual time; each case gets a new one."""
 
-    transport = "inproc"
-
-    def __init__(self, role: Role, facts: Facts, make: MachineFactory) -> None:
+    def __init__(self, role: Role, facts: Facts, make: MachineFactory, transport: str = "inproc") -> None:
         self.role = role
         self.facts = facts
+        self.transport = transport
         self._make = make
-        self._server = InprocServer()
+        self._server: InprocServer | LockstepServer = InprocServer()
         self._clock = VirtualClock()
         self._host: Host | None = None
 
     def connect(self) -> Link:
         """See :class:`Testee`."""
-        self._server, self._clock = InprocServer(), VirtualClock()
+        self.close()
+        self._server = InprocServer() if self.transport == "inproc" else LockstepServer(self.transport)
+        self._clock = VirtualClock()
         if self.role is Role.DRAFTER:
             self._host = DrafterHost(self._server, self._make)
-            return ClientLink(self._server.connect(), self._clock, self._host)
+            return self._client_link()
         host = VerifierHost(self._server.connect(), self._make())
-        return ServerLink(self._server, self._clock, host, host.held)
+        link = ServerLink(self._server, self._clock, host, host.held)
+        link.stream = self.transport in STREAMS
+        return link
 
     def another(self) -> Link | None:
         """See :class:`Testee`."""
-        if self.role is Role.VERIFIER:
-            return None
-        return ClientLink(self._server.connect(), self._clock, self._host)
+        return None if self.role is Role.VERIFIER else self._client_link()
+
+    def _client_link(self) -> Link:
+        link = ClientLink(self._server.connect(), self._clock, self._host)
+        link.stream = self.transport in STREAMS
+        return link
 
     def close(self) -> None:
-        """Nothing outlives a case."""
+        """Close the sockets of the last case."""
+        self._server.close()
+        self._server = InprocServer()
 
 
 class RemoteDrafter:
@@ -86,11 +94,11 @@ class RemoteDrafter:
     def __init__(self, address: str, facts: Facts) -> None:
         self.transport = transport_of(address)
         self.facts = facts
-        self._address = address
+        self.address = address
 
     def connect(self) -> Link:
         """See :class:`Testee`."""
-        link = ClientLink(open_client(self._address), RealClock())
+        link = ClientLink(open_client(self.address), RealClock())
         link.stream = self.transport in STREAMS
         return link
 
@@ -132,44 +140,3 @@ class RemoteVerifier:
     def close(self) -> None:
         """Stop listening."""
         self._server.close()
-
-
-class ServedDrafter(RemoteDrafter):
-    """Drafter machines of this process in a thread of their own, behind a real transport on loopback."""
-
-    def __init__(self, transport: str, facts: Facts, make: MachineFactory) -> None:
-        server = open_server(LOOPBACK[transport])
-        super().__init__(server.endpoint, facts)
-        self._host = ThreadedHost(lambda: DrafterHost(server, make), RealClock())
-
-    def close(self) -> None:
-        """End the thread."""
-        self._host.close()
-
-
-class ServedVerifier(RemoteVerifier):
-    """A verifier of this process in a thread of its own, behind a real transport on loopback; each case gets a new one.
-
-    ``put`` puts it on its end of the transport.
-    """
-
-    def __init__(self, transport: str, facts: Facts, put: Callable[[ClientTransport], Host]) -> None:
-        super().__init__(LOOPBACK[transport], facts)
-        self._put = put
-        self._host: ThreadedHost | None = None
-
-    def connect(self) -> Link:
-        """See :class:`Testee`."""
-        self._end()
-        self._link.peer = None
-        self._host = ThreadedHost(lambda: self._put(open_client(self.endpoint)), RealClock())
-        return super().connect()
-
-    def _end(self) -> None:
-        if self._host is not None:
-            self._host.close()
-
-    def close(self) -> None:
-        """End the thread, then the harness's end."""
-        self._end()
-        super().close()

@@ -16,13 +16,14 @@ class Behaviour(StrEnum):
     """What the testee did.
 
     PASS_NONSTRICT: the requirement holds, a SHOULD beside it does not. INFO: the requirement holds, and the note says
-    in which of the ways that the standard leaves open.
+    in which of the ways that the standard leaves open. SKIPPED: the case needs a longer wait than the run allows.
     """
 
     PASS = "PASS"
     PASS_NONSTRICT = "PASS_NONSTRICT"
     INFO = "INFO"
     UNSUPPORTED = "UNSUPPORTED"
+    SKIPPED = "SKIPPED"
     FAIL = "FAIL"
     ERROR = "ERROR"
     TIMEOUT = "TIMEOUT"
@@ -72,6 +73,10 @@ class Unsupported(Exception):
     """The testee does not offer what the case needs; no fault."""
 
 
+class Skipped(Exception):
+    """The case needs a longer wait than the run allows."""
+
+
 class Unreachable(Exception):
     """No connection to the testee."""
 
@@ -82,6 +87,13 @@ class Remarks:
     behaviour = Behaviour.PASS
     note = ""
     refused = False
+    pace = 1
+    timed = False
+
+    def paced(self, ms: int) -> int:
+        """An interval that a busy machine may miss. The runner repeats the case with longer ones before it fails."""
+        self.timed = True
+        return ms * self.pace
 
     def tolerate(self, note: str) -> None:
         """A SHOULD does not hold."""
@@ -108,6 +120,13 @@ class CaseResult:
     expected_frame: bytes = b""
     actual_frame: bytes = b""
     testee: str = ""
+    duration_ms: int = 0
+    attempts: int = 1
+
+    @property
+    def left_out(self) -> bool:
+        """The case says nothing about the testee."""
+        return self.behaviour in (Behaviour.UNSUPPORTED, Behaviour.SKIPPED)
 
     @property
     def good(self) -> bool:

@@ -75,7 +75,7 @@ for _number, _capacity in enumerate(CAPACITIES, 3):
 )
 def tap_bytes(t: DrafterUnderTest) -> None:
     wanted = t.facts.compatibility.tap_row_bytes
-    for offer in ({}, {"checksums": 0b01}, {"heartbeat_ms": 1}):
+    for offer in ({"heartbeat_ms": 1}, {"checksums": 0b01}, {}):  # the first connection expires after 60 ms
         accept = t.hello(**offer)
         if accept.tap_row_bytes != wanted:
             raise Unmet(f"{wanted} tap row bytes", str(accept.tap_row_bytes))
@@ -242,12 +242,7 @@ def after_reject(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     t.rejected(t.handshake.offer(auth=b"x"), E.AUTH_UNSUPPORTED)
-    t.wire.send(encode_frame(Ping(t.wire.epoch, 5)))
-    answer = t.link.receive(t.facts.quiet_ms or 50)
-    if answer is not None and answer[6] != MessageType.ERROR:
-        raise Unmet("no PONG", f"a frame of type {answer[6]}", actual_frame=answer)
-    t.hello()
-    t.probe.holds_nothing()
+    t.probe.is_disconnected()
 
 
 @HEL.case(63, "frames before HELLO are dropped", "REQ-LIF-3", "a slot without negotiated limits")

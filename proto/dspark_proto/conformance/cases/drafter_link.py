@@ -137,10 +137,10 @@ def bad_error(t: DrafterUnderTest) -> None:
 
 @TMO.case(1, "a verifier that is silent for 60 heartbeats loses its slots", "REQ-PNG-2", "leases of the dead")
 def silent(t: DrafterUnderTest) -> None:
-    t.hello(heartbeat_ms=FAST_MS)
+    t.hello(heartbeat_ms=t.paced(FAST_MS))
     t.open()
     t.round()
-    t.wire.wait(FAST_MS * 90)
+    t.probe.stay_silent(90)
     t.wire.send(encode_frame(Ping(t.wire.epoch, 1)))
     answer = t.wire.next()[0].message
     if not isinstance(answer, ErrorMessage) or answer.code is not E.HELLO_REQUIRED:
@@ -153,19 +153,19 @@ def silent(t: DrafterUnderTest) -> None:
     2, "a verifier that is silent for 20 heartbeats keeps them", "REQ-PNG-2", "a verifier that is busy and punished"
 )
 def busy(t: DrafterUnderTest) -> None:
-    t.hello(heartbeat_ms=FAST_MS * 10)
+    t.hello(heartbeat_ms=t.paced(FAST_MS) * 10)
     t.open()
     t.round()
-    t.wire.wait(FAST_MS * 200)
+    t.probe.stay_silent(20)
     t.round()
 
 
 @TMO.case(3, "any frame counts as life", "REQ-PNG-2", "life that is inferred from PING only", level=Level.SHOULD)
 def any_frame(t: DrafterUnderTest) -> None:
-    t.hello(heartbeat_ms=FAST_MS)
+    t.hello(heartbeat_ms=t.paced(FAST_MS))
     t.open()
     for _ in range(4):
-        t.wire.wait(FAST_MS * 30)
+        t.probe.stay_silent(30)
         t.probe.stats()
     t.round()
 

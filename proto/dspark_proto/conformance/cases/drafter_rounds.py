@@ -196,14 +196,10 @@ def two_rounds(t: DrafterUnderTest) -> None:
     t.wire.send(t.make.step_frame(first), t.make.step_frame(second))
     t.slots[0].end, t.slots[0].round = second.anchor_position, second.round
     answer, raw = t.wire.next("replies, or ERROR ROUND_UNRESOLVED")
-    if isinstance(answer.message, ErrorMessage):
-        if answer.message.code is not E.ROUND_UNRESOLVED:
-            raise Unmet("ROUND_UNRESOLVED", answer.message.code.name, actual_frame=raw)
-        t.reset()
-        t.probe.barrier()
-    else:
-        t.probe.barrier()
+    if isinstance(answer.message, ErrorMessage) and answer.message.code is not E.ROUND_UNRESOLVED:
+        raise Unmet("ROUND_UNRESOLVED", answer.message.code.name, actual_frame=raw)
     t.reset()
+    t.probe.barrier()  # replies may come until the drafter has seen the RESET
     t.alive()
 
 

@@ -1,7 +1,6 @@
 """TMO for drafters: which frames of a verifier are life, from when silence counts, and whose slots it ends.
 
-Over a real transport the intervals are short; cases that need exact times run in process alone (tag `slow`). Spec:
-SPEC.md 3.3, 8.
+The intervals are short, and stretched when a case is repeated on the real clock. Spec: SPEC.md 3.3, 8.
 """
 
 from __future__ import annotations
@@ -41,34 +40,34 @@ def _gone(t: DrafterUnderTest) -> None:
 @TMO.case(4, "50 heartbeats of silence are too few", "REQ-PNG-2", "a verifier that is busy and punished",
           tags=("slow",))
 def too_few(t: DrafterUnderTest) -> None:
-    _greet(t, LONG_MS)
-    t.wire.wait(LONG_MS * 50)
+    _greet(t, t.paced(LONG_MS))
+    t.probe.stay_silent(50)
     t.round()
 
 
 @TMO.case(5, "66 heartbeats of silence are enough", "REQ-PNG-2", "leases of the dead", tags=("slow",))
 def enough(t: DrafterUnderTest) -> None:
-    _greet(t, LONG_MS)
-    t.wire.wait(LONG_MS * 66)
+    _greet(t, t.paced(LONG_MS))
+    t.probe.stay_silent(66)
     _gone(t)
 
 
 @TMO.case(6, "junk is no life", "REQ-PNG-2", "a connection that noise keeps alive")
 def junk(t: DrafterUnderTest) -> None:
     """Frames with a wrong prefix are not usable."""
-    _greet(t, SHORT_MS)
+    _greet(t, t.paced(SHORT_MS))
     ping = bytes(encode_frame(Ping(t.wire.epoch, 1)))
     for frame in (b"junk", patched(ping, "magic", b"HTTP"), flipped(ping, 30), patched(ping, "flags", 1)):
-        t.wire.wait(SHORT_MS * 25)
+        t.probe.stay_silent(25)
         t.wire.send(frame)
     _gone(t)
 
 
 def _lives_by(make: Callable[[DrafterUnderTest], bytes], t: DrafterUnderTest) -> None:
     """Nothing but one sort of frame, for 120 heartbeats."""
-    _greet(t, SHORT_MS)
+    _greet(t, t.paced(SHORT_MS))
     for _ in range(4):
-        t.wire.wait(SHORT_MS * 30)
+        t.probe.stay_silent(30)
         t.wire.send(make(t))
     t.probe.silence()
     t.round()
@@ -96,23 +95,23 @@ for _number, _title, _bug, _make in (
 
 @TMO.case(10, "another verifier's frames are no life", "REQ-ROL-1", "one clock for all connections")
 def others_life(t: DrafterUnderTest) -> None:
-    _greet(t, SHORT_MS)
+    _greet(t, t.paced(SHORT_MS))
     other = t.second()
     other.wire.epoch ^= 0xFF
     other.hello()
     for _ in range(4):
-        t.wire.wait(SHORT_MS * 25)
+        t.probe.stay_silent(25)
         other.probe.barrier()
     _gone(t)
 
 
 @TMO.case(11, "a silent verifier ends its own slots only", "REQ-ROL-1", "a clean-up that takes others along")
 def others_end(t: DrafterUnderTest) -> None:
-    _greet(t, SHORT_MS)
+    _greet(t, t.paced(SHORT_MS))
     other = t.second()
     other.wire.epoch ^= 0xFF
-    _greet(other, SHORT_MS * 100)
-    t.wire.wait(SHORT_MS * 100)
+    _greet(other, t.paced(SHORT_MS) * 100)
+    t.probe.stay_silent(100)
     _gone(t)
     other.round(accept=2)
     if other.probe.stats().slots_open != 1:
@@ -124,8 +123,8 @@ def others_end(t: DrafterUnderTest) -> None:
 @TMO.case(12, "after silence HELLO_REQUIRED is told once", "REQ-LIF-3", "an ERROR for each frame of a lost connection",
           level=Level.SHOULD)
 def told_once(t: DrafterUnderTest) -> None:
-    _greet(t, SHORT_MS)
-    t.wire.wait(SHORT_MS * 90)
+    _greet(t, t.paced(SHORT_MS))
+    t.probe.stay_silent(90)
     t.wire.send(*[encode_frame(Ping(t.wire.epoch, nonce)) for nonce in (1, 2, 3)])
     t.told(E.HELLO_REQUIRED, NO_KEY, Scope.CONNECTION)
     t.hello()
@@ -137,22 +136,22 @@ def told_once(t: DrafterUnderTest) -> None:
 def agreed_interval(t: DrafterUnderTest) -> None:
     _greet(t, 600_000)
     t.require(t.terms.heartbeat_ms <= 10_000, "a heartbeat interval of its own")
-    t.wire.wait(t.terms.heartbeat_ms * 66)
+    t.wire.wait(t.terms.heartbeat_ms * 60 + max(t.terms.heartbeat_ms * 6, t.facts.deadline_ms))
     _gone(t)
 
 
 @TMO.case(14, "silence counts from ACCEPT on", "REQ-PNG-2", "a connection that never began and never ends")
 def from_accept(t: DrafterUnderTest) -> None:
-    t.hello(heartbeat_ms=SHORT_MS)
-    t.wire.wait(SHORT_MS * 90)
+    t.hello(heartbeat_ms=t.paced(SHORT_MS))
+    t.probe.stay_silent(90)
     _gone(t)
 
 
 @TMO.case(15, "HELLO starts the clock again", "REQ-PNG-2", "a new connection with an old one's clock", tags=("slow",))
 def from_hello(t: DrafterUnderTest) -> None:
-    _greet(t, LONG_MS)
-    t.wire.wait(LONG_MS * 40)
-    t.hello(heartbeat_ms=LONG_MS)
-    t.wire.wait(LONG_MS * 40)
+    _greet(t, t.paced(LONG_MS))
+    t.probe.stay_silent(40)
+    t.hello(heartbeat_ms=t.paced(LONG_MS))
+    t.probe.stay_silent(40)
     t.open()
     t.round()

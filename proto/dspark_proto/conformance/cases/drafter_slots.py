@@ -171,6 +171,10 @@ def granted(t: DrafterUnderTest) -> None:
     t.open(prompt=0)
     sent = 0
     for _ in range(8):
+        for _ in range(50):  # a drafter may take rows in after it has answered the PING behind them
+            if t.wire.credit_limit <= sent:
+                t.wire.wait(t.facts.deadline_ms // 50)
+                t.probe.barrier()
         rows = min(4, t.wire.credit_limit - sent)
         if rows <= 0:
             raise Unmet("credit for more rows once the first were used", f"a limit of {t.wire.credit_limit} rows")

@@ -69,7 +69,7 @@ def older_rows(t: VerifierUnderTest) -> None:
 @CTX.case(107, "an answer to PING raises credit too", "REQ-CTX-7", "credit that only a PONG of nonce 0 may grant")
 def credit_in_answer(t: VerifierUnderTest) -> None:
     t.peer.grants_credit = False
-    t.peer.connect(context_credit_rows=2, heartbeat_ms=50)
+    t.peer.connect(context_credit_rows=2, heartbeat_ms=t.paced(50))
     for _ in t.wire.until(None, "a STEP"):
         t.credit.take_in()
         t.peer.book.frames_to_send()

@@ -336,7 +336,7 @@ def bumped(t: VerifierUnderTest) -> None:
 @TMO.case(104, "a drafter that answers nothing, not even PING", "REQ-PNG-2", "believing in a peer that was stopped",
           tags=("slow",))
 def stopped(t: VerifierUnderTest) -> None:
-    t.peer.connect(heartbeat_ms=50)
+    t.peer.connect(heartbeat_ms=t.paced(50))
     t.serves()
     t.peer.await_hello()
     t.peer.connect()
@@ -345,11 +345,11 @@ def stopped(t: VerifierUnderTest) -> None:
 
 @TMO.case(105, "PING each heartbeat", "REQ-PNG-2", "silence that is taken for life", level=Level.SHOULD)
 def heartbeat(t: VerifierUnderTest) -> None:
-    t.peer.connect(heartbeat_ms=50)
+    t.peer.connect(heartbeat_ms=t.paced(50))
     t.await_step()
     pings = 0
     for _ in range(200):
-        if isinstance(t.peer.pump(1000, "a PING").message, Ping):
+        if isinstance(t.peer.pump(t.paced(1000), "a PING").message, Ping):
             pings += 1
         if pings == 3:
             return

@@ -115,11 +115,11 @@ def replayed(t: VerifierUnderTest) -> None:
 def no_pongs(t: VerifierUnderTest) -> None:
     """Every usable frame is a sign of life."""
     t.peer.answers_pings = False
-    t.peer.connect(heartbeat_ms=50)
+    t.peer.connect(heartbeat_ms=t.paced(50))
     serial = None if t.peer.hello is None else t.peer.hello.serial
     pings = 0
     for _ in t.wire.until(None, "PINGs of 6 heartbeats"):
-        t.peer.watch(25)
+        t.peer.watch(t.paced(25))
         t.accepts(lambda reply: reply.frames)
         pings = sum(isinstance(frame.message, Ping) for frame in t.peer.log)
         if pings >= 6:
@@ -133,13 +133,14 @@ def no_pongs(t: VerifierUnderTest) -> None:
           tags=("slow",))
 def late_pong(t: VerifierUnderTest) -> None:
     """No round is answered meanwhile: the PONG is the first frame since the PING."""
-    accept = t.peer.connect(heartbeat_ms=250, step_deadline_ms=1000)
+    step_ms = min(t.paced(1000), (t.peer.hello or t.peer.await_hello()).step_deadline_ms)
+    accept = t.peer.connect(heartbeat_ms=max(1, step_ms // 4), step_deadline_ms=step_ms)
     item = t.await_step()
     t.peer.answers_pings = False
     for _ in t.wire.until(None, "a PING"):
         if isinstance(t.peer.pump(what="a PING").message, Ping):
             break
-    t.peer.watch(550)
+    t.peer.watch(accept.heartbeat_ms * 22 // 10)
     t.peer.answers_pings = True
     if t.peer.left or t.peer.hello is None or t.peer.hello.serial != accept.serial:
         raise Unmet(

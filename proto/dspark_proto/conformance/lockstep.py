@@ -1,0 +1,96 @@
+"""Both ends of a real transport in one thread, for testees on the virtual clock.
+
+`send` returns when the frames have come out of the other socket. Nothing is under way while virtual time passes, so a
+case takes the same course on a busy machine as on an idle one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from ..buffers import Buffer
+from ..placement import Place
+from ..transports import PeerFrame
+from .doors import LOOPBACK, open_client, open_server
+from .verdicts import Unreachable
+
+_POLL_MS: Final = 2
+_POLLS: Final = 30_000
+"""A transport has lost a frame after so many. Counted, not timed: a process that does not run uses none up."""
+
+
+class LockstepServer:
+    """A `ServerTransport` on loopback that makes its own clients."""
+
+    def __init__(self, transport: str) -> None:
+        self.real = open_server(LOOPBACK[transport])
+        self.endpoint = self.real.endpoint
+        self.arrived: list[PeerFrame] = []
+        self.clients: list[LockstepClient] = []
+
+    def connect(self) -> LockstepClient:
+        """A new connection."""
+        self.clients.append(LockstepClient(self))
+        return self.clients[-1]
+
+    def send(self, peer: bytes, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
+        """See `ServerTransport`."""
+        client = next((client for client in self.clients if client.peer == peer), None)
+        if client is None or not self.real.send(peer, frames):
+            return False
+        wanted = len(client.arrived) + len(frames)
+        client.turn_until(lambda: len(client.arrived) >= wanted, client_ms=_POLL_MS)
+        return True
+
+    def poll(self, timeout_ms: int) -> list[PeerFrame]:
+        """Never waits: what was sent has arrived."""
+        arrived, self.arrived = self.arrived, []
+        return arrived
+
+    def close(self) -> None:
+        """Close every end."""
+        for client in list(self.clients):
+            client.close()
+        self.real.close()
+
+
+class LockstepClient:
+    """A `ClientTransport`; ``peer`` is its name at the server, known from its first frame on."""
+
+    place: Place | None = None
+
+    def __init__(self, server: LockstepServer) -> None:
+        self._server = server
+        self._real = open_client(server.endpoint)
+        self.peer: bytes | None = None
+        self.arrived: list[memoryview] = []
+
+    def send(self, frames: Sequence[Buffer], timeout_ms: int = 0) -> bool:
+        """See `ClientTransport`."""
+        wanted = len(self._server.arrived) + len(frames)
+        self.turn_until(lambda: self._real.send(frames, _POLL_MS))
+        self.turn_until(lambda: len(self._server.arrived) >= wanted, server_ms=_POLL_MS)
+        return True
+
+    def turn_until(self, done: Callable[[], bool], server_ms: int = 0, client_ms: int = 0) -> None:
+        """Poll both ends, because a transport connects and flushes only then. Raises :class:`Unreachable`."""
+        for _ in range(_POLLS):
+            if done():
+                return
+            for one in self._server.real.poll(server_ms):
+                self.peer = one.peer
+                self._server.arrived.append(PeerFrame(one.peer, memoryview(bytes(one.frame))))
+            self.arrived += [memoryview(bytes(frame)) for frame in self._real.poll(client_ms)]
+        raise Unreachable("the transport did not deliver a frame")
+
+    def poll(self, timeout_ms: int) -> list[memoryview]:
+        """Never waits: what was sent has arrived."""
+        arrived, self.arrived = self.arrived, []
+        return arrived
+
+    def close(self) -> None:
+        """Drop the connection."""
+        if self in self._server.clients:
+            self._server.clients.remove(self)
+            self._real.close()
