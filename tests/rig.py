@@ -203,8 +203,9 @@ class Rig:
         values: dict[str, object] = {"temperature": 0.0, "max_tokens": 24, "ignore_eos": True, **params}
         reader = Reader()
         lane = lane or ("ratio" if values["temperature"] else "auto")
+        own = {key: values.pop(key) for key in ("choice", "priority", "cache_salt") if key in values}
         request = GenerateRequest(
-            name or f"r{self.count}", tuple(prompt), SamplingParams(**values), speculate, lane  # type: ignore[arg-type]
+            name or f"r{self.count}", tuple(prompt), SamplingParams(**values), speculate, lane, **own
         )
         self.engine.submit(request, reader.deltas.append)
         return reader

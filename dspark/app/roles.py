@@ -65,8 +65,9 @@ def prepare_machine(
     max_context: int,
     quantization: str = "none",
 ) -> Machine:
-    """`prepare` for commands that offer only some of a machine's options."""
-    return prepare(Machine(target, device, dtype, threads, slots, max_context, quantization))
+    """`prepare` for commands that offer only some of a machine's options. They time repeated prompts: no cache."""
+    machine = Machine(target, device, dtype, threads, slots, max_context, quantization, enable_prefix_caching=False)
+    return prepare(machine)
 
 
 def prepare(machine: Machine) -> Machine:

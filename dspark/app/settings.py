@@ -26,7 +26,9 @@ class Machine:
     """
 
     TITLE: ClassVar[str] = "Model and machine"
-    TARGET_ONLY: ClassVar[tuple[str, ...]] = ("quantization", "kv_cache_dtype")
+    TARGET_ONLY: ClassVar[tuple[str, ...]] = (
+        "quantization", "kv_cache_dtype", "enable_prefix_caching", "kv_cache_tokens",
+    )
 
     target: options.Target = "embedded"
     device: options.Device = "cpu"
@@ -43,6 +45,13 @@ class Machine:
             help="Verifier and worker compare every byte of their weights, not only sizes and ends; give it to both.",
         ),
     ] = False
+    enable_prefix_caching: Annotated[
+        bool, Option(help="Start a prompt from the longest prefix that an earlier request has computed.")
+    ] = True
+    kv_cache_tokens: Annotated[
+        int | None,
+        Option(min=1, help="Most tokens that all slots hold together; beyond it requests wait or are preempted."),
+    ] = None
 
 
 class LogLevel(StrEnum):

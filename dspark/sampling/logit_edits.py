@@ -21,12 +21,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask
-from dspark.sampling.grammar import Grammar
+from dspark.sampling.grammar import Grammar, GrammarError
 
 
 class PolicyError(ValueError):
@@ -157,6 +158,23 @@ class EditState:
             (*self.recent, token)[-plan.reach :] if plan.reach else (),
             None if self.grammar is None else self.grammar.after(token),
         )
+
+    def forced(self, most: int) -> list[int]:
+        """The next tokens, as long as the grammar allows only one and nothing bans it; none behind an end."""
+        tokens: list[int] = []
+        state, forbidden = self, self.plan.forbidden
+        with suppress(GrammarError):  # it comes again when that row is edited
+            while len(tokens) < most and state.grammar is not None:
+                allowed = state.grammar.allowed()
+                token = int(allowed.argmax())
+                banned = token in state._banned() or (forbidden is not None and forbidden[token])
+                if banned or np.count_nonzero(allowed) != 1:
+                    break
+                tokens.append(token)
+                if token in self.plan.edits.ending_ids:
+                    break
+                state = state.after(token)
+        return tokens
 
     def edit(self, logits: Float32s) -> Float32s:
         """The row float32[V] after all edits; the argument itself, not a copy, where none of them applies.

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
+from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from dspark.models import step_library
+from dspark.models.serving import load_drafter, load_for_serving
+from dspark.models.source import open_target
+from dspark.models.stored_drafter import StoredDrafter
 from dspark_spark.drafting.link import handshake
 from tests.conftest import TinyPair
 from tests.rig import Parts, Rig, build_rig, load_parts
@@ -12,6 +19,21 @@ from tests.rig import Parts, Rig, build_rig, load_parts
 @pytest.fixture(scope="module")
 def parts(tiny_pair: TinyPair) -> Parts:
     return load_parts(tiny_pair.target, tiny_pair.drafter)
+
+
+@pytest.fixture(scope="session")
+def packed(tmp_path_factory: pytest.TempPathFactory) -> Parts:
+    """A pair that runs in the compiled pass."""
+    if step_library.library() is None:
+        pytest.skip("needs the compiled pass")
+    root = tmp_path_factory.mktemp("packed")
+    target = write_target(root / "target", scale=0.04, head_dim=32)
+    drafter = write_drafter(root / "drafter", target)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(step_library, "threads", lambda: 1)
+        model, _ = load_for_serving(open_target(str(target)), device="cpu", dtype="packed")
+        network = load_drafter(StoredDrafter(drafter), open_target(str(target)), device="cpu", dtype="packed")
+    return replace(load_parts(target, drafter), model=model, network=network)
 
 
 @pytest.fixture

@@ -80,11 +80,11 @@ class Server:
 
 
 class DsparkServer(Server):
-    """`dspark serve` with its defaults, but for the room and for `arguments`, which come last and win."""
+    """`dspark serve` with its defaults, but for the room, no prefix cache, and `arguments`, which come last and win."""
 
     def __init__(self, name: str, target: str, speculative: str, room: Room, arguments: Sequence[str] = ()) -> None:
         command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--target", target]
-        command += ["--speculative-config", speculative]
+        command += ["--speculative-config", speculative, "--no-enable-prefix-caching"]
         command += ["--slots", str(room.slots), "--max-context", str(room.context), *arguments]
         super().__init__(name, Child(name, command, "ready: ", Path(os.devnull)))
 

@@ -13,8 +13,10 @@ from collections.abc import Sequence as Tokens
 from dspark.models.segments import Logits
 from dspark.sampling.block_verification import verify_block
 from dspark.sampling.dyadic import Int64s
+from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates
-from dspark.sampling.processors import LogitsError, greedy_token, target_row
+from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token, target_row
+from dspark.sampling.tickets import one_hot_tickets
 from dspark.sampling.verify import sample_target_only, verify_greedy, verify_match, verify_ratio
 from dspark.speculative import RejectionMethod
 from dspark_proto import Lane
@@ -23,26 +25,45 @@ from dspark_spark.engine.sequence import Sequence
 
 
 class TargetRows:
-    """The target's rows behind the committed tokens and 0, 1 .. drafts. logits: [depth + 1, vocab]."""
+    """The target's rows behind the committed tokens and 0, 1 .. drafts. logits: [depth + 1, vocab].
+
+    dead_end: the first row behind a draft in which the request's edits allow nothing. That must not fail the request
+    yet: the draft may be rejected, or may end the text. Any fixed row can stand in, as long as no token comes from it.
+    """
 
     def __init__(self, sequence: Sequence, logits: Logits, drafts: Tokens[int]) -> None:
         self._policy = sequence.policy
         self._logits = logits
         self._states = BlockStates(sequence.edit_state(), drafts)
         self._drafts = drafts
+        self.dead_end = len(drafts) + 1
 
     def tickets_at(self, index: int) -> Int64s:
         """Row `index` as tickets. Raises LogitsError."""
-        return target_row(self._logits[index], self._policy, self._states.at(index))
+        try:
+            if index < self.dead_end:
+                return target_row(self._logits[index], self._policy, self._states.at(index))
+        except (NothingLeftError, GrammarError) as error:
+            self._end_at(index, error)
+        return one_hot_tickets(self._logits[index].size, 0)
 
     def best(self) -> list[int]:
         """Edited argmax of each row, up to the first that is not the draft behind it. Raises LogitsError."""
         chosen: list[int] = []
         for index, draft in enumerate([*self._drafts, None]):
-            chosen.append(greedy_token(self._logits[index], self._states.at(index)))
+            try:
+                chosen.append(greedy_token(self._logits[index], self._states.at(index)))
+            except (NothingLeftError, GrammarError) as error:
+                self._end_at(index, error)
+                break
             if chosen[-1] != draft:
                 break
         return chosen
+
+    def _end_at(self, index: int, error: Exception) -> None:
+        if index == 0:
+            raise error
+        self.dead_end = index
 
 
 def judge(sequence: Sequence, logits: Logits, proposal: Proposal, method: RejectionMethod = "block") -> tuple[int, int]:
@@ -56,13 +77,15 @@ def judge(sequence: Sequence, logits: Logits, proposal: Proposal, method: Reject
     if sequence.greedy:
         best = argmax(logits) if sequence.edits is None else TargetRows(sequence, logits, drafts).best()
         verdict = verify_greedy(best, drafts[: len(best) - 1])
-    elif sequence.lane is Lane.MATCH:
-        rows = TargetRows(sequence, logits, drafts)
+        return verdict.accepted, verdict.token
+    rows = TargetRows(sequence, logits, drafts)
+    if sequence.lane is Lane.MATCH:
         verdict = verify_match(rows.tickets_at, drafts, sequence.anchor_position, sequence.keys())
     else:
-        rows = TargetRows(sequence, logits, drafts)
         verify = verify_block if method == "block" else verify_ratio
         verdict = verify(rows.tickets_at, proposal.rows, drafts, sequence.anchor_position, sequence.keys())
+    if verdict.accepted >= rows.dead_end:
+        return rows.dead_end - 1, drafts[rows.dead_end - 1]
     return verdict.accepted, verdict.token
 
 

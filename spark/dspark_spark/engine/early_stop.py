@@ -10,6 +10,8 @@ together keep the ratio lane exact (see `dspark.sampling.admission`); the match 
 rule. Step times and load are those of the moment when the drafts were asked for: whatever was learned between asking
 and verifying could have been learned from a draw.
 
+`within_grammar` comes after that. It does read tokens, but drops only drafts that would change no outcome.
+
 It never draws and keeps no state.
 
 Source: DSpark paper 2607.05147, algorithm 1 and appendix A.
@@ -20,8 +22,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from dspark.sampling.admission import EarlyStop, Load, StepCurve, admit
+from dspark.sampling.grammar import GrammarError
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.sequence import Sequence as Request
 
 
 def cut_proposals(curve: StepCurve, batch: Batch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
@@ -34,6 +38,21 @@ def cut_proposals(curve: StepCurve, batch: Batch, proposals: dict[int, Proposal]
     rows = batch.decode_rows() + sum(chunk for _, chunk in batch.prefilling) + whole
     depths = worth_verifying(curve, chosen, Load(len(batch.decoding), rows))
     return {slot: proposal.cut(depths.get(slot, len(proposal.tokens))) for slot, proposal in proposals.items()}
+
+
+def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:
+    """The proposal up to its first draft that the grammar forbids: those behind it cannot be accepted by any rule.
+
+    That draft stays and is rejected, so that the correction comes from its row's residual.
+    """
+    if proposal is None or (state := sequence.edit_state()) is None or (grammar := state.grammar) is None:
+        return proposal
+    for depth, token in enumerate(proposal.tokens[:-1], start=1):
+        try:
+            grammar = grammar.after(token)
+        except GrammarError:
+            return proposal.cut(depth)
+    return proposal
 
 
 def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]], load: Load) -> dict[int, int]:

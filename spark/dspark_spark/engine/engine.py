@@ -9,8 +9,8 @@ virtual time. A caller with several ranks has them agree between steps: on `turn
 Prefill chunks and decode rows share the forward pass. A decoding request contributes its anchor and its drafts; without
 drafts (no worker, a discarded round, no budget left, k = 0) it contributes its anchor and samples from the target.
 
-Invariants: tokens and taps become a request's in COMMIT alone; which drafts are verified is settled without looking at
-a draft; every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in
+Invariants: tokens and taps become a request's in COMMIT alone; whether a draft is verified is settled without looking
+at it; every draw is keyed by (request seed, round, absolute position, domain), and a request's round advances in
 every turn that samples for it; requests of the match lane are keyed by position alone instead, so that no round can
 change their text. A failure inside one request (a NaN row, say) ends that request alone.
 """
@@ -21,22 +21,28 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
+from dspark.errors import UserError
 from dspark.models.segments import Target
-from dspark.sampling.processors import NothingLeftError
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logprobs import LogprobReader
+from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.speculative import ResolvedDrafter
 from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta
-from dspark_spark.engine.batch import Batch, prefill_chunks
+from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.depth import DepthPlanner, TurnTimes, forward_timer
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
-from dspark_spark.engine.early_stop import cut_proposals
+from dspark_spark.engine.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.events import Abandon, Cancel, Event, Stage, StepOutput, Submit, Veto
 from dspark_spark.engine.group_choice import GroupChoice
+from dspark_spark.engine.prefill import PrefillPlanner
+from dspark_spark.engine.prefix_cache import PrefixCache
 from dspark_spark.engine.scheduler import Scheduler
-from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.scoring import score
+from dspark_spark.engine.sequence import Sequence, new_sequence
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.tally import Tally
 from dspark_spark.engine.text import EngineTokenizer
@@ -51,7 +57,7 @@ class EngineSettings:
 
     audit_rate: share of the drafted tokens whose draw is repeated, 0 to 1. adaptive_depth: choose depths by past
     acceptance and measured times, and stop rounds early by the worker's confidences. request_groups: 1 or 2 groups that
-    take turns on the link; None chooses by measurement.
+    take turns on the link; None chooses by measurement. kv_cache_tokens: the most positions of all slots together.
     """
 
     slots: int = 8
@@ -61,6 +67,15 @@ class EngineSettings:
     audit_rate: float = 1.0
     adaptive_depth: bool = False
     request_groups: int | None = 1
+    enable_prefix_caching: bool = False
+    kv_cache_tokens: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:
+            raise UserError(
+                f"--kv-cache-tokens {self.kv_cache_tokens} cannot hold one request of full length: "
+                f"give at least {self.max_context}, or a smaller --max-context"
+            )
 
 
 class Engine:
@@ -77,18 +92,25 @@ class Engine:
         slots, vocab, depth = settings.slots, model.config.vocab_size, drafter.depth if drafter else 0
         self.settings, self.model, self.drafter, self.link = settings, model, drafter, link
         self.tokenizer = tokenizer
-        self.scheduler = Scheduler(slots, settings.max_context, tokenizer, vocab)
         self.stopwatch = Stopwatch()
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
         adaptive = settings.adaptive_depth and depth
         self.planner = DepthPlanner(depth, slots * (depth + 1), forward_timer(model)) if adaptive else None
         self.contexts: DraftContexts | None = None
         if drafter and link:
-            self.contexts = DraftContexts(drafter, link, slots, settings.max_context, settings.audit_rate)
+            most = slots * settings.max_context
+            cached = min(most, settings.kv_cache_tokens or most) if settings.enable_prefix_caching else 0
+            self.contexts = DraftContexts(drafter, link, slots, settings.max_context, settings.audit_rate, cached)
         self.rounds = DraftRounds(self.contexts.client if self.contexts else None, depth, self.groups, self.planner)
         self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
-        self._cache = model.new_cache(slots, settings.max_context + depth + 1)
+        self._cache = PrefixCache(
+            model, slots, settings.max_context + depth + 1, enabled=settings.enable_prefix_caching,
+            chunk=settings.prefill_chunk, tapped=self.contexts.client.contexts.cached if self.contexts else None,
+        )
+        self.scheduler = Scheduler(self._cache, settings.kv_cache_tokens, self._start, self._preempt)
+        self._prefill = PrefillPlanner(settings.prefill_chunk, model.cut_invariant)
+        self._logprobs = LogprobReader(vocab)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
         self._arrived: deque[Submit | Cancel] = deque()
         self._tally, self._output = Tally(), StepOutput()
@@ -128,9 +150,10 @@ class Engine:
         for sequence in scheduler.sequences():
             self.rounds.leave(sequence, self._tally)
             output.deltas.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
-        for events in (scheduler.waiting, self._arrived):
-            output.deltas += [(event.sink, end) for event in events if isinstance(event, Submit)]
-            events.clear()
+        output.deltas += [(sink, end) for _, sink in scheduler.waiting]
+        output.deltas += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
+        scheduler.waiting.clear()
+        self._arrived.clear()
         self._report({})
         return output
 
@@ -139,16 +162,15 @@ class Engine:
     def _admit(self) -> Stage:
         """Take in requests and cancellations in the order in which they came, and whatever the link has received."""
         while self._arrived:
-            event = self._arrived.popleft()
+            event = self._arrived[0]  # it stays until it is dealt with, so that `shut_down` can find it
             if isinstance(event, Cancel):
                 self._cancel(event.request_id)
             else:
-                self.scheduler.waiting.append(event)
+                self._submit(event)
+            self._arrived.popleft()
         if self.link is not None:
             self.link.pump()
-        for sequence in self.scheduler.admit(self._output.deltas):
-            if self.contexts is not None:
-                self.contexts.begin(sequence)
+        self.scheduler.admit()
         if self._tally.discards:
             self._report({})  # drafts of cancelled requests: there may be no further turn to count them
         return Stage.ASK if self.scheduler.running else Stage.ADMIT
@@ -157,7 +179,7 @@ class Engine:
         """Choose prefill chunks and depths, and send the STEPs."""
         self.stopwatch.lap = "send"
         running = self.scheduler.sequences()
-        prefilling = prefill_chunks(running, self.settings.prefill_chunk)
+        prefilling = self._prefill.chunks(running)
         due = self.rounds.start([sequence for sequence in running if sequence.decoding], prefilling, self._tally)
         self.turn = Turn(Batch([], prefilling), due, asked=any(round_.asked for round_ in due))
         return Stage.WAIT
@@ -186,7 +208,7 @@ class Engine:
                 tally.audits_failed += answers.audits_failed
                 if round_.curve is not None:
                     proposals = cut_proposals(round_.curve, round_.batch, proposals)
-            turn.batch.decoding += [(s, proposals.get(s.slot)) for s, _ in round_.batch.decoding]
+            turn.batch.decoding += [(s, within_grammar(s, proposals.get(s.slot))) for s, _ in round_.batch.decoding]
             for reason in round_.reasons.values():
                 tally.target_only[reason] += 1
             tally.target_only["discarded"] += len(round_.asked) - len(proposals)
@@ -197,13 +219,14 @@ class Engine:
         self.stopwatch.lap = "verify"
         batch = self.turn.batch
         self.turn.result = self.model.forward(
-            self._cache, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
+            self._cache.rows, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
         )
         return Stage.JUDGE
 
     def _judge(self) -> Stage:
         self.stopwatch.lap = "sample"
         self.turn.decide(self.drafter.rejection_sample_method if self.drafter else "block")
+        score(self.turn, self._logprobs)
         return Stage.COMMIT
 
     def _commit(self) -> Stage:
@@ -214,7 +237,8 @@ class Engine:
         row = turn.batch.decode_rows()
         for sequence, chunk in turn.batch.prefilling:
             if self.contexts is not None:
-                self.contexts.prefill(sequence, turn.result.taps[row : row + chunk])
+                keep = self.contexts.extend if sequence.catching_up else self.contexts.prefill
+                keep(sequence, turn.result.taps[row : row + chunk])
             sequence.computed += chunk
             row += chunk
         for outcome in turn.outcomes:
@@ -243,6 +267,33 @@ class Engine:
 
     # One request.
 
+    def _submit(self, event: Submit) -> None:
+        vocab = self.model.config.vocab_size
+        try:
+            sequence = new_sequence(event.request, self.tokenizer, vocab, self.settings.max_context)
+            self.scheduler.add(sequence, event.sink)
+        except ValueError as error:
+            end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, PolicyError))
+            self._output.deltas.append((event.sink, end))
+
+    def _start(self, sequence: Sequence) -> None:
+        """The request has got a slot, for the first time or again."""
+        if sequence.cached_tokens is None:
+            sequence.cached_tokens = sequence.computed
+            self._tally.prefix_queries += sequence.prompt_length
+            self._tally.prefix_hits += sequence.computed
+        if self.contexts is not None:
+            self.contexts.begin(sequence, sequence.request.cache_salt)
+
+    def _preempt(self, sequence: Sequence) -> None:
+        self._tally.preemptions += 1
+        self._stop_drafting(sequence)
+
+    def _stop_drafting(self, sequence: Sequence) -> None:
+        self.rounds.leave(sequence, self._tally)
+        if self.contexts is not None:
+            self.contexts.end(sequence)
+
     def _count(self, outcome: Outcome) -> None:
         sequence = outcome.sequence
         if outcome.proposal is not None:
@@ -251,19 +302,22 @@ class Engine:
             self._tally.judged(depth, outcome.accepted)
             if self.planner is not None:
                 self.planner.judged(sequence.slot, sequence.lane, depth, outcome.accepted)
-        elif outcome.taps is not None:
+        elif len(sequence.tokens) > sequence.prompt_length:
             sequence.counters.target_only_steps += 1
+            if outcome.taps is None:
+                self._tally.target_only["forced_tokens" if sequence.catching_up else "resumed"] += 1
 
     def _commit_outcome(self, outcome: Outcome) -> None:
         sequence, proposal, accepted = outcome.sequence, outcome.proposal, outcome.accepted
-        delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token)
+        computed = len(sequence.tokens) + accepted
+        delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
         if delta.finish_reason is not None:
             self._finish(sequence, delta)
             return
         if self.contexts is not None and outcome.taps is not None:
             self.contexts.extend(sequence, outcome.taps[: accepted + 1])
         sequence.last_accepted = accepted if proposal else None
-        sequence.computed = len(sequence.tokens) - 1
+        sequence.computed = computed
         self._output.deltas.append((self.scheduler.running[sequence.request.request_id][1], delta))
 
     def _fail(self, outcome: Outcome) -> None:
@@ -271,21 +325,21 @@ class Engine:
         self._tally.identity_failures += isinstance(error, ResidualIdentityError)
         if outcome.proposal is not None:
             self._tally.discards["target_fault"] += 1
-        end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, NothingLeftError))
-        self._finish(outcome.sequence, end)
+        refused = isinstance(error, NothingLeftError | GrammarError)
+        self._finish(outcome.sequence, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused))
 
     def _cancel(self, request_id: str) -> None:
         end = Delta(finish_reason=FINISH_ABORT)
         if request_id in self.scheduler.running:
             self._finish(self.scheduler.running[request_id][0], end)
-        self._output.deltas += [(sink, end) for sink in self.scheduler.withdraw(request_id)]
+        elif (waiting := self.scheduler.withdraw(request_id)) is not None:
+            self._output.deltas.append((waiting[1], replace(end, stats=waiting[0].stats())))
 
     def _finish(self, sequence: Sequence, end: Delta) -> None:
         """Free everything that the request holds, and tell its client."""
-        self.rounds.leave(sequence, self._tally)
-        if self.contexts is not None:
-            self.contexts.end(sequence)
-        self._output.deltas.append((self.scheduler.release(sequence), replace(end, stats=sequence.stats())))
+        self._stop_drafting(sequence)
+        sink = self.scheduler.release(sequence, keep=end.finish_reason != FINISH_ERROR)  # its rows may hold NaN
+        self._output.deltas.append((sink, replace(end, stats=sequence.stats())))
 
     # The whole turn.
 

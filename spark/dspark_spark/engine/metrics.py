@@ -54,6 +54,7 @@ class RoundRecord:
     sum(Kc-a)+. stage_seconds: stage -> wall time in seconds (for example draft_wait, validate, verify,
     sample, commit). audits_passed, audits_failed: drafted tokens whose draw was repeated. verified_drafts: proposals
     that the target judged.
+    prefix_queries, prefix_hits: prompt tokens of new requests, and those that were cached.
     """
 
     drafts: int = 0
@@ -67,6 +68,9 @@ class RoundRecord:
     audits_passed: int = 0
     audits_failed: int = 0
     verified_drafts: int = 0
+    prefix_queries: int = 0
+    prefix_hits: int = 0
+    preemptions: int = 0
 
 
 class Metrics:
@@ -87,6 +91,10 @@ class Metrics:
 
     def record_round(self, record: RoundRecord) -> None:
         """Add one round. Positions beyond k get a series of their own when they first occur."""
+        if record.prefix_queries or record.preemptions:
+            self._prefix_queries.inc(record.prefix_queries)
+            self._prefix_hits.inc(record.prefix_hits)
+            self._preemptions.inc(record.preemptions)
         self._drafts.inc(record.drafts)
         self._drafted_tokens.inc(record.drafted_tokens)
         self._verified_tokens.inc(record.verified_tokens)
@@ -184,6 +192,9 @@ class Metrics:
         self._running = self._gauge("num_requests_running", "Requests in the decode batch")
         self._waiting = self._gauge("num_requests_waiting", "Requests waiting for a slot")
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")
+        self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")
+        self._prefix_hits = self._counter("prefix_cache_hits", "Prompt tokens that the prefix cache had")
+        self._preemptions = self._counter("num_preemptions", "Requests that lost their slot and went on later")
         self._generation_tokens = self._counter("generation_tokens", "Tokens delivered")
         self._finished = self._counter("request_success", "Requests that ended, by reason", "finished_reason")
         for reason in (FINISH_STOP, FINISH_LENGTH, FINISH_ABORT, FINISH_ERROR):

@@ -1,78 +1,116 @@
-"""Which requests wait, which run, and in which slots."""
+"""Which requests wait, which run, and which must make room.
+
+Requests are ordered by priority, then by arrival. The last running one is preempted when a request of a better
+priority finds no room, or when the running ones outgrow the memory. It keeps its text, its random numbers and its place
+in the order, and later computes again what the cache has lost. None of this looks at a draft.
+"""
 
 from __future__ import annotations
 
-from collections import deque
-from dataclasses import replace
+import math
+from bisect import insort
+from collections.abc import Callable
+from itertools import count
+from typing import TypeAlias
 
-from dspark.sampling.processors import PolicyError
-from dspark_spark.engine.api import FINISH_ERROR, Delta, GenerateRequest
-from dspark_spark.engine.events import Sink, Submit
-from dspark_spark.engine.lanes import choose_lane
-from dspark_spark.engine.sequence import Sequence, first_edits, request_seed, sampling_policy
-from dspark_spark.engine.text import EngineTokenizer, TextStream
+from dspark_spark.engine.events import Sink
+from dspark_spark.engine.prefix_cache import PrefixCache
+from dspark_spark.engine.sequence import Sequence
+
+Entry: TypeAlias = tuple[Sequence, Sink]
+
+HEADROOM = 16
+"""Positions that every request must be able to grow by when one is admitted: else it would be preempted at once."""
+
+
+def _order(entry: Entry) -> tuple[int, int]:
+    return entry[0].request.priority, entry[0].arrival
 
 
 class Scheduler:
-    """Gives slots to requests in order of arrival. `running` is by request id, in that order too."""
+    """`running` is by request id, in order of admission.
 
-    def __init__(self, slots: int, max_context: int, tokenizer: EngineTokenizer, vocab: int) -> None:
-        self.waiting: deque[Submit] = deque()
-        self.running: dict[str, tuple[Sequence, Sink]] = {}
-        self.free = list(range(slots - 1, -1, -1))
-        self._max_context, self._tokenizer, self._vocab = max_context, tokenizer, vocab
+    positions: the most that all slots hold together, None for no limit. on_start: told when a request has got a slot.
+    on_preempt: told before it loses one.
+    """
+
+    def __init__(
+        self,
+        cache: PrefixCache,
+        positions: int | None,
+        on_start: Callable[[Sequence], None],
+        on_preempt: Callable[[Sequence], None],
+    ) -> None:
+        self.waiting: list[Entry] = []
+        self.running: dict[str, Entry] = {}
+        self._cache, self._positions = cache, positions
+        self._on_start, self._on_preempt = on_start, on_preempt
+        self._arrivals = count()
+
+    @property
+    def free(self) -> list[int]:
+        return list(self._cache.free)
 
     def sequences(self) -> list[Sequence]:
         return [sequence for sequence, _ in self.running.values()]
 
-    def admit(self, deltas: list[tuple[Sink, Delta]]) -> list[Sequence]:
-        """The requests that get a slot now. One that cannot run gets its last delta instead, in `deltas`."""
-        admitted = []
-        while self.waiting and self.free:
-            request, sink = self.waiting[0]
-            try:
-                sequence = self._sequence(request, self.free[-1])
-            except ValueError as error:
-                refused = isinstance(error, PolicyError)
-                deltas.append((sink, Delta(finish_reason=FINISH_ERROR, error=str(error), refused=refused)))
-            else:
-                self.free.pop()
-                self.running[request.request_id] = (sequence, sink)
-                admitted.append(sequence)
-            self.waiting.popleft()
-        return admitted
+    def add(self, sequence: Sequence, sink: Sink) -> None:
+        """Let a new request wait. Raises ValueError for an id that is in use."""
+        name = sequence.request.request_id
+        if name in self.running or any(other.request.request_id == name for other, _ in self.waiting):
+            raise ValueError(f"request_id {name!r} is running already: give every request its own")
+        sequence.arrival = next(self._arrivals)
+        insort(self.waiting, (sequence, sink), key=_order)
 
-    def withdraw(self, request_id: str) -> list[Sink]:
-        """Take the requests of this id out of the waiting list."""
-        sinks = [sink for request, sink in self.waiting if request.request_id == request_id]
-        self.waiting = deque(entry for entry in self.waiting if entry.request.request_id != request_id)
-        return sinks
+    def admit(self) -> None:
+        """Start waiting requests in their order, as far as there is room, and keep all within the memory."""
+        deferred: list[Sequence] = []  # room is kept for them while another request computes their prompt
+        while len(deferred) < len(self.waiting):
+            sequence = self.waiting[len(deferred)][0]
+            if not self._make_room([*deferred, sequence]):
+                break
+            if self._cache.is_coming(sequence):
+                deferred.append(sequence)
+                continue
+            self._cache.take(sequence, thrifty=self._positions is not None)
+            self.running[sequence.request.request_id] = self.waiting.pop(len(deferred))
+            self._on_start(sequence)
+        if self._positions is not None:
+            while (spare := self._positions - sum(map(self._cache.positions, self.sequences()))) < 0:
+                self._preempt()
+            self._cache.shrink(spare)
 
-    def release(self, sequence: Sequence) -> Sink:
-        """Free the slot of a request that has ended."""
-        self.free.append(sequence.slot)
+    def withdraw(self, request_id: str) -> Entry | None:
+        """Take the request of this id out of the waiting list."""
+        for index, (sequence, _) in enumerate(self.waiting):
+            if sequence.request.request_id == request_id:
+                return self.waiting.pop(index)
+        return None
+
+    def release(self, sequence: Sequence, keep: bool = True) -> Sink:
+        """Free the slot of a running request. keep: its rows stay cached."""
+        self._cache.release(sequence, keep)
         return self.running.pop(sequence.request.request_id)[1]
 
-    def _sequence(self, request: GenerateRequest, slot: int) -> Sequence:
-        """Raises ValueError for a request that the endpoint should not have let through."""
-        p, prompt, limit = request.params, request.prompt_ids, self._max_context
-        if not 0 < len(prompt) < limit:
-            raise ValueError(f"the prompt has {len(prompt)} tokens: it must have 1 to {limit - 1}")
-        if not 0 <= min(prompt) <= max(prompt) < self._vocab:
-            raise ValueError(f"the prompt has a token id outside the vocabulary of {self._vocab}")
-        if request.request_id in self.running:
-            raise ValueError(f"request_id {request.request_id!r} is running already: give every request its own")
-        budget = replace(p, max_tokens=min(p.max_tokens, limit - len(prompt)))
-        sequence = Sequence(
-            request=request,
-            slot=slot,
-            policy=sampling_policy(p),
-            text=TextStream(self._tokenizer, budget, self._tokenizer.eos_ids),
-            seed=request_seed(p.seed),
-            tokens=list(prompt),
-            context_limit=limit,
-            lane=choose_lane(request.lane, p.temperature, seeded=p.seed is not None),
-            edits=first_edits(request, self._tokenizer.eos_ids, self._vocab),
-        )
-        sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
-        return sequence
+    def _make_room(self, new: list[Sequence]) -> bool:
+        """Preempt requests of a worse priority, if that is enough to let these run."""
+        priority = new[-1].request.priority
+        if not self._fits(new, [s for s in self.sequences() if s.request.priority <= priority]):
+            return False
+        while not self._fits(new, self.sequences()):
+            self._preempt()
+        return True
+
+    def _fits(self, new: list[Sequence], staying: list[Sequence]) -> bool:
+        requests = len(new) + len(staying)
+        if requests > len(self._cache.free) + len(self.running):
+            return False
+        needed = sum(len(s.tokens) for s in new) + sum(map(self._cache.positions, staying)) + HEADROOM * requests
+        return requests == 1 or needed <= (self._positions or math.inf)
+
+    def _preempt(self) -> None:
+        entry = max(self.running.values(), key=_order)
+        self._on_preempt(entry[0])
+        self.release(entry[0])
+        entry[0].suspend()
+        insort(self.waiting, entry, key=_order)

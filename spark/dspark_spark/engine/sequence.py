@@ -2,45 +2,53 @@
 
 from __future__ import annotations
 
+import hashlib
 import secrets
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
+from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy
 from dspark_proto import Lane
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams, SpeculationStats
-from dspark_spark.engine.text import TextStream
+from dspark_spark.engine.lanes import choose_lane
+from dspark_spark.engine.text import EngineTokenizer, TextStream
+
+NO_SLOT = -1
+MOST_FORCED = 15
+"""Forced tokens of one step: the next pass, which computes them, must stay about as short as a round's."""
 
 
 @dataclass
 class SequenceCounters:
     """Running totals behind `SpeculationStats`."""
 
-    rounds: int = 0
     drafted: int = 0
-    verified: int = 0
-    accepted: int = 0
     target_only_steps: int = 0
+    forced: int = 0
+    verified: list[int] = field(default_factory=list)
+    accepted: list[int] = field(default_factory=list)
 
     def judged(self, depth: int, accepted: int) -> None:
         """A proposal of `depth` drafts was verified."""
-        self.rounds += 1
-        self.verified += depth
-        self.accepted += accepted
+        self.verified.append(depth)
+        self.accepted.append(accepted)
 
 
 @dataclass
 class Sequence:
-    """A request that holds a slot.
+    """A request from its arrival to its end; while it waits, its slot is NO_SLOT.
 
     tokens: prompt and committed tokens; the last one is the anchor once decoding. computed: positions whose KV rows are
     valid; while decoding it is len(tokens) - 1, because the anchor's row is computed together with the drafts.
     round counts the steps of this request that sample, from 1, and keys its random numbers: no two steps share a key.
     lane: the acceptance rule to the request's end. In the match lane its numbers are keyed by position alone.
     edits: what its rows are edited with, behind some of the committed tokens; `edit_state` brings it up to all of them.
+    prefill_end: positions to compute before it decodes: its prompt, or all its tokens after a preemption or after
+    forced tokens; `catching_up` says that it is the latter. cached_tokens: of its prompt, once it has had a slot.
     """
 
     request: GenerateRequest
@@ -57,6 +65,11 @@ class Sequence:
     lease: DraftLease | None = None
     last_accepted: int | None = None
     counters: SequenceCounters = field(default_factory=SequenceCounters)
+    arrival: int = 0
+    prefill_end: int = 0
+    catching_up: bool = False
+    cached_tokens: int | None = None
+    prompt_logprobs: list[TokenLogprob] = field(default_factory=list)
 
     @property
     def prompt_length(self) -> int:
@@ -64,7 +77,16 @@ class Sequence:
 
     @property
     def decoding(self) -> bool:
-        return self.computed >= self.prompt_length
+        return self.computed >= self.prefill_end
+
+    @property
+    def to_prefill(self) -> int:
+        return self.prefill_end - self.computed
+
+    @property
+    def scores_prompt(self) -> bool:
+        """Whether the client still waits for the logprobs of its prompt."""
+        return self.request.params.prompt_logprobs is not None and len(self.tokens) == self.prompt_length
 
     @property
     def greedy(self) -> bool:
@@ -99,22 +121,77 @@ class Sequence:
     def stats(self) -> SpeculationStats:
         c = self.counters
         lane = "none" if self.lease is None else self.lease.lane.name.lower()
-        return SpeculationStats(lane, c.rounds, c.drafted, c.verified, c.accepted, c.target_only_steps)
+        return SpeculationStats(
+            lane, len(c.verified), c.drafted, sum(c.verified), sum(c.accepted), c.target_only_steps,
+            tuple(c.verified), tuple(c.accepted), c.forced,
+        )
 
-    def commit(self, drafted: list[int], accepted: int, token: int) -> Delta:
-        """Take `accepted` drafts and the token after them; returns what the client gets, cut at a stop."""
+    def suspend(self) -> None:
+        """It has lost its slot. Its rounds go on counting, so no random number is used twice."""
+        self.slot, self.computed, self.prefill_end = NO_SLOT, 0, len(self.tokens)
+        self.catching_up, self.last_accepted = False, None
+
+    def commit(self, drafted: list[int], accepted: int, token: int, logprobs: tuple[TokenLogprob, ...] = ()) -> Delta:
+        """Take `accepted` drafts, the token after them, and the tokens that a grammar then leaves no choice about.
+
+        Returns what the client gets, cut at a stop.
+        """
         run = [*drafted[:accepted], token]
+        run += self._forced_behind(run)
         pushed = self.text.push(run)
         kept = run[: pushed.kept_count]
         self.tokens += kept
-        finish = pushed.finish_reason
+        self.catching_up = len(kept) > accepted + 1
+        if self.catching_up:
+            self.counters.forced += len(kept) - accepted - 1
+            self.prefill_end = len(self.tokens)
+        scores = tuple(self.prompt_logprobs)
+        self.prompt_logprobs.clear()
         return Delta(
             text=pushed.text,
             token_ids=tuple(kept),
             from_draft=tuple(i < accepted for i in range(len(kept))),
-            finish_reason=finish,
+            finish_reason=pushed.finish_reason,
             stop_reason=pushed.stop_reason,
+            logprobs=logprobs[: len(kept)],
+            prompt_logprobs=scores,
+            cached_tokens=self.cached_tokens or 0,
         )
+
+    def _forced_behind(self, run: list[int]) -> list[int]:
+        """Any row would give these tokens, so none is waited for; but their logprobs would need the rows."""
+        params = self.request.params
+        if params.grammar is None or params.logprobs is not None or (state := self.edit_state()) is None:
+            return []
+        for token in run:
+            state = state.after(token)
+        return state.forced(min(MOST_FORCED, self.text.remaining - len(run)))
+
+
+def new_sequence(request: GenerateRequest, tokenizer: EngineTokenizer, vocab: int, max_context: int) -> Sequence:
+    """Raises ValueError for a request that the endpoint should not have let through."""
+    p, prompt = request.params, request.prompt_ids
+    if not 0 < len(prompt) < max_context:
+        raise ValueError(f"the prompt has {len(prompt)} tokens: it must have 1 to {max_context - 1}")
+    if not 0 <= min(prompt) <= max(prompt) < vocab:
+        raise ValueError(f"the prompt has a token id outside the vocabulary of {vocab}")
+    if min(p.max_tokens, p.logprobs or 0, p.prompt_logprobs or 0) < 0:
+        raise ValueError("max_tokens, logprobs and prompt_logprobs must not be negative")
+    budget = replace(p, max_tokens=min(p.max_tokens, max_context - len(prompt)))
+    sequence = Sequence(
+        request=request,
+        slot=NO_SLOT,
+        policy=sampling_policy(p),
+        text=TextStream(tokenizer, budget, tokenizer.eos_ids),
+        seed=request_seed(p.seed, request.choice),
+        tokens=list(prompt),
+        context_limit=max_context,
+        lane=choose_lane(request.lane, p.temperature, seeded=p.seed is not None),
+        edits=first_edits(request, tokenizer.eos_ids, vocab),
+        prefill_end=len(prompt),
+    )
+    sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
+    return sequence
 
 
 def sampling_policy(params: SamplingParams) -> SamplingPolicy:
@@ -139,6 +216,14 @@ def first_edits(request: GenerateRequest, eos_ids: Iterable[int], vocab: int) ->
     return first_state(edits, request.prompt_ids, vocab)
 
 
-def request_seed(seed: int | None) -> int:
-    """The request's 64-bit key: the user's seed, or fresh random bits."""
-    return seed if seed is not None else secrets.randbits(64) - (1 << 63)
+def request_seed(seed: int | None, choice: int = 0) -> int:
+    """The request's 64-bit key: fresh random bits, the user's seed, or for further choices a hash of it.
+
+    Not seed + choice, which is the first choice of another seed. Nor the keys' field for the choice: with a key of its
+    own a choice is a request like any other, for the audit and for the early stop too.
+    """
+    if seed is None:
+        return secrets.randbits(64) - (1 << 63)
+    if not choice:
+        return seed
+    return int.from_bytes(hashlib.blake2b(b"%d/%d" % (seed, choice), digest_size=8).digest(), signed=True)

@@ -28,6 +28,9 @@ class Tally:
     identity_failures: int = 0
     audits_passed: int = 0
     audits_failed: int = 0
+    prefix_queries: int = 0
+    prefix_hits: int = 0
+    preemptions: int = 0
 
     def asked(self, depth: int) -> None:
         """A proposal was asked for."""
@@ -55,6 +58,9 @@ class Tally:
             stage_seconds=stage_seconds,
             audits_passed=self.audits_passed,
             audits_failed=self.audits_failed,
+            prefix_queries=self.prefix_queries,
+            prefix_hits=self.prefix_hits,
+            preemptions=self.preemptions,
         )
 
 

@@ -4,7 +4,7 @@ budget.
 Purpose: a speculative round commits 1..k+1 tokens at once, and a stop may lie anywhere inside them.
 `TextStream` looks at them one by one, as if they had come one by one, and says how many of them count.
 Invariants: the text released, the ids kept and the finish reason do not depend on how the tokens were
-grouped into pushes; no release ends inside a UTF-8 sequence; no part of a stop string is ever released.
+grouped into pushes; no release ends inside a UTF-8 sequence; no part of a stop string is released unasked.
 """
 
 from __future__ import annotations
@@ -98,8 +98,9 @@ class StopScanner:
     number of stop strings.
     """
 
-    def __init__(self, stops: Iterable[str]) -> None:
-        """`stops` are non-empty. Raises ValueError for an empty one, which would match everywhere."""
+    def __init__(self, stops: Iterable[str], include: bool = False) -> None:
+        """include: release the match too. Raises ValueError for an empty string, which would match everywhere."""
+        self._include = include
         ordered = sorted(stops, key=len, reverse=True)
         if "" in ordered:
             raise ValueError("stop: a stop string must not be empty; remove it")
@@ -115,7 +116,9 @@ class StopScanner:
             stop = self._step(char)
             if stop is not None:
                 self._held = ""
-                return window[: end - len(stop)], stop
+                return window[: end if self._include else end - len(stop)], stop
+        if self._include:
+            return text, None
         cut = len(window) - max(matcher.matched for matcher in self._matchers)
         self._held = window[cut:]
         return window[:cut], None
@@ -151,7 +154,8 @@ class TextStream:
 
     Order of the rules for each token: EOS (unless `ignore_eos`), stop token id, stop string, then the
     budget; so a stop beats `max_tokens` when the same token brings both. The token that ends the text
-    counts, its own text is not released (EOS, stop token id) or is cut before the stop string.
+    counts, its own text is not released (EOS, stop token id) or is cut before the stop string;
+    `include_stop_str_in_output` releases stop tokens and stop strings.
     """
 
     def __init__(
@@ -159,7 +163,8 @@ class TextStream:
     ) -> None:
         """`already`: tokens of this request that were counted before, for a stream that is rebuilt."""
         self._detokenizer = IncrementalDetokenizer(tokenizer)
-        self._scanner = StopScanner(params.stop)
+        self._scanner = StopScanner(params.stop, params.include_stop_str_in_output)
+        self._shows_stop = params.include_stop_str_in_output
         self._eos_ids = frozenset() if params.ignore_eos else frozenset(eos_ids)
         self._stop_ids = frozenset(params.stop_token_ids)
         self._max_tokens = params.max_tokens
@@ -178,6 +183,9 @@ class TextStream:
             raise RuntimeError(
                 "push after the end of the text; drop the request from the batch when it finishes"
             )
+        if not self._max_tokens:
+            self.finished = True
+            return Pushed(0, "", FINISH_LENGTH)
         released: list[str] = []
         for kept_count, token_id in enumerate(token_ids, start=1):
             step = self._take(token_id)
@@ -199,11 +207,13 @@ class TextStream:
         self.token_count += 1
         if token_id in self._eos_ids:
             return self._end("", FINISH_STOP, None)
-        if token_id in self._stop_ids:
+        if token_id in self._stop_ids and not self._shows_stop:
             return self._end("", FINISH_STOP, token_id)
         text, matched = self._scanner.push(self._detokenizer.push(token_id))
         if matched is not None:
             return Pushed(1, text, FINISH_STOP, matched)
+        if token_id in self._stop_ids:
+            return self._end(text, FINISH_STOP, token_id)
         if self.token_count >= self._max_tokens:
             return self._end(text, FINISH_LENGTH, None)
         return Pushed(1, text)

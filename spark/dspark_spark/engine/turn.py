@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from dspark.models.segments import ForwardResult, Logits, Taps
 from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.speculative import RejectionMethod
@@ -22,6 +23,7 @@ class Outcome:
     """What a turn is about to commit for one request: `accepted` drafts of its proposal, and `token` behind them.
 
     taps: of its anchor and its drafts; None for the token behind a prompt. error: what ends the request instead.
+    logprobs: of these tokens, if the request asks for them.
     """
 
     sequence: Sequence
@@ -30,6 +32,7 @@ class Outcome:
     accepted: int = 0
     token: int = 0
     error: Exception | None = None
+    logprobs: tuple[TokenLogprob, ...] = ()
 
 
 @dataclass(slots=True)

@@ -11,7 +11,7 @@ import pytest
 
 from dspark_proto import MessageType, ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
-from dspark_spark.engine.batch import Batch, prefill_chunks
+from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.depth import DepthPlanner
 from dspark_spark.engine.events import Stage
 from dspark_spark.engine.group_choice import WINDOW
@@ -436,34 +436,6 @@ def test_a_proposal_that_was_discarded_is_not_counted_twice() -> None:
     (a,) = some(0)
     replies = DraftRound(0, set())  # neither awaited nor ready: the link has counted it
     assert not GroupRound(Batch([(a, None)], []), {0: cast(DraftRequest, "a request")}, {}, replies, 1, None).drop(a)
-
-
-def test_chunks_of_a_prompt_start_no_round_but_the_last() -> None:
-    def prompt(length: int, computed: int) -> Any:
-        return SimpleNamespace(prompt_length=length, computed=computed, decoding=computed >= length, round=0)
-
-    requests = [prompt(10, 4), prompt(5, 5), prompt(40, 0), prompt(3, 0)]
-    chunks = prefill_chunks(cast(list[Request], requests), 20)
-    assert [chunk for _, chunk in chunks] == [6, 3]
-    assert [r.round for r in requests] == [1, 0, 0, 1]
-
-
-def test_neighbours_do_not_change_where_a_prompt_is_cut() -> None:
-    def cuts(lengths: list[int]) -> list[list[int]]:
-        """Chunks of each prompt, by turns of 20 tokens."""
-        requests = [SimpleNamespace(prompt_length=n, computed=0, decoding=False, round=0) for n in lengths]
-        found: list[list[int]] = [[] for _ in requests]
-        while not all(r.decoding for r in requests):
-            chunks = prefill_chunks(cast(list[Request], requests), 20)
-            assert 0 < sum(chunk for _, chunk in chunks) <= 20
-            for request, chunk in cast(list[tuple[SimpleNamespace, int]], chunks):
-                found[requests.index(request)].append(chunk)
-                request.computed += chunk
-                request.decoding = request.computed == request.prompt_length
-        return found
-
-    lengths = [13, 45, 1, 20, 33, 8]
-    assert cuts(lengths) == [cuts([n])[0] for n in lengths]
 
 
 def test_the_engine_measures_its_turns(parts: Parts) -> None:

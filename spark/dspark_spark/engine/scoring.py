@@ -1,0 +1,40 @@
+"""The logprobs of a turn, for the requests that ask: of the tokens that it is about to commit, and of prompts."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from dspark.models.segments import Logits
+from dspark.sampling.logprobs import LogprobReader, TokenLogprob
+from dspark.sampling.processors import LogitsError
+from dspark_spark.engine.batch import width
+from dspark_spark.engine.turn import Outcome, Turn
+
+
+def score(turn: Turn, reader: LogprobReader) -> None:
+    """Call it once the outcomes are known. A row that is not finite fails its request."""
+    assert turn.result is not None
+    logits, decoding, row = turn.result.logits, turn.batch.decoding, 0
+    for index, outcome in enumerate(turn.outcomes):
+        top = outcome.sequence.request.params.logprobs
+        if top is not None and outcome.error is None:
+            drafts = outcome.proposal.tokens[: outcome.accepted] if outcome.proposal else []
+            try:
+                outcome.logprobs = _read(reader, logits, row, [*drafts, outcome.token], top)
+            except LogitsError as error:
+                outcome.error = error
+        row += width(decoding[index][1]) if index < len(decoding) else 1
+    for sequence, rows in turn.batch.scored():
+        start, top = sequence.computed, sequence.request.params.prompt_logprobs or 0
+        following = sequence.tokens[start + 1 : start + 1 + len(rows)]
+        try:
+            sequence.prompt_logprobs[start:] = _read(reader, logits, row, following, top)
+        except LogitsError as error:
+            turn.outcomes = [outcome for outcome in turn.outcomes if outcome.sequence is not sequence]
+            turn.outcomes.append(Outcome(sequence, None, None, error=error))
+        row += len(rows)
+
+
+def _read(reader: LogprobReader, logits: Logits, first: int, tokens: list[int], top: int) -> tuple[TokenLogprob, ...]:
+    rows = np.asarray(logits[first : first + len(tokens)])  # split over ranks, they are fetched here
+    return tuple(reader.read(row, token, top) for row, token in zip(rows, tokens, strict=True))

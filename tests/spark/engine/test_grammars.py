@@ -1,0 +1,156 @@
+"""Grammars under drafts: masks roll back, and a grammar may begin, end and terminate inside an accepted run."""
+
+import json
+import random
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dspark.sampling.dyadic import sparse_row
+from dspark.sampling.grammar import GrammarError, GrammarSpec, TokenAutomaton
+from dspark.sampling.guidance import LONGEST_SOURCE, GrammarCompiler
+from dspark.sampling.processors import NothingLeftError
+from dspark_spark.drafting.proposals import Proposal
+from dspark_spark.engine.acceptance import judge, sample
+from dspark_spark.engine.api import GenerateRequest, SamplingParams
+from dspark_spark.engine.async_engine import EngineBridge
+from dspark_spark.engine.early_stop import within_grammar
+from dspark_spark.engine.sequence import new_sequence
+
+VOCAB, EOS, OTHER_EOS = 300, 256, 257
+CALLS = GrammarSpec("lark", 'start: head /[0-9]+/ ">" /[a-z]+/\nhead[lazy]: /[a-z]*/ "<"')
+RULES = [("greedy", "block"), ("match", "block"), ("ratio", "block"), ("ratio", "standard")]
+
+
+class Bytes:
+    """Like SentencePiece, it puts a space before a text; and it knows one control token by its spelling."""
+
+    eos_ids = (EOS, OTHER_EOS)
+
+    def encode(self, text):
+        return [EOS] if "</s>" in text else list(b" " + text.encode())
+
+    def decode_bytes(self, ids):
+        return bytes(token for token in ids if token < 256)
+
+
+compiled = GrammarCompiler(Bytes(), VOCAB).compile
+
+
+def behind(grammar, tokens):
+    for token in tokens:
+        grammar = grammar.after(token)
+    return grammar
+
+
+def sequence_of(grammar, lane, **params):
+    values = SamplingParams(temperature=float(lane != "greedy"), seed=1, max_tokens=99, grammar=grammar)
+    return new_sequence(GenerateRequest("r", (1,), replace(values, **params), lane=lane), Bytes(), VOCAB, 200)
+
+
+def rows_for(tokens):
+    """Logits that are sure of these tokens, but for a control token that only the grammar keeps out."""
+    logits = np.zeros((len(tokens), VOCAB), np.float32)
+    logits[range(len(tokens)), list(tokens)] = 100
+    logits[:, -1] = 200
+    return logits
+
+
+def proposal_of(tokens):
+    return Proposal(list(tokens), [sparse_row(row[:-1], None, 0.0, 1) for row in rows_for(tokens)])
+
+
+@pytest.mark.parametrize(("lane", "method"), RULES)
+@pytest.mark.parametrize("depth", range(1, 13))
+def test_a_grammar_begins_ends_and_terminates_inside_accepted_runs(lane, method, depth):
+    script = [*b"hi<42>ok", OTHER_EOS, *b"junk behind the end"]
+    sequence, deltas = sequence_of(compiled(CALLS), lane), []
+    while not sequence.text.finished:
+        rest = script[len(sequence.tokens) - 1 :]
+        proposal = within_grammar(sequence, proposal_of(rest[:depth]))
+        verdict = judge(sequence, rows_for(rest[: len(proposal.tokens) + 1]), proposal, method)
+        deltas.append(sequence.commit(proposal.tokens, *verdict))
+    assert (sequence.tokens[1:], deltas[-1].finish_reason) == (script[:9], "stop")
+    assert len(deltas) == -(-9 // (depth + 1))
+
+
+def test_drafts_behind_a_forbidden_one_take_no_rows():
+    assert bytes(within_grammar(sequence_of(compiled(CALLS), "ratio"), proposal_of(b"a<x12")).tokens) == b"a<x"
+
+
+@pytest.mark.parametrize(("lane", "method"), RULES)
+def test_a_dead_end_fails_a_request_only_once_the_text_has_reached_it(lane, method):
+    sequence = sequence_of(TokenAutomaton([{5: 1, 6: 0}, {}], VOCAB), lane)
+    unlikely = rows_for([6, 6, 6])
+    unlikely[0, 5] = 80
+    assert judge(sequence, unlikely, proposal_of([5, 0]), method) == (0, 6)
+    verdict = judge(sequence, rows_for([6, 5, 0, 0]), proposal_of([6, 5, 0]), method)
+    assert sequence.commit([6, 5, 0], *verdict).token_ids == (6, 5)
+    with pytest.raises(NothingLeftError):
+        sample(sequence, rows_for([0]))
+
+
+@pytest.mark.parametrize(
+    "spec",
+    [CALLS, GrammarSpec("json_schema", "true", "[ ]{1,2}"), GrammarSpec("lark", 'start: a+\na[stop="b"]: /[ab]*/')],
+    ids=["lazy", "json", "cannot roll back"],
+)
+def test_states_are_values_in_whatever_order_they_are_asked(spec):
+    rng, states = random.Random(0), [([], compiled(spec))]
+    for _ in range(300):
+        tokens, state = rng.choice(states[-8:])
+        assert np.array_equal(state.allowed(), behind(compiled(spec), tokens).allowed())
+        allowed = np.flatnonzero(state.allowed()).tolist()
+        token = rng.choice([t for t in allowed if t in set(b'ab<>1{}[]":, ')] or allowed)
+        states.append(([*tokens, token], state.after(token)))
+
+
+@pytest.mark.parametrize(
+    ("spec", "text"),
+    [
+        (GrammarSpec("choice", '["</s>"]'), "</s>"),
+        (GrammarSpec("choice", json.dumps(['"\U0001f600/\\', "b"])), '"\U0001f600/\\'),
+        (GrammarSpec("grammar", '\ufeffroot ::= "a" more\r\nmore ::= [0-9]\r\n'), "a1"),
+        (GrammarSpec("json_schema", '{"const": {"a": [1, 2]}}'), '{"a": [1, 2]}'),
+        (GrammarSpec("json_schema", '{"type": "array"}', r"\n"), "[\n1,2]"),
+    ],
+)
+def test_a_complete_text_can_only_end(spec, text):
+    assert np.flatnonzero(behind(compiled(spec), text.encode()).allowed()).tolist() == [EOS, OTHER_EOS]
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "message"),
+    [
+        ("regex", "(", "unclosed"),
+        ("regex", "a" * (LONGEST_SOURCE + 1), "at most"),
+        ("choice", "[]", "one or more"),
+        ("json_schema", "[]", "JSON object"),
+        ("json_schema", "[" * 100_000, "nested"),
+        ("json_schema", '{"uniqueItems": true}', "uniqueItems"),
+        ("json_schema", '{"type": "integer", "minimum": 2, "maximum": 1}', "Unsatisfiable"),
+        ("grammar", "root ::= missing", "missing"),
+    ],
+    ids=lambda value: value[:20],
+)
+def test_a_bad_source_is_refused_with_the_reason(kind, source, message):
+    with pytest.raises(GrammarError, match=message):
+        compiled(GrammarSpec(kind, source))
+
+
+@pytest.mark.parametrize(
+    ("params", "text"),
+    [({}, "abcde"), ({"max_tokens": 3}, "abc"), ({"stop": ("cd",)}, "ab"), ({"bad_words": ((99, 100),)}, "abc"),
+     ({"allowed_token_ids": (97, 98)}, "ab"), ({"logprobs": 0}, "a")],
+)
+def test_forced_tokens_obey_every_other_parameter(params, text):
+    assert sequence_of(compiled(GrammarSpec("regex", "abcde[0-9]")), "greedy", **params).commit([], 0, 97).text == text
+
+
+async def test_forced_tokens_take_no_steps(rig):
+    grammar = await EngineBridge(rig.engine, "tiny", {}).compile_grammar(GrammarSpec("regex", "name: [a-z], done"))
+    reader = rig.answer([1, 2], grammar=grammar, ignore_eos=False)
+    assert ([len(delta.token_ids) for delta in reader.deltas], reader.finish) == ([6, 8], "stop")
+    assert (reader.last.stats.forced, reader.last.stats.target_only_steps) == (12, 1)
+    rig.check_idle()
