@@ -117,6 +117,17 @@ class Traffic:
             raise Unmet(what or kind.NAME, shown(frame), actual_frame=raw)
         return frame, raw
 
+    def drafted(self) -> bool:
+        """Whether the next reply is a proposal; a COMPLETION with an error code is the other answer."""
+        frame, raw = self.next("the reply to a STEP")
+        if isinstance(frame.message, Completion) and frame.message.status != STATUS_OK:
+            return False
+        if not isinstance(frame.message, Row):
+            raise Unmet("ROW or COMPLETION", shown(frame), actual_frame=raw)
+        while not isinstance(frame.message, Completion):
+            frame, raw = self.next("COMPLETION")
+        return True
+
     def wait(self, ms: int) -> None:
         """Say nothing for ``ms``; what arrives meanwhile must be housekeeping."""
         if self.link.clock.real and ms > self.facts.max_wait_ms:
@@ -542,17 +553,6 @@ class DrafterUnderTest(Remarks):
         """The reply to ``item``, every rule of ROW and COMPLETION checked."""
         (found,) = self.replies(item)
         return found
-
-    def drafted(self, item: StepItem) -> bool:
-        """Whether ``item`` was answered by a proposal; a COMPLETION with an error code is the other answer."""
-        frame, raw = self.wire.next("the reply to a STEP")
-        if isinstance(frame.message, Completion) and frame.message.status != STATUS_OK:
-            return False
-        if not isinstance(frame.message, Row):
-            raise Unmet("ROW or COMPLETION", shown(frame), actual_frame=raw)
-        while not isinstance(frame.message, Completion):
-            frame, raw = self.wire.next("COMPLETION")
-        return True
 
     def replies(self, *items: StepItem) -> list[Reply]:
         """The replies to all ``items``, in the order of the items; other frames are a fault."""

@@ -95,7 +95,7 @@ def later_start(t: DrafterUnderTest) -> None:
     t.open(context_start=1000, start_digest=b"12345678")
     item = t.make.item()
     t.step(item)
-    t.require(t.drafted(item), "contexts that start after position 0")
+    t.require(t.wire.drafted(), "contexts that start after position 0")
 
 
 def _seed(seed: int, t: DrafterUnderTest) -> None:
