@@ -110,8 +110,17 @@ class _Link:
     def _send_now(self, parts: Sequence[Buffer]) -> None:
         """Only the first part can find no room. ``send_multipart`` does the same in twice the time."""
         send = self._socket.send
-        for part in parts[:-1]:
-            send(part, _NOW_AND_MORE)
+        begun = False
+        try:
+            for part in parts[:-1]:
+                send(part, _NOW_AND_MORE)
+                begun = True
+        except zmq.Again:
+            # The peer left inside the message. The library now discards parts up to a last one, and calls that success:
+            # without this one it would discard the next message.
+            if begun:
+                send(b"", _NOW)
+            raise
         send(parts[-1], _NOW)
 
     def _receive_messages(self, timeout_ms: int) -> list[list[zmq.Frame]]:

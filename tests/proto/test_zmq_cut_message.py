@@ -1,0 +1,49 @@
+"""A peer that leaves between two parts of a ZeroMQ message costs that message and no other."""
+
+import time
+from contextlib import closing
+
+import pytest
+from transport_ends import ping, send_up
+
+from dspark_proto.transports.zmq import ZmqClient, ZmqServer
+
+
+class Interrupted:
+    """A socket whose peer leaves after `parts` parts."""
+
+    def __init__(self, socket, peer, parts):
+        self.socket, self.peer, self.parts = socket, peer, parts
+
+    def __getattr__(self, name):
+        return getattr(self.socket, name)
+
+    def send(self, part, flags):
+        self.socket.send(part, flags)
+        self.parts -= 1
+        if self.parts == 0:
+            self.peer.close()
+            time.sleep(0.2)  # lets the library notice; where it has not, the test only shows less
+
+
+@pytest.mark.parametrize("parts", [1, 2, 3])
+def test_the_message_after_a_cut_one_reaches_the_next_worker(parts):
+    first = ZmqServer()
+    with closing(ZmqClient(first.endpoint)) as client:
+        send_up(first, client, ping(1))
+        client._socket = Interrupted(client._socket, first, parts)
+        if client.send([ping(2)] * 4):
+            pytest.skip("the library did not notice the cut inside the message")
+        with closing(ZmqServer(first.endpoint)) as second:
+            assert [frame for _, frame in send_up(second, client, ping(3))] == [ping(3)]
+
+
+@pytest.mark.parametrize("parts", [1, 2, 4])
+def test_the_message_after_a_cut_one_reaches_another_verifier(parts):
+    with closing(ZmqServer()) as server, closing(ZmqClient(server.endpoint)) as staying:
+        leaving = ZmqClient(server.endpoint)
+        gone, there = (send_up(server, client, ping(1))[0][0] for client in (leaving, staying))
+        server._socket = Interrupted(server._socket, leaving, parts)
+        server.send(gone, [ping(2)] * 4)
+        assert server.send(there, [ping(3)])
+        assert [bytes(frame) for frame in staying.poll(60_000)] == [ping(3)]
