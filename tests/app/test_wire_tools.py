@@ -49,6 +49,14 @@ def capture_file(tmp_path: Path) -> Path:
 # explain
 
 
+def test_explain_takes_a_frame_that_is_longer_than_a_file_name() -> None:
+    vectors = json.loads((ROOT / "proto" / "vectors" / "frames.json").read_text())["vectors"]
+    longest = max(vectors, key=lambda vector: len(vector["frame_hex"]))
+    code, text = run("explain", longest["frame_hex"])
+    assert code == 0
+    assert longest["type"] in text
+
+
 def test_explain_takes_hex_a_frame_in_a_file_and_a_capture(capture_file: Path, tmp_path: Path) -> None:
     (tmp_path / "frame").write_bytes(PING)
     for source in (PING.hex(), str(tmp_path / "frame"), str(capture_file)):

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from dspark_proto.codec_pipe import PipeError, Verdict, answer, read_message, run_vectors, write_message
+from dspark_proto.codec_pipe import PipeError, Verdict, answer, process, read_message, run_vectors, write_message
 from dspark_proto.codec_pipe.cases import load_cases
 from dspark_proto.codec_pipe.dyadic import _count
 from dspark_proto.codec_pipe.messages import MESSAGE_BYTES_MAX
@@ -91,11 +91,35 @@ def test_every_state_table_of_the_specification_is_in_the_vectors() -> None:
         ("'key' in (found.get('value') or {}) and found['value'].update(key=[1.0, 1, 0])", "OPEN-1/decode"),
         ("found.get('error_code') == 'NOT_DYADIC' and found.update(error_code='BAD_ROW_RECORD')", "ROWS-46"),
         ("found = {'ok': True} if request['op'] == 'digest' else found", "DIG-2"),
+        ("found = answer(request | {'kind': 'CRC32C'})", "SUM-1/xxh3_64"),
         ("'state' in (found.get('value') or {}) and found['value'].update(state='free')", "STA-VERIFIER-IDLE-HELLO"),
     ],
 )
 def test_a_bent_testee_is_found_out(few: Path, line: str, caught: str) -> None:
     assert verdicts(bent(line), few)[caught] is Verdict.FAILED
+
+
+@pytest.mark.parametrize("border", [0, 3, 8, 16, 32, 64, 96, 128, 240, 1024, 2048])
+def test_checksums_are_asked_on_both_sides_of_every_branch(border: int) -> None:
+    requests = [case.request for case in load_cases(VECTORS) if case.request["op"] == "checksum"]
+    asked = {(request["kind"], len(request["hex"]) // 2) for request in requests}
+    assert {(kind, border + more) for kind in ("CRC32C", "XXH3_64") for more in (0, 1)} <= asked
+
+
+def test_stderr_is_shown_with_the_case_that_caused_it(few: Path) -> None:
+    judgements = run_vectors(bent("print('got', request['op'], file=sys.stderr); found = {}"), few, 20.0)
+    assert all(str(one).endswith(f"\n    stderr: got {one.case.request['op']}") for one in judgements)
+    assert {len(one.stderr.splitlines()) for one in judgements} == {1}
+
+
+def test_one_timeout_is_no_verdict(few: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def slow(self: object, request: dict[str, Any], timeout_s: float) -> dict[str, Any]:
+        if timeout_s < 2:
+            raise process.TesteeError(process.Failure.TIMEOUT, "a busy machine")
+        return answer(request)
+
+    monkeypatch.setattr(process.PipeProcess, "ask", slow)
+    assert set(verdicts(["unused"], few, 1).values()) == {Verdict.PASSED}
 
 
 def test_a_failure_names_requirement_and_bug(few: Path) -> None:
@@ -123,7 +147,7 @@ def test_a_crash_is_told_with_its_last_words_and_the_next_case_goes_on(few: Path
     line = "request.get('hex', '').startswith('48545450') and sys.exit('cannot read that magic')"
     judgements = {one.case.id: one for one in run_vectors(bent(line), few, 20.0)}
     assert judgements["PFX-2"].verdict is Verdict.CRASHED
-    assert judgements["PFX-2"].detail == "crash: exit code 1: cannot read that magic"
+    assert str(judgements["PFX-2"]).endswith("crash: exit code 1\n    stderr: cannot read that magic")
     assert judgements["PFX-3"].verdict is Verdict.PASSED
 
 

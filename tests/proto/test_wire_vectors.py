@@ -18,7 +18,9 @@ from dspark_proto import (
     encode_frame,
     prefix_digest,
 )
+from dspark_proto.checksums import pieces_checksum
 from dspark_proto.messages import Row
+from dspark_proto.registry import Checksum
 from dspark_proto.rows import RowRecords, check_reply
 
 ROOT = Path(__file__).parents[2] / "proto"
@@ -63,6 +65,13 @@ def test_refusal(vector: dict[str, Any]) -> None:
 @pytest.mark.parametrize("vector", DIGESTS, ids=lambda vector: vector["id"])
 def test_digest(vector: dict[str, Any]) -> None:
     assert prefix_digest(vector["tokens"]).hex() == vector["digest_hex"]
+
+
+@pytest.mark.parametrize("vector", load("checksums"), ids=lambda vector: vector["id"])
+def test_checksums_of_the_compiled_codec(vector: dict[str, Any]) -> None:
+    data = bytes.fromhex(vector["data_hex"])
+    for kind in Checksum:
+        assert pieces_checksum(kind, [data]).hex() == vector[f"{kind.name.lower()}_hex"]
 
 
 @pytest.mark.parametrize("vector", ROWS, ids=lambda vector: vector["id"])

@@ -8,6 +8,7 @@ usage.
 from __future__ import annotations
 
 import json
+import os
 import shlex
 import signal
 from collections.abc import Callable
@@ -47,7 +48,7 @@ def explain(
 
     path = Path(source)
     try:
-        if not path.is_file():
+        if not os.path.isfile(source):  # `Path.is_file` raises for a frame that is too long for a name
             typer.echo("\n".join(explain_frame(_from_hex(source), checks)))
         elif not _starts_with(path, MAGIC):
             typer.echo("\n".join(explain_frame(_one_frame(path), checks)))
@@ -131,6 +132,8 @@ def codec(
     """Hold a codec in any language to the golden vectors, over its stdin and stdout."""
     from dspark_proto.codec_pipe import run_vectors, vectors_directory
 
+    if not command.strip():
+        _stop("give the command that starts your codec", USAGE)
     vectors = vectors or vectors_directory()
     try:
         judgements = run_vectors(shlex.split(command), vectors, timeout_ms / 1000)
@@ -249,7 +252,9 @@ def _report_json(report: Report) -> str:
 def _codec_text(judgements: list[Judgement], verbose: bool) -> str:
     from dspark_proto.codec_pipe import Verdict
 
-    shown = [str(one) for one in judgements if verbose or one.verdict not in (Verdict.PASSED, Verdict.UNSUPPORTED)]
+    quiet = (Verdict.PASSED, Verdict.UNSUPPORTED)
+    asked = [one for one in judgements if verbose or not one.detail.startswith("not asked")]
+    shown = [str(one) for one in asked if verbose or one.stderr or one.verdict not in quiet]
     counts = {verdict: sum(one.verdict is verdict for one in judgements) for verdict in Verdict}
     total = ", ".join(f"{count} {verdict.value}" for verdict, count in counts.items() if count)
     return "\n".join([*shown, total])
@@ -258,6 +263,7 @@ def _codec_text(judgements: list[Judgement], verbose: bool) -> str:
 def _codec_json(judgements: list[Judgement]) -> str:
     cases = [
         {"id": one.case.id, "requirement": one.case.requirement, "verdict": one.verdict.value, "detail": one.detail}
+        | {"stderr": one.stderr}
         for one in judgements
     ]
     return json.dumps({"cases": cases}, indent=2)

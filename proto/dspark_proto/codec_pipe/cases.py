@@ -1,6 +1,6 @@
 """Golden vectors as questions with their expected answers.
 
-Suites: frames (decode and encode), refusals (decode must refuse with this code), digests, rows (validate_row), states
+Suites: frames (decode and encode), refusals (decode must refuse), checksums, digests, rows (validate_row), states
 (state_step), auth (prove). Invariants: what is expected comes from the files alone, except that a code's scope is the
 registry's; a suite that is not known is an error, so that no file is skipped in silence.
 """
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from ..registry import SCOPES, ErrorCode, Scope
+from ..registry import SCOPES, Checksum, ErrorCode, Scope
 from .answers import NOT_DYADIC, REFUSED
 from .messages import Object
 
@@ -64,6 +64,13 @@ def _digests(vector: Any) -> Iterator[PipeCase]:
     yield _case(vector, "", {"op": "digest", "tokens": vector["tokens"]}, expected)
 
 
+def _checksums(vector: Any) -> Iterator[PipeCase]:
+    for kind in Checksum:
+        name = kind.name.lower()
+        expected = {"ok": True, "value": {"checksum_hex": vector[f"{name}_hex"]}}
+        yield _case(vector, f"/{name}", {"op": "checksum", "kind": kind.name, "hex": vector["data_hex"]}, expected)
+
+
 def _rows(vector: Any) -> Iterator[PipeCase]:
     request = {name: vector[name] for name in ("depth", "support", "vocab_size")}
     yield _case(vector, "", {"op": "validate_row", "hex": vector["block_hex"], **request}, _outcome(vector))
@@ -98,6 +105,7 @@ _SUITES: Final[dict[str, Callable[[Any], Iterator[PipeCase]]]] = {
     "frames": _frames,
     "refusals": _refusals,
     "digests": _digests,
+    "checksums": _checksums,
     "rows": _rows,
     "states": _states,
     "auth": _auth,

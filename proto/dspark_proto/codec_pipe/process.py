@@ -20,7 +20,7 @@ from typing import Final, Self
 from .messages import LENGTH_BYTES, Object, PipeError, framed, message_bytes, parsed
 
 UNSUPPORTED_EXIT: Final = 127
-_STDERR_TAIL_BYTES: Final = 400
+_STDERR_TAIL_BYTES: Final = 2000
 _CHUNK_BYTES: Final = 65536
 
 
@@ -34,7 +34,7 @@ class Failure(StrEnum):
 
 
 class TesteeError(Exception):
-    """The testee did not answer; ``failure`` says how, the text adds its exit code or last words."""
+    """The testee did not answer; ``failure`` says how, the text adds its exit code."""
 
     def __init__(self, failure: Failure, detail: str) -> None:
         super().__init__(f"{failure.value}: {detail}")
@@ -50,13 +50,15 @@ class PipeProcess:
     def __init__(self, command: Sequence[str]) -> None:
         self._command = list(command)
         self._process: subprocess.Popen[bytes] | None = None
-        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115  # closed in `close`
+        self._stderr = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115  # closed in `close`
 
     def ask(self, request: Object, timeout_s: float) -> Object:
         """The answer to ``request``. Raises :class:`TesteeError`; the process is gone then."""
-        until = time.monotonic() + timeout_s
+        self._stderr.seek(0)  # the testee shares this offset
+        self._stderr.truncate()
         try:
             process = self._running()
+            until = time.monotonic() + timeout_s
             self._write(process, framed(request), until)
             length = message_bytes(self._read(process, LENGTH_BYTES, until))
             return parsed(self._read(process, length, until))
@@ -69,8 +71,6 @@ class PipeProcess:
 
     def _running(self) -> subprocess.Popen[bytes]:
         if self._process is None:
-            self._stderr.seek(0)
-            self._stderr.truncate()
             self._process = subprocess.Popen(
                 self._command,
                 stdin=subprocess.PIPE,
@@ -116,18 +116,18 @@ class PipeProcess:
     def _died(self, process: subprocess.Popen[bytes]) -> TesteeError:
         """What a closed pipe means: the exit code, once the process is gone."""
         try:
-            code = process.wait(1.0)
+            code = process.wait(5.0)
         except subprocess.TimeoutExpired:
             return TesteeError(Failure.CRASH, "it closed its pipe")
         if code == UNSUPPORTED_EXIT:
             return TesteeError(Failure.UNSUPPORTED, f"exit code {code}")
-        return TesteeError(Failure.CRASH, f"exit code {code}{self._last_words()}")
+        return TesteeError(Failure.CRASH, f"exit code {code}")
 
-    def _last_words(self) -> str:
-        size = self._stderr.seek(0, os.SEEK_END)
-        self._stderr.seek(max(0, size - _STDERR_TAIL_BYTES))
-        text = self._stderr.read().decode("ascii", "replace").strip()
-        return f": {text}" if text else ""
+    def stderr(self) -> str:
+        """The end of what the testee has written there since the last request."""
+        size = os.fstat(self._stderr.fileno()).st_size
+        tail = os.pread(self._stderr.fileno(), _STDERR_TAIL_BYTES, max(0, size - _STDERR_TAIL_BYTES))
+        return tail.decode("utf-8", "replace").strip()
 
     def stop(self) -> None:
         """End the process, if it runs."""

@@ -8,7 +8,7 @@ own business); an operation that the testee does not support is no failure, and 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from pathlib import Path
 from typing import Any, Final
@@ -18,6 +18,8 @@ from .messages import Object
 from .process import Failure, PipeProcess, TesteeError
 
 SILENT_REQUESTS_MAX: Final = 3
+SECOND_WAIT: Final = 4
+"""A first timeout may be a busy machine's: the case is asked again, with so many times the wait."""
 _SHOWN: Final = 160
 
 
@@ -46,8 +48,12 @@ class Judgement:
     case: PipeCase
     verdict: Verdict
     detail: str = ""
+    stderr: str = ""
 
     def __str__(self) -> str:
+        return "\n    stderr: ".join([self._headline(), *self.stderr.splitlines()])
+
+    def _headline(self) -> str:
         text = f"{self.case.id} {self.verdict.value}"
         if self.verdict is Verdict.PASSED:
             return text
@@ -73,7 +79,9 @@ def judge(command: Sequence[str], cases: Iterable[PipeCase], timeout_s: float) -
                 yield Judgement(case, gone.verdict, "not asked: " + gone.detail)
                 continue
             found = _ask(testee, case, timeout_s)
-            yield found
+            if found.verdict is Verdict.TIMEOUT and not silent:
+                found = _ask(testee, case, SECOND_WAIT * timeout_s)
+            yield replace(found, stderr=testee.stderr())
             silent = silent + 1 if found.verdict in (Verdict.TIMEOUT, Verdict.CRASHED) else 0
             exited = found.verdict is Verdict.UNSUPPORTED and found.detail != _UNSUPPORTED
             if exited or silent >= SILENT_REQUESTS_MAX:
