@@ -5,3 +5,9 @@ from __future__ import annotations
 
 class UserError(ValueError):
     """Configuration or files are not what they must be; the text names the field and the remedy."""
+
+
+class GroupBrokenError(RuntimeError):
+    """Ranks did not meet, or one died, stalled or diverged. Starting all of them again may help."""
+
+    EXIT_STATUS = 75  # EX_TEMPFAIL

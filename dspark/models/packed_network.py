@@ -17,6 +17,7 @@ from dspark.models import rotary, step_library
 from dspark.models.config import RopeScaling
 from dspark.models.packed_weights import Buffer, Panels, address_of, anonymous_memory
 from dspark.models.segments import ForwardResult, Segment
+from dspark.models.shares import Share
 from dspark.models.step_library import BLOCK, padded
 from dspark.models.stored_tensor import StoredTensor, as_floats
 
@@ -119,7 +120,8 @@ class PackedNetwork:
 
     stored: tensors of the checkpoint. vocabulary: rows of the head. whole_block: new rows of a request see each other
     in both directions. narrow: projections, and "head", whose activations may have 8 bits. instructions: one of
-    `step_library.usable_instructions()`. threads: by default `step_library.threads()`.
+    `step_library.usable_instructions()`. threads: by default `step_library.threads()`. share: what part of a larger
+    network config and tensors are.
     """
 
     def __init__(
@@ -135,6 +137,7 @@ class PackedNetwork:
         narrow: frozenset[str] = frozenset(),
         instructions: str | None = None,
         threads: int | None = None,
+        share: Share | None = None,
     ) -> None:
         self.config, self.positions, self.threads = config, positions, threads or step_library.threads()
         self.panels = Panels(stored, instructions)
@@ -142,7 +145,10 @@ class PackedNetwork:
         self._kept: list[object] = []
         self._numbers, self._places, self._scratch = Buffer(np.int32), Buffer(np.int64), Buffer(np.uint8)
         self._taps, self._logits, self._hidden = Buffer(np.uint16), Buffer(np.float32), Buffer(np.float32)
-        self._work = step_library.Pass()
+        self._work, self._share = step_library.Pass(), share
+        if share is not None:
+            self._work.sum, self._work.sum_context = share.ranks.native_sum()
+            self._work.rank, self._work.split_embedding = share.ranks.rank, share.embedded is not None
         self._network = self._describe(names, vocabulary, whole_block)
 
     def forget_file(self) -> None:
@@ -163,7 +169,9 @@ class PackedNetwork:
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         rows, hidden_size, vocabulary = len(tokens), self.config.hidden_size, self._network.vocabulary
         wanted = range(rows) if logit_rows is None else logit_rows
-        if min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
+        if self._share is not None and (held := self._share.embedded) is not None:
+            tokens = [token - held.start if token in held else -1 for token in tokens]
+        elif min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
             raise ValueError("a token id is outside the vocabulary")
         if wanted and not 0 <= min(wanted) <= max(wanted) < rows:
             raise ValueError(f"logits are asked of a row outside the {rows} of the pass")
@@ -177,6 +185,8 @@ class PackedNetwork:
         work.taps, work.logits, work.hidden = self._taps.address, self._logits.address, self._hidden.address
         work.tap_count, work.logit_count = len(tap_layers), count
         self._call(cache, None)
+        if self._share is not None:
+            self._share.ranks.check()
         return PassResult(logits[:, :vocabulary], taps, hidden)
 
     def extend(

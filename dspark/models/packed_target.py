@@ -13,6 +13,7 @@ from dspark.models.native_support import obstacle
 from dspark.models.packed_network import Names, PackedCache, PackedNetwork, PassResult
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
+from dspark.models.shares import Share
 from dspark.models.step_library import PANEL_COLUMNS
 from dspark.models.stored_tensor import StoredTensor
 
@@ -27,6 +28,7 @@ class PackedTarget:
     stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
     activations of 8 bits where that is quicker, which moves logits by some 3 percent (else by 0.1).
     threads: of a pass; by default `step_library.threads()`. kv_in_bytes: keys and values of 8 bits.
+    share: the part that this rank keeps and computes; `config` and the logits are then those of the part.
     """
 
     cut_invariant = True
@@ -41,7 +43,11 @@ class PackedTarget:
         narrow: bool = True,
         threads: int | None = None,
         kv_in_bytes: bool = False,
+        share: Share | None = None,
     ) -> None:
+        if share is not None:
+            check_target(config, stored)
+            config, stored = share.sizes(config), {name: share.stored(name, whole) for name, whole in stored.items()}
         if reason := obstacle(config, max_positions):
             raise ModelConfigError(reason)
         check_target(config, stored)
@@ -58,6 +64,7 @@ class PackedTarget:
             narrow=_NARROW if narrow else frozenset(),
             instructions=instructions,
             threads=threads,
+            share=share,
         )
         self._network.forget_file()
 

@@ -14,6 +14,7 @@ from dspark.models.outline import TargetOutline
 from dspark.models.packed_drafter import PackedDrafter
 from dspark.models.packed_target import PackedTarget
 from dspark.models.segments import Target
+from dspark.models.shares import Share
 from dspark.models.source import TargetSource
 from dspark.models.stored_drafter import StoredDrafter
 
@@ -34,11 +35,12 @@ def load_for_serving(
     kv_cache_dtype: str = "auto",
     max_positions: int | None = None,
     threads: int | None = None,
+    share: Share | None = None,
 ) -> tuple[Target, str]:
     """The target and the dtype that it runs in: fp32 where packed weights were asked for and cannot be used.
 
     quantization: 'none', or 'int8' or 'int4' for a target in floats. kv_cache_dtype: 'auto' or 'int8'.
-    Raises ModelConfigError where they cannot be had.
+    Raises ModelConfigError where they cannot be had. share: load only this rank's part.
     """
     packed = dtype in (PACKED, PACKED16)
     kv_in_bytes = kv_cache_dtype == "int8"
@@ -54,7 +56,7 @@ def load_for_serving(
             stored = quantize.quantized(stored, quantization)
         target = PackedTarget(
             source.config, dict(stored), max_positions=max_positions, narrow=dtype == PACKED, threads=threads,
-            kv_in_bytes=kv_in_bytes,
+            kv_in_bytes=kv_in_bytes, share=share,
         )
         source.close()
         return target, dtype
@@ -68,7 +70,9 @@ def load_for_serving(
     from dspark.models.torch_target import TorchTarget
 
     name = "fp32" if packed else dtype
-    return TorchTarget.load(source, device=device, dtype=name, max_positions=max_positions, threads=threads), name
+    return TorchTarget.load(
+        source, device=device, dtype=name, max_positions=max_positions, threads=threads, share=share
+    ), name
 
 
 def load_drafter(

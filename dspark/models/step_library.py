@@ -15,7 +15,7 @@ from pathlib import Path
 import dspark
 
 FOLDER = Path(dspark.__file__).resolve().parent / "native"
-INTERFACE = 3
+INTERFACE = 4
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
@@ -66,6 +66,18 @@ class Pass(ctypes.Structure):
             for name in ("tokens", "segments", "tap_layers", "taps", "logit_rows", "logits", "hidden", "scratch")
         ),
         *((name, _LONG) for name in ("scratch_bytes", "rows", "segment_count", "tap_count", "logit_count")),
+        *((name, _POINTER) for name in ("sum", "sum_context")),
+        *((name, _LONG) for name in ("rank", "split_embedding")),
+    ]
+
+
+Sum = ctypes.CFUNCTYPE(_INT, _POINTER, _POINTER, _LONG)
+
+
+class Exchange(ctypes.Structure):
+    _fields_ = [
+        ("boxes", _POINTER),
+        *((name, _LONG) for name in ("rank", "size", "deadline_ns", "step", "status", "at_fault", "moved_ns")),
     ]
 
 
@@ -89,6 +101,9 @@ _SIGNATURES: dict[str, tuple[tuple[object, ...], object]] = {
     "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT), None),
     "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Pass, Tapped)), _INT), _SIZE),
     "dspark_step_product": ((_INT, ctypes.POINTER(Product), _INT), _SIZE),
+    "dspark_exchange_bytes": ((_LONG,), _LONG),
+    "dspark_exchange_sum": ((_POINTER, _POINTER, _LONG), _INT),
+    "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, ctypes.POINTER(Product), _INT), _SIZE),
 }

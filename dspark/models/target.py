@@ -27,6 +27,7 @@ from dspark.models.linear import Linear
 from dspark.models.rope import RopeTable, rotate
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
+from dspark.models.shares import Share
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +162,7 @@ class TargetModel:
     """A loaded target. Not thread-safe: the engine thread owns it.
 
     weights: Hugging Face names of the Llama family (``model.layers.0.self_attn.q_proj.weight`` ...), any float dtype.
+    share: what part of a larger network config and weights are.
     Raises ModelConfigError naming a tensor that is missing, has another shape, or has no place in this network.
     """
 
@@ -172,7 +174,9 @@ class TargetModel:
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
         max_positions: int | None = None,
+        share: Share | None = None,
     ) -> None:
+        self._share = share
         self.config, self.device, self.dtype = config, torch.device(device), dtype
         check_target(config, weights)
         weights = {name: t.to(device=self.device, dtype=dtype) for name, t in weights.items()}
@@ -217,7 +221,7 @@ class TargetModel:
         """Embedding and every block: the residual stream [rows, d] before the final norm, and the taps."""
         angles = self._rope.at(positions)
         window_angles = self._window_rope.at(positions) if self._window_rope else angles
-        x = self.embed[ids]
+        x = self._embedded(ids)
         if self.config.embedding_scale != 1:
             x *= x.new_tensor(self.config.embedding_scale)  # rounded to the dtype first, as the model was trained
         taps = []
@@ -248,11 +252,20 @@ class TargetModel:
         if c.query_scale != 1:
             qk[:, : c.heads] *= c.query_scale
         attended = layer.out(attention(index, qk[:, : c.heads], qk[:, c.heads :], v))
-        x = x + self._normed(attended, layer.attention_output_norm)
+        x = x + self._normed(self._summed(attended), layer.attention_output_norm)
         h = F.rms_norm(x, (c.hidden_size,), layer.post_norm, c.rms_eps)
         gate, up = torch.split(layer.gate_up(h), c.intermediate_size, dim=-1)
         gate = F.gelu(gate, approximate="tanh") if c.gelu else F.silu(gate)
-        return x + self._normed(layer.down(gate * up), layer.mlp_output_norm)
+        return x + self._normed(self._summed(layer.down(gate * up)), layer.mlp_output_norm)
+
+    def _embedded(self, ids: Tensor) -> Tensor:
+        if self._share is None or (held := self._share.embedded) is None:
+            return self.embed[ids]
+        nearest = ids.clamp(held.start, held.stop - 1)
+        return self._summed(self.embed[nearest - held.start].masked_fill_((nearest != ids)[:, None], 0))
+
+    def _summed(self, part: Tensor) -> Tensor:
+        return part if self._share is None else self._share.ranks.sum_tensor(part)
 
     def _normed(self, x: Tensor, weight: Tensor | None) -> Tensor:
         return x if weight is None else F.rms_norm(x, weight.shape, weight, self.config.rms_eps)

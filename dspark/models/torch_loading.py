@@ -7,6 +7,8 @@ from gguf import GGMLQuantizationType as Kind
 from torch import Tensor
 
 from dspark.models.config import ModelConfigError
+from dspark.models.shapes import check_target
+from dspark.models.shares import Share
 from dspark.models.source import TargetSource
 from dspark.models.stored_tensor import StoredTensor, as_floats
 from dspark.models.target import TargetModel
@@ -24,12 +26,18 @@ def as_tensor(stored: StoredTensor) -> Tensor:
 
 
 def load_target(
-    source: TargetSource, *, device: str, dtype: torch.dtype, max_positions: int | None = None
+    source: TargetSource, *, device: str, dtype: torch.dtype, max_positions: int | None = None,
+    share: Share | None = None,
 ) -> TargetModel:
     """Read every weight and build the network. Takes seconds: call it off the event loop."""
-    return TargetModel(
-        source.config, dict(source.weights()), device=device, dtype=dtype, max_positions=max_positions
-    )
+    config, weights, shapes = source.config, {}, {}
+    # One tensor at a time: a rank need not have room for the whole target.
+    for name, whole in source.weights():
+        weights[name], shapes[name] = share.tensor(name, whole) if share else whole, whole.to("meta")
+    if share is not None:
+        check_target(config, shapes)
+        config = share.sizes(config)
+    return TargetModel(config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share)
 
 
 def load_embedding(source: TargetSource) -> Tensor:

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 
 from dspark.models.segments import ForwardResult, Segment
+from dspark.models.shares import Share
 from dspark.models.source import TargetSource
 from dspark.models.target import KVCache, TargetModel
 from dspark.models.torch_loading import DTYPES, load_target
@@ -23,13 +24,15 @@ class TorchTarget:
 
     @classmethod
     def load(
-        cls, source: TargetSource, *, device: str, dtype: str, max_positions: int | None, threads: int | None
+        cls, source: TargetSource, *, device: str, dtype: str, max_positions: int | None, threads: int | None,
+        share: Share | None = None,
     ) -> TorchTarget:
         if threads is not None:
             # The loading thread must not start an OpenMP team. Beside a second team, that of the engine's thread counts
             # as oversubscribed and sleeps between parallel regions: every pass then takes half as long again.
             torch.set_num_threads(1)
-        return cls(load_target(source, device=device, dtype=DTYPES[dtype], max_positions=max_positions), threads)
+        network = load_target(source, device=device, dtype=DTYPES[dtype], max_positions=max_positions, share=share)
+        return cls(network, threads)
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return self.network.new_cache(slots, length)

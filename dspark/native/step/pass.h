@@ -267,14 +267,17 @@ static void tap(const member *me)
         }
 }
 
+/* The residual stream enters the ranks' sum once. */
+INLINE const float *residual(const member *me) { return me->p->rank ? NULL : me->x; }
+
 static void add_attended(const member *me)
 {
     const layer *at = me->n->layers + me->layer;
-    multiply(me, &at->out, &me->attended, me->p->rows, me->x, me->x);
+    multiply(me, &at->out, &me->attended, me->p->rows, residual(me), me->x);
     fetch_share(me, &at->gate, BLOCK);
 }
 
-static void add_expanded(const member *me) { multiply(me, &me->n->layers[me->layer].down, &me->between, me->p->rows, me->x, me->x); }
+static void add_expanded(const member *me) { multiply(me, &me->n->layers[me->layer].down, &me->between, me->p->rows, residual(me), me->x); }
 
 static void predict(const member *me)
 {
@@ -286,7 +289,10 @@ static void embed(const member *me)
 {
     const range rows = share_of(me, me->p->rows, 1);
     for (int64_t row = rows.begin; row < rows.end; row++)
-        read_column(&me->n->embedding, me->p->tokens[row], me->x + row * me->n->hidden);
+        if (me->p->tokens[row] < 0)
+            __builtin_memset(me->x + row * me->n->hidden, 0, (size_t)me->n->hidden * 4);
+        else
+            read_column(&me->n->embedding, me->p->tokens[row], me->x + row * me->n->hidden);
 }
 
 static void read_taps(const member *me)
@@ -328,17 +334,30 @@ static void run_normed(member *team, stage *work, norming norm)
     run(team, work);
 }
 
+/* Returns 0 if the other ranks are lost. */
+static int sum_over_ranks(const member *team)
+{
+    const pass *p = team->p;
+    return !p->sum || !p->sum(p->sum_context, team->x, p->rows * team->n->hidden);
+}
+
 static void run_layers(member *team)
 {
     const network *n = team->n;
     const pass *p = team->p;
     run(team, embed);
+    if (p->split_embedding && !sum_over_ranks(team))
+        return;
     for (const layer *at = n->layers; team->layer < n->layer_count; team->layer++, at++) {
         run_normed(team, project, (norming){at->input_norm, p->rows, .readers = {&at->q, &at->k, &at->v}});
         run(team, attend_all);
         run(team, add_attended);
+        if (!sum_over_ranks(team))
+            return;
         run_normed(team, expand, (norming){at->post_norm, p->rows, .readers = {&at->gate, &at->up}});
         run(team, add_expanded);
+        if (!sum_over_ranks(team))
+            return;
         for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
             run(team, tap);
     }

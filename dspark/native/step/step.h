@@ -87,6 +87,11 @@ typedef struct {
     float *hidden; /* [logit_count, hidden]: what the head read */
     void *scratch;
     int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
+    /* Where the network is one rank's share: `sum` replaces values by their sum over all ranks. If it returns other than 0,
+     * the pass ends there. With `split_embedding`, a token that another rank holds is -1. */
+    int (*sum)(void *context, float *values, int64_t count);
+    void *sum_context;
+    int64_t rank, split_embedding;
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's hidden

@@ -8,19 +8,11 @@
 #include <pthread.h>
 #include <sched.h>
 #include <stdatomic.h>
-#include <time.h>
 
 #include "step.h"
-
-#if defined(__x86_64__) || defined(__i386__)
-#define RELAX() __builtin_ia32_pause()
-#else
-#define RELAX() atomic_signal_fence(memory_order_seq_cst)
-#endif
+#include "waiting.h"
 
 #define MOST_MEMBERS 64
-/* How long a thread looks before it sleeps: about twice what waking it costs. */
-#define PATIENCE_NS 200000
 
 enum { IDLE, OFFERED, TAKEN };
 
@@ -39,13 +31,6 @@ static pthread_mutex_t caller = PTHREAD_MUTEX_INITIALIZER; /* held from `begin` 
 static seat seats[MOST_MEMBERS];
 static int started = 1, at_work, callers_core = -1;
 static _Alignas(128) _Atomic int in_session;
-
-static int64_t now_ns(void)
-{
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return now.tv_sec * 1000000000LL + now.tv_nsec;
-}
 
 /* May return early: a member that wakes to find its share gone should look for the next one, not sleep again. */
 static void await_state(seat *s, int wanted)

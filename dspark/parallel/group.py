@@ -1,0 +1,256 @@
+"""The ranks of one model, seen from one of them: rank 0 announces a plan, and all run its collectives.
+
+Plans are numbered, and a collective carries that number and its size, so a rank that is out of step is found at once.
+Between plans the other ranks sleep on their connection, never in a collective. Nothing is repaired: after any failure
+every call raises GroupBrokenError on every rank.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import selectors
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+
+import numpy as np
+from msgspec.msgpack import Decoder
+from numpy.typing import NDArray
+
+from dspark.errors import GroupBrokenError, UserError
+from dspark.models import step_library
+from dspark.parallel import shared_memory
+from dspark.parallel.connection import Connection, OutOfStepError
+from dspark.parallel.heartbeats import STOPPED, Heartbeats
+from dspark.parallel.rendezvous import Meeting
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from dspark.parallel.torch_backend import TorchBackend
+
+Array = TypeVar("Array", bound=NDArray[Any])
+Plan = TypeVar("Plan")
+
+_FITS_SOCKET = 16 << 10
+"""Bytes that both ends can send before either reads."""
+_LONGEST_PLAN = 1 << 31
+_IDLE_S, _REASON_S = 1.0, 0.5
+
+
+class RankGroup:
+    """Call `connect`, load the model, then `start`. One thread at a time may compute.
+
+    leaving: set it to make `plans` end as soon as rank 0 has no work.
+    """
+
+    def __init__(self, meeting: Meeting, load_deadline_s: float, step_deadline_s: float) -> None:
+        self.rank, self.size, self.epoch, self.hosts = meeting.rank, len(meeting.hosts), meeting.epoch, meeting.hosts
+        self.heartbeats = Heartbeats(meeting, load_deadline_s)
+        self.backend, self.step, self.leaving = "tcp", 0, False
+        self.on_start: Callable[[], None] = lambda: None
+        self._work, self._step_deadline_s = meeting.work, step_deadline_s
+        self._shared: shared_memory.SharedMemory | None = None
+        self._torch: TorchBackend | None = None
+        self._callback = step_library.Sum(self._sum_for_native)
+        for connection in self._work:
+            connection.socket.settimeout(load_deadline_s)
+        self.heartbeats.on_end(self._interrupt)
+
+    def connect(self, backend: str, device: str) -> None:
+        """Choose what sums hidden rows: auto, shm, tcp, gloo or nccl. Raises UserError where shm cannot be had."""
+        route = self._work[0].socket
+        is_local = self._all(route.getsockname()[0] == route.getpeername()[0])
+        if backend == "shm" or (is_local and backend != "tcp"):
+            self._share_memory()
+        if backend == "shm" and self._shared is None:
+            raise UserError("--distributed-backend shm needs the compiled library and one /dev/shm for all: use auto")
+        if backend == "auto":
+            on_cpus = "shm" if self._shared else "tcp" if self.size == 2 else "gloo"
+            backend = "nccl" if device.startswith("cuda") else on_cpus
+        self.backend = backend
+        if backend in ("gloo", "nccl"):
+            from dspark.parallel.torch_backend import TorchBackend
+
+            self._all(True)  # importing torch can take longer than a step may
+            with self.together():
+                self._torch = TorchBackend(
+                    backend, self.rank, self.size, route, lambda n: int(self.broadcast(np.array([n]), 0)[0]), device
+                )
+                self._torch.set_deadline(self._step_deadline_s)
+
+    def start(self) -> None:
+        """Wait until all ranks have loaded. From here on the step deadline holds."""
+        self._all(True)
+        self.heartbeats.expect_within(self._step_deadline_s)
+        for connection in self._work:
+            connection.socket.settimeout(self._step_deadline_s)
+        self.on_start()
+
+    def close(self) -> None:
+        self.heartbeats.end(f"{self.heartbeats.name(self.rank)} was stopped" if self.rank else STOPPED)
+        self.heartbeats.close()
+        for connection in self._work:
+            connection.socket.close()
+        self._torch = None
+
+    # Plans.
+
+    @contextmanager
+    def together(self, plan: object = None) -> Iterator[None]:
+        """For work that all ranks do: an exception on one ends the group. plan: what rank 0 first tells the others."""
+        try:
+            if plan is not None:
+                self._next_step()
+                for connection in self._work:
+                    self._over(connection, connection.send, plan)
+            yield
+        except Exception as error:
+            self.heartbeats.end(f"{self.heartbeats.name(self.rank)} failed: {type(error).__name__}: {error}")
+            raise
+
+    def plans(self, decoder: Decoder[Plan]) -> Iterator[Plan]:
+        """On another rank: the plans of rank 0, until it stops."""
+        (leader,) = self._work
+        with selectors.DefaultSelector() as selector:
+            selector.register(leader.socket, selectors.EVENT_READ)
+            while (has_come := selector.select(_IDLE_S)) or not self.leaving:
+                try:
+                    if has_come:
+                        self._next_step()
+                        yield self._over(leader, lambda *due: leader.receive(*due, _LONGEST_PLAN), decoder)
+                except GroupBrokenError:
+                    if self.heartbeats.reason == STOPPED:
+                        return
+                    raise
+
+    def agree(self, values: NDArray[np.int64], what: str) -> None:
+        """End the group unless all ranks have rank 0's values."""
+        first, *others = self.all_gather(values).tolist()
+        for rank, theirs in enumerate(others, 1):
+            if theirs != first:
+                self._break(rank, f"diverged in step {self.step}: it has another {what} than rank 0")
+
+    def check(self) -> None:
+        """Raises GroupBrokenError once the group has ended."""
+        if self._shared is not None and (state := self._shared.state).status:
+            late = f"did not answer within {self._step_deadline_s:g} s"
+            self._break(state.at_fault, late if state.status == shared_memory.LATE else f"diverged in step {self.step}")
+        if self.heartbeats.reason is not None:
+            raise GroupBrokenError(self.heartbeats.reason)
+
+    # Collectives: `sampling.collectives.Group` and `models.shares.Ranks`.
+
+    def all_gather(self, values: Array) -> Array:
+        parts = np.empty((self.size, *values.shape), values.dtype)
+        parts[self.rank] = values
+        if self._shared is None:
+            self._gather_over_tcp(parts)
+        elif self._shared.gather(self._shared.address, parts.ctypes.data, values.nbytes):
+            self.check()
+        return cast(Array, parts)
+
+    def broadcast(self, values: Array, source: int) -> Array:
+        return cast(Array, self.all_gather(values)[source])
+
+    def sum(self, values: NDArray[np.float32]) -> None:
+        """Replace contiguous values by their sum over the ranks."""
+        if self._torch is not None:
+            self._sum_on_torch(self._torch, values)
+        elif self._shared is None:
+            values[...], *others = self.all_gather(values)
+            for part in others:
+                values += part
+        elif self._shared.sum(self._shared.address, values.ctypes.data, values.size):
+            self.check()
+
+    def sum_tensor(self, part: Tensor) -> Tensor:
+        if self._torch is not None:
+            return self._sum_on_torch(self._torch, part.contiguous())
+        values = part.float().cpu().contiguous()
+        self.sum(values.numpy())
+        return values.to(part)
+
+    def native_sum(self) -> tuple[int, int]:
+        shared = self._shared if self._torch is None else None
+        function, context = (shared.sum, shared.address) if shared else (self._callback, 0)
+        return ctypes.cast(function, ctypes.c_void_p).value or 0, context
+
+    def _sum_for_native(self, _context: int, address: int, count: int) -> int:
+        with suppress(Exception), self.together():  # no exception crosses C: the pass calls `check` afterwards
+            self.sum(np.frombuffer((ctypes.c_float * count).from_address(address), np.float32))
+        return self.heartbeats.reason is not None
+
+    def _sum_on_torch(self, backend: TorchBackend, part: Tensor | NDArray[np.float32]) -> Tensor:
+        try:
+            return backend.sum(part)
+        except RuntimeError as error:
+            self.heartbeats.ended.wait(_REASON_S)
+            self._break(self.rank, f"lost the others in {self.backend}: {error}")
+
+    def _gather_over_tcp(self, parts: NDArray[Any]) -> None:
+        """Through rank 0. Between two ranks small parts cross on the way, in half a round trip."""
+        if not parts.size:
+            return
+        views = [part.data for part in parts.reshape(self.size, -1).view(np.uint8)]
+        sends_first = self.rank > 0 or len(views[0]) <= _FITS_SOCKET
+        for connection in self._work if sends_first else ():
+            self._over(connection, connection.send_array, views[self.rank])
+        for rank, view in enumerate(views):
+            if rank != self.rank:
+                connection = self._work[0 if self.rank else rank - 1]
+                self._over(connection, connection.receive_array, view)
+        for connection in () if self.rank else self._work:
+            for rank in range(1 if sends_first else 0, self.size):
+                if rank != connection.peer:
+                    self._over(connection, connection.send_array, views[rank])
+
+    def _all(self, vote: bool) -> bool:
+        """Over TCP, where the load deadline holds."""
+        votes = np.full(self.size, vote)
+        self._gather_over_tcp(votes)
+        return bool(votes.all())
+
+    def _share_memory(self) -> None:
+        path, shared = shared_memory.path_of(self.epoch), None
+        try:
+            for is_my_turn in (self.rank == 0, self.rank > 0):
+                if is_my_turn:
+                    with suppress(OSError):
+                        shared = shared_memory.SharedMemory(path, self.rank, self.size, self._step_deadline_s)
+                if self._all(shared is not None):
+                    self._shared = shared
+        finally:
+            if self.rank == 0:
+                with suppress(OSError):
+                    path.unlink()
+
+    def _next_step(self) -> None:
+        self.check()
+        self.step += 1
+        if self._shared is not None:
+            self._shared.state.step = self.step
+
+    # Failure.
+
+    def _over(self, connection: Connection, transfer: Callable[[Any, int], Plan], what: object) -> Plan:
+        try:
+            return transfer(what, self.step)
+        except OutOfStepError as error:
+            self._break(connection.peer, f"diverged in step {self.step}: {error}")
+        except OSError as error:
+            self.heartbeats.ended.wait(_REASON_S)  # the control connection may know better who is at fault
+            late = f"did not answer within {self.heartbeats.silence_s:g} s"
+            self._break(connection.peer, late if isinstance(error, TimeoutError) else f"is lost: {error}")
+
+    def _break(self, rank: int, what: str) -> NoReturn:
+        self.heartbeats.end(f"{self.heartbeats.name(rank)} {what}")
+        raise GroupBrokenError(self.heartbeats.reason) from None
+
+    def _interrupt(self, _reason: str) -> None:
+        for connection in self._work:
+            connection.interrupt()
+        if self._shared is not None:
+            self._shared.state.status = shared_memory.ENDED
+        if self._torch is not None:
+            self._torch.interrupt()

@@ -1,0 +1,105 @@
+"""The control connections of a group, watched by a thread that no collective can block.
+
+A rank sends an empty line as its heartbeat, and one last line that says why the group ends. Rank 0 passes that on, so
+that every rank's log names the one at fault.
+"""
+
+from __future__ import annotations
+
+import selectors
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from dspark.parallel.connection import Connection
+from dspark.parallel.rendezvous import Meeting
+
+STOPPED = "rank 0 was stopped"
+"""The one reason that is no failure."""
+_BEAT_S = 0.2
+
+
+class Heartbeats:
+    """silence_s: how long a rank may be silent. reason: why the group has ended; None while it lives."""
+
+    def __init__(self, meeting: Meeting, silence_s: float) -> None:
+        self.silence_s = silence_s
+        self.reason: str | None = None
+        self.ended = threading.Event()
+        self._hosts, self._connections = meeting.hosts, meeting.heartbeats
+        self._listeners: list[Callable[[str], None]] = []
+        self._lock = threading.Lock()
+        self._heard: dict[int, float] = {}
+        self.expect_within(silence_s)
+        for connection in self._connections:
+            connection.socket.setblocking(False)
+        self._thread = threading.Thread(target=self._watch, name="dspark-heartbeats", daemon=True)
+        self._thread.start()
+
+    def name(self, rank: int) -> str:
+        return f"rank {rank} on {self._hosts[rank]}"
+
+    def expect_within(self, silence_s: float) -> None:
+        """Count silence from now, up to this limit."""
+        self._heard = {connection.peer: time.monotonic() for connection in self._connections}
+        self.silence_s = silence_s
+
+    def on_end(self, listener: Callable[[str], None]) -> None:
+        """Have `listener` called with the reason: in the thread that ends the group, or now if it has ended."""
+        with self._lock:
+            if (reason := self.reason) is None:
+                self._listeners.append(listener)
+                return
+        listener(reason)
+
+    def end(self, reason: str) -> None:
+        """End the group on all ranks. The first reason stands."""
+        with self._lock:
+            if self.reason is not None:
+                return
+            self.reason = reason
+            self._send(" ".join(reason.split()))
+        self.ended.set()
+        while self._listeners:
+            self._listeners.pop(0)(reason)
+
+    def close(self) -> None:
+        """After `end`."""
+        self._thread.join()
+        for connection in self._connections:
+            connection.socket.close()
+
+    def _send(self, line: str) -> None:
+        for connection in self._connections:
+            with suppress(OSError):  # reading finds out what is wrong
+                connection.socket.send(f"{line:.1000}\n".encode(errors="replace"))
+
+    def _watch(self) -> None:
+        due = 0.0
+        with selectors.DefaultSelector() as selector:
+            for connection in self._connections:
+                selector.register(connection.socket, selectors.EVENT_READ, (connection, bytearray()))
+            while self.reason is None:
+                # The clock first: a rank that was itself stopped reads what has come before it blames another.
+                now = time.monotonic()
+                if now >= due:
+                    self._send("")
+                    due = now + _BEAT_S
+                for key, _ in selector.select(due - now) or selector.select(0):
+                    self._read(*key.data)
+                silence_s = self.silence_s
+                for rank, heard in self._heard.items():
+                    if now - heard > silence_s:
+                        self.end(f"{self.name(rank)} has been silent for {silence_s:g} s")
+
+    def _read(self, connection: Connection, line: bytearray) -> None:
+        data = b""
+        with suppress(OSError):
+            data = connection.socket.recv(1 << 16)
+        self._heard[connection.peer] = time.monotonic()
+        line += data if line else data.lstrip(b"\n")
+        if line.endswith(b"\n"):
+            self.end(line.decode(errors="replace").strip())
+        elif not data:
+            self.end(f"{self.name(connection.peer)} has died")

@@ -1,0 +1,234 @@
+"""How ranks find each other: each opens two connections to rank 0's port, one for work and one for heartbeats.
+
+Rank 0 draws the group's epoch. Both ends prove that they know the secret, and rank 0 compares their facts (versions,
+weights, options) before anything is loaded. The port closes once all have come, so a restarted rank can never enter a
+running group.
+"""
+
+from __future__ import annotations
+
+import errno
+import hmac
+import ipaddress
+import logging
+import queue
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+
+import msgspec
+from msgspec.msgpack import Decoder
+
+from dspark.errors import GroupBrokenError, UserError
+from dspark.parallel.connection import Connection
+
+logger = logging.getLogger(__name__)
+
+_GREETING_S, _POLL_S, _RETRY_S = 5.0, 0.02, 0.1
+
+
+@dataclass(frozen=True, slots=True)
+class Applicant:
+    """What a rank brings to the rendezvous. facts: what must be equal on all ranks, by the name that users know."""
+
+    rank: int
+    size: int
+    facts: dict[str, str]
+    deadline_s: float
+    secret: bytes = field(default=b"", repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Meeting:
+    """Rank 0 has connections to all others, in rank order; they have one of each kind. hosts: names, by rank."""
+
+    rank: int
+    epoch: str
+    hosts: list[str]
+    work: list[Connection]
+    heartbeats: list[Connection]
+
+
+class _Challenge(msgspec.Struct):
+    epoch: str
+    nonce: bytes
+
+
+class _Hello(msgspec.Struct):
+    rank: int
+    for_heartbeats: bool
+    host: str
+    facts: dict[str, str]
+    nonce: bytes
+    proof: bytes
+
+
+class _Answer(msgspec.Struct):
+    proof: bytes = b""
+    hosts: list[str] = []
+    refusal: str = ""
+    is_temporary: bool = False
+
+
+_Arrived = dict[tuple[int, bool], tuple[Connection, _Hello]]
+
+
+def listen(address: str, port: int) -> socket.socket:
+    """Rank 0's port. Raises UserError."""
+    try:
+        with suppress(ValueError):
+            family = socket.AF_INET6 if ipaddress.ip_address(address).version == 6 else socket.AF_INET
+            return socket.create_server((address, port), family=family)
+        return _listen_by_name(address, port)
+    except OSError as error:
+        if error.errno in (errno.EADDRINUSE, errno.EACCES):
+            raise UserError(f"--master-port {port}: it is in use or reserved on {address}: give another") from None
+        raise UserError(f"--master-addr {address}: rank 0 cannot listen there: give an address of its host") from None
+
+
+def _listen_by_name(name: str, port: int) -> socket.socket:
+    """Other hosts may know a name better: Debian maps its own to 127.0.1.1, and a pod's appears late."""
+    try:
+        family, *_, address = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)[0]
+        if name == "localhost" or not ipaddress.ip_address(address[0]).is_loopback:
+            return socket.create_server(address, family=family)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise
+    both = socket.has_dualstack_ipv6()
+    return socket.create_server(("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both)
+
+
+def gather(listener: socket.socket, me: Applicant, check: Callable[[], None] = lambda: None) -> Meeting:
+    """As rank 0, wait for all others. check: raises when waiting has become pointless.
+
+    Raises UserError for ranks that differ, GroupBrokenError that names those that did not come.
+    """
+    if not me.secret and not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
+        logger.warning("whoever reaches --master-port can join this group: give all ranks a --secret-file")
+    epoch, until = secrets.token_hex(8), time.monotonic() + me.deadline_s
+    greeted: queue.SimpleQueue[tuple[Connection, _Hello]] = queue.SimpleQueue()
+    arrived: _Arrived = {}
+    others = range(1, me.size)
+    listener.settimeout(_POLL_S)
+    try:
+        while missing := [str(rank) for rank in others if (rank, False) not in arrived or (rank, True) not in arrived]:
+            check()
+            if time.monotonic() > until:
+                raise GroupBrokenError(
+                    f"rank {', '.join(missing)} did not join within {me.deadline_s:g} s: "
+                    "compare --master-addr and --master-port on all nodes, or raise --join-deadline-s"
+                )
+            with suppress(TimeoutError, ConnectionError):
+                # In a thread: a port probe that says nothing must not hold up the ranks behind it.
+                threading.Thread(target=_greet, args=(listener.accept()[0], epoch, me, greeted), daemon=True).start()
+            while not greeted.empty():
+                _admit(*greeted.get(), arrived, me)
+    except (UserError, GroupBrokenError) as error:
+        for connection, _ in arrived.values():
+            _refuse(connection, error)
+        raise
+    finally:
+        listener.close()
+    hosts = [socket.gethostname(), *(arrived[rank, False][1].host for rank in others)]
+    for connection, hello in arrived.values():
+        with suppress(OSError):  # the heartbeats will report it
+            connection.send(_Answer(_proof(me, 0, hello.nonce), hosts))
+    return Meeting(0, epoch, hosts, *([arrived[rank, kind][0] for rank in others] for kind in (False, True)))
+
+
+def _greet(
+    accepted: socket.socket, epoch: str, me: Applicant, greeted: queue.SimpleQueue[tuple[Connection, _Hello]]
+) -> None:
+    nonce = secrets.token_bytes(16)
+    try:
+        accepted.settimeout(_GREETING_S)
+        connection = Connection(accepted)
+        connection.send(_Challenge(epoch, nonce))
+        hello = connection.receive(Decoder(_Hello))
+    except OSError:
+        accepted.close()
+        return
+    if hello.rank > 0 and hmac.compare_digest(hello.proof, _proof(me, hello.rank, nonce)):
+        connection.peer = hello.rank
+        greeted.put((connection, hello))
+    else:
+        logger.warning("rank %d on %.64r was turned away: it has another --secret-file", hello.rank, hello.host)
+        _refuse(connection, UserError("--secret-file: rank 0 has another secret, or none: give all ranks the same"))
+
+
+def _admit(connection: Connection, hello: _Hello, arrived: _Arrived, me: Applicant) -> None:
+    for gone in [key for key, (earlier, _) in arrived.items() if _has_left(earlier)]:
+        arrived.pop(gone)[0].socket.close()
+    key = hello.rank, hello.for_heartbeats
+    if key in arrived:
+        holder = arrived[key][1].host
+        _refuse(connection, UserError(f"--node-rank: {holder} is rank {hello.rank} already: give each node its own"))
+        return
+    arrived[key] = connection, hello
+    if (hello.rank, not hello.for_heartbeats) not in arrived:
+        return  # a rank reads its answer only once it has both connections
+    for name, value in me.facts.items():
+        if hello.facts.get(name) != value:
+            raise UserError(
+                f"{name}: rank {hello.rank} on {hello.host} has {hello.facts.get(name)}, rank 0 has {value}: "
+                "make them equal"
+            )
+
+
+def _has_left(connection: Connection) -> bool:
+    connection.socket.setblocking(False)
+    try:
+        return not connection.socket.recv(1, socket.MSG_PEEK)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+    finally:
+        connection.socket.settimeout(_GREETING_S)
+
+
+def _refuse(connection: Connection, error: Exception) -> None:
+    with connection.socket, suppress(OSError):
+        connection.send(_Answer(refusal=str(error), is_temporary=isinstance(error, GroupBrokenError)))
+
+
+def _proof(me: Applicant, prover: int, nonce: bytes) -> bytes:
+    return hmac.digest(me.secret, b"dspark rank %d " % prover + nonce, "sha256")
+
+
+def join(address: str, port: int, me: Applicant) -> Meeting:
+    """As another rank, try name and port until rank 0 answers. Raises as `gather` does."""
+    until = time.monotonic() + me.deadline_s
+    while True:
+        try:
+            return _apply(address, port, me, until)
+        except OSError as error:
+            if time.monotonic() > until:
+                raise GroupBrokenError(
+                    f"no group formed at {address} port {port} within {me.deadline_s:g} s ({error}): "
+                    "start all ranks with the same --master-addr and --master-port, or raise --join-deadline-s"
+                ) from None
+            time.sleep(_RETRY_S)
+
+
+def _apply(address: str, port: int, me: Applicant, until: float) -> Meeting:
+    nonce, connections = secrets.token_bytes(16), []
+    with ExitStack() as opened:
+        for for_heartbeats in (False, True):
+            connection = Connection(opened.enter_context(socket.create_connection((address, port), _GREETING_S)))
+            challenge = connection.receive(Decoder(_Challenge))
+            proof = _proof(me, me.rank, challenge.nonce)
+            connection.send(_Hello(me.rank, for_heartbeats, socket.gethostname(), me.facts, nonce, proof))
+            connections.append(connection)
+        for connection in connections:
+            connection.socket.settimeout(max(_RETRY_S, until - time.monotonic()))
+            answer = connection.receive(Decoder(_Answer))
+            if answer.refusal:
+                raise (GroupBrokenError if answer.is_temporary else UserError)(answer.refusal)
+            if not hmac.compare_digest(answer.proof, _proof(me, 0, nonce)):
+                raise UserError(f"--master-addr {address}: whoever listens there lacks the secret: give rank 0's")
+        opened.pop_all()
+    return Meeting(me.rank, challenge.epoch, answer.hosts, connections[:1], connections[1:])

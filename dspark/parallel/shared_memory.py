@@ -1,0 +1,37 @@
+"""Collectives of ranks on one host (`dspark/native/step/exchange.c`)."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import tempfile
+from pathlib import Path
+
+from dspark.models import step_library
+
+ENDED, LATE, DIVERGED = 1, 2, 3
+
+
+def path_of(epoch: str) -> Path:
+    """The file exists only until all ranks have mapped it, so a killed group leaves nothing behind."""
+    return Path("/dev/shm" if os.path.isdir("/dev/shm") else tempfile.gettempdir(), f"dspark-ranks-{epoch}")
+
+
+class SharedMemory:
+    """Rank 0 makes the file, then the others open it. Raises OSError where that cannot be done."""
+
+    def __init__(self, path: Path, rank: int, size: int, deadline_s: float) -> None:
+        native = step_library.library()
+        if native is None:
+            raise OSError("the compiled library is missing")
+        length = native.dspark_exchange_bytes(size)
+        with open(os.open(path, os.O_RDWR | (0 if rank else os.O_CREAT | os.O_EXCL), 0o600), "r+b") as file:
+            if rank == 0:
+                file.write(bytes(length))  # a full /dev/shm must fail here, not as a SIGBUS in some step
+                file.flush()
+            self._memory = mmap.mmap(file.fileno(), length)
+        boxes = ctypes.addressof(ctypes.c_char.from_buffer(self._memory))
+        self.state = step_library.Exchange(boxes, rank, size, int(deadline_s * 1e9))
+        self.address = ctypes.addressof(self.state)
+        self.sum, self.gather = native.dspark_exchange_sum, native.dspark_exchange_gather
