@@ -22,10 +22,13 @@ ROOMS = {
     "dspark.native": {"dspark"},
     "dspark.sampling": {"dspark_proto", "dspark.native"},
     "dspark.models": {"dspark", "dspark.native"},
+    "dspark.parallel": {"dspark", "dspark.models"},
     "dspark.training": {"dspark", "dspark.models"},
-    "dspark_workers": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models"},
+    "dspark_workers": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark.parallel"},
     "dspark_spark.drafting": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models"},
-    "dspark_spark.ranks": {"dspark_proto"},
+    "dspark_spark.ranks": {
+        "dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark.parallel", "dspark_spark.engine",
+    },
     "dspark_spark.engine": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting"},
     "dspark_spark.http": {"dspark", "dspark_spark.engine"},
     "dspark_spark.ui": {"dspark.models", "dspark_spark.engine"},
@@ -34,6 +37,7 @@ ROOMS = {
     },
     "dspark_spark": {
         "dspark_proto", "dspark", "dspark.models", "dspark_spark.drafting", "dspark_spark.engine",
+        "dspark.parallel", "dspark_spark.ranks",
     },
 }
 """What each room may import besides itself. `dspark.app` composes all of them, and `dspark.lab` may import anything."""

@@ -119,12 +119,12 @@ help_pages.use_for_commands(app, bench_app, conformance_app)
 
 def main() -> None:
     """Entry point: configuration errors are one clear line, not a traceback."""
-    from dspark.errors import UserError
+    from dspark.errors import GroupBrokenError, UserError
 
     try:
         app()
-    except UserError as error:
+    except (UserError, GroupBrokenError) as error:
         print(logs.printable(f"dspark: {error}", logging.ERROR), file=sys.stderr)
-        raise SystemExit(2) from None
+        raise SystemExit(2 if isinstance(error, UserError) else error.EXIT_STATUS) from None
     finally:
         interrupts.ignore()

@@ -39,6 +39,7 @@ class Endpoint:
 
     http: Http
     sockets: list[socket.socket]
+    on_signal: Callable[[], None] = lambda: None
 
 
 def open_endpoint(http: Http) -> Endpoint:
@@ -266,7 +267,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         defaults=defaults,
         model_aliases=tuple(aliases),
     )
-    bridge = EngineBridge(spark.engine, name, spark.facts)
+    bridge = EngineBridge(spark.engine, name, spark.facts | spark.group_facts)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
     app.router.routes += ui.routes(bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui)
     try:
@@ -303,6 +304,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
                 sockets=endpoint.sockets,
                 on_listening=lambda port: announce(endpoint.http.host, port, model),
                 is_alive=is_alive,
+                on_signal=endpoint.on_signal,
                 limits=ConnectionLimits(endpoint.http.client_timeout),
             )
     except OSError as error:

@@ -203,3 +203,54 @@ class Link:
     allow_v1: Annotated[
         bool, Option("--allow-v1", help="Also speak wire version 1: greedy requests only, tokens without rows.")
     ] = False
+
+
+class Backend(StrEnum):
+    """What sums the hidden rows of a group's ranks."""
+
+    AUTO = "auto"
+    SHM = "shm"
+    TCP = "tcp"
+    GLOO = "gloo"
+    NCCL = "nccl"
+
+
+class Sampler(StrEnum):
+    """How a group's ranks share the head and the sampling."""
+
+    VOCABULARY = "vocabulary"
+    REPLICATED = "replicated"
+    REQUESTS = "requests"
+
+
+@dataclass(frozen=True, slots=True)
+class Ranks:
+    """For `placement`, which also reads torchrun's variables."""
+
+    TITLE: ClassVar[str] = "Tensor parallelism"
+    SPARK_ONLY: ClassVar[tuple[str, ...]] = ("tp_sampler", "restart_group")
+
+    tensor_parallel_size: Annotated[
+        int | None,
+        Option("--tensor-parallel-size", "--tp", "-tp", min=1, help="Ranks that share the model; default one a node."),
+    ] = None
+    nnodes: Annotated[int, Option(min=1, help="Nodes of the group; run the same command on each.")] = 1
+    node_rank: Annotated[int, Option(min=0, help="This node's number; node 0 serves.")] = 0
+    master_addr: Annotated[str | None, Option(help="Address of node 0 on the group's private network.")] = None
+    master_port: Annotated[
+        int | None, Option(min=1, max=65535, help="Where the ranks meet; default 29500, on one node a free port.")
+    ] = None
+    distributed_backend: Annotated[
+        Backend, Option(help="'auto': nccl on GPUs; shm on one host, tcp between two ranks, else gloo.")
+    ] = Backend.AUTO
+    tp_sampler: Annotated[
+        Sampler, Option(help="Split head and sampling by token ids, not at all, or by requests.")
+    ] = Sampler.VOCABULARY
+    join_deadline_s: Annotated[float, Option(min=1, max=86_400, help="Seconds for all ranks to meet.")] = 120.0
+    load_deadline_s: Annotated[float, Option(min=1, max=86_400, help="Seconds to wait for a rank that loads.")] = 900.0
+    step_deadline_s: Annotated[
+        float, Option(min=1, max=86_400, help="Seconds that a rank may be silent or late before the group ends.")
+    ] = 8.0
+    restart_group: Annotated[bool, Option(help="On one node: start a broken group again, instead of exiting.")] = True
+    headless: Annotated[bool, Option("--headless", hidden=True, help="vLLM's; implied above node 0.")] = False
+    local_rank: Annotated[int, Option(hidden=True, min=0, help="Given by the rank that starts this one.")] = 0

@@ -66,7 +66,7 @@ class Branch:
         count = self.row.count(token)
         if count == 0:
             raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
-        return self._weight_with(int(self.tickets[token]), count)
+        return self._weight_with(self._ticket(token), count)
 
     def keeps(self, u64: int) -> bool:
         """Whether one number keeps this prefix, given that no longer one was kept."""
@@ -82,17 +82,29 @@ class Branch:
         Raises:
             ResidualIdentityError: p or q has a wrong total.
         """
-        behind = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
-        # Tickets up to and with each supported id, and last of all their total.
-        cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], behind))).cumsum()
-        if int(cumulative[-1]) != self.grid.total or int(self.row.counts.sum()) != self.grid.mass:
-            raise ResidualIdentityError(f"p holds {cumulative[-1]} tickets and q {self.row.counts.sum()} counts")
+        if self._held != self.grid.total or int(self.row.counts.sum()) != self.grid.mass:
+            raise ResidualIdentityError(f"p holds {self._held} tickets and q {self.row.counts.sum()} counts")
         mass = self.weight * self.grid.total - self._going_on
         if mass <= 0:
             raise TicketError("nothing to pick from: every draft behind this prefix is kept")
-        chosen = u64 * mass // self.grid.coin
+        return self._token_at(u64 * mass // self.grid.coin)
+
+    def _ticket(self, token: int) -> int:
+        return int(self.tickets[token])
+
+    @cached_property
+    def _cumulative(self) -> Int64s:
+        """Tickets up to and with each supported id, and last of all their total."""
+        behind = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
+        return np.add.reduceat(self.tickets, np.concatenate(([0], behind))).cumsum()
+
+    @property
+    def _held(self) -> int:
+        return int(self._cumulative[-1])
+
+    def _token_at(self, chosen: int) -> int:
         # Outside the support masses are w a: there the cumulative tickets serve, less what supported ids below gave.
-        given = [0, *accumulate(self._shares)]
+        cumulative, given = self._cumulative, [0, *accumulate(self._shares)]
         entries = range(len(self.row))
         passed = bisect_right(entries, chosen, key=lambda i: self.weight * int(cumulative[i]) - given[i + 1])
         return first_above(self.tickets, (chosen + given[passed]) // self.weight)
@@ -131,8 +143,12 @@ def verify_block(
     anchor_position: int,
     keys: Draws,
     grid: Grid = STANDARD,
+    branch: Callable[[int, Int64s, Row, Grid], Branch] = Branch,
+    bonus: Callable[[Int64s, int, Grid], int] = pick,
 ) -> Verdict:
     """Judge a proposal as a whole; arguments and result as ``verify.verify_ratio`` has them.
+
+    ``branch`` and ``bonus`` are all that looks into a target row: ``target_shards`` passes those of a split one.
 
     Raises:
         RowError: ``zero_at_token`` when a drafted token has no count.
@@ -142,14 +158,14 @@ def verify_block(
         raise ValueError(f"{len(rows)} rows for {len(tokens)} drafted tokens; each token needs its own row")
     depth, branches, weight = len(rows), [], grid.total
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
-        branches.append(Branch(weight, tickets_at(index), row, grid))
+        branches.append(branch(weight, tickets_at(index), row, grid))
         weight = branches[-1].extended(token)
         if weight == 0:
             break  # nothing longer can be kept, so the rows behind it need not be made
     else:
         if _whole(weight, anchor_position + depth, keys, grid, depth):
             coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
-            return Verdict(depth, pick(tickets_at(depth), coin, grid), Kind.BONUS)
+            return Verdict(depth, bonus(tickets_at(depth), coin, grid), Kind.BONUS)
     kept = _longest(branches, anchor_position, keys)
     coin = keys.draw64(Domain.CORRECTION, anchor_position + 1 + kept)
     return Verdict(kept, branches[kept].correction(coin), Kind.CORRECTION)

@@ -55,6 +55,18 @@ class Group(Protocol):
         """The array of rank ``source``; the others pass one of the same shape and dtype, which is not looked at."""
 
 
+class Alone:
+    """The group of a rank that holds whole rows."""
+
+    rank, size = 0, 1
+
+    def all_gather(self, values: Numbers) -> Numbers:
+        return values[np.newaxis]
+
+    def broadcast(self, values: Numbers, source: int) -> Numbers:
+        return values
+
+
 class GroupError(RuntimeError):
     """A rank failed, or the ranks did not make the same call.
 
@@ -73,7 +85,7 @@ class _Stopped(GroupError):
 
 @dataclass(frozen=True, slots=True)
 class LocalGroup:
-    """``size`` ranks as threads of this process, for tests and for one host."""
+    """``size`` ranks as threads of this process, for tests and proofs."""
 
     size: int
 

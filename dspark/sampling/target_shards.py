@@ -1,7 +1,7 @@
 """Target rows when the vocabulary is split over verifier ranks: processors, tickets and the round, shard by shard.
 
 Purpose: every rank holds the logits of a range of ids, and all ranks arrive at one verdict, which is the verdict of
-``processors.target_row`` and ``verify.verify_ratio`` on the whole rows, token for token.
+``processors.target_row`` and the unsplit rules on the whole rows, token for token.
 
 Invariants:
 
@@ -24,17 +24,20 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import Protocol
 
 import numpy as np
 
+from dspark.sampling import block_verification
+from dspark.sampling.block_verification import Branch
 from dspark.sampling.collectives import Group, locate, split_sum
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Row, RowError, RowFault, cool, top_indices
 from dspark.sampling.exponential import exponentiate
-from dspark.sampling.logit_edits import EditState
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import Indices, LogitsError, SamplingPolicy
-from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, accepts
+from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, accepts, first_above
 from dspark.sampling.verify import Draws, Kind, Verdict
 
 # The bound of ``tickets.tickets_from_weights``: |leftover| <= V + total * 2**-36.
@@ -43,6 +46,12 @@ _RELATIVE_SLACK_BITS = 36
 # The buckets of ``processors``: sums of the same buckets round as they do there.
 _BUCKETS_PER_NAT = 64.0
 _LAST_BUCKET = 64 * 64
+
+
+class Edits(Protocol):
+    """``logit_edits.EditState``, or something that asks the rank that has it."""
+
+    def edit(self, logits: Float32s) -> Float32s: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +97,7 @@ def target_part(
     shards: Shards,
     logits: Float32s,
     policy: SamplingPolicy,
-    state: EditState | None = None,
+    state: Edits | None = None,
     total: int = TOTAL,
 ) -> Int64s:
     """Tickets int64[n] of this rank's ids: its slice of ``processors.target_row``.
@@ -107,25 +116,32 @@ def target_part(
         ValueError: the logits are not those of this rank's ids.
     """
     logits, owner, peak = _edited(group, shards, logits, state)
-    tickets = np.zeros(logits.size, dtype=np.int64)
     if policy.temperature == 0:
+        tickets = np.zeros(logits.size, dtype=np.int64)
         if owner == group.rank:
             tickets[logits.argmax()] = total
         return tickets
     scaled = np.subtract(logits, peak, dtype=np.float64)
     if policy.temperature != 1.0:
         cool(scaled, policy.temperature)
+    if not policy.truncates and scaled.min(initial=0.0) > -np.inf:
+        return _weighed(group, scaled, total)
     kept = _survivors(group, shards, logits, scaled, policy)
     # In id order, because that is the order in which the weights of the whole row are added.
     kept = np.sort(kept[scaled[kept] > -np.inf])
-    weights = scaled[kept]
-    exponentiate(weights)
-    weights /= split_sum(group, weights)
-    tickets[kept] = _tickets(group, weights, total)
+    tickets = np.zeros(logits.size, dtype=np.int64)
+    tickets[kept] = _weighed(group, scaled[kept], total)
     return tickets
 
 
-def greedy_token(group: Group, shards: Shards, logits: Float32s, state: EditState | None = None) -> int:
+def _weighed(group: Group, survivors: Float64s, total: int) -> Int64s:
+    """Tickets of this rank's scaled logits, which are used up."""
+    exponentiate(survivors)
+    survivors /= split_sum(group, survivors)
+    return _tickets(group, survivors, total)
+
+
+def greedy_token(group: Group, shards: Shards, logits: Float32s, state: Edits | None = None) -> int:
     """``processors.greedy_token`` over all shards, on all ranks. Raises LogitsError as ``target_part`` does."""
     logits, owner, _ = _edited(group, shards, logits, state)
     place = int(logits.argmax()) if owner == group.rank else 0
@@ -133,7 +149,7 @@ def greedy_token(group: Group, shards: Shards, logits: Float32s, state: EditStat
 
 
 def _edited(
-    group: Group, shards: Shards, logits: Float32s, state: EditState | None
+    group: Group, shards: Shards, logits: Float32s, state: Edits | None
 ) -> tuple[Float32s, int, float]:
     """This rank's logits after their edits, the first rank that holds the largest logit, and that logit.
 
@@ -300,6 +316,78 @@ def verify_ratio(
     return Verdict(depth, pick(group, shards, tickets, coin, grid), Kind.BONUS)
 
 
+def verify_block(
+    group: Group,
+    shards: Shards,
+    tickets_at: Callable[[int], Int64s],
+    rows: Sequence[Row],
+    tokens: Sequence[int],
+    anchor_position: int,
+    keys: Draws,
+    grid: Grid = STANDARD,
+) -> Verdict:
+    """``block_verification.verify_block`` over all shards; arguments and errors as in ``verify_ratio``."""
+    branch, bonus = partial(_SplitBranch, group=group, shards=shards), partial(pick, group, shards)
+    return block_verification.verify_block(tickets_at, rows, tokens, anchor_position, keys, grid, branch, bonus)
+
+
+@dataclass(frozen=True)
+class _SplitBranch(Branch):
+    """``tickets`` is this rank's part. Every sum of the rule is a sum of the ranks' own."""
+
+    group: Group
+    shards: Shards
+    _gathered: list[tuple[int, int]] = field(default_factory=list)
+
+    @cached_property
+    def _own(self) -> Branch:
+        held = self.shards.of(self.group.rank)
+        inside = slice(*self.row.ids.searchsorted((held.start, held.stop)).tolist())
+        row = Row(self.row.ids[inside] - held.start, self.row.counts[inside])
+        return Branch(self.weight, self.tickets, row, self.grid)
+
+    @property
+    def _sums(self) -> list[tuple[int, int]]:
+        """Of each rank its tickets, and what going on keeps there: up to 120 bits, which travel as two words."""
+        if not self._gathered:  # no cached_property: in Python 3.11 its lock would stop ranks that are threads
+            going_on = self._own._going_on if len(self._own.row) else 0
+            gathered = self.group.all_gather(np.array([self.tickets.sum(), *divmod(going_on, TOTAL)]))
+            self._gathered.extend((tickets, high * TOTAL + low) for tickets, high, low in gathered.tolist())
+        return self._gathered
+
+    @property
+    def _held(self) -> int:
+        return sum(tickets for tickets, _ in self._sums)
+
+    @property
+    def _going_on(self) -> int:
+        return sum(going_on for _, going_on in self._sums)
+
+    def _ticket(self, token: int) -> int:
+        return ticket_of(self.group, self.shards, self.tickets, token)
+
+    def _token_at(self, chosen: int) -> int:
+        owner, rest = locate([self.weight * tickets - going_on for tickets, going_on in self._sums], chosen)
+        place = self._own._token_at(rest) if owner == self.group.rank else 0
+        return _from_owner(self.group, self.shards.of(owner).start + place, owner)
+
+
+def verify_match(
+    group: Group,
+    shards: Shards,
+    tickets_at: Callable[[int], Int64s],
+    tokens: Sequence[int],
+    anchor_position: int,
+    noise: Draws,
+) -> Verdict:
+    """``verify.verify_match`` over all shards."""
+    for index, draft in enumerate([*tokens, None]):
+        sampled = sample_target_only(group, shards, tickets_at(index), anchor_position + 1 + index, noise)
+        if sampled != draft:
+            break
+    return Verdict(index, sampled, Kind.BONUS if draft is None else Kind.CORRECTION)
+
+
 def sample_target_only(
     group: Group, shards: Shards, tickets: Int64s, position: int, keys: Draws, grid: Grid = STANDARD
 ) -> int:
@@ -357,7 +445,7 @@ def _pick(group: Group, shards: Shards, masses: Int64s, totals: list[int], u64: 
     if total <= 0:
         raise TicketError("nothing to pick from: the masses sum to zero")
     owner, rest = locate(totals, int(u64) * total // grid.coin)
-    place = int(masses.cumsum().searchsorted(rest, side="right")) if owner == group.rank else 0
+    place = first_above(masses, rest) if owner == group.rank else 0
     return _from_owner(group, shards.of(owner).start + place, owner)
 
 

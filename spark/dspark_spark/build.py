@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from importlib import metadata
 from pathlib import Path
 
 from dspark.models import decode_library
 from dspark.models.config import ModelConfigError
 from dspark.models.packed_weights import best_instructions
+from dspark.models.segments import Target
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
+from dspark.models.shares import Share
 from dspark.models.source import TargetSource, open_target
 from dspark.models.tokenizer import ChatTokenizer
+from dspark.parallel.group import RankGroup
 from dspark.speculative import ResolvedDrafter, SpeculativeConfig, resolve
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
@@ -24,6 +28,7 @@ from dspark_spark.drafting.workers_file import WorkersWatch
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.ranks import group_target
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +36,7 @@ class SparkSettings:
     """How to build a rank. `worker` is a drafter's address, or those of several; None (or k = 0) serves the target
     alone. `workers_file` names a file of them instead, which is followed while the rank runs. `security` protects the
     links. `allow_v1`: a worker that refuses wire version 2 is asked for version 1, which drafts greedy requests only.
+    `group`: the ranks that share the target, where there are several.
     """
 
     target: str
@@ -47,6 +53,8 @@ class SparkSettings:
     allow_v1: bool = False
     digest_whole_files: bool = False
     engine: EngineSettings = field(default_factory=EngineSettings)
+    group: RankGroup | None = None
+    tp_sampler: str = "vocabulary"
 
     @property
     def workers(self) -> tuple[str, ...]:
@@ -66,6 +74,7 @@ class Spark:
     model_name: str
     facts: dict[str, object]
     watch: WorkersWatch | None = None
+    group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
 
 
 def build(settings: SparkSettings) -> Spark:
@@ -82,15 +91,8 @@ def build(settings: SparkSettings) -> Spark:
     tokenizer = source.tokenizer()
     drafts, watch = _drafts(settings, drafter, source, tokenizer) if drafter else (None, None)
     length = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
-    model, dtype = load_for_serving(
-        source,
-        device=settings.device,
-        dtype=settings.dtype,
-        quantization=settings.quantization,
-        kv_cache_dtype=settings.kv_cache_dtype,
-        max_positions=length,
-        threads=settings.threads,
-    )
+    load, group = partial(_load, settings, source), settings.group
+    model, dtype = group_target.lead(group, source.config, settings.tp_sampler, load, length) if group else load(length)
     metrics = Metrics(drafter.depth if drafter else 0)
     engine = EngineRunner(Engine(model, tokenizer, settings.engine, drafter, drafts), metrics)
     facts: dict[str, object] = {
@@ -106,7 +108,30 @@ def build(settings: SparkSettings) -> Spark:
         "rejection_sample_method": drafter.rejection_sample_method if drafter else None,
         "max_context": settings.engine.max_context,
     }
-    return Spark(engine, tokenizer, metrics, source.name, facts, watch)
+    group_facts: dict[str, object] = {}
+    if group is not None:
+        facts |= {"tensor_parallel_size": group.size, "distributed_backend": group.backend}
+        group_facts = {"group_epoch": group.epoch, "ranks": group.hosts, "tp_sampler": str(settings.tp_sampler)}
+    return Spark(engine, tokenizer, metrics, source.name, facts, watch, group_facts)
+
+
+def follow(settings: SparkSettings, group: RankGroup) -> None:
+    """Be one of the other ranks of a group, until rank 0 stops. Raises GroupBrokenError."""
+    source = open_target(settings.target)
+    group_target.follow(group, source.config, settings.tp_sampler, partial(_load, settings, source))
+
+
+def _load(settings: SparkSettings, source: TargetSource, length: int, share: Share | None = None) -> tuple[Target, str]:
+    return load_for_serving(
+        source,
+        device=settings.device,
+        dtype=settings.dtype,
+        quantization=settings.quantization,
+        kv_cache_dtype=settings.kv_cache_dtype,
+        max_positions=length,
+        threads=settings.threads,
+        share=share,
+    )
 
 
 def _kernels(dtype: str) -> str:

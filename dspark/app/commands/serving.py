@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app import binding, roles
-from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, WorkerHttp
+from dspark.app import binding, cores, groups, placement, roles
+from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, WorkerHttp
+
+if TYPE_CHECKING:
+    from dspark_spark.build import Spark
 
 Model = Annotated[str | None, typer.Argument(help="The target, as --target takes it.", show_default=False)]
 
@@ -38,28 +42,41 @@ def serve(
     http: Http,
     decoding: Decoding,
     drafting: Drafting,
+    ranks: Ranks,
     logs: Logs,
     model: Model = None,
     workers: Annotated[
         int, typer.Option(min=1, max=16, help="Drafter worker processes; requests are shared out among them.")
     ] = 1,
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
+    secret_file: Annotated[Path | None, typer.Option(help="With --nnodes: file with the secret of the ranks.")] = None,
 ) -> None:
     """Serve a model over an OpenAI-compatible API, with its drafter on this machine.
 
     With --workers 2 the requests of a worker that dies are taken over by the other one at once.
     """
-    logs.start("spark")
+    place, machine = placement.place(ranks), _with_model(context, machine, model)
+    logs.start(place.name("spark"))
+    if place.rank:
+        groups.follow_spark(place, machine, secret_file)
+        return
     endpoint = roles.open_endpoint(http)
-    machine = roles.prepare(_with_model(context, machine, model))
+    all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
+    machine = roles.prepare(place.share_of(machine))
+    whole = replace(machine, threads=all_threads)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    with roles.local_workers(machine, decoding.speculative, workers, drafting, restart=restart_worker) as started:
+    with roles.local_workers(whole, decoding.speculative, workers, drafting, restart=restart_worker) as started:
         how = f"{machine.dtype}, {machine.device}, {machine.threads} threads"
         roles.say(f"loading the target {machine.target!r} ({how})")
-        spark = roles.load_spark(machine, decoding, worker=[worker.endpoint for worker in started])
-        for worker in started:
-            worker.wait_ready()
-        roles.serve_endpoint(spark, endpoint, defaults)
+        starting = list(started)
+
+        def load(**others: Any) -> Spark:
+            spark = roles.load_spark(machine, decoding, worker=[worker.endpoint for worker in started], **others)
+            while starting:  # a group that restarts does not wait for workers again
+                starting.pop().wait_ready()
+            return spark
+
+        groups.serve(place, machine, secret_file, endpoint, load, partial(roles.serve_endpoint, defaults=defaults))
 
 
 def spark(
@@ -68,6 +85,7 @@ def spark(
     http: Http,
     decoding: Decoding,
     link: Link,
+    ranks: Ranks,
     logs: Logs,
     model: Model = None,
     worker: Annotated[
@@ -87,7 +105,11 @@ def spark(
     Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
     those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
     """
-    logs.start("spark")
+    place, machine = placement.place(ranks), _with_model(context, machine, model)
+    logs.start(place.name("spark"))
+    if place.rank:
+        groups.follow_spark(place, machine, link.secret_file)
+        return
     if bool(worker) == (workers_file is not None):
         raise typer.BadParameter(
             "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
@@ -95,10 +117,13 @@ def spark(
         )
     security = roles.link_security(link)
     endpoint = roles.open_endpoint(http)
-    machine = roles.prepare(_with_model(context, machine, model))
+    machine = roles.prepare(place.share_of(machine))
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    built = roles.load_spark(machine, decoding, link, worker=worker, workers_file=workers_file, security=security)
-    roles.serve_endpoint(built, endpoint, defaults, security.tls)
+    load = partial(
+        roles.load_spark, machine, decoding, link, worker=worker, workers_file=workers_file, security=security
+    )
+    run = partial(roles.serve_endpoint, defaults=defaults, tls=security.tls)
+    groups.serve(place, machine, link.secret_file, endpoint, load, run)
 
 
 def worker(

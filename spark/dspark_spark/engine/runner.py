@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
+from dspark.errors import GroupBrokenError
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, GenerateRequest
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Sink, Stage, StepOutput, Submit
@@ -54,6 +55,10 @@ class EngineRunner:
         if self._thread is not None:
             self._thread.join(timeout=30)
 
+    def fail(self, error: Exception) -> None:
+        """End the loop as if a turn had raised this, also while it is idle."""
+        self.failure = error
+
     @property
     def alive(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
@@ -87,11 +92,14 @@ class EngineRunner:
             if self.core.planner is not None:
                 self.core.planner.warm_up()
             while not self._stop.is_set():
+                if self.failure is not None:
+                    raise self.failure
                 self.turn()
         except Exception as error:
             self.failure = error
             end = Delta(finish_reason=FINISH_ERROR, error=f"the engine failed: {error}")
-            raise
+            if not isinstance(error, GroupBrokenError):  # its text says all
+                raise
         finally:
             self._shut_down(end)
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+import numpy as np
+
 from dspark.models.segments import ForwardResult, Logits, Taps
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import ResidualIdentityError
+from dspark.sampling.verify import Verdict
 from dspark.speculative import RejectionMethod
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
@@ -16,6 +19,7 @@ from dspark_spark.engine.acceptance import judge, sample
 from dspark_spark.engine.batch import Batch, width
 from dspark_spark.engine.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.split_logits import Round, SplitLogits
 
 
 @dataclass(slots=True)
@@ -40,7 +44,7 @@ class Turn:
     """due: the rounds to verify. READ fills `batch.decoding` from them, VERIFY sets `result`, JUDGE `outcomes`.
 
     asked: whether any of these rounds asked for drafts. drafter_s: how long the workers say that they drafted.
-    vetoed: slots whose drafts are in the batch and must not be judged.
+    vetoed: slots whose drafts are in the batch and must not be judged. verdicts: of a group's ranks, by slot.
     """
 
     batch: Batch
@@ -50,6 +54,7 @@ class Turn:
     vetoed: tuple[int, ...] = ()
     result: ForwardResult | None = None
     outcomes: list[Outcome] = field(default_factory=list)
+    verdicts: dict[int, Verdict | None] = field(default_factory=dict)
 
     def awaited(self) -> list[DraftRound]:
         """Its rounds that still wait for a worker."""
@@ -63,6 +68,8 @@ class Turn:
         """Find the outcome of every request that samples. Commits nothing."""
         assert self.result is not None
         logits, taps, row = self.result.logits, self.result.taps, 0
+        if isinstance(logits, SplitLogits):
+            self.verdicts = logits.judge(self._rounds(), method)
         for sequence, proposal in self.batch.decoding:
             end = row + width(proposal)
             judged = None if sequence.slot in self.vetoed else proposal
@@ -72,12 +79,21 @@ class Turn:
             self._decide(Outcome(sequence, None, None), logits[row : row + 1], method)
             row += 1
 
+    def _rounds(self) -> list[Round]:
+        rounds, row = [], 0
+        for sequence, proposal in [*self.batch.decoding, *((s, None) for s in self.batch.completing())]:
+            rounds.append((sequence, None if sequence.slot in self.vetoed else proposal, row))
+            row += width(proposal)
+        return rounds
+
     def _decide(self, outcome: Outcome, logits: Logits, method: RejectionMethod) -> None:
         try:
-            if outcome.proposal is None:
-                outcome.token = sample(outcome.sequence, logits)
+            if verdict := self.verdicts.get(outcome.sequence.slot):
+                outcome.accepted, outcome.token = verdict.accepted, verdict.token
+            elif outcome.proposal is None:
+                outcome.token = sample(outcome.sequence, np.asarray(logits))
             else:
-                outcome.accepted, outcome.token = judge(outcome.sequence, logits, outcome.proposal, method)
+                outcome.accepted, outcome.token = judge(outcome.sequence, np.asarray(logits), outcome.proposal, method)
         except (LogitsError, GrammarError, ResidualIdentityError) as error:
             outcome.error = error
         self.outcomes.append(outcome)

@@ -47,6 +47,7 @@ class EndpointServer(uvicorn.Server):
         self._on_listening = on_listening
         self._drain_s = drain_s
         self._is_alive = is_alive
+        self.on_signal: Callable[[], None] = lambda: None
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Open the port, then say which one (port 0 in the configuration means any free one)."""
@@ -92,6 +93,7 @@ class EndpointServer(uvicorn.Server):
         """uvicorn would raise the signal again after the drain and end the process with it; ours returns."""
         self.force_exit = self.should_exit
         self.should_exit = True
+        self.on_signal()
 
 
 def _quiet(app: ASGIApp) -> ASGIApp:
@@ -145,6 +147,7 @@ def serve(
     drain_s: float = 30.0,
     is_alive: IsAlive = always,
     limits: ConnectionLimits | None = None,
+    on_signal: Callable[[], None] = lambda: None,
 ) -> None:
     """Serve until a signal ends it, or `is_alive` says no; `on_listening` gets the port.
 
@@ -152,4 +155,5 @@ def serve(
     OSError, when another program has come to listen there.
     """
     server = make_server(app, host, port, on_listening=on_listening, drain_s=drain_s, is_alive=is_alive, limits=limits)
+    server.on_signal = on_signal
     server.run(sockets)

@@ -1,0 +1,165 @@
+"""The roles as tensor-parallel groups: what their ranks must have in common, and who starts a broken group again."""
+
+from __future__ import annotations
+
+import gc
+import hashlib
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from importlib import metadata
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark import __version__, logs
+from dspark.app import binding, roles
+from dspark.app.placement import Place
+from dspark.app.settings import Machine
+from dspark.errors import GroupBrokenError, UserError
+
+if TYPE_CHECKING:
+    from dspark.app.rank_process import RankProcess
+    from dspark_spark.build import Spark
+    from dspark_spark.http.stand_in import StandIn
+
+logger = logging.getLogger(__name__)
+
+RESTARTS, RESTARTS_WITHIN_S = 5, 600
+LAST_ANSWERS_S = 1.0
+"""How long rank 0 answers 503 before it leaves the restart to a supervisor."""
+
+
+def _process(
+    place: Place, machine: Machine, secret_file: Path | None, command: list[str], facts: dict[str, str]
+) -> RankProcess:
+    from dspark.app.rank_process import RankProcess
+    from dspark.models import step_library
+    from dspark_proto.transports import TransportError
+    from dspark_proto.transports.security import read_secret
+
+    roles.check_device(machine.device)
+    try:
+        secret = read_secret(secret_file) if secret_file else b""
+    except TransportError as error:
+        raise UserError(f"--secret-file {error}") from None
+    common = {
+        "dspark's version": __version__,
+        "the role": command[0],
+        "--tensor-parallel-size": str(place.size),
+        "--distributed-backend": place.options.distributed_backend.value,
+        "--step-deadline-s": f"{place.options.step_deadline_s:g}",
+        "--device": machine.device.partition(":")[0],
+        "--dtype": machine.dtype,
+    }
+    if machine.dtype.startswith("packed"):
+        common["the compiled library"] = "none" if step_library.library() is None else "one"
+    else:
+        common["torch's version"] = metadata.version("torch")
+    return RankProcess(place, command, machine.device, common | facts, secret)
+
+
+def _digest(config: object) -> str:
+    return hashlib.sha256(repr(config).encode()).hexdigest()[:16]
+
+
+def _spark_process(place: Place, machine: Machine, secret_file: Path | None) -> RankProcess:
+    from dspark.models.shares import check_ranks
+    from dspark.models.source import open_target
+
+    source = open_target(machine.target, machine.digest_whole_files)
+    check_ranks(source.config, place.size)
+    facts = {
+        "--target (digest of its weights)": source.identity(),
+        "--target (digest of its config)": _digest(source.config),
+        "--quantization": machine.quantization,
+        "--kv-cache-dtype": machine.kv_cache_dtype,
+        "--tp-sampler": place.options.tp_sampler.value,
+    }
+    return _process(place, machine, secret_file, ["spark", *binding.arguments(machine)], facts)
+
+
+def follow_spark(place: Place, machine: Machine, secret_file: Path | None) -> None:
+    """Be a rank above 0 until rank 0 stops. Raises GroupBrokenError."""
+    machine = roles.prepare(place.share_of(machine))
+    from dspark_spark.build import SparkSettings, follow
+
+    with _spark_process(place, machine, secret_file).joined() as group:
+        follow(binding.fill(SparkSettings, machine, place.options), group)
+
+
+def serve(
+    place: Place,
+    machine: Machine,
+    secret_file: Path | None,
+    endpoint: roles.Endpoint,
+    load: Callable[..., Spark],
+    run: Callable[[Spark, roles.Endpoint], None],
+) -> None:
+    """Serve alone or as rank 0. load: takes further fields of `SparkSettings`. run: `roles.serve_endpoint`.
+
+    Raises GroupBrokenError when the group breaks and this process cannot start it again.
+    """
+    if place.size == 1:
+        run(load(), endpoint)
+        return
+    from dspark_spark.http.stand_in import StandIn
+
+    stand_in = StandIn(endpoint.sockets, restarts=place.owns_group and place.options.restart_group)
+    failures: list[float] = []
+    while True:
+        try:
+            _serve_epoch(_spark_process(place, machine, secret_file), endpoint, load, run, stand_in)
+            return
+        except GroupBrokenError as error:
+            if not stand_in.is_serving:  # the group has never served: what ended it would end the next one too
+                raise
+            now = time.monotonic()
+            failures = [at for at in failures if now - at < RESTARTS_WITHIN_S] + [now]
+            if not stand_in.restarts or len(failures) > RESTARTS:
+                time.sleep(LAST_ANSWERS_S)
+                stand_in.stop()
+                raise
+            logger.error("%s; starting the group again", error, extra=logs.event("group_restart"))
+        gc.collect()  # the old share of the weights goes before the new one is loaded
+
+
+def _serve_epoch(
+    process: RankProcess,
+    endpoint: roles.Endpoint,
+    load: Callable[..., Spark],
+    run: Callable[[Spark, roles.Endpoint], None],
+    stand_in: StandIn,
+) -> None:
+    from dspark.parallel.heartbeats import STOPPED
+
+    spark, signalled = None, False
+
+    def on_signal() -> None:
+        nonlocal signalled
+        signalled = True
+        for one in endpoint.sockets:  # new clients are refused during the drain, not left waiting
+            one.close()
+
+    def is_stuck() -> bool:
+        return not stand_in.restarts or (spark is not None and spark.engine.alive)
+
+    def on_end(reason: str) -> None:
+        if reason != STOPPED and spark is not None:
+            if not signalled:
+                stand_in.start(reason)
+            spark.engine.fail(GroupBrokenError(reason))
+
+    with process.joined(is_stuck) as group:
+        spark = load(group=group, tp_sampler=process.place.options.tp_sampler)
+        stand_in.stop()
+        group.heartbeats.on_end(on_end)
+        try:
+            # A server closes its sockets; the port stays open from one epoch to the next.
+            copies = [one.dup() for one in endpoint.sockets]
+            run(spark, replace(endpoint, sockets=copies, on_signal=on_signal))
+        except SystemExit as failure:
+            if not signalled:
+                group.heartbeats.end(f"{group.heartbeats.name(0)} failed: {spark.engine.failure!r}")
+                group.heartbeats.close()  # waits for its thread, which may still be starting the stand-in
+                raise GroupBrokenError(group.heartbeats.reason) from failure

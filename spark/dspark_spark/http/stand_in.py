@@ -1,0 +1,39 @@
+"""Answers 503 on the endpoint's port while a group of ranks is down, so that clients learn why and when to retry."""
+
+from __future__ import annotations
+
+import socket
+import threading
+
+from starlette.types import Receive, Scope, Send
+
+from dspark_spark.http.errors import json_response, unavailable
+from dspark_spark.http.server import make_server
+
+
+class StandIn:
+    """Serves in a thread of its own from `start` to `stop`. restarts: /health then stays 200, since a supervisor need
+    not step in.
+    """
+
+    def __init__(self, sockets: list[socket.socket], *, restarts: bool) -> None:
+        self._sockets, self.restarts, self._reason = sockets, restarts, ""
+        self._thread: threading.Thread | None = None
+        self.is_serving = False
+
+    def start(self, reason: str) -> None:
+        self._reason, self.is_serving = reason, True
+        server = make_server(self._answer, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
+        self._thread = threading.Thread(target=server.run, args=([one.dup() for one in self._sockets],), daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        self.is_serving = False
+        if self._thread is not None:
+            self._thread.join()
+
+    async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
+        response = unavailable(f"the group of ranks is down: {self._reason}", "group_down", 1).response()
+        if self.restarts and scope["path"] == "/health":
+            response = json_response({"status": "restarting"})
+        await response(scope, receive, send)

@@ -1,0 +1,149 @@
+"""A Spark group as one `segments.Target`: rank 0's engine calls it, and the other ranks follow."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import cast
+
+from msgspec.msgpack import Decoder
+
+from dspark.models.config import DecoderConfig
+from dspark.models.segments import ForwardResult, Logits, Segment, Target
+from dspark.models.shares import Share
+from dspark.parallel.group import RankGroup
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logit_edits import BlockStates
+from dspark.sampling.verify import Verdict, verify_greedy
+from dspark.speculative import RejectionMethod
+from dspark_proto import Lane
+from dspark_spark.engine.split_logits import Round, SplitLogits
+from dspark_spark.ranks import judging
+from dspark_spark.ranks.plans import Case, CopyRows, Fetch, Forward, FreeSlot, Judge, Load, NewCache, Plan, Rule
+from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank
+
+Loader = Callable[[int, Share], tuple[Target, str]]
+"""Loads a share for so many positions; returns it with its dtype."""
+
+
+def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> tuple[Target, str]:
+    """On rank 0: the target and its dtype, once all ranks have loaded and computed a token's logits."""
+    with group.together(Load(positions)):
+        rank, dtype = _load(group, config, sampler, load, positions)
+    target = GroupTarget(rank, config)
+    target.forward(target.new_cache(1, 1), [Segment(0, 0, [0])])
+    return target, dtype
+
+
+def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader) -> None:
+    """On another rank: load, then run rank 0's plans until it stops. Raises GroupBrokenError."""
+    first = next(group.plans(Decoder(Load)), None)
+    if first is None:
+        return
+    with group.together():
+        rank, _ = _load(group, config, sampler, load, first.max_positions)
+        for plan in group.plans(Decoder(Plan)):
+            if isinstance(plan, Forward):
+                rank.forward(plan)
+            elif isinstance(plan, Judge):
+                judging.judge(rank, plan.cases)
+            elif isinstance(plan, Fetch):
+                rank.fetch(plan.rows)
+            else:
+                rank.change_cache(plan)
+
+
+def _load(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> tuple[Rank, str]:
+    model, dtype = load(positions, Share.of(config, group, whole_head=sampler != VOCABULARY))
+    group.start()
+    return Rank(group, model, config.vocab_size, sampler), dtype
+
+
+class GroupTarget:
+    """See `segments.Target`. Every method raises GroupBrokenError once a rank has failed."""
+
+    def __init__(self, rank: Rank, config: DecoderConfig) -> None:
+        self.config, self.cut_invariant, self._rank = config, rank.model.cut_invariant, rank
+
+    def new_cache(self, slots: int, length: int) -> int:
+        self._change(NewCache(slots, length))
+        return len(self._rank.caches) - 1
+
+    def copy_rows(self, cache: int, source: int, slot: int, count: int) -> None:
+        self._change(CopyRows(cache, source, slot, count))
+
+    def free_slot(self, cache: int, slot: int) -> None:
+        self._change(FreeSlot(cache, slot))
+
+    def forward(
+        self,
+        cache: int,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> ForwardResult:
+        """The logits are `SplitLogits`, unless rank 0 computes all of them."""
+        rows = range(sum(len(segment.tokens) for segment in segments)) if logit_rows is None else logit_rows
+        plan = Forward(cache, list(segments), list(rows))
+        with self._rank.group.together(plan):
+            result = self._rank.forward(plan, tap_layers)
+        if self._rank.sampler == REPLICATED:
+            return result
+        return ForwardResult(cast(Logits, _Rows(self._rank, range(len(rows)))), result.taps)
+
+    def _change(self, plan: NewCache | CopyRows | FreeSlot) -> None:
+        with self._rank.group.together(plan):
+            self._rank.change_cache(plan)
+
+
+@dataclass(frozen=True)
+class _Rows(SplitLogits):
+    rank: Rank
+    rows: range
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def __getitem__(self, index: int | slice) -> SplitLogits | Logits:
+        if isinstance(index, slice):
+            return replace(self, rows=self.rows[index])
+        return cast(Logits, self._fetch([self.rows[index]])[0])
+
+    def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
+        return self._fetch(list(self.rows))
+
+    def judge(self, rounds: Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+        verdicts: dict[int, Verdict | None] = {}
+        cases, states = [], []
+        for sequence, proposal, row in rounds:
+            drafts, first = proposal.tokens if proposal else [], self.rows[row]
+            if sequence.greedy and sequence.edits is None:
+                best = self.rank.best[first : first + len(drafts) + 1]
+                verdicts[sequence.slot] = None if -1 in best else verify_greedy(best, drafts)
+                continue
+            with suppress(GrammarError):
+                states.append(BlockStates(sequence.edit_state(), drafts))
+                cases.append(_case((sequence, proposal, first), method))
+        if cases:
+            with self.rank.group.together(Judge(cases)):
+                verdicts |= zip((case.slot for case in cases), judging.judge(self.rank, cases, states), strict=True)
+        return verdicts
+
+    def _fetch(self, rows: list[int]) -> Logits:
+        with self.rank.group.together(Fetch(rows)):
+            return self.rank.fetch(rows)
+
+
+def _case(round_: Round, method: RejectionMethod) -> Case:
+    sequence, proposal, first_row = round_
+    rule: Rule = "greedy" if sequence.greedy else "match"  # without drafts, "match" is a plain sample of the target
+    q = []
+    if proposal is not None and not sequence.greedy and sequence.lane is not Lane.MATCH:
+        rule = "block" if method == "block" else "token"
+        q = [(row.ids.tobytes(), row.counts.tobytes()) for row in proposal.rows]
+    return Case(
+        sequence.slot, first_row, rule, sequence.policy, sequence.edits is not None, sequence.keys(),
+        sequence.anchor_position, proposal.tokens if proposal else [], q,
+    )

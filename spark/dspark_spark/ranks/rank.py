@@ -1,0 +1,89 @@
+"""What every rank of a Spark group does with a plan, rank 0 included.
+
+A rank holds weights, KV rows and the logits of the last pass, and nothing of a request. So there is no commit to agree
+on: the next plan says at which position a slot goes on, and the rows behind it are rewritten.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from dspark.models.segments import ForwardResult, Logits, Target
+from dspark.parallel.group import RankGroup
+from dspark.sampling.request_shards import owner_of
+from dspark.sampling.target_shards import Shards
+from dspark_spark.ranks.plans import CopyRows, Forward, FreeSlot, NewCache
+
+VOCABULARY, REPLICATED, REQUESTS = "vocabulary", "replicated", "requests"
+
+
+class Rank:
+    """model: this rank's share. sampler: who computes which logits; every rank a range of ids (`vocabulary`), rank 0
+    all (`replicated`), or every rank the whole rows of its slots (`requests`).
+
+    best: the argmax of each row of the last pass, -1 where the maximum is not finite. It comes with the pass, so that
+    greedy requests need no further plan.
+    """
+
+    def __init__(self, group: RankGroup, model: Target, vocab: int, sampler: str) -> None:
+        self.group, self.model, self.vocab, self.sampler = group, model, vocab, sampler
+        self.caches: list[Any] = []
+        self.best: list[int] = []
+        self._even = Shards.even(vocab, group.size)
+        self._whole_on = [Shards((0,) * (rank + 1) + (vocab,) * (group.size - rank)) for rank in range(group.size)]
+        self._shards: list[Shards] = []
+        self._parts: dict[int, Logits] = {}
+        self._nothing = np.empty(0, np.float32)
+
+    def change_cache(self, plan: NewCache | CopyRows | FreeSlot) -> None:
+        if isinstance(plan, NewCache):
+            self.caches.append(self.model.new_cache(plan.slots, plan.length))
+        elif isinstance(plan, CopyRows):
+            self.model.copy_rows(self.caches[plan.cache], plan.source, plan.slot, plan.count)
+        else:
+            self.model.free_slot(self.caches[plan.cache], plan.slot)
+
+    def forward(self, plan: Forward, tap_layers: Sequence[int] = ()) -> ForwardResult:
+        """The pass over this rank's share; the result has only its own logits."""
+        if self.sampler == REQUESTS:
+            slots = [segment.slot for segment in plan.segments for _ in segment.tokens]
+            self._shards = [self._whole_on[owner_of(slots[row], self.group.size)] for row in plan.logit_rows]
+        else:
+            self._shards = [self._even if self.sampler == VOCABULARY else self._whole_on[0]] * len(plan.logit_rows)
+        own = [index for index, shards in enumerate(self._shards) if shards.of(self.group.rank)]
+        result = self.model.forward(
+            self.caches[plan.cache], plan.segments, tap_layers=tap_layers, logit_rows=[plan.logit_rows[i] for i in own]
+        )
+        if self.sampler != REPLICATED:
+            self._parts = dict(zip(own, result.logits, strict=True))
+            self._find_best()
+        self.group.check()  # an aborted NCCL call returns garbage and no error
+        return result
+
+    def part(self, row: int) -> tuple[Shards, Logits]:
+        """Who holds which logits of a row of the last pass, and this rank's."""
+        return self._shards[row], self._parts.get(row, self._nothing)
+
+    def fetch(self, rows: Sequence[int]) -> Logits:
+        whole = np.empty((len(rows), self.vocab), np.float32)
+        for row, out in zip(rows, whole, strict=True):
+            shards, own = self.part(row)
+            spans = [shards.of(rank) for rank in range(self.group.size)]
+            out[: own.size] = own
+            for span, part in zip(spans, self.group.all_gather(out[: max(map(len, spans))]), strict=True):
+                out[span.start : span.stop] = part[: len(span)]
+        return whole
+
+    def _find_best(self) -> None:
+        own = np.full((len(self._shards), 2), -np.inf)
+        for row, part in self._parts.items():
+            place = int(part.argmax())
+            own[row] = part[place], self._shards[row].bounds[self.group.rank] + place
+        peaks = self.group.all_gather(own)
+        # argmax takes a NaN for the maximum, and of equals the first: the lowest rank, which has the lowest ids.
+        winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(own))]
+        self.best = [int(token) if math.isfinite(peak) else -1 for peak, token in winners.tolist()]

@@ -1,0 +1,74 @@
+"""An engine over a group makes the tokens of an engine alone."""
+
+from contextlib import contextmanager
+from dataclasses import replace
+from unittest.mock import patch
+
+import pytest
+
+from dspark.models.serving import load_for_serving
+from dspark.models.source import open_target
+from dspark.sampling.grammar import TokenAutomaton
+from dspark_spark.ranks import group_target
+from dspark_spark.ranks.rank import Rank
+from tests.parallel.threads import leading
+from tests.rig import build_rig, load_parts
+
+ODD_THEN_EVEN = TokenAutomaton([dict.fromkeys(range(1, 250, 2), 1), dict.fromkeys(range(0, 250, 2), 0)], 288)
+PENALTIES = {"repetition_penalty": 1.5, "frequency_penalty": 0.7, "logit_bias": {3: 1.5, 250: 1.5}}
+REQUESTS = [
+    {},
+    {"temperature": 0.3},
+    {"temperature": 0.1, "top_k": 20, "top_p": 0.9, "min_p": 0.01},
+    {"temperature": 0.05, "lane": "match"},
+    PENALTIES,
+    {"temperature": 0.2, **PENALTIES},
+    {"temperature": 0.2, "grammar": ODD_THEN_EVEN},
+    {"temperature": 1.0, "allowed_token_ids": (240, 241), "speculate": False},
+]
+
+
+@pytest.fixture(scope="module")
+def parts(tiny_pair):
+    return load_parts(tiny_pair.target, tiny_pair.drafter)
+
+
+@contextmanager
+def on_ranks(pair, parts, size=2, sampler="vocabulary"):
+    source = open_target(str(pair.target))
+
+    def load(positions, share):
+        return load_for_serving(source, device="cpu", dtype="fp32", max_positions=positions, share=share)
+
+    with leading(size, lambda group: group_target.follow(group, source.config, sampler, load)) as group:
+        yield replace(parts, model=group_target.lead(group, source.config, sampler, load, 512)[0])
+
+
+def answers(parts, requests):
+    rig = build_rig(parts, deadline_ms=600_000)
+    readers = [rig.ask(range(n, 250, 6), seed=n, max_tokens=16, **fields) for n, fields in enumerate(requests)]
+    rig.finish(*readers)
+    return [(reader.ids, reader.last.error, reader.last.refused, reader.last.stats) for reader in readers]
+
+
+@pytest.mark.parametrize(
+    ("size", "sampler", "method"),
+    [(2, "vocabulary", "block"), (3, "vocabulary", "standard"), (2, "requests", "block"), (2, "replicated", "block")],
+)
+def test_same_tokens_and_acceptance_without_moving_a_row(tiny_pair, parts, size, sampler, method):
+    parts = replace(parts, drafter=replace(parts.drafter, rejection_sample_method=method))
+    wanted = answers(parts, REQUESTS)
+    assert all(len(ids) == 16 for ids, *_ in wanted)
+    assert 0 < wanted[1][3].accepted < wanted[1][3].verified
+    with on_ranks(tiny_pair, parts, size, sampler) as split, patch.object(Rank, "fetch", None):
+        assert answers(split, REQUESTS) == wanted
+
+
+@pytest.mark.parametrize("sampler", ["vocabulary", "requests"])
+def test_a_request_with_nothing_left_fails_alone_as_on_one_rank(tiny_pair, parts, sampler):
+    dead_end = {"allowed_token_ids": (200,), "bad_words": ((200, 200, 200),)}
+    requests = [dead_end, {"temperature": 1.0, **dead_end}, {}]
+    wanted = answers(parts, requests)
+    assert [refused for _, _, refused, _ in wanted] == [True, True, False]
+    with on_ranks(tiny_pair, parts, sampler=sampler) as split:
+        assert answers(split, requests) == wanted

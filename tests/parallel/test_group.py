@@ -1,0 +1,120 @@
+"""Rendezvous, collectives, and how a group ends."""
+
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import numpy as np
+import pytest
+from msgspec.msgpack import Decoder
+
+from dspark.errors import GroupBrokenError, UserError
+from dspark.parallel import rendezvous, shared_memory
+from dspark.parallel.group import RankGroup
+from tests.parallel.threads import groups_of, needs_native, on_all
+
+OWN = [pytest.param("shm", marks=needs_native), "tcp"]
+LEADER = rendezvous.Applicant(0, 2, {"--dtype": "fp32"}, 120, b"secret")
+FOLLOWER = replace(LEADER, rank=1)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+@pytest.mark.parametrize("backend", [*OWN, "gloo"])
+def test_every_rank_gets_the_bits_of_the_sum_in_rank_order(backend, size):
+    rounds = [np.random.default_rng(n).standard_normal((size, n), np.float32) for n in (1, 577, 1_000_003, 32_768, 6)]
+
+    def work(group):
+        with group.together():
+            assert group.all_gather(np.empty((0, 2))).shape == (size, 0, 2)
+            for parts in rounds:
+                own = parts[group.rank].copy()
+                assert np.array_equal(group.all_gather(own), parts)
+                group.sum(own)
+                assert np.array_equal(own, sum(parts))
+
+    with groups_of(size, backend) as groups:
+        on_all(groups, work)
+        assert not shared_memory.path_of(groups[0].epoch).exists()
+
+
+def skips_a_plan(group):
+    if group.rank:
+        group._next_step()
+    group.all_gather(np.zeros(1))
+
+
+@pytest.mark.parametrize("backend", OWN)
+@pytest.mark.parametrize(
+    "fault", [skips_a_plan, lambda g: g.all_gather(np.zeros(1 + g.rank)), lambda g: g.agree(np.array([g.rank]), "x")]
+)
+def test_ranks_that_diverge_all_end(backend, fault):
+    with groups_of(2, backend) as groups:
+        on_all(groups, lambda group: pytest.raises(GroupBrokenError, fault, group).match("diverged in step"))
+
+
+@pytest.mark.parametrize("backend", [*OWN, "gloo"])
+def test_a_rank_that_beats_and_does_not_compute_ends_the_group_but_idle_ranks_do_not(backend):
+    with groups_of(2, backend, deadline_s=0.1) as groups, ThreadPoolExecutor() as pool:
+        for group in groups:
+            group.heartbeats.expect_within = lambda _seconds: None
+        on_all(groups, RankGroup.start)
+        plan = pool.submit(next, groups[1].plans(Decoder(str)))
+        time.sleep(0.2)
+        with groups[0].together("work"):
+            assert plan.result() == "work"
+        with pytest.raises(GroupBrokenError, match=r"rank 1 on \S+ did not answer|lost the others in gloo"):
+            groups[0].sum(np.zeros(4, np.float32))
+
+
+@pytest.mark.parametrize("backend", OWN)
+def test_an_exception_on_one_rank_wakes_all_others_with_its_text(backend):
+    def work(group):
+        with pytest.raises((GroupBrokenError, ZeroDivisionError)), group.together():
+            group.all_gather(np.array([1 / (2 - group.rank)]))
+        return group.heartbeats.reason
+
+    with groups_of(3, backend) as groups:
+        (reason,) = set(on_all(groups, work))
+    assert reason == f"rank 2 on {socket.gethostname()} failed: ZeroDivisionError: division by zero"
+
+
+def test_silence_ends_an_idle_group():
+    with groups_of(2) as (leader, follower):
+        follower.heartbeats._send = lambda _line: None
+        leader.heartbeats.expect_within(0.1)
+        assert follower.heartbeats.ended.wait(120)
+        pytest.raises(GroupBrokenError, leader.check).match(r"rank 1 on \S+ has been silent")
+
+
+@pytest.fixture
+def port():
+    with rendezvous.listen("127.0.0.1", 0) as listener:
+        yield listener
+
+
+def test_probes_and_a_wrong_secret_do_not_keep_the_group_from_forming(port):
+    address = port.getsockname()
+    with ThreadPoolExecutor() as pool, socket.create_connection(address), socket.create_connection(address) as probe:
+        gathered = pool.submit(rendezvous.gather, port, LEADER)
+        probe.sendall(b"GET /ready HTTP/1.1\r\nHost: x\r\n\r\n")
+        with pytest.raises(UserError, match="--secret-file"):
+            rendezvous.join(*address, replace(FOLLOWER, secret=b""))
+        meetings = [rendezvous.join(*address, FOLLOWER), gathered.result()]
+    assert meetings[0].epoch == meetings[1].epoch
+    for meeting in meetings:
+        RankGroup(meeting, 1, 1).close()
+
+
+def test_both_ends_name_the_fact_that_differs(port):
+    text = r"--dtype: rank 1 on \S+ has bf16, rank 0 has fp32"
+    with ThreadPoolExecutor() as pool:
+        joined = pool.submit(rendezvous.join, *port.getsockname(), replace(FOLLOWER, facts={"--dtype": "bf16"}))
+        pytest.raises(UserError, rendezvous.gather, port, LEADER).match(text)
+        pytest.raises(UserError, joined.result).match(text)
+
+
+def test_a_taken_port_and_missing_ranks_are_named(port):
+    pytest.raises(UserError, rendezvous.listen, *port.getsockname()).match("--master-port")
+    with pytest.raises(GroupBrokenError, match="rank 1, 2 did not join"):
+        rendezvous.gather(port, replace(LEADER, size=3, deadline_s=0))

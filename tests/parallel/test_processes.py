@@ -1,0 +1,138 @@
+"""Groups as users start them, and what clients see when a rank fails."""
+
+import json
+import os
+import signal
+import sys
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from dspark.app.launch import free_port
+from dspark.lab.chaos.processes import Child, family
+from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from tests.conftest import TinyPair
+from tests.parallel.threads import needs_native
+
+pytestmark = needs_native
+ASK = {"model": "target", "prompt": "Once", "temperature": 0.3, "seed": 1, "ignore_eos": True, "max_tokens": 12}
+PATIENT = ("--step-deadline-s", 120)
+ALONE = ("--speculative-config", '{"method":"dspark","num_speculative_tokens":0}', "--port", 0)
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    root = tmp_path_factory.mktemp("ranks")
+    target = write_target(root / "target", scale=0.04, head_dim=32, max_position_embeddings=65536)
+    return TinyPair(target, write_drafter(root / "drafter", target))
+
+
+@pytest.fixture
+def start(pair, tmp_path):
+    children = []
+
+    def start(role, *words, through=()):
+        command = [sys.executable, *through, "-m", "dspark.cli", role, "--target", pair.target, "--threads", 1]
+        command += ["--max-context", 60_000, "--slots", 2, *words]
+        ready = "worker ready " if role == "worker" else "ready: "
+        children.append(Child(role, list(map(str, command)), ready, tmp_path / f"{len(children)}.log"))
+        children[-1].start()
+        return children[-1]
+
+    yield start
+    for child in children:
+        child.stop()
+        print(child.with_last_lines("said"))
+
+
+def nodes(start, role, *words):
+    common = [*words, "--nnodes", 2, "--master-addr", "127.0.0.1", "--master-port", free_port()]
+    return [start(role, *common, "--node-rank", rank) for rank in range(2)]
+
+
+def url_of(child):
+    return child.wait_ready(300).split()[0]
+
+
+def answer(url):
+    return httpx.post(f"{url}/v1/completions", json=ASK, timeout=120).raise_for_status().json()
+
+
+@contextmanager
+def in_mid_stream(url, max_tokens=50_000):
+    """Gives a list that holds the stream's events after the block."""
+    body, events = ASK | {"stream": True, "max_tokens": max_tokens}, []
+    with httpx.stream("POST", f"{url}/v1/completions", json=body, timeout=120) as response:
+        lines = response.raise_for_status().iter_lines()
+        next(lines)
+        yield events
+        events += [json.loads(line[6:]) for line in lines if line.startswith("data: {")]
+
+
+def child_of(parent, word):
+    (pid,) = [pid for pid in family(parent.pid) if word in Path(f"/proc/{pid}/cmdline").read_text().split("\0")]
+    return pid
+
+
+def ready_again(url, epoch):
+    """The port stays open all the time; only a connection that was made as a server closed is lost."""
+    for _ in range(2400):
+        try:
+            response = httpx.get(f"{url}/ready", timeout=120)
+        except (httpx.RemoteProtocolError, httpx.ReadError):
+            continue
+        assert response.status_code in (200, 503)
+        if response.status_code == 200 and response.json()["engine"]["group_epoch"] != epoch:
+            return response.json()["engine"]["group_epoch"]
+        time.sleep(0.1)
+    raise AssertionError("the group did not come back")
+
+
+def test_a_group_on_one_node_starts_again_beside_its_worker(start, pair):
+    server = start("serve", "--tp", 2, "--port", 0, "--speculative-config", pair.speculative(), *PATIENT)
+    url = url_of(server)
+    epoch, before, worker = ready_again(url, None), answer(url), child_of(server, "worker")
+    assert "libtorch" not in Path(f"/proc/{server.pid}/maps").read_text()
+    with in_mid_stream(url) as events:
+        os.kill(child_of(server, "spark"), signal.SIGKILL)
+    assert "rank 1" in events[-1]["error"]["message"]
+    epoch = ready_again(url, epoch)
+    os.kill(child_of(server, "spark"), signal.SIGKILL)  # while nothing runs
+    ready_again(url, epoch)
+    after = answer(url)
+    assert (after["choices"], after["system_fingerprint"]) == (before["choices"], before["system_fingerprint"])
+    assert child_of(server, "worker") == worker
+    server.signal(signal.SIGTERM)
+    assert server.ended(120) == 0
+
+
+def test_nodes_that_are_all_told_to_stop_finish_their_stream(start):
+    ranks = nodes(start, "serve", *ALONE, *PATIENT, "--distributed-backend", "tcp")
+    with in_mid_stream(url_of(ranks[0]), 200) as events:
+        for rank in ranks:
+            rank.signal(signal.SIGTERM)
+    assert events[-1]["choices"][0]["finish_reason"] == "length"
+    assert [rank.ended(120) for rank in ranks] == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("backend", ["shm", "tcp", "gloo"])
+def test_a_stopped_rank_ends_streams_with_an_error_and_all_nodes_with_75(start, backend):
+    leader, follower = nodes(start, "serve", *ALONE, "--distributed-backend", backend)
+    with in_mid_stream(url_of(leader)) as events:
+        follower.signal(signal.SIGSTOP)
+    assert "rank 1" in events[-1]["error"]["message"]
+    assert leader.ended(120) == 75
+    follower.signal(signal.SIGCONT)
+    assert follower.ended(120) == 75
+
+
+@pytest.mark.slow
+def test_torchrun_starts_a_group(start, pair):
+    torchrun = ["-m", "torch.distributed.run", "--nproc-per-node", 2, "--master-port", free_port()]
+    url = url_of(start("serve", "--port", 0, "--speculative-config", pair.speculative(), *PATIENT, through=torchrun))
+    assert httpx.get(f"{url}/ready", timeout=120).json()["engine"]["tensor_parallel_size"] == 2
+    assert answer(url)["usage"]["completion_tokens"] == 12
