@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from dspark.app.rank_process import RankProcess
     from dspark_spark.build import Spark
     from dspark_spark.http.stand_in import StandIn
+    from dspark_workers.server import WorkerSettings
 
 logger = logging.getLogger(__name__)
 
@@ -61,6 +62,29 @@ def _process(
 
 def _digest(config: object) -> str:
     return hashlib.sha256(repr(config).encode()).hexdigest()[:16]
+
+
+def draft(place: Place, machine: Machine, secret_file: Path | None, settings: WorkerSettings) -> None:
+    """Be a worker, the leader of a sharded one, or its peer. Raises GroupBrokenError."""
+    if place.size == 1:
+        roles.run_worker(settings)
+        return
+    from dspark.models.shares import check_ranks
+    from dspark.models.source import file_digest
+    from dspark_workers.server import follow, open_pair
+
+    source, checkpoint = open_pair(settings)
+    check_ranks(checkpoint.config, place.size)
+    facts = {
+        "--target (digest of its weights)": source.identity(),
+        "--drafter (digest of its weights)": file_digest(checkpoint.files, machine.digest_whole_files),
+        "--drafter (digest of its config)": _digest(checkpoint.config),
+        "--max-context": str(machine.max_context),
+    }
+    del source  # it holds the target's vocabulary
+    words = [*binding.arguments(machine, without=Machine.TARGET_ONLY), "--drafter", str(checkpoint.directory)]
+    with _process(place, machine, secret_file, ["worker", *words], facts).joined() as group:
+        (follow if place.rank else roles.run_worker)(replace(settings, group=group))
 
 
 def _spark_process(place: Place, machine: Machine, secret_file: Path | None) -> RankProcess:

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from dspark_proto.transports import Security, TlsFiles
     from dspark_spark.build import Spark
     from dspark_spark.http.defaults import SamplingDefaults
+    from dspark_workers.server import WorkerSettings
 
 
 LINK_WAIT_S = 10.0
@@ -209,19 +210,25 @@ def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
         raise UserError(f"{option} {error}") from None
 
 
-def run_worker(
+def worker_settings(
     machine: Machine, drafting: Drafting, link: Link, http: WorkerHttp, drafter: Path | None, listen: str,
     parent_pid: int | None,
-) -> None:
-    """Serve drafts until SIGTERM."""
+) -> WorkerSettings:
+    """Raises UserError for keys or a device that cannot be used."""
     security = link_security(link)
     check_device(machine.device)
-    from dspark_workers.server import WorkerSettings, serve
+    from dspark_workers.server import WorkerSettings
 
-    settings = binding.fill(
+    return binding.fill(
         WorkerSettings, machine, drafting, link, http,
         endpoint=listen, drafter=drafter, length=machine.max_context, security=security, parent_pid=parent_pid,
     )
+
+
+def run_worker(settings: WorkerSettings) -> None:
+    """Serve drafts until SIGTERM."""
+    from dspark_workers.server import serve
+
     serve(settings, lambda endpoint: say(f"{launch.READY_PREFIX}{endpoint}"))
 
 

@@ -232,7 +232,7 @@ class Ranks:
 
     tensor_parallel_size: Annotated[
         int | None,
-        Option("--tensor-parallel-size", "--tp", "-tp", min=1, help="Ranks that share the model; default one a node."),
+        Option("--tensor-parallel-size", "--tp", min=1, help="Ranks that share the model; default one a node."),
     ] = None
     nnodes: Annotated[int, Option(min=1, help="Nodes of the group; run the same command on each.")] = 1
     node_rank: Annotated[int, Option(min=0, help="This node's number; node 0 serves.")] = 0

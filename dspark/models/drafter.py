@@ -30,6 +30,7 @@ from dspark.models.drafter_contexts import TorchContexts
 from dspark.models.linear import Linear
 from dspark.models.rope import RopeTable, rotate
 from dspark.models.shapes import EMBED, MARKOV_MIXERS, check_drafter
+from dspark.models.shares import Share
 from dspark.models.stored_drafter import StoredDrafter
 from dspark.models.torch_loading import as_tensor
 
@@ -76,8 +77,10 @@ class DrafterNetwork:
         *,
         linear: Callable[[Tensor], _Product] = Linear,
         max_positions: int | None = None,
+        share: Share | None = None,
     ) -> None:
         self.config = config
+        self._summed: _Product = share.ranks.sum_tensor if share else lambda whole: whole
         check_drafter(config, weights, embedding=True)
         self.embed = weights[EMBED]
         self.norm = weights["norm.weight"]
@@ -122,9 +125,9 @@ class DrafterNetwork:
             q = layer.q(h).view(*h.shape[:-1], c.heads, c.head_dim)
             q = rotate(F.rms_norm(q, (c.head_dim,), layer.q_norm, c.rms_eps), cos, sin)
             k, v = self._kv(layer, h, cos, sin)
-            x = x + layer.out(attention(index, q, k, v))
+            x = x + self._summed(layer.out(attention(index, q, k, v)))
             h = F.rms_norm(x, (c.hidden_size,), layer.post_norm, c.rms_eps)
-            x = x + layer.down(F.silu(layer.gate(h)) * layer.up(h))
+            x = x + self._summed(layer.down(F.silu(layer.gate(h)) * layer.up(h)))
         return F.rms_norm(x, (c.hidden_size,), self.norm, c.rms_eps)
 
     def new_contexts(self, slots: int, length: int) -> TorchContexts:

@@ -19,6 +19,7 @@ from dspark.models.packed_network import Names, PackedCache, PackedNetwork
 from dspark.models.packed_weights import Buffer
 from dspark.models.segments import Segment
 from dspark.models.shapes import EMBED, check_drafter
+from dspark.models.shares import Share
 from dspark.models.step_library import BLOCK, padded
 from dspark.models.stored_tensor import StoredTensor, as_floats
 
@@ -52,6 +53,7 @@ class PackedDrafter:
         *,
         max_positions: int | None = None,
         instructions: str | None = None,
+        share: Share | None = None,
     ) -> None:
         check_drafter(config, stored, embedding=True)
         self.config = config
@@ -66,6 +68,7 @@ class PackedDrafter:
             whole_block=not config.causal,
             narrow=_NARROW,
             instructions=instructions,
+            share=share,
         )
         self._taps_to_hidden = self._network.panels.matrix("fc.weight")
         self._hidden_norm = self._network.vector("hidden_norm.weight")

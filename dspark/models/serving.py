@@ -14,6 +14,7 @@ from dspark.models.outline import TargetOutline
 from dspark.models.packed_drafter import PackedDrafter
 from dspark.models.packed_target import PackedTarget
 from dspark.models.segments import Target
+from dspark.models.shapes import check_drafter
 from dspark.models.shares import Share
 from dspark.models.source import TargetSource
 from dspark.models.stored_drafter import StoredDrafter
@@ -76,14 +77,18 @@ def load_for_serving(
 
 
 def load_drafter(
-    checkpoint: StoredDrafter, source: TargetOutline, *, device: str, dtype: str, max_positions: int | None = None
+    checkpoint: StoredDrafter, source: TargetOutline, *, device: str, dtype: str, max_positions: int | None = None,
+    share: Share | None = None,
 ) -> DrafterNetwork | PackedDrafter:
-    """The drafter of a worker, with the target's embedding."""
-    stored = checkpoint.with_embedding(source)
-    if dtype in (PACKED, PACKED16) and packed_drafter.is_supported(checkpoint.config, max_positions):
-        return PackedDrafter(checkpoint.config, stored, max_positions=max_positions)
+    """The drafter of a worker, with the target's embedding. share: load only this rank's part."""
+    config, stored = checkpoint.config, checkpoint.with_embedding(source)
+    if share is not None:
+        check_drafter(config, stored, embedding=True)
+        config, stored = share.sizes(config), {name: share.stored(name, whole) for name, whole in stored.items()}
+    if dtype in (PACKED, PACKED16) and packed_drafter.is_supported(config, max_positions):
+        return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.models.drafter import DrafterNetwork
     from dspark.models.torch_loading import DTYPES, as_tensor
 
     weights = {name: as_tensor(tensor).to(device=device, dtype=DTYPES[dtype]) for name, tensor in stored.items()}
-    return DrafterNetwork(checkpoint.config, weights, max_positions=max_positions)
+    return DrafterNetwork(config, weights, max_positions=max_positions, share=share)

@@ -121,7 +121,7 @@ def test_mistakes_name_file_line_and_field(config, content, message):
 def test_a_bare_model_is_the_target(config, monkeypatch):
     seen = []
     monkeypatch.setattr(roles, "prepare", lambda machine: machine)
-    monkeypatch.setattr(roles, "run_worker", lambda machine, *_: seen.append(machine))
+    monkeypatch.setattr("dspark.app.groups.draft", lambda _place, machine, *_: seen.append(machine))
     CliRunner().invoke(cli.app, ["worker", "org/name", config("target: other")], catch_exceptions=False)
     assert seen == [Machine("org/name", slots=16)]
     assert CliRunner().invoke(cli.app, ["worker", "org/name", "--target", "other"]).exit_code == 2

@@ -49,8 +49,12 @@ def skips_a_plan(group):
     "fault", [skips_a_plan, lambda g: g.all_gather(np.zeros(1 + g.rank)), lambda g: g.agree(np.array([g.rank]), "x")]
 )
 def test_ranks_that_diverge_all_end(backend, fault):
+    def work(group):
+        with pytest.raises(GroupBrokenError, match="diverged in step"):
+            fault(group)
+
     with groups_of(2, backend) as groups:
-        on_all(groups, lambda group: pytest.raises(GroupBrokenError, fault, group).match("diverged in step"))
+        on_all(groups, work)
 
 
 @pytest.mark.parametrize("backend", [*OWN, "gloo"])
@@ -84,7 +88,8 @@ def test_silence_ends_an_idle_group():
         follower.heartbeats._send = lambda _line: None
         leader.heartbeats.expect_within(0.1)
         assert follower.heartbeats.ended.wait(120)
-        pytest.raises(GroupBrokenError, leader.check).match(r"rank 1 on \S+ has been silent")
+        with pytest.raises(GroupBrokenError, match=r"rank 1 on \S+ has been silent"):
+            leader.check()
 
 
 @pytest.fixture
@@ -110,11 +115,14 @@ def test_both_ends_name_the_fact_that_differs(port):
     text = r"--dtype: rank 1 on \S+ has bf16, rank 0 has fp32"
     with ThreadPoolExecutor() as pool:
         joined = pool.submit(rendezvous.join, *port.getsockname(), replace(FOLLOWER, facts={"--dtype": "bf16"}))
-        pytest.raises(UserError, rendezvous.gather, port, LEADER).match(text)
-        pytest.raises(UserError, joined.result).match(text)
+        with pytest.raises(UserError, match=text):
+            rendezvous.gather(port, LEADER)
+        with pytest.raises(UserError, match=text):
+            joined.result()
 
 
 def test_a_taken_port_and_missing_ranks_are_named(port):
-    pytest.raises(UserError, rendezvous.listen, *port.getsockname()).match("--master-port")
+    with pytest.raises(UserError, match="--master-port"):
+        rendezvous.listen(*port.getsockname())
     with pytest.raises(GroupBrokenError, match="rank 1, 2 did not join"):
         rendezvous.gather(port, replace(LEADER, size=3, deadline_s=0))

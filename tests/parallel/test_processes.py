@@ -136,3 +136,14 @@ def test_torchrun_starts_a_group(start, pair):
     url = url_of(start("serve", "--port", 0, "--speculative-config", pair.speculative(), *PATIENT, through=torchrun))
     assert httpx.get(f"{url}/ready", timeout=120).json()["engine"]["tensor_parallel_size"] == 2
     assert answer(url)["usage"]["completion_tokens"] == 12
+
+
+def test_a_lost_peer_ends_its_leader_and_costs_the_verifier_no_token(start, pair):
+    leader = start("worker", "--tp", 2, "--drafter", pair.drafter, "--listen", "plain+tcp://127.0.0.1:0", *PATIENT)
+    drafting = ["--speculative-config", pair.speculative(), "--fixed-depth", "--draft-deadline-ms", 60_000]
+    url = url_of(start("spark", "--port", 0, "--worker", url_of(leader), *drafting))
+    before = answer(url)
+    assert before["speculation"]["verified"] > 0
+    os.kill(child_of(leader, "--master-port"), signal.SIGKILL)
+    assert leader.ended(120) == 75
+    assert answer(url)["choices"] == before["choices"]

@@ -27,6 +27,7 @@ from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, Lane, SupportPolicy
 from dspark_workers.drafter import Drafter, SteeredDrafter
 from dspark_workers.history import LONGEST, TokenHistory
+from dspark_workers.sharded import ShardedDrafter
 
 COLD = 0.5
 """Below this temperature a text mostly takes the likeliest token."""
@@ -111,7 +112,7 @@ class MarkovChain:
             if matched == LONGEST and self._is_beyond_drafter(repeated):
                 row, belief = greedy_row(repeated), None if head is None else OUTRIGHT_LOGIT
             else:
-                logits = self._logits(base, hidden, text, j)
+                logits = self._logits(base, hidden, text, j, policy, repeated)
                 if repeated in self._places:
                     logits[self._places[repeated]] += (COLD_COPY_BIAS if policy.cold else SAMPLED_COPY_BIAS)[matched]
                 row = self._row(logits, policy, word)
@@ -122,7 +123,11 @@ class MarkovChain:
             rows.append(row)
         return Proposal(tokens, rows, confidences)
 
-    def _logits(self, base: Any, hidden: Any, text: list[int], j: int) -> np.ndarray:
+    def _logits(self, base: Any, hidden: Any, text: list[int], j: int, policy: DraftPolicy, also: int) -> np.ndarray:
+        if isinstance(self._network, ShardedDrafter):
+            # As many as `_row` reads, and the two of `_cold_belief`; a dense row's support is 0, which means all.
+            count = 1 if policy.temperature == 0 else MATCH_SUPPORT if policy.ids_only else policy.support
+            return self._network.best_logits(base[j], text[-j - 1 :], count + (count == 1), self._places.get(also, -1))
         if self._network.config.markov_head == "vanilla":
             return self._network.step_logits(base[j], text[-1])
         return cast(SteeredDrafter, self._network).steered_logits(base[j], hidden[: j + 1], text[-j - 1 :])

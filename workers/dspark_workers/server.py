@@ -20,9 +20,11 @@ from dspark import certificates, logs
 from dspark.errors import UserError
 from dspark.identity import compatibility
 from dspark.models.hub import locate_drafter
-from dspark.models.outline import open_outline
+from dspark.models.outline import TargetOutline, open_outline
 from dspark.models.serving import load_drafter
+from dspark.models.shares import Share
 from dspark.models.stored_drafter import StoredDrafter
+from dspark.parallel.group import RankGroup
 from dspark.refusals import ModelNames
 from dspark.speculative import shipped_drafter
 from dspark_proto import HelloParameters, LocalProtocolError, WireVersion
@@ -32,7 +34,9 @@ from dspark_proto.transports import Security, ServerTransport, TransportError, o
 from dspark_proto.transports.base import KnowsHosts
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
+from dspark_workers.drafter import Drafter
 from dspark_workers.health import Health, served
+from dspark_workers.sharded import ShardedDrafter
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -48,7 +52,7 @@ class WorkerSettings:
     """How to start a worker. `length` bounds a request's context in tokens; `slots` how many requests it serves;
     `copy` lets it continue what a text has said before. `security` protects the link; an address that other machines
     can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` serves verifiers of wire version 1 too, which
-    draft greedily and take tokens without rows.
+    draft greedily and take tokens without rows. `group`: the ranks that share the drafter, where there are several.
     """
 
     endpoint: str
@@ -66,14 +70,38 @@ class WorkerSettings:
     digest_whole_files: bool = False
     http_host: str = "127.0.0.1"
     http_port: int | None = None
+    group: RankGroup | None = None
 
 
-def build(settings: WorkerSettings) -> Worker:
-    """Load the checkpoint and the target's embedding. Raises ModelConfigError before anything listens."""
+def open_pair(settings: WorkerSettings) -> tuple[TargetOutline, StoredDrafter]:
+    """Target and drafter on disk. Raises ModelConfigError unless they fit."""
     source = open_outline(settings.target, settings.digest_whole_files)
     drafter = settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint")
     checkpoint = StoredDrafter(locate_drafter(drafter))
     checkpoint.config.check_target(source.config)
+    return source, checkpoint
+
+
+def _load(settings: WorkerSettings, source: TargetOutline, checkpoint: StoredDrafter) -> tuple[Drafter, int]:
+    """The drafter, and its longest context."""
+    length, group = min(settings.length, checkpoint.config.max_context), settings.group
+    share = Share.of(checkpoint.config, group) if group else None
+    network = load_drafter(
+        checkpoint, source, device=settings.device, dtype=settings.dtype, max_positions=length, share=share
+    )
+    return ShardedDrafter(group, network, checkpoint.config) if group else network, length
+
+
+def follow(settings: WorkerSettings) -> None:
+    """Be a peer of a sharded worker until its leader stops. Raises GroupBrokenError."""
+    network, _ = _load(settings, *open_pair(settings))
+    assert isinstance(network, ShardedDrafter)
+    network.follow()
+
+
+def build(settings: WorkerSettings) -> Worker:
+    """Load the checkpoint and the target's embedding. Raises ModelConfigError before anything listens."""
+    source, checkpoint = open_pair(settings)
     versions = (WireVersion.V2_0, WireVersion.V1_0)
     parameters = HelloParameters(
         compatibility(source, source.tokenizer(), checkpoint.directory, checkpoint.config),
@@ -88,10 +116,7 @@ def build(settings: WorkerSettings) -> Worker:
         versions=versions if settings.allow_v1 else versions[:1],
         authentication=_authentication(settings),
     )
-    length = min(settings.length, checkpoint.config.max_context)
-    network = load_drafter(
-        checkpoint, source, device=settings.device, dtype=settings.dtype, max_positions=length
-    )
+    network, length = _load(settings, source, checkpoint)
     worker = Worker(
         network, checkpoint.draft_ids, parameters, slots=settings.slots, length=length, copy=settings.copy
     )
@@ -139,6 +164,8 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
     try:
         on_ready(server.endpoint)
         while not stop.is_set() and _parent_lives(settings.parent_pid):
+            if settings.group is not None:
+                settings.group.check()
             turn(worker, server, IDLE_POLL_MS)
             health.turned_s = time.monotonic()
         health.is_draining = True

@@ -22,7 +22,7 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command()(binding.command(serve))
     app.command()(binding.command(spark, without=["curve_clients"]))
-    verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY]
+    verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, defaults={"slots": 16}, without=verifier_only))
 
 
@@ -131,6 +131,7 @@ def worker(
     machine: Machine,
     drafting: Drafting,
     link: Link,
+    ranks: Ranks,
     logs: Logs,
     http: WorkerHttp,
     model: Model = None,
@@ -144,6 +145,9 @@ def worker(
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
     """Run a drafter for one or more `dspark spark` servers."""
-    logs.start("worker")
-    machine = roles.prepare(_with_model(context, machine, model))
-    roles.run_worker(machine, drafting, link, http, drafter, listen, parent_pid)
+    place = placement.place(ranks)
+    logs.start(place.name("worker"))
+    machine = roles.prepare(place.share_of(_with_model(context, machine, model)))
+    wire = Link() if place.rank else link  # a peer's host need not have the leader's keys
+    settings = roles.worker_settings(machine, drafting, wire, http, drafter, listen, parent_pid)
+    groups.draft(place, machine, link.secret_file, settings)
