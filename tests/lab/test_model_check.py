@@ -15,13 +15,7 @@ from dspark.lab.model_check.checks import CHECKS
 from dspark.lab.model_check.explore import Numbers, Report, Step, bits, explore
 from dspark.lab.model_check.slot_ledger import SlotLedger
 from dspark.lab.model_check.two_rank_commit import TwoRankCommit
-from dspark.lab.sim import plants
-from dspark_proto import Cause, DrafterConnection, StepItem, VerifierConnection
-from dspark_proto.events import ProposalReady, VerifierEvent
-from dspark_proto.prefix import Key
-from dspark_proto.staging import LeaseState
-from dspark_proto.states import SlotState
-from dspark_spark.ranks.agreement import (
+from dspark.lab.rank_commit import (
     Applied,
     Decision,
     Down,
@@ -32,6 +26,12 @@ from dspark_spark.ranks.agreement import (
     RankMessage,
     Turn,
 )
+from dspark.lab.sim import plants
+from dspark_proto import Cause, DrafterConnection, StepItem, VerifierConnection
+from dspark_proto.events import ProposalReady, VerifierEvent
+from dspark_proto.prefix import Key
+from dspark_proto.staging import LeaseState
+from dspark_proto.states import SlotState
 
 # The search itself
 

@@ -14,7 +14,7 @@ from dataclasses import fields
 from functools import partial
 from typing import Any, NamedTuple, cast
 
-from dspark_spark.ranks.agreement import (
+from dspark.lab.rank_commit import (
     Ack,
     Applied,
     Decision,

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 from random import Random
 from typing import TypeAlias
 
+from dspark.lab.rank_commit import Decision, RankMessage
 from dspark.lab.sim.client import SimClient, poison
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault
@@ -26,7 +27,6 @@ from dspark.lab.sim.traffic import Traffic, session_of
 from dspark_spark.drafting.leases import DraftLease, DraftSource
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.events import Abandon, Event, Stage, StepOutput, Veto
-from dspark_spark.ranks.agreement import Decision, RankMessage
 
 Condition: TypeAlias = Callable[[], object]
 SESSIONS_PER_HOST = 10_000_000

@@ -4,15 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from dspark.lab.sim.clock import MS
-from dspark.lab.sim.options import Options
-from dspark.lab.sim.process import Process
-from dspark.lab.sim.trace import Trace
-from dspark.lab.sim.traffic import session_of
-from dspark.lab.sim.watch import ModelWatch
-from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.turn import Outcome
-from dspark_spark.ranks.agreement import (
+from dspark.lab.rank_commit import (
     Decision,
     DecisionItem,
     LeaderState,
@@ -22,6 +14,14 @@ from dspark_spark.ranks.agreement import (
     RankMessage,
     Turn,
 )
+from dspark.lab.sim.clock import MS
+from dspark.lab.sim.options import Options
+from dspark.lab.sim.process import Process
+from dspark.lab.sim.trace import Trace
+from dspark.lab.sim.traffic import session_of
+from dspark.lab.sim.watch import ModelWatch
+from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.turn import Outcome
 
 
 class Leader:

@@ -15,6 +15,7 @@ import dspark_proto.connection_state as state_module
 import dspark_proto.frame as frame_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
+from dspark.lab.rank_commit import Applied, Decision, FollowerState, RankFollower, RankLeader, Turn
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
@@ -30,7 +31,6 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.ranks.agreement import Applied, Decision, FollowerState, RankFollower, RankLeader, Turn
 
 Change = tuple[Any, str, Any]
 """An owner, the name of one of its attributes or keys, and the value it has while the bug is planted."""

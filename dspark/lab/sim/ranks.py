@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from dspark.lab.rank_commit import Decision, Form, RankFollower, RankMessage, Turn
 from dspark.lab.sim.clock import VirtualClock
 from dspark.lab.sim.faults import Fault
 from dspark.lab.sim.process import Process
-from dspark_spark.ranks.agreement import Decision, Form, RankFollower, RankMessage, Turn
 
 Prefixes = Callable[[], dict[int, list[int]]]
 """The committed tokens of the sessions on rank 0."""

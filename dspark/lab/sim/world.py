@@ -16,6 +16,7 @@ from hashlib import sha256
 from random import Random
 from typing import TextIO
 
+from dspark.lab.rank_commit import Decision, RankMessage
 from dspark.lab.sim.client import SimClient
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault, program
@@ -38,7 +39,6 @@ from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
 from dspark_spark.drafting.pool_members import REST_MAX_S, Member
-from dspark_spark.ranks.agreement import Decision, RankMessage
 
 RANK_DELAY_US = (20, 300)
 PHASE_ONE = 0.9

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from dspark_spark.ranks.agreement import (
+from dspark.lab.rank_commit import (
     FOLLOWER,
     LEADER,
     Ack,

@@ -2,7 +2,7 @@
 
 Invariants: decisions are taken in sequence, each once; a plan or decision that does not follow from what this rank
 holds ends the epoch here, it is never repaired; a proposal that this rank does not hold as planned is vetoed. The
-agreement as a whole: ``rank_agreement``.
+agreement as a whole: ``rank_commit``.
 """
 
 from __future__ import annotations

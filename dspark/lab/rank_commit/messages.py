@@ -2,7 +2,7 @@
 
 Invariant: every message names the group epoch it belongs to, so that anything of an older group is known at
 once. Digests are XXH3-64 over the canonical encoding: equal values give equal digests on every rank. Used by
-``rank_leader`` and ``rank_follower``, which hold all rules; carried by whatever joins the ranks.
+``leader`` and ``follower``, which hold all rules; carried by whatever joins the ranks.
 """
 
 from __future__ import annotations

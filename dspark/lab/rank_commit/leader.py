@@ -2,7 +2,7 @@
 
 Invariants: one unresolved step at most; a decision is resolved only after every other rank has confirmed exactly it; a
 vetoed proposal is decided with nothing accepted; nothing depends on timing, deadlines only end waits. The agreement as
-a whole: ``rank_agreement``.
+a whole: ``rank_commit``.
 """
 
 from __future__ import annotations

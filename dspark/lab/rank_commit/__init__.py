@@ -1,4 +1,6 @@
-"""The agreement of one tensor-parallel group: a round is committed on all ranks, or seen by nobody.
+"""Two-phase commit for ranks that each keep the text: a round is committed on all, or seen by nobody.
+
+Only the simulator and the model checker run it. A served group needs none, because rank 0 alone keeps the text.
 
 Rank 0 decides; the others obey one plan and one decision per step::
 
