@@ -6,6 +6,7 @@ Templates are foreign code: they run in jinja's immutable sandbox and see plain 
 from __future__ import annotations
 
 import json
+import uuid
 from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
@@ -36,11 +37,23 @@ class ChatTemplate:
 
     def render(self, messages: list[dict[str, Any]], add_generation_prompt: bool, **more: Any) -> str:
         """The prompt text. `tools` and `documents` are None unless `more` has them. Raises ChatTemplateError."""
+        if more.pop("continue_final_message", False):
+            return self._unfinished(messages, more)
         seen = {"tools": None, "documents": None, **self._special_tokens, **more}
         try:
             return self._template.render(messages=messages, add_generation_prompt=add_generation_prompt, **seen)
         except (TemplateError, TypeError) as error:  # TypeError: a field that is not the text that the template adds to
             raise ChatTemplateError(str(error)) from None
+
+    def _unfinished(self, messages: list[dict[str, Any]], more: dict[str, Any]) -> str:
+        """The text up to the end of the last message's content, which a mark finds however the template writes it."""
+        *earlier, last = messages
+        mark = uuid.uuid4().hex
+        marked = self.render([*earlier, {**last, "content": last["content"] + mark}], False, **more)
+        text, found, _ = marked.partition(mark)
+        if not found:
+            raise ChatTemplateError("it leaves out the final message's text, so that cannot be continued")
+        return text
 
 
 class _GenerationTag(Extension):

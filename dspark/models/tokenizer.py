@@ -50,7 +50,7 @@ class ChatTokenizer:
     ) -> None:
         self._tokenizer = tokenizer
         self._added = tokenizer.get_added_tokens_decoder()
-        self._special_ids = frozenset(i for i, added in self._added.items() if added.special)
+        self.special_texts = {i: added.content for i, added in self._added.items() if added.special}
         self.vocab_size = tokenizer.get_vocab_size()
         self.eos_ids = tuple(dict.fromkeys(eos_ids))
         model = tokenizer.model
@@ -65,7 +65,7 @@ class ChatTokenizer:
         self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
 
     def _piece(self, token: int, text: str | None) -> bytes:
-        if text is None or token in self._special_ids:
+        if text is None or token in self.special_texts:
             return b""
         if self._sentencepiece:
             return _BYTE_PIECES.get(text) or text.replace(gguf_vocabulary.SPACE, " ").encode()

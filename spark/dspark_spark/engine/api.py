@@ -34,6 +34,7 @@ class SamplingParams:
     repetition_penalty > 0: 1 is off. min_tokens: no id that ends the text before so many. bad_words: token sequences
     that are not completed. allowed_token_ids: None allows all. grammar: where the text starts in it, None is off.
     logprobs, prompt_logprobs: how many of the likeliest tokens to report beside each token's own logprob; None is off.
+    shown_tokens: special tokens that have this text, instead of none.
     """
 
     temperature: float = 1.0
@@ -56,6 +57,7 @@ class SamplingParams:
     logprobs: int | None = None
     prompt_logprobs: int | None = None
     include_stop_str_in_output: bool = False
+    shown_tokens: Mapping[int, bytes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

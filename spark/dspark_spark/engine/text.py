@@ -10,7 +10,7 @@ grouped into pushes; no release ends inside a UTF-8 sequence; no part of a stop 
 from __future__ import annotations
 
 import codecs
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -42,13 +42,14 @@ class IncrementalDetokenizer:
     the whole would do.
     """
 
-    def __init__(self, tokenizer: ByteTokenizer) -> None:
+    def __init__(self, tokenizer: ByteTokenizer, shown: Mapping[int, bytes] | None = None) -> None:
+        self._shown = shown or {}
         self._tokenizer = tokenizer
         self._decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")
 
     def push(self, token_id: int) -> str:
         """Text that this token completes; may be empty."""
-        return self._decoder.decode(self._tokenizer.decode_bytes((token_id,)))
+        return self._decoder.decode(self._shown.get(token_id) or self._tokenizer.decode_bytes((token_id,)))
 
     def flush(self) -> str:
         """What is left at the end: U+FFFD where bytes of an unfinished character wait, else ""."""
@@ -162,7 +163,7 @@ class TextStream:
         self, tokenizer: ByteTokenizer, params: SamplingParams, eos_ids: Iterable[int], already: int = 0
     ) -> None:
         """`already`: tokens of this request that were counted before, for a stream that is rebuilt."""
-        self._detokenizer = IncrementalDetokenizer(tokenizer)
+        self._detokenizer = IncrementalDetokenizer(tokenizer, params.shown_tokens)
         self._scanner = StopScanner(params.stop, params.include_stop_str_in_output)
         self._shows_stop = params.include_stop_str_in_output
         self._eos_ids = frozenset() if params.ignore_eos else frozenset(eos_ids)

@@ -6,6 +6,8 @@ Invariants: every error of every route has OpenAI's shape; no cross-origin heade
 
 from __future__ import annotations
 
+from typing import cast
+
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.middleware import Middleware
@@ -22,27 +24,40 @@ from dspark_spark.http.errors import (
     answer_api_error,
     answer_client_gone,
     answer_http_exception,
+    answer_too_deep,
 )
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
+from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.tokenizer import ChatTokenizer
+from dspark_spark.http.tools.dialect import find_dialect
 
 
 def build_app(
     engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings
 ) -> Starlette:
     """The application. Raises UserError when `settings.api_key_file` cannot be used."""
-    completions = CompletionRoutes(engine, tokenizer, metrics, settings)
-    service = ServiceRoutes(engine, tokenizer, metrics, settings)
+    dialect = find_dialect(tokenizer)
+    depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
+    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth)
+    service = ServiceRoutes(engine, tokenizer, metrics, settings, dialect)
+    routes = _routes(completions, service)
+    docs = ApiDocs(routes, settings)
     return Starlette(
-        routes=_routes(completions, service),
+        routes=[
+            *routes,
+            Route("/v1/embeddings", service.embeddings, methods=["POST"]),
+            Route("/openapi.json", docs.as_json),
+            Route("/docs", docs.as_page),
+        ],
         middleware=_middleware(settings),
         exception_handlers={
             ApiError: answer_api_error,
             ClientGoneError: answer_client_gone,
             ClientDisconnect: answer_client_gone,
+            RecursionError: answer_too_deep,
             HTTPException: answer_http_exception,
         },
     )
@@ -52,6 +67,7 @@ def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route
     return [
         Route("/v1/chat/completions", completions.chat, methods=["POST"]),
         Route("/v1/completions", completions.text, methods=["POST"]),
+        Route("/v1/responses", completions.respond, methods=["POST"]),
         Route("/v1/models", service.models, methods=["GET"]),
         Route("/v1/models/{model_id:path}", service.model, methods=["GET"]),
         Route("/tokenize", service.tokenize, methods=["POST"]),

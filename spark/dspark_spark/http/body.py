@@ -14,7 +14,7 @@ from typing import TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
-from dspark_spark.http.errors import ApiError, bad_request, clip, unsupported_parameter
+from dspark_spark.http.errors import ApiError, bad_request, clip
 from dspark_spark.http.refusals import Neutral, without_refusals
 from dspark_spark.http.unpacking import json_object, path_of, too_large, unpacked
 
@@ -86,10 +86,10 @@ async def _read(request: Request, max_bytes: int) -> bytes:
 
 def _first_problem(model: type[BaseModel], error: ValidationError) -> ApiError:
     """The first wrong value, with what its field takes; never pydantic's words, which have names of classes."""
-    problem = error.errors(include_url=False, include_input=False, include_context=False)[0]
-    param, allowed = path_of(problem["loc"]), _allowed(model, problem["loc"])
-    if param == "stream_options.continuous_usage_stats":
-        return unsupported_parameter(param, (False,))
+    problems = error.errors(include_url=False, include_input=False, include_context=False)
+    # A wrong `type` explains whatever else its object lacks.
+    problem = next((one for one in problems if one["loc"] == (*problems[0]["loc"][:-1], "type")), problems[0])
+    param, allowed = clip(path_of(problem["loc"])), _allowed(model, problem["loc"])
     if problem["type"] == "missing":
         return bad_request(f"{param}: missing; give {allowed}", param, "missing_parameter")
     return bad_request(f"{param}: give {allowed}", param)
@@ -100,7 +100,7 @@ def _allowed(model: type[BaseModel] | None, location: Sequence[str | int]) -> st
     allowed = "an object"
     for name in location:
         if isinstance(name, str) and model is not None:
-            field = model.model_fields[name]
+            field = next(one for key, one in model.model_fields.items() if name == (one.alias or key))
             allowed, model = field.description or "another value", _model_in(field.annotation)
     return allowed
 

@@ -16,8 +16,8 @@ from dspark_spark.engine.lanes import AUTO, choose_lane
 from dspark_spark.http.defaults import SamplingDefaults
 from dspark_spark.http.errors import bad_request
 from dspark_spark.http.logit_fields import bias_by_id, word_sequences
-from dspark_spark.http.prompts import check_ids
-from dspark_spark.http.schema import GenerationFields
+from dspark_spark.http.prompts import Ids, check_ids
+from dspark_spark.http.schema import MAX_CHOICES, GenerationFields
 from dspark_spark.http.tokenizer import ChatTokenizer
 
 CAPPED_HEADER = "x-dspark-max-tokens"
@@ -28,13 +28,15 @@ _UNSIGNED = 2**64
 
 
 def sampling_params(
-    fields: GenerationFields, tokenizer: ChatTokenizer, defaults: SamplingDefaults
+    fields: GenerationFields, tokenizer: ChatTokenizer, defaults: SamplingDefaults, budget: int
 ) -> SamplingParams:
-    """The engine's view of the request, the same for all its choices; `with_budget` sets `max_tokens`.
+    """The engine's view of the request, the same for all its choices; `budget` is the route's default.
 
     Raises ApiError 400 for an id outside the vocabulary or a word that has no tokens.
     """
     allowed = fields.allowed_token_ids
+    shown, made = fields.choice_counts()
+    special = tokenizer.special_texts if fields.skip_special_tokens is False else {}
     params = SamplingParams(
         temperature=_given(fields.temperature, defaults.temperature),
         top_p=_given(fields.top_p, defaults.top_p),
@@ -51,6 +53,11 @@ def sampling_params(
         min_tokens=fields.min_tokens or 0,
         bad_words=word_sequences(tokenizer, fields.bad_words or ()),
         allowed_token_ids=None if allowed is None else check_ids(tokenizer, allowed, "allowed_token_ids"),
+        max_tokens=_given(fields.asked_tokens(), min(budget, defaults.max_tokens or budget)),
+        logprobs=(fields.top_count() or 0) if made > shown else fields.top_count(),
+        prompt_logprobs=fields.prompt_top_count(),
+        include_stop_str_in_output=bool(fields.include_stop_str_in_output),
+        shown_tokens={token: text.encode() for token, text in special.items()},
     )
     _require_a_first_token(params, tokenizer)
     return params
@@ -73,7 +80,7 @@ def _require_a_first_token(params: SamplingParams, tokenizer: ChatTokenizer) -> 
         raise bad_request(message, "allowed_token_ids")
 
 
-def checked_lane(fields: GenerationFields, temperature: float) -> str:
+def _checked_lane(fields: GenerationFields, temperature: float) -> str:
     """The lane asked for. Raises ApiError where the temperature does not allow it."""
     lane = fields.dspark_lane or AUTO
     try:
@@ -83,29 +90,45 @@ def checked_lane(fields: GenerationFields, temperature: float) -> str:
     return lane
 
 
-def with_budget(
-    params: SamplingParams,
-    fields: GenerationFields,
-    max_context: int,
-    prompt_count: int,
-    default_tokens: int | None,
-) -> SamplingParams:
-    """The parameters of one choice, for a prompt of `prompt_count` tokens.
+def engine_requests(
+    fields: GenerationFields, prompts: Sequence[Ids], params: SamplingParams, max_context: int, name: str, key: str
+) -> list[GenerateRequest]:
+    """One request for each choice of each prompt. name: of the answer. key: the caller's. Raises ApiError 400."""
+    shown, made = fields.choice_counts()
+    if made * len(prompts) > MAX_CHOICES:
+        param = "best_of" if made > shown else "n"
+        raise bad_request(f"{param}: {made * len(prompts)} choices of all prompts, at most {MAX_CHOICES}", param)
+    lane = _checked_lane(fields, params.temperature)
+    kept = [_truncated(ids, fields, params, max_context) for ids in prompts]
+    return [
+        GenerateRequest(
+            request_id=f"{name}-{index * made + choice}",
+            prompt_ids=ids,
+            params=_fitted(params, max_context, len(ids)),
+            speculate=fields.dspark_speculate is not False,
+            lane=lane,
+            choice=choice,
+            priority=fields.priority or 0,
+            # Keys share no cache: `cached_tokens` would tell one caller what another has asked.
+            cache_salt=key + (fields.cache_salt or ""),
+        )
+        for index, ids in enumerate(kept)
+        for choice in range(made)
+    ]
 
-    default_tokens: budget when the request names none; None means all the context that is left.
-    Raises ApiError 400 (`context_length_exceeded` for a prompt that fills it, or `min_tokens` beyond the budget).
-    """
-    budget = _budget(fields, max_context, prompt_count, default_tokens)
-    if params.min_tokens > budget:
-        message = f"min_tokens: {params.min_tokens} is more than the {budget} tokens that may be generated"
-        raise bad_request(message, "min_tokens")
-    return replace(params, max_tokens=budget)
+
+def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_context: int) -> Ids:
+    count = fields.truncate_prompt_tokens
+    if count == -1:
+        # A budget of the whole context or more says nothing about the answer's length.
+        count = max_context - (max(1, params.max_tokens) if params.max_tokens < max_context else max_context // 4)
+    return ids if count is None else ids[-count:]
 
 
 def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:
     """The response header with the budget that was given, where it is below what was asked for; the smallest of all
     choices."""
-    asked, given = _asked(fields), min(request.params.max_tokens for request in requests)
+    asked, given = fields.asked_tokens(), min(request.params.max_tokens for request in requests)
     return {CAPPED_HEADER: str(given)} if asked is not None and given < asked else {}
 
 
@@ -113,7 +136,7 @@ def _given(value: Number | None, default: Number) -> Number:
     return default if value is None else value
 
 
-def _budget(fields: GenerationFields, max_context: int, prompt_count: int, default_tokens: int | None) -> int:
+def _fitted(params: SamplingParams, max_context: int, prompt_count: int) -> SamplingParams:
     left = max_context - prompt_count
     if left < 1:
         message = (
@@ -121,8 +144,8 @@ def _budget(fields: GenerationFields, max_context: int, prompt_count: int, defau
             "which leaves none to generate; shorten it"
         )
         raise bad_request(message, None, "context_length_exceeded")
-    return min(_asked(fields) or default_tokens or left, left)
-
-
-def _asked(fields: GenerationFields) -> int | None:
-    return fields.max_completion_tokens or fields.max_tokens
+    budget = min(params.max_tokens, left)
+    if params.min_tokens > budget:
+        message = f"min_tokens: {params.min_tokens} is more than the {budget} tokens that may be generated"
+        raise bad_request(message, "min_tokens")
+    return replace(params, max_tokens=budget)

@@ -7,12 +7,14 @@ Invariants: a field that is UNSET is left out; `finish_reason` is null until the
 
 from __future__ import annotations
 
+from typing import Generic, TypeVar
+
 import msgspec
 from msgspec import UNSET, UnsetType
 
 
 class PromptDetails(msgspec.Struct, kw_only=True):
-    """There is no prefix cache yet, so `cached_tokens` is 0."""
+    """`cached_tokens` came from the prefix cache; they are part of `prompt_tokens`."""
 
     cached_tokens: int = 0
     audio_tokens: int = 0
@@ -47,6 +49,83 @@ class Speculation(msgspec.Struct, kw_only=True):
     accepted: int
     target_only_steps: int
     mean_tokens_per_step: float
+    forced: int | UnsetType = UNSET
+
+
+class SpeculativeDecoding(msgspec.Struct, kw_only=True):
+    """vLLM's figures of one request; `acceptance_histogram[j]` counts the rounds that accepted j drafts."""
+
+    mean_acceptance_length: float
+    draft_acceptance_rate: float
+    acceptance_histogram: list[int]
+    num_spec_steps: int
+    num_accepted_draft_tokens: int
+    num_draft_tokens: int
+    num_spec_tokens: int
+    num_verified_tokens: int
+
+
+class RequestMetrics(msgspec.Struct):
+    """Only for one choice of a server that speculates."""
+
+    speculative_decoding: SpeculativeDecoding
+
+
+class TopEntry(msgspec.Struct):
+    """A token and its log probability."""
+
+    token: str
+    bytes: list[int]
+    logprob: float
+
+
+class TokenEntry(TopEntry):
+    """A generated token, and the likeliest ones at its position."""
+
+    top_logprobs: list[TopEntry]
+
+
+class ChatLogprobs(msgspec.Struct):
+    """Logprobs of a chat choice."""
+
+    content: list[TokenEntry]
+    refusal: None = None
+
+
+class TextLogprobs(msgspec.Struct, kw_only=True):
+    """Logprobs of a text choice; null for the first token of an echo."""
+
+    text_offset: list[int]
+    tokens: list[str]
+    token_logprobs: list[float | None]
+    top_logprobs: list[dict[str, float] | None]
+
+
+class RankedLogprob(msgspec.Struct):
+    """A token at a position of the prompt; the likeliest has rank 1."""
+
+    logprob: float
+    rank: int
+    decoded_token: str
+
+
+PromptLogprobs = list[dict[str, RankedLogprob] | None]
+
+
+class FunctionCall(msgspec.Struct, kw_only=True):
+    """`arguments` is JSON text, in a stream a piece of it."""
+
+    name: str | UnsetType = UNSET
+    arguments: str
+
+
+class ToolCall(msgspec.Struct, kw_only=True):
+    """A call. In a stream each piece has `index`, and only the first has id, type and name."""
+
+    index: int | UnsetType = UNSET
+    id: str | UnsetType = UNSET
+    type: str | UnsetType = UNSET
+    function: FunctionCall
 
 
 class Origins(msgspec.Struct, kw_only=True):
@@ -61,48 +140,57 @@ class ChatDelta(msgspec.Struct, kw_only=True):
 
     role: str | UnsetType = UNSET
     content: str | UnsetType = UNSET
+    tool_calls: list[ToolCall] | UnsetType = UNSET
 
 
 class ChatMessage(msgspec.Struct, kw_only=True):
     """A whole message."""
 
-    content: str
+    content: str | None
     role: str = "assistant"
     refusal: None = None
+    tool_calls: list[ToolCall] | UnsetType = UNSET
 
 
-class ChoiceFields(msgspec.Struct, kw_only=True):
+Logprobs = TypeVar("Logprobs")
+
+
+class BaseChoice(msgspec.Struct, Generic[Logprobs], kw_only=True):
     """What every kind of choice has."""
 
     index: int
-    logprobs: None = None
+    logprobs: Logprobs | None = None
     finish_reason: str | None = None
     stop_reason: str | int | UnsetType | None = UNSET
+    token_ids: tuple[int, ...] | UnsetType = UNSET
     dspark: Origins | UnsetType = UNSET
 
 
-class ChatChunkChoice(ChoiceFields, kw_only=True):
+class ChatChunkChoice(BaseChoice[ChatLogprobs], kw_only=True):
     """A choice in a chat chunk."""
 
     delta: ChatDelta
 
 
-class ChatChoice(ChoiceFields, kw_only=True):
+class ChatChoice(BaseChoice[ChatLogprobs], kw_only=True):
     """A choice in a whole chat answer."""
 
     message: ChatMessage
 
 
-class TextChoice(ChoiceFields, kw_only=True):
+class TextChoice(BaseChoice[TextLogprobs], kw_only=True):
     """A choice of /v1/completions, in a chunk as in a whole answer."""
 
     text: str
+    prompt_token_ids: tuple[int, ...] | UnsetType = UNSET
+    prompt_logprobs: PromptLogprobs | UnsetType = UNSET
 
 
 Choice = ChatChunkChoice | ChatChoice | TextChoice
+ChoiceKind = TypeVar("ChoiceKind")
 
 
-class Answer(msgspec.Struct, kw_only=True):
+class Answer(msgspec.Struct, Generic[ChoiceKind], kw_only=True):
     """A chunk or a whole answer of either route; `usage` is null in chunks before the usage chunk, if that
     was asked."""
 
@@ -111,6 +199,9 @@ class Answer(msgspec.Struct, kw_only=True):
     created: int
     model: str
     system_fingerprint: str
-    choices: list[Choice]
+    choices: list[ChoiceKind] = msgspec.field(default_factory=list)
     usage: Usage | UnsetType | None = UNSET
     speculation: Speculation | UnsetType = UNSET
+    metrics: RequestMetrics | UnsetType = UNSET
+    prompt_token_ids: tuple[int, ...] | UnsetType = UNSET
+    prompt_logprobs: PromptLogprobs | UnsetType = UNSET

@@ -117,6 +117,11 @@ async def answer_http_exception(request: Request, error: Exception) -> Response:
     return ApiError(error.status_code, message, code=code, headers=dict(error.headers or {})).response()
 
 
+async def answer_too_deep(request: Request, error: Exception) -> Response:
+    """Exception handler for RecursionError: the routes recurse into nothing but a client's schemas and arguments."""
+    return bad_request("a schema or another value is nested too deeply; flatten it", None, "invalid_json").response()
+
+
 async def answer_client_gone(request: Request, error: Exception) -> Response:
     """Exception handler for `ClientGoneError`; 499 is for the log, no client reads it."""
     return Response(status_code=499)

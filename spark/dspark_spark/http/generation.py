@@ -19,6 +19,7 @@ from dspark_spark.engine.api import (
     EngineBusyError,
     GenerateRequest,
     SpeculationStats,
+    TokenLogprob,
 )
 from dspark_spark.engine.metrics import Metrics
 from dspark_spark.http.errors import ApiError, bad_request, engine_error, unavailable
@@ -30,12 +31,15 @@ logger = logging.getLogger(__name__)
 class ChoiceState:
     """What one choice has received so far."""
 
-    def __init__(self, index: int, prompt_count: int) -> None:
+    def __init__(self, index: int, request: GenerateRequest) -> None:
         self.index = index
-        self.prompt_count = prompt_count
+        self.request = request
         self.text: list[str] = []
         self.token_ids: list[int] = []
         self.from_draft: list[bool] = []
+        self.logprobs: list[TokenLogprob] = []
+        self.prompt_logprobs: tuple[TokenLogprob, ...] = ()
+        self.cached_tokens = 0
         self.delta_count = 0
         self.finish_reason: str | None = None
         self.stop_reason: str | int | None = None
@@ -46,23 +50,53 @@ class ChoiceState:
         self.text.append(delta.text)
         self.token_ids += delta.token_ids
         self.from_draft += delta.from_draft
+        self.logprobs += delta.logprobs
+        self.prompt_logprobs += delta.prompt_logprobs
+        self.cached_tokens = delta.cached_tokens
         self.delta_count += 1
         if delta.finish_reason is not None:
             self.finish_reason = delta.finish_reason
             self.stop_reason = delta.stop_reason
             self.stats = delta.stats
 
+    def as_one_delta(self) -> Delta:
+        return Delta(
+            "".join(self.text),
+            tuple(self.token_ids),
+            tuple(self.from_draft),
+            self.finish_reason,
+            self.stop_reason,
+            logprobs=tuple(self.logprobs),
+            prompt_logprobs=self.prompt_logprobs,
+        )
+
+
+def token_counts(choices: Sequence[ChoiceState]) -> tuple[int, int, int]:
+    """Prompt, cached and generated tokens. A prompt counts once, however many choices it has."""
+    firsts = [choice for choice in choices if choice.request.choice == choices[0].request.choice]
+    return (
+        sum(len(choice.request.prompt_ids) for choice in firsts),
+        sum(choice.cached_tokens for choice in firsts),
+        sum(len(choice.token_ids) for choice in choices),
+    )
+
 
 Arrival = tuple[ChoiceState, Delta]
 
 
 class Generation:
-    """Engine requests under way. Needs a running event loop; `aclose` must be called."""
+    """Engine requests under way. Needs a running event loop; `aclose` must be called, and fills the access `record`."""
 
     def __init__(
-        self, engine: AsyncEngine, metrics: Metrics, requests: Sequence[GenerateRequest], retry_after_s: int
+        self,
+        engine: AsyncEngine,
+        metrics: Metrics,
+        requests: Sequence[GenerateRequest],
+        retry_after_s: int,
+        record: dict[str, object],
     ) -> None:
-        self.choices = [ChoiceState(index, len(request.prompt_ids)) for index, request in enumerate(requests)]
+        self.choices = [ChoiceState(index, request) for index, request in enumerate(requests)]
+        self._record = record
         self._retry_after_s = retry_after_s
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception]] = asyncio.Queue()
         self._readers = [
@@ -93,6 +127,10 @@ class Generation:
 
     async def aclose(self) -> None:
         """Cancel what still runs and wait until the engine has been told."""
+        prompt, cached, generated = token_counts(self.choices)
+        self._record.update(
+            prompt_tokens=prompt, cached_tokens=cached, completion_tokens=generated, finished=self.finished
+        )
         for reader in self._readers:
             reader.cancel()
         await asyncio.gather(*self._readers, return_exceptions=True)

@@ -9,6 +9,7 @@ plain ASCII; keys are compared in constant time, as digests.
 from __future__ import annotations
 
 import hmac
+import json
 import logging
 import re
 import time
@@ -20,14 +21,15 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from dspark import logs
 from dspark.api_keys import KeyFile, digest
 from dspark_spark.http.errors import ApiError, answer_any, clip
 
 logger = logging.getLogger("dspark_spark.http.access")
 
 REQUEST_ID_HEADER = "x-request-id"
-OPEN_PATHS = frozenset({"/health", "/ready", "/", "/ui/page.js", "/ui/page.css"})
-"""Load balancers ask these without a key, and so do browsers for the static files of the page."""
+OPEN_PATHS = frozenset({"/health", "/ready", "/docs", "/openapi.json", "/", "/ui/page.js", "/ui/page.css"})
+"""Load balancers ask these without a key, and so do browsers for the docs and the static files of the page."""
 
 _PLAIN_ID = re.compile(r"[A-Za-z0-9._:-]{1,128}")
 
@@ -70,9 +72,10 @@ class RequestEnvelope:
             if status == 0:
                 await (await answer_any(Request(scope), error))(scope, receive, send_with_id)
         record.update(status=status, seconds=round(time.monotonic() - started, 4))
-        # Probes and scrapes come every few seconds, and would bury the rest.
-        routine = scope["method"] != "POST" and status < 400
-        logger.log(logging.DEBUG if routine else logging.INFO, "request", extra=record)
+        if logger.isEnabledFor(logging.INFO):
+            # As JSON values: a path may hold a line break.
+            line = " ".join(f"{name}={json.dumps(value)}" for name, value in record.items())
+            logger.info("%s", line, extra=logs.event("access", **record))
 
 
 def _plain_path(path: str) -> str:

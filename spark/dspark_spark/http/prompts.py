@@ -1,6 +1,6 @@
 """From a validated request to prompt token ids.
 
-Purpose: the chat template and the four shapes of `prompt` (text, texts, ids, lists of ids).
+Purpose: the four shapes of `prompt` (text, texts, ids, lists of ids).
 Invariants: every prompt that comes out has at least one token and only ids below the vocabulary size.
 """
 
@@ -8,33 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from dspark_spark.http.errors import bad_request, clip
-from dspark_spark.http.messages import plain_messages
-from dspark_spark.http.schema import Message
+from dspark_spark.http.errors import bad_request
+from dspark_spark.http.schema import CompletionRequest
 from dspark_spark.http.tokenizer import ChatTokenizer
 
 Ids = tuple[int, ...]
 
 
-def chat_prompt(
-    tokenizer: ChatTokenizer,
-    messages: Sequence[Message],
-    add_generation_prompt: bool,
-    max_context: int,
-    add_special: bool = False,
-) -> Ids:
-    """Ids of the templated conversation. `add_special` is off by default: templates write their own BOS."""
-    plain = plain_messages(messages)
-    check_size(tokenizer, (message["content"] for message in plain), max_context, "messages")
-    try:
-        ids = tokenizer.encode_chat(
-            plain, add_generation_prompt=add_generation_prompt, add_special=add_special
-        )
-    except ValueError as error:
-        raise bad_request(
-            f"messages: the chat template refuses them: {clip(str(error))}", "messages"
-        ) from None
-    return _some(ids, "messages")
+def most_bytes(tokenizer: ChatTokenizer, max_context: int) -> int:
+    """The longest text that could fit the context."""
+    return max_context * tokenizer.max_token_bytes
+
+
+def text_end(text: str, size: int) -> str:
+    """The whole characters among the last `size` bytes."""
+    return text.encode()[-size:].decode("utf-8", "ignore") if size else ""
 
 
 def text_prompt(
@@ -47,7 +35,7 @@ def text_prompt(
 
 def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
     """Raises ApiError 400 for texts that no context could hold, however well they were encoded."""
-    size, most = sum(len(text.encode()) for text in texts), max_context * tokenizer.max_token_bytes
+    size, most = sum(len(text.encode()) for text in texts), most_bytes(tokenizer, max_context)
     if size > most:
         message = (
             f"{path}: {size} bytes of text are more than this model's maximum context length of {max_context} tokens "
@@ -57,12 +45,13 @@ def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int,
 
 
 def completion_prompts(
-    tokenizer: ChatTokenizer, prompt: object, max_prompts: int, max_context: int
+    tokenizer: ChatTokenizer, fields: CompletionRequest, max_prompts: int, max_context: int
 ) -> list[Ids]:
     """Ids of each prompt of a /v1/completions body. Raises ApiError 400 with the path of the offending
     element."""
+    prompt: object = fields.prompt
     if isinstance(prompt, str) or (isinstance(prompt, list) and _all_ints(prompt)):
-        return [_one_prompt(tokenizer, prompt, max_context, "prompt")]
+        return [_one_prompt(tokenizer, fields, prompt, max_context, "prompt")]
     if not isinstance(prompt, list):
         raise bad_request(
             "prompt: give a string, a list of strings, a list of token ids or lists of them", "prompt"
@@ -70,7 +59,7 @@ def completion_prompts(
     if len(prompt) > max_prompts:
         raise bad_request(f"prompt: {len(prompt)} prompts, at most {max_prompts} in one request", "prompt")
     return [
-        _one_prompt(tokenizer, item, max_context, f"prompt[{index}]") for index, item in enumerate(prompt)
+        _one_prompt(tokenizer, fields, item, max_context, f"prompt[{index}]") for index, item in enumerate(prompt)
     ]
 
 
@@ -85,9 +74,10 @@ def check_ids(tokenizer: ChatTokenizer, ids: Sequence[int], path: str) -> Ids:
     return tuple(ids)
 
 
-def _one_prompt(tokenizer: ChatTokenizer, item: object, max_context: int, path: str) -> Ids:
+def _one_prompt(tokenizer: ChatTokenizer, fields: CompletionRequest, item: object, max_context: int, path: str) -> Ids:
     if isinstance(item, str):
-        return _some(text_prompt(tokenizer, item, max_context, path=path), path)
+        text = text_end(item, most_bytes(tokenizer, max_context)) if fields.truncate_prompt_tokens else item
+        return not_empty(text_prompt(tokenizer, text, max_context, fields.add_special_tokens is not False, path), path)
     if isinstance(item, list) and item and _all_ints(item):
         return check_ids(tokenizer, item, path)
     raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
@@ -97,7 +87,7 @@ def _all_ints(items: Sequence[object]) -> bool:
     return all(type(item) is int for item in items)
 
 
-def _some(ids: Sequence[int], path: str) -> Ids:
+def not_empty(ids: Sequence[int], path: str) -> Ids:
     if not ids:
         raise bad_request(f"{path}: the prompt has no tokens; give at least one", path)
     return tuple(ids)

@@ -14,51 +14,27 @@ from dspark_spark.http.errors import unsupported_parameter
 Neutral = tuple[object, ...]
 
 _COMMON: dict[str, Neutral] = {
-    # OpenAI
-    "n": (1,),
-    "best_of": (1,),
-    "response_format": ({"type": "text"},),
     # vLLM: sampling
     "length_penalty": (1,),
     "logits_processors": ([],),
     "use_beam_search": (False,),
     "thinking_token_budget": (),
-    # vLLM: grammars, under their present, former and SGLang's names
-    "structured_outputs": (),
-    "guided_json": (),
-    "guided_regex": (),
-    "guided_choice": (),
-    "guided_grammar": (),
-    "guided_decoding_backend": (),
-    "guided_whitespace_pattern": (),
+    # Grammars of other backends, and under the names of SGLang and llama.cpp
+    "guided_decoding_backend": ("auto", "guidance"),
     "structural_tag": (),
     "grammar": (),
     "regex": (),
     "ebnf": (),
     "json_schema": (),
     # vLLM: prompts and answers
-    "prompt_logprobs": (),
     "prompt_embeds": (),
-    "truncate_prompt_tokens": (),
-    "include_stop_str_in_output": (False,),
-    "skip_special_tokens": (True,),
     "spaces_between_special_tokens": (True,),
-    "return_tokens_as_token_ids": (False,),
-    "return_token_ids": (False,),
-    "priority": (0,),
-    "cache_salt": (),
     "kv_transfer_params": (),
     "vllm_xargs": (),
     "lora_path": (),
 }
 
 CHAT: dict[str, Neutral] = _COMMON | {
-    "echo": (False,),
-    "logprobs": (False,),
-    "top_logprobs": (0,),
-    "tools": ([],),
-    "tool_choice": ("none", "auto"),
-    "parallel_tool_calls": (True, False),
     "functions": ([],),
     "function_call": ("none", "auto"),
     "modalities": (["text"],),
@@ -68,19 +44,30 @@ CHAT: dict[str, Neutral] = _COMMON | {
     "include_reasoning": (True,),
     "verbosity": ("medium",),
     "web_search_options": (),
-    "add_special_tokens": (False,),
-    "continue_final_message": (False,),
     "chat_template": (),
-    "chat_template_kwargs": ({},),
     "documents": ([],),
     "mm_processor_kwargs": (),
 }
 
-COMPLETION: dict[str, Neutral] = _COMMON | {
-    "echo": (False,),
-    "suffix": ("",),
-    "logprobs": (),
-    "add_special_tokens": (True,),
+COMPLETION: dict[str, Neutral] = _COMMON | {"suffix": ("",)}
+
+RESPONSE: dict[str, Neutral] = _COMMON | {
+    "store": (False,),
+    "background": (False,),
+    "previous_response_id": (),
+    "conversation": (),
+    "prompt": (),
+    "context_management": ([],),
+    "reasoning": ({}, {"effort": "none"}),
+    "truncation": ("disabled",),
+    "max_tool_calls": (),
+    "n": (1,),
+}
+
+_REMEDIES = {
+    **dict.fromkeys(("grammar", "regex", "ebnf", "json_schema"), "use structured_outputs"),
+    **dict.fromkeys(("functions", "function_call"), "use tools and tool_choice"),
+    **dict.fromkeys(("previous_response_id", "conversation"), "nothing is stored: send the earlier items in input"),
 }
 
 
@@ -91,7 +78,7 @@ def without_refusals(body: Mapping[str, object], refusals: Mapping[str, Neutral]
     """
     for name, value in body.items():
         if name in refusals and value is not None and not _is_neutral(value, refusals[name]):
-            raise unsupported_parameter(name, refusals[name])
+            raise unsupported_parameter(name, refusals[name], _REMEDIES.get(name, ""))
     return {name: value for name, value in body.items() if name not in refusals}
 
 

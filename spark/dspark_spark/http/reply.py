@@ -1,153 +1,195 @@
-"""How a choice looks in an answer: the two dialects of OpenAI's completions API.
+"""How choices look in an answer: the two dialects of OpenAI's completions API.
 
-Purpose: build chunks, usage chunks and whole answers from choice states and deltas.
-Invariants: all objects of one answer share id, created, model and fingerprint; concatenated chunk texts
-equal the text of the whole answer, because both are the engine's deltas.
+All objects of one answer share id, created, model and fingerprint. A whole choice is built like a chunk that has all
+deltas at once, so a stream adds up to the whole answer.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET, UnsetType
 
-from dspark_spark.engine.api import Delta
-from dspark_spark.http.chunks import (
-    Answer,
-    ChatChoice,
-    ChatChunkChoice,
-    ChatDelta,
-    ChatMessage,
-    Choice,
-    Origins,
-    TextChoice,
-    Usage,
-)
+from dspark_spark.engine.api import Delta, TokenLogprob
+from dspark_spark.http import chunks
+from dspark_spark.http.chunks import Answer, Choice
+from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
-from dspark_spark.http.usage import speculation_of, usage_of
+from dspark_spark.http.logprobs import LogprobShapes, TextOffsets
+from dspark_spark.http.schema import ChoiceFields
+from dspark_spark.http.stream import DONE, event
+from dspark_spark.http.tools.formats import CallFormat
+from dspark_spark.http.tools.parser import CallParser, CallPiece
+from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 
 
 @dataclass(frozen=True, slots=True)
 class ReplyHead:
-    """What every object of one answer carries, and what the client asked to see.
-
-    created: Unix time in seconds. with_usage: `stream_options.include_usage`. with_origins:
-    `dspark_token_origins`.
-    """
+    """What every kind of answer needs. created: Unix time in seconds. depth: the server's `num_speculative_tokens`."""
 
     id: str
     created: int
     model: str
     fingerprint: str
-    with_usage: bool
-    with_origins: bool
+    depth: int
+    shapes: LogprobShapes
 
 
-class Reply(ABC):
-    """One answer, streamed or whole."""
+class ChoicesReply(ABC):
+    """Implements `stream.Reply` for answers that have `choices`."""
 
     whole_object: str
     chunk_object: str
 
-    def __init__(self, head: ReplyHead) -> None:
+    def __init__(self, head: ReplyHead, fields: ChoiceFields) -> None:
         self.head = head
+        self.fields = fields
+        options = fields.stream_options
+        self._with_usage = bool(options and options.include_usage)
+        self._running_usage = self._with_usage and bool(options and options.continuous_usage_stats)
+        self._with_logprobs = fields.top_count() is not None
+        self._shows_tokens = bool(fields.dspark_token_origins or fields.return_token_ids or self._with_logprobs)
 
-    def chunk(self, choice: ChoiceState, delta: Delta) -> Answer | None:
-        """The chunk for a delta that `choice` has already taken, or None when it shows nothing (text held
-        back)."""
-        shows_tokens = self.head.with_origins and bool(delta.token_ids)
-        if not (delta.text or shows_tokens or delta.finish_reason or choice.delta_count == 1):
-            return None
-        usage: UnsetType | None = None if self.head.with_usage else UNSET
-        return self._answer(self.chunk_object, [self._chunk_choice(choice, delta)], usage)
+    def opening(self) -> bytes:
+        return b""
 
-    def usage_chunk(self, choices: Sequence[ChoiceState]) -> Answer:
-        """The chunk after the last choice has ended: no choices, but usage and speculation."""
-        answer = self._answer(self.chunk_object, [], usage_of(choices))
-        answer.speculation = speculation_of(choices)
-        return answer
+    def events(self, state: ChoiceState, delta: Delta) -> bytes:
+        is_first = state.delta_count == 1
+        choice, has_text = self._choice(state, delta, is_first)
+        if not (has_text or is_first or delta.finish_reason or (self._shows_tokens and delta.token_ids)):
+            return b""
+        answer = self._answer(self.chunk_object)
+        self._add(answer, choice, state, delta, is_first)
+        if self._with_usage:
+            answer.usage = usage_of([state]) if self._running_usage else None
+        return event(answer)
 
-    def whole(self, choices: Sequence[ChoiceState]) -> Answer:
-        """The answer of a request that does not stream."""
-        answer = self._answer(self.whole_object, [self._whole_choice(c) for c in choices], usage_of(choices))
-        answer.speculation = speculation_of(choices)
+    def closing(self, choices: Sequence[ChoiceState]) -> bytes:
+        return (event(self._counted(self.chunk_object, choices)) if self._with_usage else b"") + DONE
+
+    def failure(self, error: ApiError) -> bytes:
+        return event(error.body) + DONE
+
+    def whole(self, choices: Sequence[ChoiceState]) -> Answer[Choice]:
+        answer = self._counted(self.whole_object, choices)
+        for index, state in enumerate(_best(choices, *self.fields.choice_counts())):
+            delta = state.as_one_delta()
+            choice, _ = self._choice(state, delta, True)
+            choice.index = index
+            self._add(answer, choice, state, delta, True)
         return answer
 
     @abstractmethod
-    def _chunk_choice(self, choice: ChoiceState, delta: Delta) -> Choice: ...
+    def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
+        """The dialect's own part of a choice, and whether it has any text."""
 
-    @abstractmethod
-    def _whole_choice(self, choice: ChoiceState) -> Choice: ...
+    def _add(self, answer: Answer[Choice], choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> None:
+        fields = self.fields
+        answer.choices.append(choice)
+        if delta.finish_reason is not None:
+            choice.stop_reason = delta.stop_reason
+        if fields.dspark_token_origins:
+            choice.dspark = chunks.Origins(token_ids=list(delta.token_ids), from_draft=list(delta.from_draft))
+        if fields.return_token_ids:
+            choice.token_ids = delta.token_ids
+        # A chat has one prompt for all its choices.
+        of_prompt = choice if isinstance(choice, chunks.TextChoice) else answer
+        if is_first and fields.return_token_ids:
+            of_prompt.prompt_token_ids = state.request.prompt_ids
+        if is_first and fields.prompt_logprobs is not None and of_prompt.prompt_logprobs is UNSET:
+            of_prompt.prompt_logprobs = self.head.shapes.prompt(delta.prompt_logprobs, fields.prompt_logprobs)
 
-    def _origins(self, source: Delta | ChoiceState) -> Origins | UnsetType:
-        if not self.head.with_origins:
-            return UNSET
-        return Origins(token_ids=list(source.token_ids), from_draft=list(source.from_draft))
+    def _counted(self, kind: str, choices: Sequence[ChoiceState]) -> Answer[Choice]:
+        answer = self._answer(kind)
+        answer.usage, answer.speculation = usage_of(choices), speculation_of(choices)
+        answer.metrics = metrics_of(choices, self.head.depth)
+        return answer
 
-    def _answer(self, kind: str, choices: list[Choice], usage: Usage | UnsetType | None) -> Answer:
+    def _answer(self, kind: str) -> Answer[Choice]:
         head = self.head
         return Answer(
-            id=head.id,
-            object=kind,
-            created=head.created,
-            model=head.model,
-            system_fingerprint=head.fingerprint,
-            choices=choices,
-            usage=usage,
+            id=head.id, object=kind, created=head.created, model=head.model, system_fingerprint=head.fingerprint
         )
 
 
-class ChatReply(Reply):
-    """/v1/chat/completions."""
+def _best(choices: Sequence[ChoiceState], shown: int, made: int) -> Sequence[ChoiceState]:
+    """Of the `made` choices of each prompt, those with the highest log probability per token."""
+    if shown == made:
+        return choices
+
+    def surprise(choice: ChoiceState) -> float:
+        return -sum(entry.logprob for entry in choice.logprobs) / max(1, len(choice.logprobs))
+
+    groups = (choices[start : start + made] for start in range(0, len(choices), made))
+    return [choice for group in groups for choice in sorted(group, key=surprise)[:shown]]
+
+
+class ChatReply(ChoicesReply):
+    """/v1/chat/completions. calls: how the model writes them, if it may. echo: text that each choice begins with."""
 
     whole_object = "chat.completion"
     chunk_object = "chat.completion.chunk"
 
-    def _chunk_choice(self, choice: ChoiceState, delta: Delta) -> Choice:
-        is_first = choice.delta_count == 1
-        return ChatChunkChoice(
-            index=choice.index,
-            delta=ChatDelta(
-                role="assistant" if is_first else UNSET,
-                content=delta.text if delta.text or is_first else UNSET,
-            ),
-            finish_reason=delta.finish_reason,
-            stop_reason=UNSET if delta.finish_reason is None else delta.stop_reason,
-            dspark=self._origins(delta),
-        )
+    def __init__(self, head: ReplyHead, fields: ChoiceFields, calls: CallFormat | None, echo: str) -> None:
+        super().__init__(head, fields)
+        self._parsers: dict[int, CallParser] = defaultdict(lambda: CallParser(calls))
+        self._echo = echo
 
-    def _whole_choice(self, choice: ChoiceState) -> Choice:
-        return ChatChoice(
-            index=choice.index,
-            message=ChatMessage(content="".join(choice.text)),
-            finish_reason=choice.finish_reason,
-            stop_reason=choice.stop_reason,
-            dspark=self._origins(choice),
-        )
+    def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
+        parser = self._parsers[state.index]
+        text, pieces = parser.push(delta.text, delta.finish_reason is not None)
+        if is_first:
+            text = self._echo + text
+        calls: list[chunks.ToolCall] | UnsetType = [self._call(piece) for piece in pieces] or UNSET
+        choice: chunks.ChatChunkChoice | chunks.ChatChoice
+        if self.fields.stream:
+            new = chunks.ChatDelta(
+                role="assistant" if is_first else UNSET, content=text if text or is_first else UNSET, tool_calls=calls
+            )
+            choice = chunks.ChatChunkChoice(index=state.index, delta=new)
+        else:
+            message = chunks.ChatMessage(content=text if text or not pieces else None, tool_calls=calls)
+            choice = chunks.ChatChoice(index=state.index, message=message)
+        choice.finish_reason = parser.finish_reason(delta.finish_reason)
+        if self._with_logprobs:
+            choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(delta.logprobs))
+        return choice, bool(text or pieces)
+
+    def _call(self, piece: CallPiece) -> chunks.ToolCall:
+        call = chunks.ToolCall(function=chunks.FunctionCall(arguments=piece.arguments))
+        if self.fields.stream:
+            call.index = piece.call.index
+        if piece.is_first:
+            call.id, call.type, call.function.name = piece.call.id, "function", piece.call.name
+        return call
 
 
-class TextReply(Reply):
+class TextReply(ChoicesReply):
     """/v1/completions."""
 
     whole_object = "text_completion"
     chunk_object = "text_completion"
 
-    def _chunk_choice(self, choice: ChoiceState, delta: Delta) -> Choice:
-        return TextChoice(
-            index=choice.index,
-            text=delta.text,
-            finish_reason=delta.finish_reason,
-            stop_reason=UNSET if delta.finish_reason is None else delta.stop_reason,
-            dspark=self._origins(delta),
-        )
+    def __init__(self, head: ReplyHead, fields: ChoiceFields) -> None:
+        super().__init__(head, fields)
+        self._offsets: dict[int, TextOffsets] = defaultdict(TextOffsets)
 
-    def _whole_choice(self, choice: ChoiceState) -> Choice:
-        return TextChoice(
-            index=choice.index,
-            text="".join(choice.text),
-            finish_reason=choice.finish_reason,
-            stop_reason=choice.stop_reason,
-            dspark=self._origins(choice),
-        )
+    def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
+        text, ids, top = delta.text, delta.token_ids, self.fields.top_count()
+        entries: Sequence[TokenLogprob | None] = delta.logprobs
+        if is_first and self.fields.echo:
+            prompt = state.request.prompt_ids
+            text = b"".join(self._pieces(state, prompt)).decode("utf-8", "replace") + text
+            ids, entries = prompt + ids, (None, *delta.prompt_logprobs, *entries)
+        choice = chunks.TextChoice(index=state.index, text=text, finish_reason=delta.finish_reason)
+        if top is not None:
+            offsets = [self._offsets[state.index].take(piece) for piece in self._pieces(state, ids)]
+            choice.logprobs = self.head.shapes.text(ids, entries, top, offsets)
+        return choice, bool(text)
+
+    def _pieces(self, state: ChoiceState, ids: Sequence[int]) -> list[bytes]:
+        shown, decode = state.request.params.shown_tokens, self.head.shapes.tokenizer.decode_bytes
+        return [shown.get(token) or decode((token,)) for token in ids]

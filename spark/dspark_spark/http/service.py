@@ -18,11 +18,45 @@ from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.engine.metrics import CONTENT_TYPE, Metrics
 from dspark_spark.http.admission import checked_model, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
+from dspark_spark.http.conversation import chat_conversation
 from dspark_spark.http.errors import ApiError, bad_request, json_response
-from dspark_spark.http.prompts import Ids, chat_prompt, check_ids, text_prompt
+from dspark_spark.http.prompts import Ids, check_ids, text_prompt
 from dspark_spark.http.schema import DetokenizeRequest, TokenizeRequest
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.tokenizer import ChatTokenizer
+from dspark_spark.http.tools.dialect import ToolDialect
+
+
+class ModelCard(msgspec.Struct, kw_only=True):
+    """A name that is served; `root` is the model's own."""
+
+    id: str
+    object: str = "model"
+    created: int
+    owned_by: str = "dspark"
+    root: str
+    max_model_len: int
+
+
+class ModelList(msgspec.Struct, kw_only=True):
+    """All names that are served."""
+
+    object: str = "list"
+    data: list[ModelCard]
+
+
+class Tokenized(msgspec.Struct):
+    """A prompt as the model gets it."""
+
+    count: int
+    max_model_len: int
+    tokens: Ids
+
+
+class Detokenized(msgspec.Struct):
+    """Text without special tokens."""
+
+    prompt: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,42 +67,48 @@ class ServiceRoutes:
     tokenizer: ChatTokenizer
     metrics: Metrics
     settings: EndpointSettings
+    dialect: ToolDialect
     started: int = field(default_factory=lambda: int(time.time()))
 
     async def models(self, request: Request) -> Response:
-        """GET /v1/models."""
+        """The model and its aliases."""
         names = model_names(self.engine, self.settings)
-        return json_response({"object": "list", "data": [self._model(name) for name in names]})
+        return json_response(ModelList(data=[self._model(name) for name in names]))
 
     async def model(self, request: Request) -> Response:
-        """GET /v1/models/{id}."""
+        """One of the model's names."""
         return json_response(
             self._model(checked_model(self.engine, self.settings, request.path_params["model_id"]))
         )
 
     async def tokenize(self, request: Request) -> Response:
-        """POST /tokenize."""
+        """The token ids of a text or a conversation."""
         fields = await read_model(request, TokenizeRequest, self.settings.max_body_bytes)
         checked_model(self.engine, self.settings, fields.model)
         ids = await asyncio.to_thread(self._tokens, fields)
-        body = {"count": len(ids), "max_model_len": self.engine.max_context, "tokens": ids}
+        body = Tokenized(len(ids), self.engine.max_context, ids)
         return json_response(body, headers=ignored_headers(fields))
 
     async def detokenize(self, request: Request) -> Response:
-        """POST /detokenize."""
+        """The text of token ids."""
         fields = await read_model(request, DetokenizeRequest, self.settings.max_body_bytes)
         checked_model(self.engine, self.settings, fields.model)
         text = await asyncio.to_thread(self._text, fields.tokens)
-        return json_response({"prompt": text}, headers=ignored_headers(fields))
+        return json_response(Detokenized(text), headers=ignored_headers(fields))
+
+    async def embeddings(self, request: Request) -> Response:
+        """Refused by name. Not with 501, which clients would try again."""
+        message = "/v1/embeddings is not supported: this server only generates text; use a server of embedding models"
+        raise ApiError(404, message, code="unsupported_route")
 
     async def health(self, request: Request) -> Response:
-        """GET /health: 200 while the engine lives, loading or not."""
+        """200 while the engine lives, loading or not."""
         if not self.engine.is_alive():
             require_engine(self.engine, self.settings)
         return json_response({"status": "ok"})
 
     async def ready(self, request: Request) -> Response:
-        """GET /ready: 200 when a request would be served now; both answers describe the engine."""
+        """200 when a request would be served now; both answers describe the engine."""
         facts = self.engine.describe()
         try:
             require_engine(self.engine, self.settings)
@@ -78,28 +118,23 @@ class ServiceRoutes:
         return json_response({"status": "ready", "engine": facts})
 
     async def render_metrics(self, request: Request) -> Response:
-        """GET /metrics."""
+        """Counters and histograms in Prometheus's text format."""
         return Response(self.metrics.render(), headers={"content-type": CONTENT_TYPE})
 
     async def version(self, request: Request) -> Response:
-        """GET /version."""
+        """Version, fingerprint, the format of tool calls, and facts of the engine."""
         return json_response(
             {
                 "version": self.settings.version,
                 "system_fingerprint": self.settings.system_fingerprint,
+                "tool_calls": {"format": self.dialect.form.name, "from_template": self.dialect.lists_tools},
                 "engine": self.engine.describe(),
             }
         )
 
-    def _model(self, name: str) -> dict[str, object]:
-        return {
-            "id": name,
-            "object": "model",
-            "created": self.started,
-            "owned_by": "dspark",
-            "root": self.engine.model_name,
-            "max_model_len": self.engine.max_context,
-        }
+    def _model(self, name: str) -> ModelCard:
+        engine = self.engine
+        return ModelCard(id=name, created=self.started, root=engine.model_name, max_model_len=engine.max_context)
 
     def _text(self, tokens: list[int]) -> str:
         ids = check_ids(self.tokenizer, tokens, "tokens")
@@ -109,10 +144,7 @@ class ServiceRoutes:
         if (fields.prompt is None) == (fields.messages is None):
             raise bad_request("prompt: give either prompt or messages", "prompt")
         if fields.messages is not None:
-            with_prompt = fields.add_generation_prompt is not False
-            add_special = bool(fields.add_special_tokens)
-            return chat_prompt(
-                self.tokenizer, fields.messages, with_prompt, self.engine.max_context, add_special
-            )
+            conversation = chat_conversation(fields, fields.messages)
+            return conversation.prompt(self.tokenizer, self.dialect, self.engine.max_context)
         add_special = fields.add_special_tokens is not False
         return text_prompt(self.tokenizer, fields.prompt or "", self.engine.max_context, add_special)

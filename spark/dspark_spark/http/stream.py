@@ -1,25 +1,24 @@
 """Server-sent events: the streamed form of an answer.
 
 Purpose: frames of a generation, and the ASGI response that sends them.
-Invariants: exactly one chunk with a finish reason per choice, then the usage chunk if asked for, then
-`[DONE]`; a failure sends an error object and `[DONE]` instead of a finish reason; the generation is closed
-whatever happens.
+Invariants: a stream ends with the reply's closing or with its failure; the generation is closed whatever happens.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
+from typing import Protocol
 
 import msgspec
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
+from dspark_spark.engine.api import Delta
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.errors import ApiError, ClientGoneError
-from dspark_spark.http.generation import Arrival, Generation
-from dspark_spark.http.reply import Reply
+from dspark_spark.http.generation import Arrival, ChoiceState, Generation
 
 logger = logging.getLogger(__name__)
 
@@ -28,6 +27,22 @@ KEEPALIVE = b": keepalive\n"
 DONE = b"data: [DONE]\n\n"
 
 _HEADERS = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
+
+
+class Reply(Protocol):
+    """How a route words its answer: as the events of a stream (b"" for none), or whole."""
+
+    def opening(self) -> bytes: ...
+
+    def events(self, state: ChoiceState, delta: Delta) -> bytes:
+        """For a delta that `state` has already taken."""
+        ...
+
+    def closing(self, choices: Sequence[ChoiceState]) -> bytes: ...
+
+    def failure(self, error: ApiError) -> bytes: ...
+
+    def whole(self, choices: Sequence[ChoiceState]) -> object: ...
 
 
 def event(body: object) -> bytes:
@@ -42,25 +57,17 @@ async def frames(
     whenever nothing was sent for `keepalive_s` seconds."""
     try:
         sent_at = time.monotonic()
-        if first is not None and (frame := _frame(reply, first)):
+        if frame := reply.opening() + (b"" if first is None else reply.events(*first)):
             yield frame
         while not generation.finished:
             arrival = await generation.next(max(0.0, sent_at + keepalive_s - time.monotonic()))
-            if frame := KEEPALIVE if arrival is None else _frame(reply, arrival):
+            if frame := KEEPALIVE if arrival is None else reply.events(*arrival):
                 yield frame
                 sent_at = time.monotonic()
     except ApiError as error:
-        yield event(error.body)
+        yield reply.failure(error)
     else:
-        if reply.head.with_usage:
-            yield event(reply.usage_chunk(generation.choices))
-    yield DONE
-
-
-def _frame(reply: Reply, arrival: Arrival) -> bytes:
-    """Nothing for a delta that shows nothing."""
-    chunk = reply.chunk(*arrival)
-    return b"" if chunk is None else event(chunk)
+        yield reply.closing(generation.choices)
 
 
 class EventStream(Response):

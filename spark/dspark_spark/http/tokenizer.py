@@ -6,7 +6,7 @@ Purpose: the Protocol between the endpoint and whatever tokenizer the compositio
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 
 class ChatTokenizer(Protocol):
@@ -28,6 +28,11 @@ class ChatTokenizer(Protocol):
         """Ids that end a generation unless `ignore_eos`."""
         ...
 
+    @property
+    def special_texts(self) -> Mapping[int, str]:
+        """How the special tokens are spelled, by id."""
+        ...
+
     def encode(self, text: str, add_special: bool) -> list[int]:
         """Token ids of the text; `add_special` puts BOS and the like around it, as the tokenizer is
         configured."""
@@ -38,11 +43,17 @@ class ChatTokenizer(Protocol):
         ...
 
     def encode_chat(
-        self, messages: Sequence[Mapping[str, str]], *, add_generation_prompt: bool, add_special: bool
+        self, messages: Sequence[Mapping[str, Any]], *, add_generation_prompt: bool, add_special: bool, **more: Any
     ) -> list[int]:
         """Token ids of a conversation; each message has `role` and `content`. The text of a message is text, also
-        where it spells a control token.
+        where it spells a control token. more: variables of the template, and `continue_final_message`.
 
         Raises ValueError when the template refuses the messages (for example roles that do not alternate).
         """
         ...
+
+
+def spelled(tokenizer: ChatTokenizer, ids: Sequence[int]) -> bytes:
+    """The text of the ids, special tokens included."""
+    special = tokenizer.special_texts
+    return b"".join(special[i].encode() if i in special else tokenizer.decode_bytes((i,)) for i in ids)

@@ -9,20 +9,28 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from msgspec import UNSET, UnsetType
+
 from dspark_spark.engine.api import SpeculationStats
-from dspark_spark.http.chunks import CompletionDetails, PromptDetails, Speculation, Usage
-from dspark_spark.http.generation import ChoiceState
+from dspark_spark.http.chunks import (
+    CompletionDetails,
+    PromptDetails,
+    RequestMetrics,
+    Speculation,
+    SpeculativeDecoding,
+    Usage,
+)
+from dspark_spark.http.generation import ChoiceState, token_counts
 
 
 def usage_of(choices: Sequence[ChoiceState]) -> Usage:
     """Token counts over all choices."""
-    prompt_tokens = sum(choice.prompt_count for choice in choices)
-    completion_tokens = sum(len(choice.token_ids) for choice in choices)
+    prompt_tokens, cached_tokens, completion_tokens = token_counts(choices)
     return Usage(
         prompt_tokens=prompt_tokens,
         completion_tokens=completion_tokens,
         total_tokens=prompt_tokens + completion_tokens,
-        prompt_tokens_details=PromptDetails(),
+        prompt_tokens_details=PromptDetails(cached_tokens=cached_tokens),
         completion_tokens_details=CompletionDetails(),
     )
 
@@ -39,11 +47,30 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
         accepted=sum(item.accepted for item in stats),
         target_only_steps=sum(item.target_only_steps for item in stats),
         mean_tokens_per_step=_mean_tokens_per_step(stats),
+        forced=sum(item.forced for item in stats) or UNSET,
     )
+
+
+def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | UnsetType:
+    """What vLLM reports, and when it does. Proposals that were discarded unseen belong to no step, and are left out."""
+    if len(choices) > 1 or not depth:
+        return UNSET
+    stats = choices[0].stats
+    figures = SpeculativeDecoding(
+        mean_acceptance_length=1 + stats.accepted / max(1, stats.rounds),
+        draft_acceptance_rate=stats.accepted / max(1, stats.verified),
+        acceptance_histogram=[stats.per_step_accepted.count(length) for length in range(depth + 1)],
+        num_spec_steps=stats.rounds,
+        num_accepted_draft_tokens=stats.accepted,
+        num_draft_tokens=stats.verified,
+        num_spec_tokens=depth,
+        num_verified_tokens=stats.verified,
+    )
+    return RequestMetrics(figures)
 
 
 def _mean_tokens_per_step(stats: Sequence[SpeculationStats]) -> float:
     """Each step commits one token of the target's own (correction, bonus or plain) and the accepted drafts
-    before it."""
+    and forced tokens around it."""
     steps = sum(item.rounds + item.target_only_steps for item in stats)
-    return 1 + sum(item.accepted for item in stats) / steps if steps else 0.0
+    return 1 + sum(item.accepted + item.forced for item in stats) / steps if steps else 0.0

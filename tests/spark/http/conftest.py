@@ -14,10 +14,12 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from types import MappingProxyType
 
 import httpx
 import pytest
 
+from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.engine.api import Delta, GenerateRequest, SpeculationStats
 from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.text import TextStream
@@ -34,15 +36,16 @@ class ByteChatTokenizer:
     vocab_size = 258
     max_token_bytes = 4
     eos_ids = (EOS,)
+    special_texts = MappingProxyType({BOS: "<s>", EOS: "</s>"})
 
-    def encode(self, text: str, add_special: bool) -> list[int]:
+    def encode(self, text: str, add_special: bool = False) -> list[int]:
         return [BOS] * add_special + list(text.encode())
 
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
         return bytes(token_id for token_id in token_ids if token_id < 256)
 
     def encode_chat(
-        self, messages: Sequence[Mapping[str, str]], *, add_generation_prompt: bool, add_special: bool
+        self, messages: Sequence[Mapping[str, str]], *, add_generation_prompt: bool, add_special: bool, **more
     ) -> list[int]:
         if messages[0]["role"] == "assistant":
             raise ValueError("the conversation must not begin with the assistant")
@@ -54,13 +57,13 @@ class ScriptedEngine:
     """Plays its script for every request; `scripts` may hold another script for a prompt."""
 
     model_name = "toy"
-    max_context = 200
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
         self.script: list[Step] = [b"ok", (EOS,)]
+        self.max_context = 200
         self.scripts: dict[str, list[Step]] = {}
         self.stats = SpeculationStats()
         self.requests: list[GenerateRequest] = []
@@ -68,6 +71,9 @@ class ScriptedEngine:
         self.aborted: list[str] = []
         self.ready = True
         self.alive = True
+
+    async def compile_grammar(self, spec):
+        return GrammarCompiler(ByteChatTokenizer(), ByteChatTokenizer.vocab_size).compile(spec)
 
     def is_ready(self) -> bool:
         return self.ready
@@ -155,9 +161,9 @@ def wait_until(condition: Callable[[], bool], seconds: float = 5.0) -> bool:
 
 
 @contextmanager
-def running_endpoint(settings: EndpointSettings, limits=None, tokenizer=None) -> Iterator[Endpoint]:
+def running_endpoint(settings: EndpointSettings, limits=None) -> Iterator[Endpoint]:
     """Serve on 127.0.0.1 from a thread; the server is stopped on leaving."""
-    engine, metrics, tokenizer = ScriptedEngine(), Metrics(num_speculative_tokens=3), tokenizer or ByteChatTokenizer()
+    engine, metrics, tokenizer = ScriptedEngine(), Metrics(num_speculative_tokens=3), ByteChatTokenizer()
     app = build_app(engine, tokenizer, metrics, settings)
     ports: queue.Queue[int] = queue.Queue()
     server = make_server(app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2, limits=limits)

@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 from dspark_spark.engine.metrics import Metrics
-from dspark_spark.http.refusals import CHAT, COMPLETION
+from dspark_spark.http.refusals import CHAT, COMPLETION, RESPONSE
+from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.schema import ChatRequest, CompletionRequest
 
 PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "http.md").read_text(encoding="utf-8")
 
-PARAMETERS = sorted({*CHAT, *COMPLETION, *ChatRequest.model_fields, *CompletionRequest.model_fields})
+FIELDS = {name for model in (ChatRequest, CompletionRequest, ResponseRequest) for name in model.model_fields}
+PARAMETERS = sorted({*CHAT, *COMPLETION, *RESPONSE, *FIELDS})
 SERIES = sorted(set(re.findall(r"^# TYPE dspark:(\S+) ", Metrics(1).render().decode(), re.MULTILINE)))
 
 

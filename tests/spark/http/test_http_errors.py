@@ -31,45 +31,23 @@ def error_of(response: httpx.Response, status: int) -> dict[str, Any]:
 
 
 REFUSED_IN_BOTH = {
-    "n": 2,
-    "best_of": 3,
     "length_penalty": 0.5,
     "logits_processors": ["x"],
     "use_beam_search": True,
     "thinking_token_budget": 10,
-    "response_format": {"type": "json_object"},
-    "structured_outputs": {"regex": "a"},
-    "guided_json": {},
-    "guided_regex": "a",
-    "guided_choice": ["a"],
-    "guided_grammar": "a",
     "guided_decoding_backend": "x",
-    "guided_whitespace_pattern": "x",
     "structural_tag": "x",
     "grammar": "x",
     "regex": "a",
     "ebnf": "a",
     "json_schema": "{}",
-    "echo": True,
-    "prompt_logprobs": 1,
     "prompt_embeds": "x",
-    "truncate_prompt_tokens": 5,
-    "include_stop_str_in_output": True,
-    "skip_special_tokens": False,
     "spaces_between_special_tokens": False,
-    "return_tokens_as_token_ids": True,
-    "return_token_ids": True,
-    "priority": 1,
-    "cache_salt": "x",
     "kv_transfer_params": {"a": 1},
     "vllm_xargs": {"a": 1},
     "lora_path": "x",
 }
 REFUSED_IN_CHAT = {
-    "logprobs": True,
-    "top_logprobs": 3,
-    "tools": [{"type": "function"}],
-    "tool_choice": "required",
     "functions": [{"name": "f"}],
     "function_call": {"name": "f"},
     "modalities": ["text", "audio"],
@@ -79,14 +57,11 @@ REFUSED_IN_CHAT = {
     "include_reasoning": False,
     "verbosity": "low",
     "web_search_options": {},
-    "add_special_tokens": True,
-    "continue_final_message": True,
     "chat_template": "x",
-    "chat_template_kwargs": {"a": 1},
     "documents": [{}],
     "mm_processor_kwargs": {},
 }
-REFUSED_IN_TEXT = {"logprobs": 0, "suffix": "x", "add_special_tokens": False}
+REFUSED_IN_TEXT = {"suffix": "x"}
 
 REFUSALS = [
     *((CHAT, name, value) for name, value in (REFUSED_IN_BOTH | REFUSED_IN_CHAT).items()),
@@ -214,7 +189,19 @@ BAD_VALUES = [
     ("stream", 1, "stream"),
     ("stream_options", {"include_usage": True}, "stream_options"),
     ("stream_options", {"include_usage": "x"}, "stream_options.include_usage"),
-    ("stream_options", {"continuous_usage_stats": True}, "stream_options.continuous_usage_stats"),
+    ("n", 129, "n"),
+    ("prompt_logprobs", 21, "prompt_logprobs"),
+    ("truncate_prompt_tokens", 0, "truncate_prompt_tokens"),
+    ("response_format", {"type": "yaml"}, "response_format.type"),
+    ("response_format", {"type": "json_schema"}, "response_format.json_schema.schema"),
+    ("response_format", {"type": "json_schema", "json_schema": {"schema": 1}}, "response_format.json_schema.schema"),
+    ("structured_outputs", {"regx": "a"}, "structured_outputs"),
+    ("structured_outputs", {"regex": "a", "choice": ["a"]}, "structured_outputs.choice"),
+    ("structured_outputs", {"json": {"type": "thing"}}, "structured_outputs.json"),
+    ("guided_json", "{", "guided_json"),
+    ("guided_regex", "(", "guided_regex"),
+    ("guided_choice", [], "guided_choice"),
+    ("guided_grammar", "root ::= missing", "guided_grammar"),
     ("dspark_token_origins", "x", "dspark_token_origins"),
     ("model", 5, "model"),
 ]
@@ -247,7 +234,7 @@ def test_a_wrong_type_is_answered_with_what_is_allowed(endpoint: Any, name: str)
     assert not [word for word in CLASS_NAMES if word in error["message"]]
 
 
-NAMED = [("n", 2, "1"), ("tool_choice", "required", '"none" or "auto"'), ("guided_regex", "a", "null")]
+NAMED = [("length_penalty", 2, "1"), ("tool_choice", "required", '"none" or "auto"'), ("lora_path", "a", "null")]
 
 
 @pytest.mark.parametrize(("name", "value", "neutral"), NAMED)
@@ -262,14 +249,14 @@ BAD_MESSAGES = [
     ([5], "messages[0]"),
     ([{"content": "x"}], "messages[0].role"),
     ([*USER, {"role": "wizard", "content": "x"}], "messages[1].role"),
-    ([{"role": "tool", "content": "x"}], "messages[0].role"),
+    ([{"role": "tool", "content": "x"}], "messages[0].tool_call_id"),
     ([{"role": "user"}], "messages[0].content"),
     ([{"role": "user", "content": 5}], "messages[0].content"),
     ([{"role": "user", "content": []}], "messages[0].content"),
     ([{"role": "user", "content": ["x"]}], "messages[0].content[0]"),
     ([{"role": "user", "content": [{"type": "text"}]}], "messages[0].content[0].text"),
     ([{"role": "user", "content": [{"type": "image_url"}]}], "messages[0].content[0].type"),
-    ([*USER, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls"),
+    ([*USER, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls[0].id"),
     ([{"role": "assistant", "content": "x"}], "messages"),
 ]
 
@@ -408,7 +395,8 @@ def test_prompt_that_fills_the_context(endpoint: Any) -> None:
 
 
 def test_unknown_paths_and_methods(endpoint: Any) -> None:
-    assert error_of(endpoint.get("/v1/responses"), 404)["code"] == "not_found"
+    assert error_of(endpoint.post("/v1/embeddings", {"input": "hi"}), 404)["code"] == "unsupported_route"
+    assert error_of(endpoint.get("/v1/files"), 404)["code"] == "not_found"
     response = endpoint.get(CHAT)
     assert error_of(response, 405)["code"] == "method_not_allowed"
     assert response.headers["allow"] == "POST"

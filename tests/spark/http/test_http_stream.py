@@ -137,7 +137,7 @@ class ManualGeneration:
             self._clock.now += timeout_s
             return None
         self._clock.now += self._silences.pop(0)
-        return object()
+        return ()
 
 
 def test_silence_is_counted_from_the_last_byte_that_was_sent(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,8 +145,7 @@ def test_silence_is_counted_from_the_last_byte_that_was_sent(monkeypatch: pytest
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     shown = iter([b"a", b"", b"", b"b"])
     monkeypatch.setattr(stream, "time", clock)
-    monkeypatch.setattr(stream, "_frame", lambda reply, arrival: next(shown))
-    reply = SimpleNamespace(head=SimpleNamespace(with_usage=False))
+    reply = SimpleNamespace(opening=bytes, events=lambda *_: next(shown), closing=lambda choices: stream.DONE)
 
     async def run() -> list[tuple[float, bytes]]:
         generation = ManualGeneration([14.0, 10.0, 10.0, 5.0], clock)

@@ -1,0 +1,73 @@
+"""An OpenAPI document as one HTML page that loads nothing, so that it works without the internet."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from html import escape
+from typing import Any
+
+_STYLE = """
+:root { color-scheme: light dark; font: 15px/1.5 system-ui, sans-serif }
+body { max-width: 64rem; margin: 2rem auto; padding: 0 1rem }
+h3 { margin: 2rem 0 0; font-family: ui-monospace, monospace }
+p { margin: .4rem 0 }
+pre { padding: .6rem; border-radius: 4px; background: #8882; white-space: pre-wrap }
+table { width: 100%; border-collapse: collapse; table-layout: fixed }
+td { padding: .25rem .8rem .25rem 0; border-top: 1px solid #8884; vertical-align: top; overflow-wrap: anywhere }
+td:last-child { width: 45% }
+"""
+
+
+def docs_page(document: Mapping[str, Any]) -> str:
+    title = escape(f"{document['info']['title']} {document['info']['version']}: HTTP API")
+    routes = (_route(method, path, one) for path, item in document["paths"].items() for method, one in item.items())
+    objects = (_object(name, one) for name, one in sorted(document["components"]["schemas"].items()))
+    return (
+        '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
+        f'<link rel="icon" href="data:,"><title>{title}</title><style>{_STYLE}</style><h1>{title}</h1>'
+        '<p>For programs: <a href="openapi.json">openapi.json</a>. Errors are an <a href="#ErrorBody">ErrorBody</a>.'
+        f"<h2>Routes</h2>{''.join(routes)}<h2>Objects</h2>{''.join(objects)}</html>"
+    )
+
+
+def _route(method: str, path: str, operation: Mapping[str, Any]) -> str:
+    answer, *streamed = operation["responses"]["200"]["content"].values()
+    text = f"<h3>{method.upper()} {escape(path)}</h3><p>{_prose(operation['summary'] or '')}"
+    if "security" in operation:
+        text += " Needs <code>Authorization: Bearer KEY</code>."
+    if "requestBody" in operation:
+        [body] = operation["requestBody"]["content"].values()
+        text += f"<p>Takes {_type(body['schema'])}:<pre>{escape(json.dumps(body['example']))}</pre>"
+    events = ", or with <code>stream</code> server-sent events" if streamed else ""
+    return f"{text}<p>Returns {_type(answer['schema'])}{events}."
+
+
+def _object(name: str, schema: Mapping[str, Any]) -> str:
+    required = schema.get("required", ())
+    rows = "".join(
+        f"<tr><td><code>{escape(key)}</code>{' <b>required</b>' if key in required else ''}"
+        f"<td>{_type(value)}<td>{_prose(value.get('description', ''))}"
+        for key, value in sorted(schema["properties"].items(), key=lambda item: item[0] not in required)
+    )
+    return f'<h3 id="{name}">{name}</h3><p>{_prose(schema.get("description", ""))}<table>{rows}</table>'
+
+
+def _type(schema: Mapping[str, Any]) -> str:
+    if "$ref" in schema:
+        name = schema["$ref"].rpartition("/")[2]
+        return f'<a href="#{name}">{name}</a>'
+    if "anyOf" in schema:
+        return " | ".join(map(_type, schema["anyOf"]))
+    if "enum" in schema or "const" in schema:
+        return escape(" | ".join(map(json.dumps, schema.get("enum") or [schema["const"]])))
+    if "items" in schema:
+        return f"[{_type(schema['items'])}]"
+    if isinstance(schema.get("additionalProperties"), dict):
+        return f"{{string: {_type(schema['additionalProperties'])}}}"
+    return str(schema.get("type", "any"))
+
+
+def _prose(text: str) -> str:
+    return re.sub("`([^`]+)`", r"<code>\1</code>", escape(text))

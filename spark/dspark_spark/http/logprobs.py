@@ -1,0 +1,70 @@
+"""The engine's log probabilities in the shapes of the routes: one entry for each token that counts in usage."""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from dspark_spark.engine.api import TokenLogprob
+from dspark_spark.http.chunks import PromptLogprobs, RankedLogprob, TextLogprobs, TokenEntry, TopEntry
+from dspark_spark.http.tokenizer import ChatTokenizer
+
+
+class TextOffsets:
+    """Counts the characters before each token of one text."""
+
+    def __init__(self) -> None:
+        self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
+        self._count = 0
+
+    def take(self, piece: bytes) -> int:
+        before = self._count
+        self._count += len(self._decoder.decode(piece))
+        return before
+
+
+@dataclass(frozen=True, slots=True)
+class LogprobShapes:
+    """as_ids: tokens are named "token_id:7", for clients that must tell all of them apart."""
+
+    tokenizer: ChatTokenizer
+    as_ids: bool = False
+
+    def chat(self, entries: Sequence[TokenLogprob]) -> list[TokenEntry]:
+        return [
+            TokenEntry(*self._named(one.token_id), one.logprob, [TopEntry(*self._named(i), p) for i, p in one.top])
+            for one in entries
+        ]
+
+    def text(
+        self, ids: Sequence[int], entries: Sequence[TokenLogprob | None], top: int, offsets: list[int]
+    ) -> TextLogprobs:
+        """An entry is None for the first token of an echo. The taken token is always among the `top_logprobs`."""
+        return TextLogprobs(
+            text_offset=offsets,
+            tokens=[self._named(token)[0] for token in ids],
+            token_logprobs=[None if one is None else one.logprob for one in entries],
+            top_logprobs=[None if one is None else self._by_name(one, top) for one in entries],
+        )
+
+    def prompt(self, entries: Sequence[TokenLogprob], top: int) -> PromptLogprobs:
+        """vLLM's shape: for each position the prompt's own token, then the likeliest, by id."""
+        positions: PromptLogprobs = [None]
+        for one in entries:
+            ranked = {one.token_id: (one.logprob, one.rank)}
+            ranked |= {token: (logprob, rank) for rank, (token, logprob) in enumerate(one.top[:top], 1)}
+            positions.append({str(i): RankedLogprob(*values, self._named(i)[0]) for i, values in ranked.items()})
+        return positions
+
+    def _by_name(self, one: TokenLogprob, top: int) -> dict[str, float]:
+        return {self._named(token)[0]: logprob for token, logprob in (*one.top[:top], (one.token_id, one.logprob))}
+
+    def _named(self, token: int) -> tuple[str, list[int]]:
+        """The token's name and bytes. Parts of characters are named by their bytes, so that no two look alike."""
+        piece = self.tokenizer.decode_bytes((token,))
+        try:
+            name = piece.decode() or self.tokenizer.special_texts.get(token)
+        except UnicodeDecodeError:
+            name = "bytes:" + "".join(f"\\x{byte:02x}" for byte in piece)
+        return name if name and not self.as_ids else f"token_id:{token}", list(piece)

@@ -1,0 +1,139 @@
+"""GET /openapi.json and GET /docs, made from the models that judge requests and the structs of the answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+import msgspec
+from pydantic import BaseModel
+from pydantic.json_schema import models_json_schema
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, Response
+from starlette.routing import Route
+
+from dspark_spark.http import chunks, refusals, schema, service
+from dspark_spark.http.docs_page import docs_page
+from dspark_spark.http.errors import ErrorBody, json_response
+from dspark_spark.http.middleware import OPEN_PATHS
+from dspark_spark.http.responses.objects import ResponseObject
+from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.http.settings import EndpointSettings
+
+_JSON = "application/json"
+_SCHEMAS = "#/components/schemas/"
+_QUESTION = "What is the capital of France?"
+
+
+class ChatCompletion(chunks.Answer[chunks.ChatChoice]):
+    """A whole answer of the chat route."""
+
+
+class TextCompletion(chunks.Answer[chunks.TextChoice]):
+    """An answer of /v1/completions, or a chunk of one."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Shapes:
+    answer: object
+    request: type[BaseModel] | None = None
+    example: Mapping[str, object] = field(default_factory=dict)
+    refused: Mapping[str, refusals.Neutral] = field(default_factory=dict)
+
+
+_SHAPES = {
+    "/v1/chat/completions": _Shapes(
+        ChatCompletion,
+        schema.ChatRequest,
+        {"messages": [{"role": "user", "content": _QUESTION}], "max_tokens": 32},
+        refusals.CHAT,
+    ),
+    "/v1/completions": _Shapes(TextCompletion, schema.CompletionRequest, {"prompt": "1 2 3"}, refusals.COMPLETION),
+    "/v1/responses": _Shapes(
+        ResponseObject, ResponseRequest, {"input": _QUESTION, "max_output_tokens": 32}, refusals.RESPONSE
+    ),
+    "/v1/models": _Shapes(service.ModelList),
+    "/v1/models/{model_id}": _Shapes(service.ModelCard),
+    "/tokenize": _Shapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}),
+    "/detokenize": _Shapes(service.Detokenized, schema.DetokenizeRequest, {"tokens": [40, 41]}),
+    "/metrics": _Shapes(str),
+}
+
+
+class ApiDocs:
+    """Describes `routes`; the docstring of a handler is its summary. Nothing is built before somebody asks."""
+
+    def __init__(self, routes: Sequence[Route], settings: EndpointSettings) -> None:
+        self._routes = routes
+        self._settings = settings
+
+    async def as_json(self, request: Request) -> Response:
+        return json_response(await asyncio.to_thread(lambda: self._document))
+
+    async def as_page(self, request: Request) -> Response:
+        return HTMLResponse(await asyncio.to_thread(lambda: self._page))
+
+    @cached_property
+    def _page(self) -> str:
+        return docs_page(self._document)
+
+    @cached_property
+    def _document(self) -> dict[str, Any]:
+        shapes = [_SHAPES.get(route.path_format, _Shapes(dict)) for route in self._routes]
+        (error, *answers), structs = msgspec.json.schema_components(
+            [ErrorBody, *(one.answer for one in shapes)], ref_template=_SCHEMAS + "{name}"
+        )
+        paths = {}
+        for route, one, answer in zip(self._routes, shapes, answers, strict=True):
+            operation = _operation(route, one, answer, error)
+            if self._settings.api_key_file is not None and route.path not in OPEN_PATHS:
+                operation["security"] = [{"key": []}]
+            paths[route.path_format] = {"post" if one.request else "get": operation}
+        return {
+            "openapi": "3.1.0",
+            "info": {"title": "dspark", "version": self._settings.version},
+            "paths": paths,
+            "components": {
+                "schemas": _request_schemas(shapes) | structs,
+                "securitySchemes": {"key": {"type": "http", "scheme": "bearer"}},
+            },
+        }
+
+
+def _request_schemas(shapes: Sequence[_Shapes]) -> dict[str, Any]:
+    refused = {one.request: one.refused for one in shapes if one.request}
+    _, found = models_json_schema([(model, "validation") for model in refused], ref_template=_SCHEMAS + "{model}")
+    schemas: dict[str, Any] = found["$defs"]
+    for model, table in refused.items():
+        schemas[model.__name__]["properties"] |= {
+            name: {"enum": [*neutral, None], "description": "not supported: any other value is refused"}
+            for name, neutral in table.items()
+        }
+    return schemas
+
+
+def _operation(route: Route, shapes: _Shapes, answer: object, error: object) -> dict[str, Any]:
+    content: dict[str, object] = {"text/plain" if shapes.answer is str else _JSON: {"schema": answer}}
+    failed = {"content": {_JSON: {"schema": error}}}
+    operation: dict[str, Any] = {
+        "operationId": route.name,
+        "summary": route.endpoint.__doc__,
+        "parameters": [
+            {"name": name, "in": "path", "required": True, "schema": {"type": "string", "pattern": "[^/]"}}
+            for name in route.param_convertors
+        ],
+        "responses": {
+            "200": {"description": "The answer.", "content": content},
+            "4XX": {"description": "The request is refused; 429 has Retry-After.", **failed},
+            "5XX": {"description": "The server failed or is busy; 503 has Retry-After.", **failed},
+        },
+    }
+    if shapes.request is not None:
+        body = {"schema": {"$ref": _SCHEMAS + shapes.request.__name__}, "example": shapes.example}
+        operation["requestBody"] = {"required": True, "content": {_JSON: body}}
+        if "stream" in shapes.request.model_fields:
+            content["text/event-stream"] = {}
+    return operation

@@ -1,0 +1,74 @@
+"""The JSON objects of a response, as msgspec structs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import UNSET, Struct, UnsetType, field
+
+from dspark_spark.http.chunks import RequestMetrics, Speculation, TokenEntry
+
+
+class OutputText(Struct, tag="output_text"):
+    """The one part of a message."""
+
+    text: str = ""
+    annotations: list[Any] = field(default_factory=list)
+    logprobs: list[TokenEntry] = field(default_factory=list)
+
+
+class OutputMessage(Struct, tag="message"):
+    """The assistant's text."""
+
+    id: str
+    status: str = "in_progress"
+    role: str = "assistant"
+    content: list[OutputText] = field(default_factory=list)
+
+
+class OutputCall(Struct, tag="function_call"):
+    """A call for the client to make; its result names `call_id`."""
+
+    id: str
+    call_id: str
+    name: str
+    arguments: str = ""
+    status: str = "in_progress"
+
+
+class ResponseUsage(Struct, kw_only=True):
+    """Token counts."""
+
+    input_tokens: int
+    input_tokens_details: dict[str, int]
+    output_tokens: int
+    output_tokens_details: dict[str, int]
+    total_tokens: int
+
+
+class ResponseObject(Struct, kw_only=True):
+    """The answer, with the request's settings repeated."""
+
+    id: str
+    object: str = "response"
+    created_at: int
+    model: str
+    status: str = "in_progress"
+    output: list[OutputMessage | OutputCall] = field(default_factory=list)
+    error: dict[str, str] | None = None
+    incomplete_details: dict[str, str] | None = None
+    usage: ResponseUsage | None = None
+    instructions: str | None
+    max_output_tokens: int | None
+    temperature: float
+    top_p: float
+    text: dict[str, Any]
+    tools: list[dict[str, Any]]
+    tool_choice: str | dict[str, Any]
+    parallel_tool_calls: bool
+    metadata: Any
+    store: bool = False
+    previous_response_id: None = None
+    truncation: str = "disabled"
+    speculation: Speculation | UnsetType = UNSET
+    metrics: RequestMetrics | UnsetType = UNSET

@@ -1,0 +1,1 @@
+"""Function calls: how a model is told of its tools, held to their schemas, and read."""
