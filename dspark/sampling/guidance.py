@@ -7,17 +7,17 @@ the matcher back and forth to the state that is asked. The first state has none,
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Protocol
 
 import numpy as np
-from llguidance import LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
+from llguidance import GrammarFormat, LLMatcher, LLTokenizer, TokenizerWrapper
 
 from dspark.sampling.dyadic import Mask
 from dspark.sampling.grammar import Grammar, GrammarError, GrammarSpec, with_json_layout
+from dspark.sampling.grammar_trial import GrammarTrial, Vocabulary, new_matcher
 
 LONGEST_SOURCE = 256 * 1024
 _CACHED_GRAMMARS = 32
@@ -35,22 +35,22 @@ class TextTokenizer(Protocol):
 
 
 class GrammarCompiler:
-    """Compiles grammars for one target, whose rows have `vocab` logits. `compile` may be called from any thread."""
+    """Compiles grammars for one target, whose rows have `vocab` logits. Not thread-safe."""
 
     def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
         if not tokenizer.eos_ids:
             raise GrammarError("this model has no token that ends a text: set eos_token_id in its config.json")
         self._ends = frozenset(tokenizer.eos_ids)
-        self._tokenizer = LLTokenizer(TokenizerWrapper(_Vocabulary(tokenizer, vocab)))
+        vocabulary = _TargetVocabulary(tokenizer, vocab)
+        self._tokenizer, self._trial = LLTokenizer(TokenizerWrapper(vocabulary)), GrammarTrial(vocabulary)
         self.compile = lru_cache(_CACHED_GRAMMARS)(self._compile)
 
     def _compile(self, spec: GrammarSpec) -> Grammar:
         """The state before the first token. Raises GrammarError with what is wrong in the source."""
         if len(spec.source) > LONGEST_SOURCE:
             raise GrammarError(f"it has {len(spec.source)} characters: at most {LONGEST_SOURCE} are compiled")
-        limits = LLParserLimits(verbose_errors=False)
         try:
-            matcher = LLMatcher(self._tokenizer, _definition(spec), log_level=0, limits=limits)
+            matcher = new_matcher(self._tokenizer, self._trial.definition(*source_of(spec)))
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
@@ -58,35 +58,34 @@ class GrammarCompiler:
         return _First(matcher, self._tokenizer, self._ends)
 
 
-def _definition(spec: GrammarSpec) -> str:
+def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str]:
+    """The arguments of llguidance's `grammar_from`."""
     if spec.kind == "json_schema":
-        return grammar_from("json_schema", with_json_layout(json.loads(spec.source), spec.whitespace))
+        return "json_schema", with_json_layout(json.loads(spec.source), spec.whitespace)
     if spec.kind == "choice":
         choices = json.loads(spec.source)
         if not (isinstance(choices, list) and choices and all(isinstance(choice, str) for choice in choices)):
             raise GrammarError("give a list of one or more strings")
         # One lexeme for all: as rules of their own, thousands of choices would exceed the parser's limits.
-        return grammar_from("lark", "start: CHOICE\nCHOICE: " + " | ".join(map(json.dumps, choices)))
+        return "lark", "start: CHOICE\nCHOICE: " + " | ".join(map(json.dumps, choices))
     source = spec.source if spec.kind == "regex" else spec.source.removeprefix("\ufeff").replace("\r\n", "\n")
-    return grammar_from(spec.kind, source)
+    return spec.kind, source
 
 
 def _short(message: str) -> str:
-    return re.sub(r"\s+", " ", message.replace("<non-verbose/>", "")).strip()[:_LONGEST_MESSAGE]
+    """llguidance's message in one line. It may quote the whole source, and gives the reason before or behind that."""
+    message = message.replace("<non-verbose/>", "").replace("NoExtensionBias", "no text matches it")
+    line, half = " ".join(message.split()), _LONGEST_MESSAGE // 2
+    return line if len(line) <= _LONGEST_MESSAGE else f"{line[:half]} ... {line[-half:]}"
 
 
-class _Vocabulary:
-    """A tokenizer as llguidance reads it. Ids without text, and those that end one, match no text of a grammar."""
-
-    bos_token_id = None
+class _TargetVocabulary(Vocabulary):
+    """Forced text is cut into tokens as the target knows it."""
 
     def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
-        self._tokenizer, self.eos_token_id = tokenizer, tokenizer.eos_ids[0]
-        pieces = [b"" if i in tokenizer.eos_ids else tokenizer.decode_bytes((i,)) for i in range(vocab)]
-        self.special_token_ids = [i for i, piece in enumerate(pieces) if not piece]
-        self.tokens = [piece or b"<special_%d>" % i for i, piece in enumerate(pieces)]
-        self._pieces = pieces
-        self._byte_ids = {piece[0]: i for i, piece in enumerate(pieces) if len(piece) == 1}
+        ends = tokenizer.eos_ids
+        super().__init__([b"" if i in ends else tokenizer.decode_bytes((i,)) for i in range(vocab)], ends[0])
+        self._tokenizer = tokenizer
         self._line_break = len(tokenizer.encode("\n"))
 
     def __call__(self, text: bytes) -> list[int]:
@@ -94,10 +93,10 @@ class _Vocabulary:
         # SentencePiece puts a space before a text, and none behind a line break.
         for before, skipped in (("", 0), ("\n", self._line_break)):
             ids = self._tokenizer.encode(before + text.decode())[skipped:]
-            if b"".join(self._pieces[i] for i in ids if i < len(self._pieces)) == text:
+            if b"".join(self.pieces[i] for i in ids if i < len(self.pieces)) == text:
                 return ids
         # The text spells a control token, or the tokenizer normalises it.
-        return [self._byte_ids[byte] for byte in text if byte in self._byte_ids]
+        return super().__call__(text)
 
 
 class _First:

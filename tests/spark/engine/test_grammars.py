@@ -130,6 +130,8 @@ def test_a_complete_text_can_only_end(spec, text):
         ("json_schema", "[" * 100_000, "nested"),
         ("json_schema", '{"uniqueItems": true}', "uniqueItems"),
         ("json_schema", '{"type": "integer", "minimum": 2, "maximum": 1}', "Unsatisfiable"),
+        ("json_schema", '{"$ref": "#"}', "no text matches"),
+        ("lark", "start: r0\n" + "".join(f'r{i}: "a" r{i + 1}\n' for i in range(10_000)), "nested too deeply"),
         ("grammar", "root ::= missing", "missing"),
     ],
     ids=lambda value: value[:20],
@@ -137,6 +139,21 @@ def test_a_complete_text_can_only_end(spec, text):
 def test_a_bad_source_is_refused_with_the_reason(kind, source, message):
     with pytest.raises(GrammarError, match=message):
         compiled(GrammarSpec(kind, source))
+
+
+def test_a_grammar_that_compiles_for_ever_is_refused_and_the_next_is_served(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("dspark.sampling.grammar_trial.CPU_SECONDS", 0.05)
+        with pytest.raises(GrammarError, match="make it smaller"):
+            compiled(GrammarSpec("regex", "a?" * 50_000))
+    assert compiled(GrammarSpec("regex", "next")).allowed()[ord("n")]
+
+
+def test_a_draft_that_exceeds_the_parsers_limits_spoils_no_other_state():
+    state = compiled(GrammarSpec("lark", 'start: "x" ("a" loop | "bc")\nloop: "a" loop')).after(ord("x"))
+    with pytest.raises(GrammarError, match="simplify"):
+        behind(state, b"aaaa").allowed()
+    assert behind(state, b"bc").allowed()[EOS]
 
 
 @pytest.mark.parametrize(

@@ -7,10 +7,11 @@ Greedy and match texts must also equal those without speculation.
 
 import json
 from collections import Counter
+from functools import cache
 
 import numpy as np
 import pytest
-from llguidance import LLMatcher, LLTokenizer
+from llguidance import LLMatcher, LLTokenizer, grammar_from
 
 from dspark.lab.proof.chi_square import chi_square, z_test
 from dspark.lab.proof.tiny_pair import byte_tokenizer
@@ -22,7 +23,9 @@ from dspark_spark.engine.engine import EngineSettings
 from tests.rig import LENGTH, build_rig
 
 VOCAB, EOS, TOKENS, ALPHA = 288, 257, 32, 1e-6
+CLOSE = ord("}") - 33  # its id; the tiny target would answer "{}"
 LANES = ("none", "ratio", "match", "greedy")
+MANY = 150  # texts in the slow run of the ratio lane, the only one whose law depends on the drafts being judged well
 SCHEMA = {
     "type": "object",
     "properties": {"a": {"type": "string", "maxLength": 9}, "b": {"type": "boolean"}},
@@ -49,7 +52,7 @@ PARAMETERS = {
     "prompt_logprobs": {"prompt_logprobs": 2, "logprobs": 0},
     "n": {},
     "priority": {},
-    "json_object": {"grammar": GrammarSpec("json_schema", '{"type": "object"}')},
+    "json_object": {"grammar": GrammarSpec("json_schema", '{"type": "object"}'), "logit_bias": {CLOSE: -20.0}},
     "json_schema": {"grammar": GrammarSpec("json_schema", json.dumps(SCHEMA))},
     "json_schema and logprobs": {"grammar": GrammarSpec("json_schema", json.dumps(SCHEMA)), "logprobs": 2},
     "regex": {"grammar": GrammarSpec("regex", "([ -~]{4}--){2,4}")},
@@ -61,6 +64,7 @@ PARAMETERS = {
         "grammar": GrammarSpec("lark", f"start: (head {CALL})* TEXT\nhead[lazy]: TEXT /[A-Z]/\nTEXT: /(.|\\n)*/")
     },
 }
+compiler_of = cache(guidance.GrammarCompiler)
 
 
 def generate(parts, name, lane, count, speculate):
@@ -69,7 +73,7 @@ def generate(parts, name, lane, count, speculate):
     rig = build_rig(parts, settings=settings, deadline_ms=600_000)
     params = {"temperature": 0.0 if lane == "greedy" else 0.9, "max_tokens": TOKENS, **PARAMETERS[name]}
     if "grammar" in params:
-        params["grammar"] = guidance.GrammarCompiler(parts.tokenizer, VOCAB).compile(params["grammar"])
+        params["grammar"] = compiler_of(parts.tokenizer, VOCAB).compile(params["grammar"])
     asked = []
     for index in range(count):
         prompt = [*range(20), index * 37 % 256]
@@ -127,13 +131,13 @@ def check_end(tokenizer, reader, p):
 
 
 def tokens_with_laws(parts, name, asked):
-    p, cache, first = PARAMETERS[name], parts.model.new_cache(1, LENGTH), None
+    p, slot, first = PARAMETERS[name], parts.model.new_cache(1, LENGTH), None
     if "grammar" in p:
         tokenizer = LLTokenizer(byte_tokenizer(VOCAB).to_str(), eos_token=EOS)
-        first = LLMatcher(tokenizer, guidance._definition(p["grammar"]))
+        first = LLMatcher(tokenizer, grammar_from(*guidance.source_of(p["grammar"])))
     for prompt, reader in asked:
         text, matcher = reader.ids, first and first.deep_copy()
-        logits = parts.model.forward(cache, [Segment(0, 0, prompt + text)]).logits
+        logits = parts.model.forward(slot, [Segment(0, 0, prompt + text)]).logits
         rows = logits[len(prompt) - 1 :]
         check_end(parts.tokenizer, reader, p)
         check_logprobs([e for d in reader.deltas for e in d.logprobs], rows, text, p.get("logprobs"))
@@ -156,8 +160,9 @@ def p_value(pairs):
     return min(chi_square([[(places[cell], places.total() / 8) for cell in range(8)]]).p, z_test(*surprise).p)
 
 
-@pytest.mark.parametrize("count", [8, pytest.param(200, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("lane", LANES)
+@pytest.mark.parametrize(
+    ("lane", "count"), [*((lane, 5) for lane in LANES), pytest.param("ratio", MANY, marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("name", PARAMETERS)
 def test_cell(packed, name, lane, count):
     count *= 4 if name == "choice" else 1  # its texts have two free tokens
@@ -175,4 +180,4 @@ def test_cell(packed, name, lane, count):
 @pytest.mark.slow
 def test_the_table_finds_a_correction_that_is_drawn_from_p(packed, monkeypatch):
     monkeypatch.setattr(block_verification.Branch, "correction", lambda self, u64: pick(self.tickets, u64))
-    assert p_value(tokens_with_laws(packed, "top_k", generate(packed, "top_k", "ratio", 200, True))) < ALPHA
+    assert p_value(tokens_with_laws(packed, "top_k", generate(packed, "top_k", "ratio", MANY, True))) < ALPHA

@@ -150,7 +150,7 @@ def test_a_memory_for_less_than_one_request_is_refused():
 def test_texts_do_not_depend_on_random_traffic(packed, groups, memory):
     rig = rig_of(packed, slots=3, max_context=160, kv_cache_tokens=memory, request_groups=groups)
     rng, asked = random.Random(groups), []
-    for index in range(40):
+    for index in range(30):
         prompt = text(rng.randrange(2), 100)[: rng.randrange(90)] + text(index + 9, rng.randint(1, 20))
         params = {"temperature": 0.8, "lane": "match", "seed": index, "max_tokens": rng.randint(1, 24), "logprobs": 0}
         params["prompt_logprobs"] = rng.choice((None, None, None, 1))

@@ -1,0 +1,108 @@
+"""Compiles each new grammar in a child process first.
+
+llguidance recurses over references without a limit, so a chain of some thousand rules or `$ref`s overflows its stack,
+and other sources take minutes. Neither can be caught inside a process. The child has a smaller stack than any thread of
+the server, and a limit of processor time: the server compiles only what the child has survived.
+
+The child runs this file, which therefore imports nothing of dspark. It ends when its input is closed.
+"""
+
+from __future__ import annotations
+
+import json
+import resource
+import signal
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Sequence
+from contextlib import suppress
+
+from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
+
+CPU_SECONDS = 2.0
+_STACK_BYTES = 1 << 20
+
+
+class Vocabulary:
+    """Tokens as llguidance reads them. Those whose piece is empty match no text of a grammar."""
+
+    bos_token_id = None
+
+    def __init__(self, pieces: Sequence[bytes], eos: int) -> None:
+        self.pieces, self.eos_token_id = pieces, eos
+        self.special_token_ids = [i for i, piece in enumerate(pieces) if not piece]
+        self.tokens = [piece or b"<special_%d>" % i for i, piece in enumerate(pieces)]
+        self._byte_ids = {piece[0]: i for i, piece in enumerate(pieces) if len(piece) == 1}
+
+    def __call__(self, text: bytes) -> list[int]:
+        """Ids of the text, byte by byte."""
+        return [self._byte_ids[byte] for byte in text if byte in self._byte_ids]
+
+
+def new_matcher(tokenizer: LLTokenizer, definition: str) -> LLMatcher:
+    return LLMatcher(tokenizer, definition, log_level=0, limits=LLParserLimits(verbose_errors=False))
+
+
+class GrammarTrial:
+    """Owns the child, and starts another when it has died. Not thread-safe."""
+
+    def __init__(self, vocabulary: Vocabulary) -> None:
+        self._greeting = json.dumps([[piece.hex() for piece in vocabulary.pieces], vocabulary.eos_token_id]) + "\n"
+        self._child: subprocess.Popen[str] | None = None
+
+    def definition(self, kind: GrammarFormat, source: str) -> str:
+        """The source as `new_matcher` takes it. Raises ValueError for one that cannot be converted or compiled."""
+        question, child = json.dumps([kind, source, CPU_SECONDS]) + "\n", self._child
+        if child is None or child.poll() is not None:
+            # A session of its own: Ctrl-C in the server's terminal is not meant for it.
+            child = self._child = subprocess.Popen(
+                [sys.executable, "-P", __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+                start_new_session=True,
+            )
+            self._end_child = weakref.finalize(self, _end, child)
+            question = self._greeting + question
+        assert child.stdin is not None
+        assert child.stdout is not None
+        with suppress(BrokenPipeError):
+            child.stdin.write(question)
+            child.stdin.flush()
+        if not (answer := child.stdout.readline()):
+            self._end_child()
+            if child.returncode == -signal.SIGPROF:
+                raise ValueError(f"it takes more than {CPU_SECONDS:g} s to compile: make it smaller")
+            if child.returncode in (-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT):
+                raise ValueError("its references are nested too deeply: flatten it")
+            raise RuntimeError(f"the process that compiles grammars ended with {child.returncode}")
+        definition, error = json.loads(answer)
+        if error:
+            raise ValueError(error)
+        return str(definition)
+
+
+def _end(child: subprocess.Popen[str]) -> None:
+    with suppress(BrokenPipeError), child:  # leaving it closes the pipes and waits
+        child.kill()
+
+
+def _answer_all() -> None:
+    pieces, eos = json.loads(sys.stdin.readline())
+    tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, pieces)), eos)))
+    for line in sys.stdin:
+        kind, source, seconds = json.loads(line)
+        signal.setitimer(signal.ITIMER_PROF, seconds)
+        try:
+            definition = grammar_from(kind, source)
+            new_matcher(tokenizer, definition).compute_bitmask()
+            answer = [definition, None]
+        except ValueError as error:
+            answer = [None, str(error)]
+        signal.setitimer(signal.ITIMER_PROF, 0)
+        print(json.dumps(answer), flush=True)
+
+
+if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    threading.stack_size(_STACK_BYTES)
+    threading.Thread(target=_answer_all).start()
