@@ -1,0 +1,64 @@
+"""Runs a worker and a verifier as processes, each of the release or of this checkout.
+
+`python -m tests.compatibility.record_wire` wrote `0.1.0/serving.dspcap`: both were of the release, and so was the
+recorder between them.
+"""
+
+import os
+import re
+import subprocess
+import sys
+import tempfile
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import httpx
+
+from tests.conftest import TinyPair
+
+COMMIT = "83edc55"
+ROOT = Path(__file__).parents[2]
+RELEASED = Path(__file__).parent / "0.1.0"
+PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")
+MACHINE = ("--target", PAIR.target, "--dtype", "fp32", "--threads", "1", "--slots", "4", "--max-context", "128")
+
+
+def unpack_release(folder):
+    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=True)
+    subprocess.run(["tar", "x", "-C", folder], input=archive.stdout, check=True)
+    return Path(folder)
+
+
+@contextmanager
+def started(tree, *words):
+    """A command of the sources in `tree`; gives the address in its ready line."""
+    paths = os.pathsep.join(str(tree / room) for room in (".", "proto", "spark", "workers"))
+    environment = os.environ if tree == ROOT else os.environ | {"PYTHONPATH": paths, "DSPARK_NATIVE": "0"}
+    command = [sys.executable, "-m", "dspark.cli", *words]
+    with subprocess.Popen(command, cwd=tree, env=environment, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield next(found[1] for line in process.stdout if (found := re.search(r"ready:? (\S+://\S+)", line)))
+        finally:
+            process.terminate()
+
+
+def serve(worker_tree, verifier_tree, capture=None):
+    """The answers to a greedy request and to a sampled one."""
+    with ExitStack() as stack:
+        worker = ("worker", *MACHINE, "--drafter", PAIR.drafter, "--listen", "tcp://127.0.0.1:0")
+        address = stack.enter_context(started(worker_tree, *worker))
+        if capture:
+            recorder = ("conformance", "capture", "--to", address, "--output", capture)
+            address = stack.enter_context(started(worker_tree, *recorder))
+        drafting = ("--worker", address, "--speculative-config", PAIR.speculative(), "--draft-deadline-ms", "60000")
+        depth = ("--fixed-depth",) if verifier_tree == ROOT else ()
+        url = stack.enter_context(started(verifier_tree, "spark", *MACHINE, "--port", "0", *drafting, *depth))
+        client = stack.enter_context(httpx.Client(base_url=url, timeout=300, trust_env=False))
+        body = {"prompt": "hello hello", "max_tokens": 12, "ignore_eos": True}
+        return [client.post("/v1/completions", json=body | {"temperature": t}).json() for t in (0, 0.7)]
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        release = unpack_release(temporary)
+        print(serve(release, release, RELEASED / "serving.dspcap"))

@@ -1,0 +1,102 @@
+"""Wire 2.0 in both directions, held against what the released worker and verifier said to each other."""
+
+import subprocess
+from contextlib import closing
+from dataclasses import asdict, replace
+
+import pytest
+
+from dspark.identity import compatibility
+from dspark.models import drafter_config
+from dspark.models.source import open_target
+from dspark.sampling.audit import AuditPlan
+from dspark.sampling.philox import Keys
+from dspark_proto import HelloParameters, ProposalReady, VerifierConnection, decode_frame
+from dspark_proto.capture import Direction, LiveDrafter, OwnDrafter, read_frames, replay
+from dspark_proto.hello import CAPACITIES, Hello
+from dspark_proto.limits import NO_COMMIT
+from dspark_proto.messages import Close, Context, Open, Ping, Step
+from dspark_proto.transports import open_client
+from dspark_spark.drafting.proposals import audit_proposal, read_proposal
+from tests.compatibility.record_wire import MACHINE, PAIR, RELEASED, ROOT, serve, started, unpack_release
+
+ENTRIES = read_frames(RELEASED / "serving.dspcap")
+FRAMES = [decode_frame(entry.content) for entry in ENTRIES]
+
+
+def signed(seed):
+    return (seed ^ 2**63) - 2**63
+
+
+def said_again(verifier, frame):
+    """Today's frame for the call behind a recorded one."""
+    message, slot = frame.message, frame.prefix.slot
+    match message:
+        case Hello():
+            return verifier.hello(0)
+        case Ping():
+            return verifier.ping(0)
+        case Open():
+            return verifier.open(slot, **asdict(message) | {"seed": signed(message.seed)})
+        case Context():
+            return b"".join(verifier.context(slot, message.first_position, message.rows, *frame.bodies).frames)
+        case Step():
+            return verifier.step([replace(message.items[0], taps=b"".join(frame.bodies))], 0)
+        case Close():
+            return verifier.close(slot, message.cause)
+
+
+def test_the_released_worker_drafts_for_todays_verifier():
+    """It is asked in the very bytes that it answered, and its rows pass today's checks and audit."""
+    source, hello = open_target(str(PAIR.target)), FRAMES[0].message
+    identities = compatibility(source, source.tokenizer(), PAIR.drafter, drafter_config.read(PAIR.drafter))
+    capacities = {field.name: getattr(hello, field.name) for field in CAPACITIES}
+    verifier = VerifierConnection(HelloParameters(identities, hello.epoch, **capacities))
+    for _ in range(1, hello.serial):  # those that found no connection yet
+        verifier.hello(0)
+    last, audited = {}, 0
+    for entry, frame in zip(ENTRIES, FRAMES, strict=True):
+        last[type(frame.message)] = frame.message
+        if entry.direction is Direction.UP:
+            assert bytes(said_again(verifier, frame)) == entry.content
+            continue
+        for event in verifier.receive(entry.content, 0):
+            if isinstance(event, ProposalReady):
+                proposal = read_proposal(event, identities.vocab_size)
+                keys = Keys(seed=signed(last[Open].seed), generation=0, round=event.round)
+                audited += audit_proposal(proposal, last[Step].items[0].anchor_position, keys, AuditPlan(1)).passed
+                event.lease.release()
+    assert audited == 31
+    assert not any(verifier.counters.values())
+
+
+def test_todays_drafter_core_answers_the_released_verifier_alike():
+    report = replay(ENTRIES, OwnDrafter(ENTRIES), same_rows=True)
+    assert report.faults == []
+    assert report.identical > 11
+
+
+def test_todays_worker_drafts_for_the_released_verifier():
+    """Each session up to its first accepted draft: later digests cover drafts, which a better worker may change."""
+    entries, diverged = [], set()
+    for entry, frame in zip(ENTRIES, FRAMES, strict=True):
+        if isinstance(frame.message, Step) and frame.message.items[0].accepted_count not in (0, NO_COMMIT):
+            diverged.add(frame.prefix.generation)
+        if frame.prefix.generation not in diverged and frame.message.NAME not in ("PING", "PONG"):
+            entries.append(entry)
+    worker = ("worker", *MACHINE, "--drafter", PAIR.drafter, "--listen", "tcp://127.0.0.1:0")
+    with started(ROOT, *worker) as address, closing(open_client(address)) as client:
+        report = replay(entries, LiveDrafter(client, 60_000), 60_000)
+    assert report.faults == []
+    assert report.equivalent >= 3, "ACCEPT, a greedy reply and a sampled one"
+
+
+@pytest.mark.slow
+def test_released_processes_and_todays_serve_together(tmp_path):
+    try:
+        release = unpack_release(tmp_path)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("this checkout lacks the released commit")
+    old_worker, old_verifier = serve(release, ROOT), serve(ROOT, release)
+    assert old_worker[0]["choices"][0]["text"] == old_verifier[0]["choices"][0]["text"]
+    assert all(answer["speculation"]["verified"] > 0 for answer in old_worker + old_verifier)
