@@ -24,7 +24,7 @@ $(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(wildcard dspark/nat
 	@touch $@
 
 serve: $(SERVABLE)
-	$(BIN)/dspark serve --port $(PORT) --tp $(SPARK_TP) --dtype $(DTYPE) --target $(TARGET) --speculative-config '$(SPECULATIVE)'
+	$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) --target $(TARGET) --speculative-config '$(SPECULATIVE)'
 
 chat: $(SERVABLE)
 	$(BIN)/dspark chat --url http://127.0.0.1:$(PORT)

@@ -25,6 +25,7 @@ from dspark.app.commands import (
     perplexity,
     plugin,
     prove,
+    ranks,
     serving,
     sim,
     training,
@@ -63,7 +64,7 @@ conformance_app = typer.Typer(
     cls=ConformanceGroup, no_args_is_help=True, help="Test a drafter, a verifier or a codec against the wire standard."
 )
 for group, name, parts in (
-    (bench_app, "bench", (bench, peers, perplexity)),
+    (bench_app, "bench", (bench, peers, perplexity, ranks)),
     (conformance_app, "conformance", (wire, conformance)),
 ):
     app.add_typer(group, name=name)

@@ -1,0 +1,38 @@
+"""`dspark bench ranks`: options and output; the work is done in `dspark.lab.bench.ranks`."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated
+
+import typer
+
+from dspark.app.options import Json
+
+
+def ranks(
+    options: Annotated[
+        list[str] | None, typer.Argument(help="After `--`: options of `dspark serve`, for both servers.")
+    ] = None,
+    tp: Annotated[int, typer.Option(min=2, help="Ranks of the group.")] = 2,
+    prompts: Annotated[int, typer.Option(min=1, max=50, help="Each is asked greedy and seeded.")] = 20,
+    max_tokens: Annotated[int, typer.Option(min=1, help="Length of each answer.")] = 48,
+    faults: Annotated[bool, typer.Option("--faults", help="Then kill a rank and stop one, and time both.")] = False,
+    url: Annotated[list[str] | None, typer.Option(help="Twice: running servers, the one with one rank first.")] = None,
+    as_json: Json = False,
+) -> None:
+    """Compare a tensor-parallel group with one rank: tokens, speed, and time to notice a failure."""
+    if url and (len(url) != 2 or faults or options):
+        raise typer.BadParameter("give it twice, without --faults or options of serve", param_hint="--url")
+    from dspark.lab.bench import ranks as measure
+
+    if url:
+        result = measure.compare(url, prompts, max_tokens)
+    else:
+        result = measure.run(options or [], tp, prompts, max_tokens, faults)
+    typer.echo(json.dumps(result, indent=2) if as_json else measure.as_table(result))
+
+
+def register(bench: typer.Typer) -> None:
+    """Add the command to `dspark bench`."""
+    bench.command()(ranks)

@@ -1,0 +1,35 @@
+"""From options and torchrun's variables to a rank."""
+
+import pytest
+
+from dspark.app.placement import place
+from dspark.app.settings import Machine, Ranks
+from dspark.errors import UserError
+
+TORCHRUN = {"RANK": "3", "WORLD_SIZE": "4", "LOCAL_RANK": "1", "LOCAL_WORLD_SIZE": "2"}
+TORCHRUN |= {"MASTER_ADDR": "fd00::1", "MASTER_PORT": "29500"}
+
+
+def test_flags_and_variables_name_the_same_rank_and_gpu():
+    environment = dict(TORCHRUN)
+    for found in place(Ranks(4, 2, 1, "[fd00::1]", local_rank=1), {}), place(Ranks(), environment):
+        assert (found.rank, found.size, found.address, found.port) == (3, 4, "fd00::1", 29500)
+        assert found.share_of(Machine(device="cuda:2")).device == "cuda:3"
+    assert place(Ranks(), environment).size == 1, "a child would take itself for a rank"
+
+
+@pytest.mark.parametrize(
+    ("options", "environment", "message"),
+    [
+        (Ranks(3, 2, 0, "a"), {}, "a multiple of 2"),
+        (Ranks(2, 2, 2, "a"), {}, "--node-rank 2"),
+        (Ranks(2, 2, 1, ""), {}, "--master-addr"),
+        (Ranks(headless=True), {}, "--headless"),
+        (Ranks(2), TORCHRUN, "--tensor-parallel-size 2 contradicts WORLD_SIZE=4"),
+        (Ranks(), TORCHRUN | {"RANK": "x"}, "RANK='x'"),
+        (Ranks(), TORCHRUN | {"RANK": "4"}, "below WORLD_SIZE"),
+    ],
+)
+def test_contradictions_are_refused(options, environment, message):
+    with pytest.raises(UserError, match=message):
+        place(options, dict(environment))
