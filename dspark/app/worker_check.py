@@ -33,6 +33,7 @@ from dspark_proto import (
 )
 from dspark_proto.limits import DEPTH_MAX, IN_FLIGHT_MIN, SLOTS_MAX
 from dspark_proto.transports import ClientTransport, Security, TransportError, open_client
+from dspark_proto.transports.base import NO_GREETING
 from dspark_proto.transports.dialer import has_name
 
 PINGS = 5
@@ -113,7 +114,8 @@ class Probe:
                     if isinstance(event, kinds):
                         return event
                 self._client.send(self._connection.frames_to_send())
-            if self._trouble() and not has_name(self._address):  # a name may have another address to try
+            # A silent worker may only be slow, and a name may have another address to try.
+            if self._trouble() not in (None, NO_GREETING) and not has_name(self._address):
                 break
         raise CheckError(self._trouble() or (NO_ANSWER if sent else NO_CONNECTION))
 

@@ -12,7 +12,7 @@ from dspark import logs
 from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain
 from dspark_proto import ErrorCode
 from dspark_proto.negotiation import Mismatch
-from dspark_proto.transports.base import PeerFrame
+from dspark_proto.transports.base import KnowsHosts, PeerFrame, ServerTransport
 
 if TYPE_CHECKING:
     from dspark_workers.leases import Peer
@@ -37,12 +37,17 @@ class WorkerCounters:
 
 
 class VerifierLog:
-    """Who joins, is refused and is lost. The server sets `names`, and `origin`, which finds a frame's host."""
+    """Who joins, is refused and is lost. names: of the worker's models. origin: finds a frame's host."""
 
     def __init__(self, counters: WorkerCounters) -> None:
         self.names = ModelNames()
         self.origin: Callable[[PeerFrame], str] = lambda arrival: "local"
         self._counters = counters
+
+    def follow(self, server: ServerTransport) -> None:
+        """Learn hosts and refused keys from the transport, if it is one on a network."""
+        if isinstance(server, KnowsHosts):
+            self.origin, server.on_refusal = server.origin, self.turned_away
 
     def joined(self, peer: Peer) -> None:
         """Its HELLO was accepted."""

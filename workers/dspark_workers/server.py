@@ -31,7 +31,6 @@ from dspark_proto import HelloParameters, LocalProtocolError, WireVersion
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
-from dspark_proto.transports.base import KnowsHosts
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
 from dspark_workers.drafter import Drafter
@@ -43,7 +42,9 @@ logger = logging.getLogger(__name__)
 
 IDLE_POLL_MS = 200
 DRAIN_MS = 3000
-"""How long verifiers have to finish rounds and move their leases; a worker without leases ends at once."""
+"""How long verifiers have to finish rounds and move their leases."""
+FAREWELL_MS = 250
+"""How long a worker without leases stays: closing drops a DRAIN that is not read yet, and it would count as lost."""
 MAX_SUPPORT = 256
 
 
@@ -158,8 +159,7 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
     signal.signal(signal.SIGTERM, ask_to_stop)
     signal.signal(signal.SIGINT, ask_to_stop)
     server = _listen(settings)
-    if isinstance(server, KnowsHosts):
-        worker.log.origin, server.on_refusal = server.origin, worker.log.turned_away
+    worker.log.follow(server)
     health.turned_s, health.worker = time.monotonic(), worker
     try:
         on_ready(server.endpoint)
@@ -214,9 +214,12 @@ def _send(worker: Worker, server: ServerTransport, out_of_reach: set[bytes]) -> 
 
 def _drain(worker: Worker, server: ServerTransport, abort: threading.Event) -> None:
     worker.drain(DRAIN_MS)
-    until = time.monotonic() + DRAIN_MS / 1000
+    began = time.monotonic()
     turn(worker, server, 0)
-    while time.monotonic() < until and not abort.is_set() and any(p.leases for p in worker.peers.values()):
+    while worker.peers and not abort.is_set():
+        patience_ms = DRAIN_MS if any(peer.leases for peer in worker.peers.values()) else FAREWELL_MS
+        if time.monotonic() - began >= patience_ms / 1000:
+            break
         turn(worker, server, 20)
     held = sum(len(peer.leases) for peer in worker.peers.values())
     logger.info("drained after %d rounds, %d slots held", worker.counters.rounds, held, extra=logs.event("drained"))

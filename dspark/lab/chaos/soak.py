@@ -154,7 +154,7 @@ def run(plan: Plan, say: Callable[[str], None]) -> dict[str, Any]:
             print(json.dumps(asdict(sample)), file=file, flush=True)
             sizes = " + ".join(f"{kib / 1024:.0f}" for kib in sample.rss_kib.values())
             failed = sum(soak.failures.values())
-            say(f"{sample.at_s / plan.seconds:4.0%}: {sample.requests} requests, {failed} failed, {sizes} MiB")
+            say(f"{min(1, sample.at_s / plan.seconds):4.0%}: {sample.requests} requests, {failed} failed, {sizes} MiB")
     signal.signal(signal.SIGTERM, before)
     result = judge(samples, soak.failures) | {"report": str(plan.report)}
     (plan.report / "result.json").write_text(json.dumps(result, indent=1) + "\n", "utf-8")

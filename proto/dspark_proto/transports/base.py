@@ -23,6 +23,10 @@ LARGE_SEND_BYTES: Final = 256 * 1024
 rest is made. Smaller replies are sent together."""
 
 NOBODY_LISTENS: Final = "nobody listens there: start the worker, or check the address and the firewall"
+NO_GREETING: Final = (
+    "the port is open but sends no ZeroMQ greeting: check that the worker is not stopped, and that both ends name "
+    "the same scheme"
+)
 
 OnRefusal = Callable[[str, str, str], None]
 """Told of a client that was turned away before its HELLO: its host, a cause of one word, and the remedy."""

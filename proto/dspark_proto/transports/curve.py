@@ -57,7 +57,8 @@ class CurveGate:
     """
 
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], files: CurveFiles) -> None:
-        self._allowed = Renewed([files.peers], lambda: frozenset(map(z85.decode, read_public_keys(files.peers))))
+        read_public_keys(files.peers)  # an empty list is a mistake at the start; later it revokes the last key
+        self._allowed = Renewed([files.peers], lambda: frozenset(map(z85.decode, _listed_keys(files.peers))))
         self.refused = 0
         self.socket: zmq.Socket[bytes] = context.socket(zmq.ROUTER)
         self.socket.linger = 0
@@ -118,14 +119,18 @@ def read_secret_key(path: Path) -> bytes:
 
 def read_public_keys(path: Path) -> list[bytes]:
     """The keys of a list, one a line; what follows a key does not count. Raises :class:`TransportError`."""
+    keys = _listed_keys(path)
+    if not keys:
+        raise TransportError(f"{path}: holds no key: write one public key a line into it")
+    return keys
+
+
+def _listed_keys(path: Path) -> list[bytes]:
     try:
         raw = path.read_bytes()
     except OSError as error:
         raise TransportError(f"{path}: {error.strerror}") from None
-    keys = [_checked_key(entry) for entry in _entries(path, raw)]
-    if not keys:
-        raise TransportError(f"{path}: holds no key: write one public key a line into it")
-    return keys
+    return [_checked_key(entry) for entry in _entries(path, raw)]
 
 
 def _entries(path: Path, raw: bytes) -> list[Entry]:

@@ -8,14 +8,10 @@ from typing import Final
 
 import zmq
 
-from .base import NOBODY_LISTENS
+from .base import NO_GREETING, NOBODY_LISTENS
 
 _ADDRESS: Final = "inproc://monitor"
 _GREETING_S: Final = 0.8
-_NO_GREETING: Final = (
-    "the port is open but sends no ZeroMQ greeting: check that the worker is not stopped, and that both ends name "
-    "the same scheme"
-)
 _NOT_LISTED: Final = "the worker does not admit this CURVE key: add the public key to its --curve-clients file"
 _CURVE_FAILED: Final = (
     "the CURVE handshake failed: --curve-server-key must be the public key of the worker's --curve-secret-key"
@@ -56,5 +52,5 @@ class ConnectMonitor:
             self._greeted_s = time.monotonic() if event == zmq.EVENT_CONNECTED else None
             self._is_silent = False
         if self._greeted_s is not None and time.monotonic() - self._greeted_s > _GREETING_S:
-            self._trouble, self._is_silent = _NO_GREETING, True
+            self._trouble, self._is_silent = NO_GREETING, True
         return self._trouble

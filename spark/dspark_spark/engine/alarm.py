@@ -153,7 +153,7 @@ class DegradedPool:
             self._well_s = now_s
             self._alarms.set(self.NAME, None)
         elif now_s - self._well_s >= self.PATIENCE_S:
-            self._alarms.set(self.NAME, f"{up} of {len(workers)} workers up: `dspark status` says why")
+            self._alarms.set(self.NAME, f"{up} of {len(workers)} workers up: see the last errors of the others")
 
 
 class AlarmRules:

@@ -116,7 +116,7 @@ def _moved_mass(proposal: Proposal) -> Proposal:
 
 @pytest.mark.parametrize("lie", [_another_token, _moved_mass])
 def test_a_wrong_draw_quarantines_the_worker_until_another_process_answers(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, lie: Lie
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, lie: Lie, caplog: pytest.LogCaptureFixture
 ) -> None:
     honest = rig.wire.worker._chain.sample
     reader = rig.ask(PROMPT, **HOT)
@@ -131,6 +131,9 @@ def test_a_wrong_draw_quarantines_the_worker_until_another_process_answers(
     assert f"audit failed (position {position}: token" in (rig.link.last_error or "")
     rig.turns(4)
     assert not rig.link.up  # the same process is not believed again
+    (line,) = [record.message for record in caplog.records if record.levelname == "ERROR"]
+    assert f"worker {rig.link.address} is quarantined until it restarts: audit failed (position {position}: " in line
+    assert "its row and key give" in line
     drafted = len(reader.deltas)
     rig.wire.replace_worker(rig.parts.worker(step_deadline_ms=600_000))
     rig.finish(reader)

@@ -57,7 +57,7 @@ class Journal:
 
     def removed(self) -> None:
         """The pool has let the worker go."""
-        self._say(logging.INFO, "drained", "removed", "is drained and has left the pool: it is no longer listed")
+        self._say(logging.INFO, "drained", "removed", "has left the pool: it is no longer listed")
 
     def refused(self, cause: str, explanation: str) -> None:
         """The worker has refused a HELLO."""

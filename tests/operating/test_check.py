@@ -1,0 +1,153 @@
+"""Each mistake on a link has its own remedy, at both ends; keys and certificates change under running processes."""
+
+import shutil
+import socket
+import threading
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from dspark import certificates
+from dspark.app.worker_check import check
+from dspark.refusals import ModelNames
+from dspark_proto.transports import Security, open_client, open_server, zmq, zmq_monitor
+from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.engine.metrics import Metrics
+from dspark_workers.server import turn
+from tests.e2e.test_faults import wait_until
+from tests.link_keys import Keys
+
+OPEN = Security()
+PATIENCE_S = 60
+
+
+@pytest.fixture
+def own_keys(keys, tmp_path):
+    """Copies that a test may change."""
+    keys.tls_of("worker")
+    return Keys(shutil.copytree(keys.curve, tmp_path / "curve"), shutil.copytree(keys.tls, tmp_path / "tls"))
+
+
+@contextmanager
+def serving(parts, scheme, security=OPEN):
+    address, over = f"{scheme}://127.0.0.1:0", threading.Event()
+    worker = parts.worker(authentication=security.authentication(address))
+
+    def loop():
+        while not over.is_set():
+            turn(worker, server, 20)
+
+    with closing(open_server(address, security)) as server:
+        worker.log.follow(server)
+        thread = threading.Thread(target=loop)
+        thread.start()
+        try:
+            yield server.endpoint
+        finally:
+            over.set()
+            thread.join()
+
+
+def problem(address, security=OPEN):
+    return check(address, security, PATIENCE_S).problem
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
+def test_check_learns_the_identities_and_leaves_the_workers_log_alone(parts, scheme, events):
+    with serving(parts, scheme) as address:
+        facts = check(address, OPEN, PATIENCE_S).facts
+    assert (facts["wire_version"], facts["slots"], facts["load"]) == ("2.0", 4, 0)
+    assert facts["draft_identity"] == parts.compatibility.draft_identity
+    assert events("dspark_workers") == []
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
+def test_a_closed_port_and_a_silent_one_differ(scheme, monkeypatch):
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        address = f"{scheme}://127.0.0.1:{held.getsockname()[1]}"
+        assert "nobody listens" in problem(address)
+        held.listen()
+        monkeypatch.setattr(zmq_monitor, "_GREETING_S", 0)
+        wait_until(lambda: "not stopped" in check(address, OPEN, 0.2).problem)
+
+
+@pytest.mark.parametrize(("field", "said"), [("target_identity", "not Smol: "), ("draft_identity", "not run/v2: ")])
+def test_other_models_are_named(parts, field, said):
+    expected = replace(parts.compatibility, **{field: "other"}), ModelNames("Smol", "run/v2")
+    with serving(parts, "plain+tcp") as address:
+        assert said in check(address, OPEN, PATIENCE_S, expected).problem
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
+def test_a_wrong_secret_is_explained_at_both_ends(parts, keys, scheme, events):
+    right, wrong = Security(keys.curve / "worker"), Security(keys.curve / "spark")
+    with serving(parts, scheme, right) as address:
+        assert problem(address, right) is None
+        assert "the secret differs: copy the same --secret-file" in problem(address, wrong)
+        assert "only the worker has a secret" in problem(address)
+    assert events("dspark_workers")[0]["message"].startswith("verifier 127.0.0.1 was refused: the secret differs")
+
+
+def test_curve_mistakes_differ_and_the_list_of_clients_is_followed(parts, own_keys, events):
+    listed, public = own_keys.curve / "allowed", (own_keys.curve / "stranger.pub").read_text().strip()
+    known, new = (own_keys.curve_of(name, "worker.pub") for name in ("spark", "stranger"))
+    with serving(parts, "tcp", own_keys.curve_of("worker", "allowed")) as address:
+        assert "--curve-server-key" in problem(address, own_keys.curve_of("spark", "stranger.pub"))
+        assert "to both or to neither" in problem(address)
+        assert "--curve-clients" in problem(address, new)
+        assert public in events("dspark_workers")[0]["message"]
+        listed.write_text("half a line")
+        assert problem(address, known) is None
+        listed.write_text(f"\ufeff{public}\r\n")
+        assert problem(address, new) is None
+        assert "--curve-clients" in problem(address, known)
+        listed.write_text("# nobody\n")
+        assert "--curve-clients" in problem(address, new)
+
+
+def renew(keys, name, source):
+    for suffix in ("pem", "key"):
+        shutil.copy(keys.tls / f"{source}.{suffix}", keys.tls / f"{name}.{suffix}")
+
+
+def test_tls_mistakes_differ_and_a_worker_takes_a_new_certificate(parts, own_keys, events):
+    with serving(parts, "tls+tcp", own_keys.tls_of("expired")) as address:
+        assert "renew the certificate" in problem(address, own_keys.tls_of("spark"))
+        renew(own_keys, "expired", "worker")
+        assert "--tls-ca" in problem(address, own_keys.tls_of("spark", "other"))
+        report = check(address, own_keys.tls_of("spark"), PATIENCE_S)
+    assert report.problem is None
+    assert "the certificate of the worker ends on" in report.warnings[-1]
+    assert {(one["verifier"], one["cause"]) for one in events("dspark_workers")} == {("127.0.0.1", "tls")}
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "tls+tcp"])
+def test_a_running_verifier_takes_new_keys(parts, own_keys, scheme, monkeypatch):
+    monkeypatch.setattr(zmq, "_RENEW_S", 0.6)
+    ours, theirs, remedy = {
+        "tcp": (own_keys.curve_of("stranger", "worker.pub"), own_keys.curve_of("worker", "allowed"), "--curve-clients"),
+        "tls+tcp": (own_keys.tls_of("expired"), own_keys.tls_of("worker"), "renew the certificate"),
+    }[scheme]
+    with (
+        serving(parts, scheme, theirs) as address,
+        closing(DraftLink(address, parts.parameters(), 1000, open_client(address, ours))) as link,
+    ):
+        wait_until(lambda: link.pump() or remedy in str(link.last_error))
+        renew(own_keys, "expired", "spark")
+        shutil.copy(own_keys.curve / "spark", own_keys.curve / "stranger")
+        wait_until(lambda: link.pump() or link.up)
+
+
+def test_the_alarm_follows_the_certificates_file(own_keys, monkeypatch):
+    monkeypatch.setattr(certificates, "LOOK_EVERY_S", 0.01)
+    files, alarms = own_keys.tls_of("expired", "future").tls, Metrics(1).alarms
+    with certificates.watched(files, alarms):
+        assert "expired.pem ended on 2020-02-01 00:00 UTC" in alarms.raised["certificate_ending"]
+        renew(own_keys, "expired", "future")
+        wait_until(lambda: not alarms.raised)
+    assert certificates.first_end(files)[0] == datetime(2091, 1, 1, tzinfo=UTC)
+    assert certificates.warning(datetime.now(UTC) + timedelta(days=29), "it")
+    assert not certificates.warning(datetime.now(UTC) + timedelta(days=31), "it")
