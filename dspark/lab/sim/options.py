@@ -20,7 +20,7 @@ class Options:
 
     Delays are microseconds, lowest and highest. fault_every: rounds of the world per fault. refuses: a send to a dead
     worker fails at once, as on a socket whose peer has closed. direct: rows are written into staging by the transport.
-    watched: every event of the ledgers is checked against the model.
+    watched: every event of the ledgers is checked against the model. priorities: how many its requests have.
     """
 
     groups: int
@@ -50,6 +50,7 @@ class Options:
     abort_permille: int
     watched: bool
     prefill_chunk: int
+    priorities: int = 1
 
     @property
     def context_max(self) -> int:
@@ -104,6 +105,7 @@ def _drawn(seed: int, world: int) -> Options:
         abort_permille=rng.choice((0, 5, 20)),
         watched=rng.random() < 0.15,
         prefill_chunk=rng.choice((8, 32, 256)),
+        priorities=3 if world % 5 == 2 else 1,
     )
 
 

@@ -8,12 +8,12 @@ from random import Random
 
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
-from dspark.lab.sim.oracle import Consumed, Oracle
+from dspark.lab.sim.oracle import Committed, Consumed, Oracle
 from dspark.lab.sim.trace import Trace
 from dspark_proto import Lane
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_LENGTH, Delta, GenerateRequest, SamplingParams
 from dspark_spark.engine.events import Cancel, Event, Submit
-from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.sequence import NO_SLOT, Sequence
 
 _LANES = ("ratio",) * 8 + ("match", "greedy")
 
@@ -38,6 +38,7 @@ class Traffic:
         self.on_ended: list[Callable[[int], None]] = [oracle.closed, ledger.forget]
         self._rng, self._options, self._oracle, self._ledger, self._trace = rng, options, oracle, ledger, trace
         self._sessions: dict[int, int] = {}
+        self._texts: dict[str, Committed] = {}  # the oracle's, of each request's last session
         self._cancelled: set[str] = set()
         self._count = 0
 
@@ -45,20 +46,31 @@ class Traffic:
         """What users have done since the last turn. When the world closes they all leave."""
         if self.closing:
             return [self._cancel(name) for name in self.open]
-        events: list[Event] = [self._submit() for _ in range(self._options.slots + 1 - len(self.open))]
+        # With priorities the extra request comes late, to find all slots taken: only then can it preempt.
+        extra = self._options.priorities == 1 or self._rng.randrange(4) == 0
+        events: list[Event] = [self._submit() for _ in range(self._options.slots + extra - len(self.open))]
         if self._rng.randrange(1000) < self._options.abort_permille:
             events.append(self._cancel(self._rng.choice(list(self.open))))
         return events
 
     def admitted(self, running: list[Sequence]) -> None:
-        """Tell the oracle of requests that have got a slot, as their users wrote them."""
+        """Tell the oracle of requests that have got a slot, as their users wrote them or as it left them."""
+        for name, held in self.open.items():
+            if held is not None and (held.slot == NO_SLOT or session_of(held) != self._texts[name].session):
+                self._trace.emit("preempt", name)
+                self.open[name] = None
+                self._end_session(name)
         for sequence in running:
             request = sequence.request
             if self.open[request.request_id] is None:
                 assert request.params.seed is not None
                 self.open[request.request_id] = sequence
                 session = self._sessions[sequence.slot] = session_of(sequence)
-                self._oracle.opened(session, request.params.seed, Lane[request.lane.upper()], request.prompt_ids)
+                before = self._texts.get(request.request_id)
+                tokens = before.tokens if before else request.prompt_ids
+                self._oracle.opened(session, request.params.seed, Lane[request.lane.upper()], tokens)
+                self._texts[request.request_id] = self._oracle.sessions[session]
+                self._oracle.sessions[session].keys.update(before.keys if before else ())
                 self._trace.emit("open", sequence.slot, session)
 
     def attend(self, slot: int, cached: list[int]) -> int:
@@ -79,7 +91,7 @@ class Traffic:
             seed=rng.getrandbits(64) - (1 << 63),
             max_tokens=rng.randint(2, options.tokens_max),
         )
-        request = GenerateRequest(name, prompt, params, lane=lane)
+        request = GenerateRequest(name, prompt, params, lane=lane, priority=self._count % options.priorities)
         self.open[name] = None
         return Submit(request, partial(self._receive, request, []))
 
@@ -103,8 +115,12 @@ class Traffic:
         if delta.finish_reason is not None:
             del self.open[name]
             if sequence is not None:
-                for tell in self.on_ended:
-                    tell(session_of(sequence))
+                self._end_session(name)
+            self._texts.pop(name, None)
+
+    def _end_session(self, name: str) -> None:
+        for tell in self.on_ended:
+            tell(self._texts[name].session)
 
     def _judge(self, sequence: Sequence, run: list[int]) -> None:
         session, consumed = session_of(sequence), self.consumed.get(sequence.slot)

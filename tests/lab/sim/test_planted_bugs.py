@@ -34,7 +34,7 @@ CAUGHT = {
     "waiting-stays": (0, "drop", "wrong_tokens"),
     "half-commit": (0, "rank_delay", "half_commits"),
     "repeated-decision": (0, "rank_duplicate,rank_delay", "half_commits"),
-    "stale-confirmation": (4, "rank_duplicate,rank_delay", "half_commits"),
+    "stale-confirmation": (6, "rank_duplicate,rank_delay", "half_commits"),
     "ignored-veto": (0, "rank_drop,rank_reorder", "half_commits"),
 }
 """World, kinds of faults, violations: a world of the seed that shows the bug, in 300 rounds of that kind of faults."""

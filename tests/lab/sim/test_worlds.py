@@ -13,6 +13,7 @@ import pytest
 from dspark.lab.sim import campaign
 from dspark.lab.sim.faults import KINDS
 from dspark.lab.sim.world import World
+from dspark_spark.engine.sequence import Sequence
 
 SEED = 11
 FINDINGS = json.loads((Path(__file__).parent / "seeds.json").read_text("utf-8"))
@@ -87,3 +88,10 @@ def test_the_report_has_every_figure() -> None:
     assert report["faults"] == sum(kind["injected"] for kind in report["by_kind"].values())
     assert report["failures"] == []
     assert json.loads(json.dumps(report)) == report
+
+
+def test_preempted_requests_go_on_with_fresh_random_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert World(1, 2, 300).run().violations == []
+    suspend = Sequence.suspend
+    monkeypatch.setattr(Sequence, "suspend", lambda self: (suspend(self), setattr(self, "round", 0)))
+    assert World(1, 2, 300).run().violations[0].kind == "keys_reused"
