@@ -29,6 +29,8 @@ import numpy as np
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Mask
 from dspark.sampling.grammar import Grammar, GrammarError
 
+_INFINITY_BITS = 0x7F800000
+
 
 class PolicyError(ValueError):
     """A sampling parameter outside its range; the message names the field."""
@@ -159,16 +161,25 @@ class EditState:
             None if self.grammar is None else self.grammar.after(token),
         )
 
+    @property
+    def only_bans(self) -> bool:
+        """Whether every logit that is not banned keeps its value."""
+        return not (self.plan.bias_ids.size or self.counts.ids.size)
+
+    def bans(self, token: int) -> bool:
+        forbidden, grammar = self.plan.forbidden, self.grammar
+        outside = grammar is not None and not grammar.allowed()[token]
+        return outside or (forbidden is not None and bool(forbidden[token])) or token in self._banned()
+
     def forced(self, most: int) -> list[int]:
         """The next tokens, as long as the grammar allows only one and nothing bans it; none behind an end."""
         tokens: list[int] = []
-        state, forbidden = self, self.plan.forbidden
+        state = self
         with suppress(GrammarError):  # it comes again when that row is edited
             while len(tokens) < most and state.grammar is not None:
                 allowed = state.grammar.allowed()
                 token = int(allowed.argmax())
-                banned = token in state._banned() or (forbidden is not None and forbidden[token])
-                if banned or np.count_nonzero(allowed) != 1:
+                if np.count_nonzero(allowed) != 1 or state.bans(token):
                     break
                 tokens.append(token)
                 if token in self.plan.edits.ending_ids:
@@ -183,7 +194,7 @@ class EditState:
         """
         banned = list(self._banned())
         masks = [mask for mask in (self.plan.forbidden, self._outside_grammar()) if mask is not None]
-        if not (banned or masks or self.plan.bias_ids.size or self.counts.ids.size):
+        if self.only_bans and not (banned or masks):
             return logits
         row = logits.copy()
         # A logit that leaves FP32 becomes infinite, which the caller refuses.
@@ -192,7 +203,11 @@ class EditState:
             row[self.counts.ids] = self._penalised(row[self.counts.ids])
         row[banned] = -np.inf
         for mask in masks:
-            np.putmask(row, mask, -np.inf)
+            # A ceiling of +inf or -inf: `putmask` branches at each id, and takes several times as long.
+            ceiling = mask.view(np.uint8).astype(np.uint32)
+            ceiling <<= 31
+            ceiling |= _INFINITY_BITS
+            np.minimum(row, ceiling.view(np.float32), out=row)
         return row
 
     def _penalised(self, logits: Float32s) -> Float64s:

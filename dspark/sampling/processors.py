@@ -136,6 +136,10 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
 
 def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
     """The lowest-id maximum of the edited logits: the token of temperature 0. Raises LogitsError."""
+    if state is not None and state.only_bans:
+        best = int(logits.argmax())  # a NaN counts as the maximum
+        if math.isfinite(logits.item(best)) and not state.bans(best):
+            return best
     logits = _edited(logits, state)
     _checked_peak(logits)
     return int(logits.argmax())
