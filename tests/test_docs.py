@@ -200,6 +200,10 @@ def run_fuzz(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) ->
     assert "escapes" in result.stdout
 
 
+def run_plan(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
+    assert "workers needed" in subprocess.check_output(replaced(line), text=True, timeout=120, cwd=ROOT)
+
+
 def run_sim(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
     result = subprocess.run(replaced(line, rounds=300, seed=1), capture_output=True, text=True, timeout=300, cwd=ROOT)
     assert result.returncode == 0
@@ -230,6 +234,7 @@ RUNNERS: dict[str, Callable[[str, TinyPair, RunningEndpoint, Path], None]] = {
     "dspark bench wire": run_bench_wire,
     "dspark bench peers": run_bench_peers,
     "dspark fuzz": run_fuzz,
+    "dspark plan": run_plan,
     "dspark sim": run_sim,
     "dspark conformance list": run_conformance,
     "dspark conformance show DSP2-ROW-100": run_conformance,

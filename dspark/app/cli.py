@@ -18,11 +18,13 @@ from dspark.app import help_pages, interrupts
 from dspark.app.commands import (
     bench,
     chaos,
+    cluster,
     conformance,
     fuzz,
     operating,
     peers,
     perplexity,
+    plan,
     plugin,
     prove,
     ranks,
@@ -72,6 +74,8 @@ for group, name, parts in (
         part.register(group)
 for part in (serving, operating, training, prove, fuzz, sim, chaos):
     part.register(app)
+cluster.register(app)
+plan.register(app, bench_app)
 plugin.register(app, bench_app)
 
 

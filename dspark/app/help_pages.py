@@ -11,6 +11,7 @@ from typer.core import TyperCommand, TyperGroup
 
 TOPICS = {
     "Serve": ("serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor"),
+    "Several machines": ("launch", "status", "logs", "stop", "restart", "plan"),
     "Train": ("train", "export"),
     "Measure": ("bench", "prove", "soak"),
     "Develop": ("conformance", "fuzz", "sim", "chaos"),

@@ -132,7 +132,7 @@ def test_help_shows_every_command_and_every_flag_in_full():
         page = CliRunner().invoke(cli.app, [*path, "--help"], catch_exceptions=False).output
         flags = [option.opts[0] for option in command.params if option.opts[0][0] == "-" and not option.hidden]
         for name in (*getattr(command, "commands", ()), *flags):
-            assert f"\n  {name}" in page, (path, name)
+            assert f"\n  {name}" in page or f", {name} " in page, (path, name)
         assert "<bool>" not in page
 
 

@@ -25,7 +25,7 @@ from dspark.lab.sim.host import Host
 from dspark.lab.sim.ledger import Ledger, Violation
 from dspark.lab.sim.nemesis import Nemesis
 from dspark.lab.sim.network import Channel, Sink
-from dspark.lab.sim.options import draw_options
+from dspark.lab.sim.options import Options, draw_options
 from dspark.lab.sim.oracle import Oracle
 from dspark.lab.sim.randomness import branch
 from dspark.lab.sim.ranks import Rank
@@ -76,15 +76,17 @@ def _raised(error: Exception) -> None:
 class World:
     """World number `world` of a run; `only`: indexes of the faults to keep, None for all of them.
 
-    kinds: these kinds of faults, and many of them, instead of what the seed says.
+    kinds: these kinds of faults, and many of them, instead of what the seed says. options: instead of drawn ones.
     """
+
+    worker_class = ToyWorker
 
     def __init__(
         self, seed: int, world: int, rounds: int, only: Collection[int] | None = None, lines: TextIO | None = None,
-        kinds: tuple[str, ...] = (),
+        kinds: tuple[str, ...] = (), options: Options | None = None,
     ) -> None:
         self.number, self.rounds = world, rounds
-        self.options = options = draw_options(seed, world, kinds)
+        self.options = options = options or draw_options(seed, world, kinds)
         self.clock = VirtualClock()
         self.trace = Trace(self.clock, lines, world)
         self.ledger = Ledger(self.trace)
@@ -141,7 +143,7 @@ class World:
         def send(group: int, frames: list[bytes]) -> None:
             self.nemesis.down[group][index].send(frames)
 
-        return ToyWorker(
+        return self.worker_class(
             index, self.clock, self._branch("worker", index), self._parameters(1), self.models, self.ledger, send,
             self.options.draft_us,
         )

@@ -1,0 +1,103 @@
+"""`dspark plan`, and `dspark bench plan`, which measures its inputs and tests its predictions."""
+
+from __future__ import annotations
+
+import json
+import math
+from typing import Annotated
+
+import typer
+from typer import Option
+
+from dspark.app import roles
+from dspark.app.options import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
+
+_REPORT = """\
+with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a session, {tokens_per_step:.2f} a step
+target alone    {target_only_tok_s:,.0f} tokens/s: remote drafting {verdict}, {speedup:.2f}x
+round           {round_ms:.1f} ms: verify {verify_ms:.1f}, draft {draft_ms:.1f}, queue {queue_ms:.1f}, \
+link {link_ms:.1f}
+traffic         {bytes_s_up:,.0f} bytes/s to the pool, {bytes_s_down:,.0f} back
+workers         {worker_load:.0%} busy, {sessions_without_slot} sessions without a slot
+workers needed  {workers_needed}, for 95% of what any number gives
+best depth      {best_depth}: {best_tok_s:,.0f} tokens/s
+drafting loses  {rtt}; {acceptance}"""
+
+
+def register(app: typer.Typer, bench: typer.Typer) -> None:
+    """Add the commands."""
+    app.command()(plan)
+    bench.command("plan")(bench_plan)
+
+
+def plan(
+    step_ms: Annotated[float, Option(min=0.001, help="A step of the target alone, for one request.")] = 25.0,
+    row_ms: Annotated[float, Option(min=0, help="What each further row (request or draft) adds to it.")] = 0.05,
+    draft_ms: Annotated[float, Option(min=0.001, help="A worker's round for one request.")] = 4.0,
+    draft_request_ms: Annotated[float, Option(min=0, help="What each further request adds to it.")] = 0.5,
+    acceptance: Annotated[float, Option(min=0, max=1, help="Chance that a draft holds if those before it did.")] = 0.6,
+    depth: Annotated[int, Option(min=1, max=64, help="Drafts a round.")] = 5,
+    rtt_ms: Annotated[float, Option(min=0, help="Round trip of the link.")] = 0.3,
+    gbit_s: Annotated[float, Option(min=0.0001, help="Bandwidth of a host.")] = 10.0,
+    tap_bytes: Annotated[int, Option(min=0, help="Of a token: 2 x hidden size x tapped layers.")] = 40960,
+    support: Annotated[int, Option(min=1, help="Entries of a draft's row; 1 for greedy requests.")] = 32,
+    sessions: Annotated[int, Option(min=1, max=100_000, help="Requests that decode at once, in all groups.")] = 8,
+    groups: Annotated[int, Option(min=1, help="Groups that share the pool.")] = 1,
+    workers: Annotated[int, Option(min=1, help="Workers in the pool.")] = 1,
+    worker_slots: Annotated[int, Option(min=1, help="A worker's --slots.")] = 16,
+    as_json: Json = False,
+) -> None:
+    """Estimate tokens/s, traffic and the workers needed, and when remote drafting loses.
+
+    The default times are an example. `dspark bench plan` measures those of your model and machine.
+    """
+    from dataclasses import asdict
+
+    from dspark import capacity
+
+    setup = capacity.Setup(
+        step_ms, row_ms, draft_ms, draft_request_ms, acceptance, depth, rtt_ms, gbit_s, tap_bytes, support, sessions,
+        min(groups, sessions), workers, worker_slots,
+    )
+    for name, value in asdict(setup).items():
+        if not math.isfinite(value):
+            raise typer.BadParameter("give a finite number", param_hint=f"--{name.replace('_', '-')}")
+    result = capacity.plan(setup)
+    rtt, least = result["break_even_rtt_ms"], result["break_even_acceptance"]
+    words = {
+        "verdict": "wins" if (result["speedup"] or 0) > 1 else "LOSES",
+        "rtt": "on any link" if rtt is None else f"above a round trip of {rtt:.1f} ms",
+        "acceptance": "at any acceptance" if least is None else f"below an acceptance of {least:.2f}",
+    }
+    typer.echo(json.dumps(result, indent=1) if as_json else _REPORT.format(**result, **words))
+
+
+def bench_plan(
+    target: Target = "embedded",
+    speculative: Speculative = DEFAULT_SPECULATIVE,
+    device: Device = "cpu",
+    dtype: Dtype = "auto",
+    threads: Threads = None,
+    repetitions: Annotated[int, Option(min=1, help="Interleaved repetitions; medians are over these.")] = 3,
+    simulated: Annotated[
+        bool, Option("--simulated", help="Compare with simulated fleets instead, up to 1,000 sessions on 64 workers.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Measure the inputs of `dspark plan`, and compare its predictions with other loads and links."""
+    machine = roles.prepare_machine(target, device, dtype, threads, 8, 256)
+    from dspark.lab.bench import plan as benchmark
+
+    if simulated:
+        result = benchmark.simulated()
+    else:
+        with roles.local_worker(machine, speculative, restart=False, log=lambda line: None) as worker:
+            drafter = worker and roles.resolve_drafter(target, speculative)
+            if worker is None or drafter is None:
+                raise typer.BadParameter("without a drafter there is nothing to plan")
+            worker.wait_ready()
+            result = benchmark.measured(
+                lambda relay: roles.build_spark(machine, speculative, relay, 5000), worker.endpoint, drafter,
+                repetitions,
+            )
+    typer.echo(json.dumps(result, indent=1) if as_json else benchmark.as_table(result))

@@ -1,0 +1,176 @@
+"""The launcher's process on a host: it holds ports, starts roles, probes them and ends them.
+
+It reads one JSON call a line on stdin, and writes answers and the roles' output on stdout, so nothing passes through a
+shell. It decides nothing. When stdin ends or stays silent, it ends its roles and itself.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import queue
+import select
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import IO, Any
+
+from dspark import __version__
+from dspark.app.launcher import probes, state
+from dspark.app.launcher.held_ports import HeldPorts
+from dspark.errors import UserError
+
+PROTOCOL = 1
+ORPHAN_GRACE_S, KILL_WAIT_S = 1.0, 10.0
+LINE_BYTES, QUEUED_LINES = 1 << 15, 10_000
+
+Message = dict[str, Any]
+
+
+class Child:
+    """A role, in a process group whose leader kills the whole group when its pipe from the agent closes.
+
+    So neither a role nor what it has started outlives the agent, even if that is killed.
+    """
+
+    def __init__(self, words: list[str], env: dict[str, str], lock: int) -> None:
+        guard = ["/bin/sh", "-c", "trap '' TERM HUP INT; read _; kill -s KILL 0"]
+        self._guard = subprocess.Popen(guard, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
+        try:
+            self.process = subprocess.Popen(
+                words, env={**os.environ, **env}, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT, process_group=self._guard.pid, pass_fds=[lock],
+            )
+        except OSError:
+            self._guard.communicate()
+            raise
+        self.ended = threading.Event()
+
+    def follow(self, on_line: Callable[[str], None], on_exit: Callable[[int], None]) -> None:
+        reader = _in_thread(self._read, on_line)
+        code = self.process.wait()
+        self._guard.communicate()
+        reader.join(1)  # the last lines say why
+        on_exit(code)
+        self.ended.set()
+
+    def _read(self, on_line: Callable[[str], None]) -> None:
+        assert self.process.stdout is not None
+        with self.process.stdout as output:
+            while line := output.readline(LINE_BYTES):
+                on_line(line.decode("utf-8", "replace").rstrip("\r\n"))
+
+    def stop(self, grace_s: float) -> None:
+        self.process.terminate()
+        if not self.ended.wait(grace_s):
+            self.process.kill()
+        if not self.ended.wait(KILL_WAIT_S):
+            raise UserError(f"process {self.process.pid} cannot be killed: look at the host's kernel log")
+
+
+class Agent:
+    def __init__(self) -> None:
+        self._outbox: queue.SimpleQueue[Message] = queue.SimpleQueue()
+        self._children: dict[int, Child] = {}
+        self._lock: IO[bytes] | None = None
+        self._silence_s = 600.0
+        ports = HeldPorts()
+        self._in_order: dict[str, Callable[..., object]] = {
+            "hello": self._hello, "ping": time.time, "start": self._start, "write": _write,
+            "hold": ports.hold, "hand_over": ports.hand_over,
+        }
+        self._slow: dict[str, Callable[..., object]] = {
+            "stop": self._stop, "inspect": self._inspect,
+            "reach": probes.reach, "look": probes.look, "token": probes.token,
+        }
+
+    def run(self) -> None:
+        _in_thread(self._send)
+        try:
+            for call in self._calls():
+                if call["call"] in self._slow:
+                    _in_thread(self._answer, call)
+                else:
+                    self._answer(call)
+        finally:
+            for thread in [_in_thread(child.stop, ORPHAN_GRACE_S) for child in list(self._children.values())]:
+                thread.join()
+
+    def _calls(self) -> Iterator[Message]:
+        rest = b""
+        while select.select([0], [], [], self._silence_s)[0] and (more := os.read(0, 1 << 16)):
+            *lines, rest = (rest + more).split(b"\n")
+            yield from map(json.loads, lines)
+
+    def _send(self) -> None:
+        with suppress(OSError), open(1, "wb", closefd=False) as output:
+            output.write(b"\n")  # a login script may have left a line open
+            while True:
+                output.write(json.dumps({"agent": PROTOCOL, **self._outbox.get()}).encode() + b"\n")
+                output.flush()
+
+    def _answer(self, call: Message) -> None:
+        try:
+            answer = {"result": (self._in_order | self._slow)[call["call"]](**call["with"])}
+        except Exception as error:  # one call's failure must not take the host's roles along
+            answer = {"error": str(error) or repr(error)}
+        self._outbox.put({"id": call["id"], **answer})
+
+    def _hello(self, cluster: str, host: str, directory: str, silence_s: float) -> Message:
+        folder = state.Folder(cluster).path
+        file = folder / f"{host}.host-lock"
+        self._lock, self._silence_s = state.lock(file), silence_s
+        if self._lock is None:
+            raise UserError(f"processes of an earlier launch are still alive: `fuser {file}` names them")
+        os.chdir(os.path.expanduser(directory))
+        return {"version": __version__, "state": str(folder), "directory": os.getcwd(), "home": str(Path.home())}
+
+    def _start(self, number: int, words: list[str], env: dict[str, str]) -> int:
+        assert self._lock is not None
+        child = self._children[number] = Child(words, env, self._lock.fileno())
+
+        def on_line(line: str) -> None:
+            if self._outbox.qsize() < QUEUED_LINES:  # a cut network must neither block the role nor fill the memory
+                self._outbox.put({"process": number, "line": line})
+
+        def on_exit(code: int) -> None:
+            self._outbox.put({"process": number, "exit": code})
+            del self._children[number]
+
+        _in_thread(child.follow, on_line, on_exit)
+        return child.process.pid
+
+    def _stop(self, number: int, grace_s: float) -> None:
+        if child := self._children.get(number):
+            child.stop(grace_s)
+
+    def _inspect(self, python: str, env: dict[str, str], questions: Message) -> object:
+        """In a process of its own, which sees what a role will see, also after an upgrade of the package."""
+        assert self._lock is not None
+        words = [os.path.expanduser(python), "-P", "-m", "dspark.app.launcher.inspection", json.dumps(questions)]
+        lines: list[str] = []
+        child = Child(words, env, self._lock.fileno())
+        child.follow(lines.append, lambda code: None)
+        if child.process.returncode:
+            raise UserError(lines[-1] if lines else f"{python} ended with code {child.process.returncode}")
+        return json.loads(next(line for line in reversed(lines) if line.startswith("{")))
+
+
+def _write(path: str, text: str) -> None:
+    state.write_whole(Path(path), text)
+
+
+def _in_thread(function: Callable[..., object], *arguments: object) -> threading.Thread:
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
+
+
+if __name__ == "__main__":
+    # Slurm signals every process of a job. The launcher then drains the roles, and needs the agent for that.
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    Agent().run()

@@ -1,0 +1,100 @@
+"""How the supervisor reaches a host's agent: as a child process, or through ssh."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+from contextlib import suppress
+from typing import Protocol
+
+from dspark.app.launcher.cluster import Cluster, Host
+from dspark.errors import UserError
+
+AGENT = ("-P", "-m", "dspark.app.launcher.agent")
+CLOSE_S = 3.0
+
+
+class Channel(Protocol):
+    """An agent's stdin and stdout."""
+
+    def write(self, line: bytes) -> None: ...
+
+    async def read(self) -> bytes:
+        """One line. Raises UserError, with the reason, when the agent is gone."""
+        ...
+
+    async def close(self) -> None: ...
+
+
+class ProcessChannel:
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._process, self._input, self._output = process, process.stdin, process.stdout
+        self._complaint = b""
+        self._complaints = asyncio.create_task(self._read_complaints())
+
+    @classmethod
+    async def start(cls, words: list[str]) -> ProcessChannel:
+        pipe = asyncio.subprocess.PIPE
+        try:
+            # In a session of its own: Ctrl-C is for the launcher, which still needs the agents to stop the roles.
+            process = await asyncio.create_subprocess_exec(
+                os.path.expanduser(words[0]), *words[1:],
+                stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True, limit=1 << 22,
+            )
+        except OSError as error:
+            raise UserError(f"{words[0]}: {error.strerror}") from None
+        return cls(process)
+
+    async def _read_complaints(self) -> None:
+        assert self._process.stderr is not None
+        while more := await self._process.stderr.read(1 << 16):
+            self._complaint = (self._complaint + more)[-2000:]
+
+    def write(self, line: bytes) -> None:
+        if not self._input.is_closing():
+            self._input.write(line)
+
+    async def read(self) -> bytes:
+        if line := await self._output.readline():
+            return line
+        await asyncio.wait([self._complaints], timeout=1)
+        last = self._complaint.decode("utf-8", "replace").strip().splitlines()[-2:]
+        raise UserError(" ".join(last) or "the agent has ended")
+
+    async def close(self) -> None:
+        self._input.close()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._process.wait(), CLOSE_S)
+        with suppress(ProcessLookupError, TimeoutError):
+            self._process.kill()
+            await asyncio.wait_for(self._process.wait(), CLOSE_S)
+
+
+class Backend:
+    """Every host is this machine. `hints`: by host, the addresses that the backend knows it by."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.hints: dict[str, list[str]] = {}
+
+    async def allocate(self) -> None:
+        """Get the hosts, where a scheduler gives them out."""
+
+    def words(self, host: Host) -> list[str]:
+        return [host.python, *AGENT]
+
+    async def connect(self, host: Host) -> Channel:
+        return await ProcessChannel.start(self.words(host))
+
+
+class Ssh(Backend):
+    """The system's client, with the user's configuration, keys and known hosts."""
+
+    def words(self, host: Host) -> list[str]:
+        python = "~/" + shlex.quote(host.python[2:]) if host.python.startswith("~/") else shlex.quote(host.python)
+        *options, destination = map(os.path.expanduser, host.ssh)
+        ours = ["-T", "-o", "BatchMode=yes", "-o", "ConnectTimeout=10"]
+        return ["ssh", *options, *ours, "--", destination, python, *AGENT]

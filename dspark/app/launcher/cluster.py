@@ -1,0 +1,158 @@
+"""What a cluster file describes. A group or a pool is a service; a replica is the ranks that start and end together."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
+SPARK, VLLM, WORKER = "spark", "vllm", "worker"
+PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
+KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """ssh: the client's options and its destination. target: where the model lies on this host, if elsewhere."""
+
+    name: str
+    python: str
+    directory: str
+    ssh: tuple[str, ...] = ()
+    address: str | None = None
+    target: str | None = None
+    env: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """placements: for each replica, the host of each rank. options: values by flag, none for a switch.
+
+    ports: those that the file gives for the first replica on a host, by key. args: further words for `vllm serve`.
+    """
+
+    name: str
+    kind: str
+    placements: tuple[tuple[str, ...], ...]
+    options: Mapping[str, tuple[str, ...]]
+    ports: Mapping[str, int]
+    env: Mapping[str, str]
+    pools: tuple[str, ...] = ()
+    transport: str = "tcp"
+    args: tuple[str, ...] = ()
+
+    def option(self, flag: str) -> str | None:
+        return next(iter(self.options.get(flag, ())), None)
+
+    @property
+    def on_gpu(self) -> bool:
+        return (self.option("--device") or "").startswith("cuda")
+
+    @property
+    def replicas(self) -> list[Replica]:
+        return [Replica(self, index) for index in range(len(self.placements))]
+
+
+@dataclass(frozen=True, slots=True)
+class Replica:
+    service: Service
+    index: int
+
+    @property
+    def name(self) -> str:
+        alone = self.service.kind != WORKER and len(self.service.placements) == 1
+        return self.service.name if alone else f"{self.service.name}-{self.index}"
+
+    @property
+    def ranks(self) -> tuple[str, ...]:
+        """The host of each rank."""
+        return self.service.placements[self.index]
+
+    @property
+    def roles(self) -> dict[str, str]:
+        """The host of each process, by its name. vLLM starts the ranks of a host by itself."""
+        hosts = list(dict.fromkeys(self.ranks) if self.service.kind == VLLM else self.ranks)
+        return {self.name if len(hosts) == 1 else f"{self.name}.rank{rank}": host for rank, host in enumerate(hosts)}
+
+    @property
+    def ports(self) -> dict[str, int]:
+        """What it listens on at its first host, 0 for any free port. Replicas on one host count up."""
+        keys = ["port", *["http_port"] * (self.service.kind == WORKER), *["master_port"] * (len(self.roles) > 1)]
+        before = sum(ranks[0] == self.ranks[0] for ranks in self.service.placements[: self.index])
+        return {key: (first := self.service.ports.get(key, 0)) and first + before for key in keys}
+
+
+@dataclass(frozen=True, slots=True)
+class Deadlines:
+    join_s: int = 120
+    load_s: int = 900
+    step_s: int = 8
+    health_s: int = 8
+    host_s: int = 60
+    stop_s: int = 35
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    attempts: int = 5
+    within_s: int = 600
+
+
+@dataclass(frozen=True, slots=True)
+class Ray:
+    address: str = "auto"
+    cpus: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Kubernetes:
+    image: str = ""
+    namespace: str = "default"
+    context: str = ""
+    kind: str = "LeaderWorkerSet"
+    secret: str = ""
+    rdma: str = ""
+    models_claim: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """slurm: long options of sbatch. pods: by service, Kubernetes' own fields for its pods."""
+
+    file: Path
+    name: str
+    backend: str
+    hosts: Mapping[str, Host]
+    services: Mapping[str, Service]
+    network: str | None
+    deadlines: Deadlines
+    restart: Restart
+    slurm: Mapping[str, str]
+    ray: Ray
+    kubernetes: Kubernetes
+    pods: Mapping[str, Mapping[str, Any]]
+
+    @property
+    def replicas(self) -> list[Replica]:
+        return [replica for service in self.services.values() for replica in service.replicas]
+
+    def ranks_on(self, host: str) -> list[tuple[Replica, int]]:
+        return [(one, rank) for one in self.replicas for rank, where in enumerate(one.ranks) if where == host]
+
+    def gpus_on(self, host: str) -> int:
+        return sum(replica.service.on_gpu for replica, _ in self.ranks_on(host))
+
+    def workers_of(self, group: Service) -> list[Replica]:
+        return [replica for pool in group.pools for replica in self.services[pool].replicas]
+
+    def target(self, service: Service, host: str) -> str:
+        return self.hosts[host].target or service.options["--target"][0]
+
+    def drafters(self, service: Service) -> list[str]:
+        """The checkpoints that a service reads: a verifier needs the digests of those that its workers serve."""
+        own = json.loads(service.option("--speculative-config") or "{}").get("model") or service.option("--drafter")
+        named = [own, *(self.services[pool].option("--drafter") for pool in service.pools)]
+        return [path for path in dict.fromkeys(named) if path]

@@ -1,0 +1,211 @@
+"""Reads and validates a cluster file, without touching a host. Every error names the line and the remedy."""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import re
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import typer
+
+from dspark.app import config_file
+from dspark.app.launcher.cluster import (
+    BACKENDS,
+    KEY_FILES,
+    SPARK,
+    VLLM,
+    WORKER,
+    Cluster,
+    Deadlines,
+    Host,
+    Kubernetes,
+    Ray,
+    Restart,
+    Service,
+)
+from dspark.app.launcher.file_section import Section, checked_name, written
+from dspark.app.launcher.role_options import RoleOptions
+
+TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
+MOST_RANKS, MOST_REPLICAS, MOST_WORKERS = 64, 1024, 64
+
+
+def read(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
+    """`backend` wins over the file's. Raises UserError."""
+    return _Reader(context, path, backend).cluster()
+
+
+class _Reader:
+    def __init__(self, context: typer.Context, path: Path, backend: str | None) -> None:
+        self._path = path.absolute()
+        self._top = top = Section(config_file.read(path, "cluster file"))
+        top.choice("version", ["1"])
+        in_file = top.choice("backend", BACKENDS)
+        self._backend = backend or in_file
+        self._options = {kind: RoleOptions(context, kind) for kind in (SPARK, VLLM, WORKER)}
+        elsewhere = self._backend in ("ssh", "kubernetes")
+        self._python = top.text("python") or ("python3" if elsewhere else sys.executable)
+        self._directory = top.text("directory") or ("~" if elsewhere else str(self._path.parent))
+        self._env = top.environment()
+        self._host_sections = top.named("hosts")
+        self._groups, self._pools = top.named("groups"), top.named("workers")
+        self._secrets = top.section("secrets")
+        self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
+        self._pods: dict[str, dict[str, Any]] = {}
+
+    def cluster(self) -> Cluster:
+        top = self._top
+        named = top.take("name")
+        stem = re.sub(r"[^a-z0-9]+", "-", self._path.stem.lower())[:40].strip("-")
+        name = checked_name(written(named), named) if named else stem or "cluster"
+        network, slurm, kubernetes = self._network(), self._slurm(), self._kubernetes()
+        deadlines, ray = top.section("deadlines").fill(Deadlines()), top.section("ray").fill(Ray())
+        restart = top.section("restart").fill(Restart(), low=0)
+        top.finish([*self._options[SPARK].by_key, *self._options[WORKER].by_key])
+        if not self._groups and not self._pools:
+            raise top.error("groups", "nothing to start: add one, as in `groups: {main: {ranks: 1}}`")
+        for both in self._groups.keys() & self._pools.keys():
+            raise self._pools[both].value.error("a group has this name too: rename one of them")
+        services = {name: self._group(name, section) for name, section in self._groups.items()}
+        services |= {name: self._pool(name, section) for name, section in self._pools.items()}
+        described = {name: self._host(name, section) for name, section in self._host_sections.items()}
+        used = [host for service in services.values() for ranks in service.placements for host in ranks]
+        hosts = {host: described.get(host) or Host(host, self._python, self._directory, (host,)) for host in used}
+        cluster = Cluster(
+            self._path, name, self._backend, hosts, services, network, deadlines, restart, slurm, ray, kubernetes,
+            self._pods,
+        )
+        self._check_names_and_ports(cluster)
+        self._check_links(cluster)
+        return cluster
+
+    def _network(self) -> str | None:
+        text = self._top.text("network")
+        try:
+            return text and str(ipaddress.ip_network(text, strict=False))
+        except ValueError:
+            raise self._top.error("network", "give a subnet, such as 10.20.0.0/24") from None
+
+    def _slurm(self) -> dict[str, str]:
+        fields = self._top.section("slurm").rest
+        for key, value in fields.items():
+            if key in ("nodes", "ntasks", "ntasks_per_node", "output", "error"):
+                raise value.error("the launcher sets this option: delete the line")
+            if not key.isidentifier() or "\n" in written(value):
+                raise value.error("give a long option of sbatch and its value, on one line")
+        return {key.replace("_", "-"): written(value) for key, value in fields.items()}
+
+    def _kubernetes(self) -> Kubernetes:
+        section = self._top.section("kubernetes")
+        settings = section.fill(Kubernetes(kind=section.choice("kind", ("LeaderWorkerSet", "StatefulSet"))))
+        if self._backend == "kubernetes" and not settings.image:
+            raise section.error("image", "name the image that you built from deploy/containers/Containerfile")
+        return settings
+
+    def _host(self, name: str, section: Section) -> Host:
+        address = section.text("address")
+        try:
+            address = address and str(ipaddress.ip_address(address.strip("[]")))
+        except ValueError:
+            raise section.error("address", "give an IP address: a host's name often means loopback there") from None
+        host = Host(
+            name, section.text("python") or self._python, section.text("directory") or self._directory,
+            section.texts("ssh") or (name,), address, section.text("target"), section.environment(),
+        )
+        section.finish()
+        return host
+
+    def _group(self, name: str, section: Section) -> Service:
+        kind = VLLM if section.choice("engine", ("dspark", VLLM)) == VLLM else SPARK
+        listed = section.texts("ranks") or ("1",)
+        counted = len(listed) == 1 and listed[0].isdecimal()
+        size = int(listed[0]) if counted else len(listed)
+        if not 1 <= size <= MOST_RANKS:
+            raise section.error("ranks", f"give 1 to {MOST_RANKS} ranks")
+        if kind == VLLM and len(set(Counter(listed).values())) > 1:
+            raise section.error("ranks", "vLLM needs the same number of ranks on every host")
+        pools = section.texts("workers")
+        for pool in set(pools or ()) - self._pools.keys():
+            raise section.error("workers", f"no pool is named {pool}: add it under the file's `workers`")
+        args = section.texts("args") or () if kind == VLLM else ()
+        if any(word.partition("=")[0].replace("_", "-") in ("--api-key", "--hf-token") for word in args):
+            raise section.error("args", "every user of a host can read arguments: give secrets as files")
+        placements = self._placements(name, section, "ranks", () if counted else listed, size)
+        pools = tuple(dict.fromkeys(self._pools if pools is None else pools))
+        return self._service(name, kind, section, placements, {"port": 8000}, pools=pools, args=args)
+
+    def _pool(self, name: str, section: Section) -> Service:
+        size = section.number("ranks_per_worker", 1, high=MOST_RANKS)
+        listed = section.texts("hosts") or ()
+        if len(listed) % size:
+            raise section.error("hosts", f"name the host of every rank, {size} for each worker")
+        placements = self._placements(name, section, "hosts", listed, size)
+        transport = section.choice("transport", TRANSPORTS)
+        return self._service(name, WORKER, section, placements, {"port": 0, "http_port": 0}, transport=transport)
+
+    def _placements(
+        self, name: str, section: Section, key: str, listed: tuple[str, ...], size: int
+    ) -> tuple[tuple[str, ...], ...]:
+        replicas = section.number("replicas", 1, high=MOST_REPLICAS)
+        for host in listed:
+            if self._host_sections and host not in self._host_sections:
+                raise section.error(key, f"no host is named {host}: use {', '.join(self._host_sections)}")
+            checked_name(host, section.value)
+        if listed:
+            return tuple(listed[first : first + size] for first in range(0, len(listed), size)) * replicas
+        if self._backend == "ssh":
+            raise section.error(key, "ssh needs the host of each rank, as in [spark-a, spark-b]")
+        if self._backend == "local":
+            return (("local",) * size,) * replicas
+        return tuple(tuple(f"{name}-{index}-{rank}" for rank in range(size)) for index in range(replicas))
+
+    def _service(
+        self, name: str, kind: str, section: Section, placements: tuple[tuple[str, ...], ...],
+        ports: dict[str, int], **own: Any,
+    ) -> Service:
+        highest = 65536 - len(placements)
+        ports = {key: section.number(key, port, 0, highest) for key, port in (ports | {"master_port": 0}).items()}
+        env = self._env | section.environment()
+        pod = section.section("pod").value
+        self._pods[name] = json.loads(written(pod))
+        section.finish(self._options[kind].by_key)
+        options = self._options[kind].read(self._top.rest, self._secrets.rest, section.rest)
+        if "--target" not in options:
+            raise section.error("target", "name the model, here or at the top of the file")
+        return Service(name, kind, placements, options, ports, env, **own)
+
+    def _check_names_and_ports(self, cluster: Cluster) -> None:
+        owners: dict[tuple[str, int], str] = {}
+        for replica in cluster.replicas:
+            service = replica.service
+            section = (self._groups | self._pools)[service.name]
+            if service.name == "launcher" or cluster.services.get(replica.name, service) is not service:
+                raise section.value.error(f"the name {replica.name} is taken: choose another")
+            host = "this machine" if cluster.backend == "local" else replica.ranks[0]
+            for key, port in replica.ports.items():
+                if port and (host, port) in owners and cluster.backend != "kubernetes":
+                    raise section.error(key, f"{owners[host, port]} has {port} on {host} too: give another, or 0")
+                owners[host, port] = replica.name
+
+    def _check_links(self, cluster: Cluster) -> None:
+        apart = cluster.backend == "kubernetes" or (cluster.backend != "local" and len(cluster.hosts) > 1)
+        for host in cluster.hosts.values():
+            if apart and host.address and ipaddress.ip_address(host.address).is_loopback:
+                raise self._host_sections[host.name].error("address", "other hosts cannot reach it: give another")
+        protections = {"--secret-file", "--curve-secret-key", "--tls-key"}
+        for name, section in self._pools.items():
+            if apart and not protections & cluster.services[name].options.keys():
+                raise section.value.error("other machines reach these workers: add `secrets: {secret_file: PATH}`")
+        for name, section in self._groups.items():
+            group = cluster.services[name]
+            if len(cluster.workers_of(group)) > MOST_WORKERS:
+                raise section.error("workers", f"a group uses at most {MOST_WORKERS} workers: name fewer pools")
+            for pool in (cluster.services[pool] for pool in group.pools):
+                for flag in protections & (group.options.keys() ^ pool.options.keys()):
+                    raise section.value.error(f"give {flag[2:]} to both this group and {pool.name}, or to neither")
+                if cluster.drafters(group) and not cluster.drafters(pool):
+                    raise self._pools[pool.name].error("drafter", f"{name} does not use the shipped one: name it")

@@ -1,0 +1,122 @@
+"""`status`, `logs`, `stop` and `restart` of a cluster that a supervisor runs, through its folder."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Any
+
+from dspark.app import pool_table
+from dspark.app.launcher import slurm, state, tools
+from dspark.app.launcher.log_view import LogView
+from dspark.app.launcher.table import table
+from dspark.errors import UserError
+
+ENDED = ("stopped", "failed")
+SQUEUE_S = 2.0
+
+
+def find(given: str | None) -> state.Folder:
+    """By name or file. Without either: the one that runs, else the last that ran. Raises UserError."""
+    files = sorted(state.root().glob("*/run.json"), key=lambda file: file.stat().st_mtime)
+    folders = [folder for file in files if (folder := state.Folder(file.parent.name)).record()]
+    if not folders:
+        raise UserError("no cluster was launched here: run `dspark launch FILE`, or `dspark status URL` for a server")
+    known = ", ".join(folder.name for folder in folders)
+    if given:
+        path = Path(given).resolve()
+        folders = [one for one in folders if one.name == given or Path(one.record()["file"]).resolve() == path]
+        if not folders:
+            raise UserError(f"no cluster {given} was launched here: use {known}")
+    alive = [folder for folder in folders if Control(folder).is_alive()]
+    if len(alive) > 1:
+        raise UserError(f"several clusters run: choose with --cluster {' or '.join(one.name for one in alive)}")
+    return (alive or folders)[-1]
+
+
+class Control:
+    def __init__(self, folder: state.Folder) -> None:
+        self.folder = folder
+        self._queued_until = 0.0
+
+    def is_alive(self) -> bool:
+        record = self.folder.record()
+        if state.is_locked(self.folder.lock_file):
+            return True
+        if not record or record["state"] in ENDED:
+            return False
+        # Not every shared file system shows a lock to other nodes.
+        if record.get("job") and time.monotonic() > self._queued_until and slurm.is_queued(record["job"]):
+            self._queued_until = time.monotonic() + SQUEUE_S
+        return time.monotonic() < self._queued_until or record["backend"] == "kubernetes"
+
+    def status(self) -> dict[str, Any]:
+        alive, record = self.is_alive(), self.folder.record()
+        if not alive and record["state"] not in ENDED:
+            left = any(map(state.is_locked, self.folder.path.glob("*.host-lock")))
+            why = "its launcher is gone" + ", and processes of it are still alive" * left
+            record |= {"state": "failed", "why": why, "replicas": {}}
+        replicas = record.setdefault("replicas", {}).values()
+        well = all(one["state"] == "running" and pool_table.is_healthy(one["engine"]) for one in replicas)
+        return record | {"healthy": record["state"] == "running" and well}
+
+    def logs(self, role: str | None, follow: bool, last: int | None, previous: bool) -> None:
+        roles: dict[str, list[str]] = self.folder.record()["roles"] | {state.LAUNCHER: []}
+        chosen = [name for name, also in roles.items() if role in (None, name, *also)]
+        if not chosen:
+            raise UserError(f"no role is named {role}: use {', '.join(roles)}")
+        files = {self.folder.log(name, previous): f"[{name}] " * (len(chosen) > 1) for name in chosen}
+        if previous and not any(file.exists() for file in files):
+            raise UserError("--previous: there was no attempt before this one")
+        view = LogView(files, last)
+        if follow:
+            view.follow(until=lambda: not self.is_alive())
+
+    def stop(self) -> None:
+        record = self.folder.record()
+        if not self.is_alive():
+            print(f"{self.folder.name} does not run")
+        elif record["state"] == "queued":
+            tools.run("scancel", record["job"])
+            self.folder.update(state="stopped")
+        else:
+            view, until = self.view(), time.monotonic() + record["longest_stop_s"]
+            self.folder.ask("stop")
+            view.follow(until=lambda: not self.is_alive() or time.monotonic() > until)
+            if self.is_alive():
+                raise SystemExit(f"dspark: the launcher (process {record['pid']}) does not answer: kill it")
+            if self.folder.record()["state"] != "stopped":
+                raise SystemExit(1)
+
+    def restart(self, role: str) -> None:
+        if self.status()["state"] != "running":
+            raise UserError(f"{self.folder.name} does not run: see `dspark status`")
+        view = self.view()
+        answer = self.folder.ask("restart", role)
+        view.follow(until=lambda: answer.exists() or not self.is_alive())
+        trouble = answer.read_text("utf-8") if answer.exists() else "the cluster ended meanwhile"
+        answer.unlink(missing_ok=True)
+        if trouble:
+            raise UserError(trouble)
+
+    def view(self, last: int | None = 0) -> LogView:
+        return LogView({self.folder.log(state.LAUNCHER): ""}, last)
+
+
+def status_text(status: dict[str, Any]) -> str:
+    why = status.get("why", "").partition("\n")[0]
+    job = f", job {status['job']}" if status.get("job") else ""
+    head = f"{status['name']} ({status['backend']}{job}): {status['state']}" + f": {why}" * bool(why)
+    rows: list[tuple[object, ...]] = []
+    notes = []
+    for name, replica in status["replicas"].items():
+        for rank, (role, where) in enumerate(replica["roles"].items()):
+            address = replica["address"] * (rank == 0)
+            rows.append((role, where["host"], where["pid"] or "-", replica["state"], replica["restarts"], address))
+        if replica["why"]:
+            whole = replica["state"] == "failed"
+            notes.append(f"last failure of {name}: {replica['why'] if whole else replica['why'].splitlines()[0]}")
+        if replica["engine"].get("workers"):
+            notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
+    roles = [table([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows])] if rows else []
+    return "\n\n".join([head, *roles, *notes])

@@ -1,0 +1,111 @@
+"""A mapping of a cluster file whose keys are taken one by one; what nobody takes is an error with its line."""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import re
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, TypeVar
+
+import yaml
+
+from dspark.app.config_file import Value
+from dspark.errors import UserError
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
+
+Fields = TypeVar("Fields", bound="DataclassInstance")
+
+NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
+_SECRET_VARIABLE = re.compile(r"(^|_)(TOKEN|SECRET|PASSWORD|API_KEY|ACCESS_KEY)$", re.IGNORECASE)
+
+
+def written(value: Value) -> str:
+    """The text as it stands: `~/` means the home on the host that uses it."""
+    if value.is_empty:
+        raise value.error("it has no value: give one, or delete the line")
+    return str(value.node.value) if isinstance(value.node, yaml.ScalarNode) else value.text()
+
+
+def checked_name(name: str, where: Value) -> str:
+    if not NAME.fullmatch(name):
+        raise where.error(f"{name!r} is no name: use up to 40 lower-case letters, digits and inner hyphens")
+    return name
+
+
+class Section:
+    """`rest` holds the keys not taken yet, with `_` for `-`. Keys that begin with `x-` are room for YAML anchors."""
+
+    def __init__(self, value: Value) -> None:
+        self.value = value
+        self.rest: dict[str, Value] = {}
+        for spelled, field in value.fields().items():
+            key = spelled.removeprefix("--").replace("-", "_")
+            if key in self.rest:
+                raise field.error(f"line {self.rest[key].line} has it too: keep one of them")
+            if not key.startswith("x_"):
+                self.rest[key] = field
+        self._all = dict(self.rest)
+        self._asked: list[str] = []
+
+    def error(self, key: str, text: str) -> UserError:
+        return self._all[key].error(text) if key in self._all else self.value.error(f"{key}: {text}")
+
+    def take(self, key: str) -> Value | None:
+        self._asked.append(key)
+        return self.rest.pop(key, None)
+
+    def text(self, key: str) -> str | None:
+        value = self.take(key)
+        return None if value is None else written(value)
+
+    def texts(self, key: str) -> tuple[str, ...] | None:
+        value = self.take(key)
+        return None if value is None else tuple(written(item) for item in value.items())
+
+    def choice(self, key: str, choices: Sequence[str]) -> str:
+        """The first choice is the default."""
+        text = self.text(key) or choices[0]
+        if text not in choices:
+            raise self.error(key, f"use {' or '.join(choices)}")
+        return text
+
+    def number(self, key: str, default: int, low: int = 1, high: int = 86400) -> int:
+        text = self.text(key) or str(default)
+        if not text.isdecimal() or not low <= int(text) <= high:
+            raise self.error(key, f"give a whole number from {low} to {high}")
+        return int(text)
+
+    def section(self, key: str) -> Section:
+        return Section(self.take(key) or dataclasses.replace(self.value, node=yaml.MappingNode("", []), field=key))
+
+    def named(self, key: str) -> dict[str, Section]:
+        fields = value.fields() if (value := self.take(key)) else {}
+        return {checked_name(name, field): Section(field) for name, field in fields.items()}
+
+    def environment(self) -> dict[str, str]:
+        fields = value.fields() if (value := self.take("env")) else {}
+        for name, field in fields.items():
+            if not (name.isidentifier() and name.isascii()):
+                raise field.error("a variable's name has letters, digits and underscores")
+            if _SECRET_VARIABLE.search(name):
+                raise field.error("a secret's value would show in manifests: name a file, as HF_TOKEN_PATH does")
+        return {name: written(field) for name, field in fields.items()}
+
+    def fill(self, defaults: Fields, low: int = 1) -> Fields:
+        """A dataclass of numbers and texts, from the whole section."""
+        values = {
+            key: self.number(key, default, low) if isinstance(default, int) else self.text(key) or default
+            for key, default in dataclasses.asdict(defaults).items()
+        }
+        self.finish()
+        return dataclasses.replace(defaults, **values)
+
+    def finish(self, also: Collection[str] = ()) -> None:
+        for key, value in self.rest.items():
+            if key not in also:
+                similar = difflib.get_close_matches(key, [*self._asked, *also], 1)
+                known = ", ".join(self._asked or also)
+                raise value.error("no such key here: " + (f"did you mean {similar[0]}?" if similar else f"use {known}"))

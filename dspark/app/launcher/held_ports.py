@@ -1,0 +1,55 @@
+"""Ports that an agent keeps for its roles, so that nobody takes one before a start or between two.
+
+Linux gives a port that is bound to nobody who asks for a free one, and lets a role with SO_REUSEADDR listen on it as
+long as the holder does not. During preflight a second socket listens there, so that other hosts can try the very port.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import sys
+from contextlib import suppress
+
+from dspark.errors import UserError
+
+
+class HeldPorts:
+    def __init__(self) -> None:
+        self._kept: list[socket.socket] = []
+        self._until_start: list[socket.socket] = []
+
+    def hold(self, address: str, port: int, shared: bool) -> int:
+        """Returns the port; 0 takes a free one. shared: the role binds with SO_REUSEADDR. Raises UserError."""
+        try:
+            if shared and sys.platform == "linux":
+                port = _bound(self._kept, address, port).getsockname()[1]
+            listener = _bound(self._until_start, address, port)
+            listener.listen(1024)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise UserError(f"{_holder(port)} has port {port}: end it, or give another port") from None
+            raise UserError(f"port {port} on {address}: {error.strerror}") from None
+        return int(listener.getsockname()[1])
+
+    def hand_over(self) -> None:
+        while self._until_start:
+            self._until_start.pop().close()
+
+
+def _bound(owner: list[socket.socket], address: str, port: int) -> socket.socket:
+    new = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    owner.append(new)
+    new.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    new.bind((address, port))
+    return new
+
+
+def _holder(port: int) -> str:
+    import psutil
+
+    with suppress(psutil.Error):
+        for one in psutil.net_connections("tcp"):
+            if one.pid and one.laddr and one.laddr.port == port:
+                return f"process {one.pid} ({psutil.Process(one.pid).name()})"
+    return "another program"

@@ -1,0 +1,132 @@
+"""Prints what preflight wants to know of this host, as one line of JSON. It imports no torch and loads no weights."""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+import json
+import os
+import resource
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from dspark import __version__
+from dspark.app import cores
+from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK
+from dspark.app.launcher.probes import clear_key
+from dspark.errors import UserError
+from dspark.models import drafter_config, hub
+from dspark.models.outline import open_outline
+from dspark.models.shares import check_ranks
+from dspark.models.source import file_digest, open_target
+from dspark.models.weight_files import weight_files
+from dspark_proto.transports.security import read_private, read_secret
+
+Facts = dict[str, Any]
+
+
+def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
+    return {
+        "versions": _versions(),
+        "interfaces": _interfaces(),
+        "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
+        "memory": psutil.virtual_memory().available,
+        "shared_memory": shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else None,
+        "memlock": resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
+        "cores": cores.choose().threads,
+        "gpus": _gpus() if gpus else 0,
+        "services": {
+            name: {
+                "target": _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"]),
+                "drafters": {path: _tried(_drafter, path, wanted["whole"]) for path in wanted["drafters"]},
+                "keys": {flag: _tried(_key, flag, path, salt) for flag, path in wanted["keys"].items()},
+            }
+            for name, wanted in services.items()
+        },
+    }
+
+
+def _tried(look: Callable[..., Facts], *arguments: object) -> Facts:
+    try:
+        return look(*arguments)
+    except Exception as error:  # whatever it is, it is one red line of the table
+        return {"error": str(error)}
+
+
+def _versions() -> dict[str, str]:
+    found = {"dspark": __version__, "python": "{}.{}".format(*sys.version_info)}
+    for package in ("torch", "vllm"):
+        with suppress(metadata.PackageNotFoundError):
+            found[package] = metadata.version(package)
+    return found
+
+
+def _interfaces() -> dict[str, str]:
+    """Their names by address."""
+    up = {name for name, interface in psutil.net_if_stats().items() if interface.isup}
+    return {
+        str(ipaddress.ip_address(one.address)): name
+        for name, addresses in psutil.net_if_addrs().items()
+        for one in addresses
+        if name.partition(":")[0] in up and one.family in (socket.AF_INET, socket.AF_INET6) and "%" not in one.address
+    }
+
+
+def _gpus() -> int:
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible is not None:
+        return len([name for name in visible.split(",") if name])
+    if not shutil.which("nvidia-smi"):
+        return 0
+    listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True).stdout
+    return sum(line.startswith("GPU ") for line in listed.splitlines())
+
+
+def _target(name: str, kind: str, ranks: int, whole: bool) -> Facts:
+    if kind != SPARK:  # workers and vLLM take any family, and a worker does not have all its weights
+        return {"digest": open_outline(name, whole).identity()}
+    source = open_target(name, whole)
+    if ranks > 1:
+        try:
+            check_ranks(source.config, ranks)
+        except UserError as error:
+            return {"digest": source.identity(), "error": str(error).replace("--tensor-parallel-size", "ranks")}
+    path: Path = vars(source)["path"]
+    files = weight_files(path) if path.is_dir() else [path]
+    return {"digest": source.identity(), "bytes": sum(file.stat().st_size for file in files)}
+
+
+def _drafter(name: str, whole: bool) -> Facts:
+    directory = hub.locate_drafter(name).absolute()
+    drafter_config.read(directory)
+    files = weight_files(directory)
+    size = sum(file.stat().st_size for file in files)
+    return {"digest": file_digest(files, whole), "bytes": size, "directory": str(directory)}
+
+
+def _key(flag: str, name: str, salt: str) -> Facts:
+    path = Path(name).expanduser()
+    if not path.is_file():
+        # Without the name: somebody may have written the secret itself in its place.
+        raise UserError("no such file on this host: give the path of a file, never the secret itself")
+    if flag == "--secret-file":
+        # 16 bits tell two secrets apart, and are too few to confirm a guess.
+        return {"digest": hashlib.sha256(salt.encode() + read_secret(path)).hexdigest()[:4]}
+    if flag == "--api-key-file" and clear_key(name) is None:
+        return {"warning": "it has only hashes, so no first token can be asked for"}
+    if flag in PRIVATE_FILES:
+        read_private(path)
+    return {}
+
+
+if __name__ == "__main__":
+    print("\n" + json.dumps(inspect(**json.loads(sys.argv[1]))))

@@ -1,0 +1,43 @@
+"""Prints log files as they grow, across restarts of their roles."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import IO
+
+from dspark.app.launcher.state import POLL_S
+
+
+class LogView:
+    """files: what goes before each line, by path. last: how many of the lines that are there already, None for all."""
+
+    def __init__(self, files: Mapping[Path, str], last: int | None = None) -> None:
+        self._files = files
+        self._open: dict[Path, IO[bytes]] = {}
+        self.show(last)
+
+    def show(self, last: int | None = None) -> None:
+        for path in self._files:
+            with suppress(FileNotFoundError):
+                file = self._open.get(path)
+                if file is None or not os.path.samestat(path.stat(), os.fstat(file.fileno())):
+                    self._open[path] = path.open("rb")
+                    if file is not None:
+                        with file:
+                            self._print(path, file, last)
+                self._print(path, self._open[path], last)
+
+    def follow(self, until: Callable[[], object]) -> None:
+        while not until():
+            self.show()
+            time.sleep(POLL_S)
+        self.show()
+
+    def _print(self, path: Path, file: IO[bytes], last: int | None) -> None:
+        for line in deque(file, last):
+            print(self._files[path] + line.decode("utf-8", "replace"), end="", flush=True)

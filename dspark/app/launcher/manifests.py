@@ -1,0 +1,190 @@
+"""A cluster as Kubernetes objects: a pod per rank, in a LeaderWorkerSet or in StatefulSets."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from dataclasses import replace
+from typing import Any
+
+import yaml
+
+from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, worker_line
+from dspark.errors import UserError
+
+Object = dict[str, Any]
+
+INSTANCE, COMPONENT = "app.kubernetes.io/instance", "app.kubernetes.io/component"
+MANAGED_BY = "app.kubernetes.io/managed-by"
+POD_INDEX, WORKER_INDEX = "apps.kubernetes.io/pod-index", "leaderworkerset.sigs.k8s.io/worker-index"
+KEYS, WORKERS, MODELS = "/run/dspark/keys", "/run/dspark/workers", "/models"
+LONGEST_NAME = 52
+"""Of a StatefulSet: its pods get a label of the name and a hash, which must fit into 63 characters."""
+_SITE = Site("$(POD_IP)", WORKERS, directory=MODELS)
+
+
+def objects(cluster: Cluster) -> list[Object]:
+    return [one for service in cluster.services.values() for one in _Service(cluster, service).objects()]
+
+
+def text(cluster: Cluster) -> str:
+    # Through JSON, or shared parts would be printed as YAML anchors.
+    return yaml.safe_dump_all(json.loads(json.dumps(objects(cluster))), sort_keys=False, width=120)
+
+
+class _Service:
+    def __init__(self, cluster: Cluster, service: Service) -> None:
+        self._cluster, self._settings = cluster, cluster.kubernetes
+        self._keys = {flag: posixpath.basename(path) for flag in KEY_FILES if (path := service.option(flag))}
+        mounted = {flag: (f"{KEYS}/{name}",) for flag, name in self._keys.items()}
+        self._service = replace(service, options={**service.options, **mounted})
+        self._first = self._service.replicas[0]
+        self._size = len(self._first.roles)
+        self._ports = fixed_ports([self._first])[self._first.name]
+        self._name = f"{cluster.name}-{service.name}"
+        self._labels = {MANAGED_BY: "dspark", INSTANCE: cluster.name, COMPONENT: service.name}
+        self._in_sets = self._size > 1 and self._settings.kind == "StatefulSet"
+        if len(f"{self._name}-{len(service.placements)}") > LONGEST_NAME or not self._name[0].isalpha():
+            raise UserError(f"name: Kubernetes cannot use {self._name}: begin with a letter, and keep it short")
+
+    def objects(self) -> list[Object]:
+        count = len(self._service.placements)
+        # Ranks must find each other before any of them is ready.
+        peers = {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": self._labels}
+        found, leaders = [self._object("v1", "Service", self._name, spec=peers)], {}
+        if self._size == 1:
+            found.append(self._stateful_set(self._name, count))
+        elif self._in_sets:
+            found += [self._stateful_set(f"{self._name}-{index}", self._size) for index in range(count)]
+            leaders = {POD_INDEX: "0"}
+        else:
+            found, leaders = [self._leader_worker_set(count)], {WORKER_INDEX: "0"}  # it makes that Service itself
+        if self._service.kind == WORKER:
+            return found
+        port = {"name": "http", "port": self._ports["port"], "targetPort": "http"}
+        endpoint = {"selector": self._labels | leaders, "ports": [port]}
+        workers, own = self._cluster.workers_of(self._service), self._cluster.drafters(self._service)[:1]
+        lines = [_Service(self._cluster, one.service).line(one, own) for one in workers]
+        return [
+            self._object("v1", "ConfigMap", self._name, data={"workers": "".join(lines)}),
+            *found,
+            self._object("v1", "Service", f"{self._name}-api", spec=endpoint),
+        ]
+
+    def line(self, worker: Replica, configured: list[str]) -> str:
+        pod = f"{self._name}-{worker.index}" + "-0" * self._in_sets
+        address = f"{self._service.transport}://{pod}.{self._name}:{self._ports['port']}"
+        return worker_line(address, self._service, _SITE, configured)
+
+    def _object(self, version: str, kind: str, name: str, **body: object) -> Object:
+        metadata = {"name": name, "namespace": self._settings.namespace, "labels": self._labels}
+        return {"apiVersion": version, "kind": kind, "metadata": metadata, **body}
+
+    def _stateful_set(self, name: str, pods: int) -> Object:
+        labels = self._labels | {"app.kubernetes.io/name": name}
+        spec = {
+            "serviceName": self._name,
+            "replicas": pods,
+            "podManagementPolicy": "Parallel",  # rank 0 becomes ready only with the others
+            "selector": {"matchLabels": labels},
+            "template": self._pod(labels, POD_INDEX, f"{name}-0.{self._name}", probed=True),
+        }
+        return self._object("apps/v1", "StatefulSet", name, spec=spec)
+
+    def _leader_worker_set(self, count: int) -> Object:
+        template = {
+            "size": self._size,
+            "restartPolicy": "RecreateGroupOnPodRestart",
+            "leaderTemplate": self._pod(self._labels, WORKER_INDEX, "$(LWS_LEADER_ADDRESS)", probed=True),
+            "workerTemplate": self._pod(self._labels, WORKER_INDEX, "$(LWS_LEADER_ADDRESS)", probed=False),
+        }
+        spec = {"replicas": count, "startupPolicy": "LeaderCreated", "leaderWorkerTemplate": template}
+        return self._object("leaderworkerset.x-k8s.io/v1", "LeaderWorkerSet", self._name, spec=spec)
+
+    def _pod(self, labels: dict[str, str], rank_label: str, master: str, probed: bool) -> Object:
+        volumes = self._volumes()
+        container = self._container(rank_label, master) | (self._probes() if probed else {})
+        container["volumeMounts"] = [{"name": one["name"], "mountPath": path} for path, one in volumes.items()]
+        spec: Object = {
+            "terminationGracePeriodSeconds": self._cluster.deadlines.stop_s,
+            "automountServiceAccountToken": False,
+            "enableServiceLinks": False,
+            "containers": [container],
+            "volumes": list(volumes.values()),
+        }
+        if self._keys:
+            # A mounted Secret is root's or the group's to read; dspark wants keys that only their owner can read.
+            names = sorted(set(self._keys.values()))
+            secret = {
+                "secretName": self._settings.secret or self._cluster.name,
+                "items": [{"key": name, "path": name} for name in names],
+            }
+            spec["volumes"].append({"name": "secret", "secret": secret})
+            mounts = [{"name": "secret", "mountPath": "/secret"}, {"name": "keys", "mountPath": KEYS}]
+            copy = ["install", "-m", "600", *(f"/secret/{name}" for name in names), KEYS]
+            spec["initContainers"] = [
+                {"name": "keys", "image": container["image"], "command": copy, "volumeMounts": mounts}
+            ]
+        for key, value in self._cluster.pods[self._service.name].items():
+            where = container if key in ("image", "resources", "volumeMounts", "envFrom") else spec
+            where[key] = _merged(where.get(key), value)
+        return {"metadata": {"labels": labels}, "spec": spec}
+
+    def _volumes(self) -> dict[str, Object]:
+        volumes = {"/dev/shm": {"name": "shm", "emptyDir": {"medium": "Memory"}}}
+        if self._service.kind != WORKER:
+            volumes[WORKERS] = {"name": "workers", "configMap": {"name": self._name}}
+        if self._keys:
+            volumes[KEYS] = {"name": "keys", "emptyDir": {"medium": "Memory"}}
+        if self._settings.models_claim:
+            volumes[MODELS] = {"name": "models", "persistentVolumeClaim": {"claimName": self._settings.models_claim}}
+        return volumes
+
+    def _container(self, rank_label: str, master: str) -> Object:
+        service, settings = self._service, self._settings
+        anywhere, bracketed = ("::", "[::]") if ":" in (self._cluster.network or "") else ("0.0.0.0",) * 2
+        instead = {
+            "--node-rank": "$(DSPARK_RANK)", "--master-addr": master, "--host": anywhere, "--http-host": anywhere,
+            "--listen": f"{service.transport}://{bracketed}:{self._ports['port']}",
+            "--workers-file": f"{WORKERS}/workers",
+        }
+        layout = Layout(self._cluster, dict.fromkeys(self._first.ranks, _SITE), {self._first.name: self._ports})
+        command = layout.command(self._first, 0, instead)
+        fields = {"POD_IP": "status.podIP", "DSPARK_RANK": f"metadata.labels['{rank_label}']"}
+        env = [{"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}} for name, path in fields.items()]
+        limits = {"nvidia.com/gpu": len(self._first.ranks) // self._size} if service.on_gpu else {}
+        names = {"port": "drafts" if service.kind == WORKER else "http", "http_port": "http", "master_port": "ranks"}
+        capabilities = {"drop": ["ALL"]} | ({"add": ["IPC_LOCK"]} if settings.rdma else {})
+        return {
+            "name": "dspark",
+            "image": settings.image,
+            "command": ["python3", *command.words[1:]],
+            "workingDir": MODELS,
+            "env": [*env, *({"name": name, "value": value} for name, value in command.env.items())],
+            "ports": [{"name": names[key], "containerPort": port} for key, port in self._ports.items()],
+            "resources": {"limits": limits | ({settings.rdma: 1} if settings.rdma else {})},
+            "securityContext": {"allowPrivilegeEscalation": False, "capabilities": capabilities},
+            "terminationMessagePolicy": "FallbackToLogsOnError",
+        }
+
+    def _probes(self) -> Object:
+        deadlines, ready = self._cluster.deadlines, "/health" if self._service.kind == VLLM else "/ready"
+        return {
+            "startupProbe": self._probe(ready, deadlines.load_s),
+            "readinessProbe": self._probe(ready, 4),
+            "livenessProbe": self._probe("/health", deadlines.health_s),
+        }
+
+    def _probe(self, route: str, within_s: int) -> Object:
+        how: Object = {"httpGet": {"path": route, "port": "http"}}
+        if self._in_sets:  # all ranks have one template, and only rank 0 has a port
+            url = f"http://localhost:{self._ports.get('http_port', self._ports['port'])}{route}"
+            how = {"exec": {"command": ["sh", "-c", f'[ "$DSPARK_RANK" != 0 ] || curl -fs --noproxy "*" {url}']}}
+        return how | {"periodSeconds": 2, "timeoutSeconds": 2, "failureThreshold": max(1, within_s // 2)}
+
+
+def _merged(ours: Any, theirs: Any) -> Any:
+    if isinstance(ours, dict) and isinstance(theirs, dict):
+        return ours | {key: _merged(ours.get(key), value) for key, value in theirs.items()}
+    return ours + theirs if isinstance(ours, list) and isinstance(theirs, list) else theirs

@@ -1,0 +1,218 @@
+"""Looks at all hosts at once before anything starts, and finds their addresses and ports."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import secrets
+import time
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.host_link import HostLink
+from dspark.app.launcher.role_commands import Layout, Site
+from dspark.app.launcher.table import table
+from dspark.errors import UserError
+
+OK, WARN, FAIL = "ok", "warn", "FAIL"
+CLOCK_WARN_S, CLOCK_FAIL_S = 1.0, 60.0
+GIB = 1 << 30
+
+
+class Preflight:
+    """`layout` is complete after `run`, unless a line has failed."""
+
+    def __init__(self, cluster: Cluster, links: Mapping[str, HostLink]) -> None:
+        self.layout = Layout(cluster)
+        self._cluster, self._links = cluster, links
+        self._rows: dict[tuple[str, str, str], dict[str, None]] = {}
+        self._facts: dict[str, dict[str, Any]] = {}
+        self._salt = secrets.token_hex(16)
+
+    @property
+    def failed(self) -> bool:
+        return any(verdict == FAIL for _, _, verdict in self._rows)
+
+    def text(self) -> str:
+        """Failures come last, where the eye is."""
+        order = sorted(self._rows, key=lambda row: ((OK, WARN, FAIL).index(row[2]), row[0]))
+        lines = [("HOST", "CHECK", "RESULT", "")]
+        for row in order:
+            lines += [(*row, text) for text in (["; ".join(self._rows[row])] if row[2] == OK else self._rows[row])]
+        return table(lines)
+
+    async def run(self, hints: Mapping[str, list[str]]) -> None:
+        await self.check_files(self._cluster.hosts)
+        for host in self._facts:
+            with self._checking(host, "interface"):
+                self._place(host, hints.get(host, []))
+            self._check_room(host)
+        placed = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
+        # Ports that the file names go first: a free one could be one of them.
+        for named in (True, False):
+            wanted = [(one, key) for one in placed for key, port in one.ports.items() if bool(port) == named]
+            await asyncio.gather(*(self._hold(*port) for port in wanted))
+        await asyncio.gather(*(self._check_route(*route) for route in self._routes()))
+
+    async def check_files(self, hosts: Collection[str]) -> None:
+        """The part that also holds while the cluster runs: hosts answer, and agree in software and files."""
+        await asyncio.gather(*map(self._inspect, hosts))
+        for service in self._cluster.services.values():
+            for replica in service.replicas:
+                packages = ("dspark", "python", "torch", *[VLLM] * (service.kind == VLLM))
+                for package in packages:
+                    found = [(h, self._facts[h]["versions"].get(package)) for h in replica.ranks if h in self._facts]
+                    self._agree("versions", package, found, "install the same on all ranks")
+            self._compare([service, *(self._cluster.services[pool] for pool in service.pools)])
+        releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
+        self._agree("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
+
+    def drafters(self, host: str) -> dict[str, str]:
+        """Where each lies on that host."""
+        found = [item for service in self._facts[host]["services"].values() for item in service["drafters"].items()]
+        return {name: facts["directory"] for name, facts in found if "directory" in facts}
+
+    def _note(self, host: str, check: str, text: str, verdict: str = OK) -> None:
+        self._rows.setdefault((host, check, verdict), {})[text] = None
+
+    @contextmanager
+    def _checking(self, host: str, check: str, form: str = "{}") -> Iterator[None]:
+        try:
+            yield
+        except UserError as error:
+            self._note(host, check, form.format(error), FAIL)
+
+    async def _inspect(self, name: str) -> None:
+        cluster, link, host = self._cluster, self._links[name], self._cluster.hosts[name]
+        advice = " (ssh must log in without a question, and `python` must have dspark)" * (cluster.backend == "ssh")
+        with self._checking(name, "reachable", "{}" + advice):
+            await link.connect()
+            before, there, after = time.time(), await link.call("ping"), time.time()
+            self._note(name, "reachable", f"{1000 * (after - before):.0f} ms")
+            apart = max(0, before - there, there - after)
+            verdict = FAIL if apart > CLOCK_FAIL_S else WARN if apart > CLOCK_WARN_S else OK
+            self._note(name, "clock", f"{apart:.1f} s apart" + ": run NTP" * (verdict != OK), verdict)
+            services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
+            env = {key: value for service in services.values() for key, value in service.env.items()}
+            env.pop("CUDA_VISIBLE_DEVICES", None)  # one service's choice says nothing of the host
+            wanted = {service.name: self._questions(service, name) for service in services.values()}
+            questions = {"services": wanted, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
+            facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
+            self._facts[name] = facts
+            self._note(name, "versions", ", ".join(" ".join(item) for item in facts["versions"].items()))
+            if VLLM not in facts["versions"] and any(service.kind == VLLM for service in services.values()):
+                self._note(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
+
+    def _questions(self, service: Service, host: str) -> dict[str, object]:
+        leads = any(ranks[0] == host for ranks in service.placements)
+        keys = [flag for flag in (KEY_FILES if leads else ["--secret-file"]) if flag in service.options]
+        return {
+            "kind": service.kind, "ranks": len(service.placements[0]), "target": self._cluster.target(service, host),
+            "whole": "--digest-whole-files" in service.options, "drafters": self._cluster.drafters(service),
+            "keys": {flag: service.option(flag) for flag in keys},
+        }
+
+    def _compare(self, services: list[Service]) -> None:
+        """Services that talk to each other must have the same files."""
+        files: dict[tuple[str, str], list[tuple[str, str, dict[str, Any]]]] = {}
+        for service, host in ((service, host) for service in services for host in self._cluster.hosts):
+            if found := self._facts.get(host, {}).get("services", {}).get(service.name):
+                target = self._cluster.target(service, host)
+                files.setdefault(("weights", "target"), []).append((host, target, found["target"]))
+                for path, facts in found["drafters"].items():
+                    files.setdefault(("weights", path), []).append((host, path, facts))
+                for flag, facts in found["keys"].items():
+                    files.setdefault(("secrets", flag[2:].replace("-", "_")), []).append((host, "", facts))
+        for (check, what), copies in files.items():
+            source = next((f"{host}:{path}" for host, path, facts in copies if path and "error" not in facts), None)
+            for host, path, facts in copies:
+                slash = "" if path.endswith(".gguf") else "/"
+                copy = f" (to copy it: rsync -aL {source}{slash} {path})" if source and "digest" not in facts else ""
+                if "error" in facts:
+                    self._note(host, check, f"{what}: {facts['error']}{copy}", FAIL)
+                elif "warning" in facts:
+                    self._note(host, check, f"{what}: {facts['warning']}", WARN)
+                else:
+                    self._note(host, check, f"{what} {facts['digest'][-12:]}" if path else what)
+            digests = [(host, facts["digest"][-12:]) for host, _, facts in copies if "digest" in facts]
+            self._agree(check, f"the digest of {what}", digests, "copy one over the other")
+
+    def _agree(self, check: str, what: str, found: list[tuple[str, Any]], remedy: str, verdict: str = FAIL) -> None:
+        for host, value in found[1:]:
+            if value != found[0][1]:
+                self._note(host, check, f"{what} is {value}, on {found[0][0]} {found[0][1]}: {remedy}", verdict)
+
+    def _place(self, host: str, hints: list[str]) -> None:
+        facts, hello = self._facts[host], self._links[host].hello
+        address = choose_address(self._cluster, host, facts["interfaces"], [*hints, *facts["reached_at"]])
+        interface = facts["interfaces"][address]
+        self.layout.sites[host] = Site(
+            address, hello["state"], hello["directory"], hello["home"], interface, facts["cores"], facts["gpus"],
+            self.drafters(host),
+        )
+        self._note(host, "interface", f"{address} on {interface}")
+
+    def _check_room(self, host: str) -> None:
+        facts, needed = self._facts[host], 0.0
+        for replica, _ in self._cluster.ranks_on(host):
+            service, found = replica.service, facts["services"][replica.service.name]
+            files = found["drafters"].values() if service.kind == WORKER else [found["target"]]
+            shrunk = {"int8": 0.25, "int4": 0.125}.get(service.option("--quantization") or "", 1.0)
+            if not service.on_gpu:
+                needed += shrunk * sum(file.get("bytes", 0) for file in files) / len(replica.ranks)
+            elif facts["gpus"] < replica.ranks.count(host):
+                self._note(host, "gpus", f"{facts['gpus']} found: each rank of {replica.name} needs its own", FAIL)
+            sharded_on_gpu = service.on_gpu and len(replica.ranks) > 1
+            if sharded_on_gpu and (facts["shared_memory"] or GIB) < GIB:
+                self._note(host, "memory", "/dev/shm has less than 1 GiB free: NCCL may need more", WARN)
+            ucx = any(self._cluster.services[name].transport == "ucx" for name in (service.name, *service.pools))
+            if (ucx or sharded_on_gpu) and 0 <= facts["memlock"] < GIB:
+                self._note(host, "memory", f"memlock is {facts['memlock'] >> 10} KiB: RDMA needs unlimited", WARN)
+        text = f"{facts['memory'] / GIB:.1f} GiB available, weights take at least {needed / GIB:.1f}"
+        self._note(host, "memory", text, OK if needed < facts["memory"] else FAIL)
+
+    async def _hold(self, replica: Replica, key: str) -> None:
+        service, host = replica.service, replica.ranks[0]
+        address = (service.option("--host") if key == "port" else None) or self.layout.sites[host].address
+        with self._checking(host, "ports", f"{replica.name}: {{}}"):
+            port = await self._links[host].hold(address, replica.ports[key], service.transport != "ucx")
+            self.layout.ports.setdefault(replica.name, {})[key] = port
+            self._note(host, "ports", str(port))
+        exposed = key == "port" and service.kind != WORKER and not address.startswith(("127.", "::1", "localhost"))
+        if exposed and "--api-key-file" not in service.options:
+            self._note(host, "secrets", f"whoever reaches {address} may use {service.name}: add api_key_file", WARN)
+
+    def _routes(self) -> Iterator[tuple[str, str, int]]:
+        """Who will connect to which port of whom."""
+        for replica in self._cluster.replicas:
+            wanted = [(host, replica, "master_port") for host in replica.ranks]
+            wanted += [(replica.ranks[0], worker, "port") for worker in self._cluster.workers_of(replica.service)]
+            for host, server, key in wanted:
+                port = self.layout.ports.get(server.name, {}).get(key)
+                if port and host != server.ranks[0] and host in self.layout.sites:
+                    yield host, server.ranks[0], port
+
+    async def _check_route(self, host: str, other: str, port: int) -> None:
+        address = self.layout.sites[other].address
+        remedy = "open the port, or choose another `address`"
+        with self._checking(host, "routes", f"to {other} ({address} port {port}): {{}}: {remedy}"):
+            source = await self._links[host].call("reach", address=address, port=port)
+            self._note(host, "routes", f"to {other} by {self._facts[host]['interfaces'].get(source, source)}")
+
+
+def choose_address(cluster: Cluster, host: str, interfaces: Mapping[str, str], hints: list[str]) -> str:
+    """One of the host's own addresses: what its name resolves to is often loopback. Raises UserError."""
+    outer = [address for address in interfaces if not ipaddress.ip_address(address).is_loopback]
+    wanted = cluster.hosts[host].address or cluster.network
+    if wanted:
+        found = [address for address in interfaces if ipaddress.ip_address(address) in ipaddress.ip_network(wanted)][:1]
+    elif cluster.backend == "local" or len(cluster.hosts) == 1:
+        found = ["127.0.0.1"]
+    else:
+        found = [hint for hint in hints if hint in outer][:1] or [one for one in outer if ":" not in one] or outer
+    if len(found) != 1:
+        has = ", ".join(f"{address} ({interfaces[address]})" for address in outer) or "loopback only"
+        raise UserError(f"it has {has}{f', and not {wanted}' if wanted else ''}: choose with `address` or `network`")
+    return found[0]

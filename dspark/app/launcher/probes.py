@@ -1,0 +1,64 @@
+"""What an agent asks over the network. It asks the roles of its own host, so an API key never leaves that host."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+from dspark.errors import UserError
+
+REACH_S = 5.0
+
+
+def reach(address: str, port: int) -> str:
+    """Connect to a port that another agent holds; returns the address that the connection came from."""
+    with socket.create_connection((address, port), REACH_S) as connection:
+        return str(connection.getsockname()[0])
+
+
+def look(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
+    """Status and body; the status is 0 without an answer."""
+    try:
+        return _request(url, route, timeout_s, {})
+    except (OSError, http.client.HTTPException):
+        return 0, {}
+
+
+def clear_key(file: str) -> str | None:
+    """The file's first API key that is not a hash."""
+    from dspark.api_keys import read_api_keys
+
+    keys = read_api_keys(Path(file).expanduser(), "file")
+    return next((key for key in keys if not key.startswith("sha256:")), None)
+
+
+def token(url: str, key_file: str | None, timeout_s: float) -> None:
+    """Have one token made, which takes every rank. Raises UserError."""
+    headers = {"Content-Type": "application/json"}
+    if key_file:
+        if (key := clear_key(key_file)) is None:
+            return  # preflight has warned of that
+        headers["Authorization"] = f"Bearer {key}"
+    status, answer = _request(url, "/v1/models", timeout_s, headers)
+    if status == 200:
+        body = {"model": answer["data"][0]["id"], "prompt": "Hi", "max_tokens": 1, "temperature": 0}
+        status, answer = _request(url, "/v1/completions", timeout_s, headers, json.dumps(body))
+    if status != 200 or not answer["choices"][0]["finish_reason"]:
+        raise UserError(f"the first token was not made: HTTP {status} {answer}")
+
+
+def _request(
+    url: str, route: str, timeout_s: float, headers: dict[str, str], body: str | None = None
+) -> tuple[int, Any]:
+    with closing(http.client.HTTPConnection(urlsplit(url).netloc, timeout=timeout_s)) as connection:
+        connection.request("POST" if body else "GET", route, body, headers)
+        response = connection.getresponse()
+        try:
+            return response.status, json.loads(response.read())
+        except ValueError:
+            return response.status, {}

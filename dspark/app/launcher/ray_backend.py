@@ -1,0 +1,92 @@
+"""Ray: a placement group with a bundle per host, and in each an actor that runs the agent.
+
+Both belong to the launcher's process, so Ray removes them when that ends, however it ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Any
+
+from dspark.app.launcher.backends import CLOSE_S, Backend, Channel, ProcessChannel
+from dspark.app.launcher.cluster import Host
+from dspark.errors import UserError
+
+try:
+    import ray
+    from ray.exceptions import RayError
+    from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+except ImportError:
+    raise UserError("backend ray: run `pip install 'dspark[ray]'`, here and on Ray's nodes") from None
+
+
+KINDS = ("CPU", "GPU")
+
+
+class AgentActor:
+    async def start(self, words: list[str]) -> str:
+        self._channel = await ProcessChannel.start(words)
+        return str(ray.util.get_node_ip_address())
+
+    async def write(self, line: bytes) -> None:
+        self._channel.write(line)
+
+    async def read(self) -> bytes:
+        return await self._channel.read()
+
+    async def close(self) -> None:
+        await self._channel.close()
+
+
+class ActorChannel:
+    def __init__(self, actor: Any) -> None:
+        self._actor = actor
+
+    def write(self, line: bytes) -> None:
+        self._actor.write.remote(line)
+
+    async def read(self) -> bytes:
+        return bytes(await _result(self._actor.read.remote()))
+
+    async def close(self) -> None:
+        with suppress(UserError, TimeoutError):
+            await asyncio.wait_for(_result(self._actor.close.remote()), 2 * CLOSE_S)
+        ray.kill(self._actor)
+
+
+class RayBackend(Backend):
+    async def allocate(self) -> None:
+        cluster = self.cluster
+        try:
+            ray.init(address=cluster.ray.address, logging_level="error", log_to_driver=False)
+        except (OSError, ValueError, RuntimeError) as error:
+            raise UserError(f"ray.address {cluster.ray.address}: {error}") from None
+        self._bundles = [
+            {"CPU": cluster.ray.cpus * len(cluster.ranks_on(host)), "GPU": cluster.gpus_on(host)}
+            for host in cluster.hosts
+        ]
+        self._group = ray.util.placement_group(self._bundles, strategy="PACK")
+        try:
+            await asyncio.wait_for(_result(self._group.ready()), cluster.deadlines.join_s)
+        except TimeoutError:
+            free = ray.available_resources()
+            sums = (f"{sum(b[kind] for b in self._bundles)} {kind} asked, {free.get(kind, 0):g} free" for kind in KINDS)
+            raise UserError(
+                f"Ray found no room in {cluster.deadlines.join_s} s ({'; '.join(sums)}): add nodes, or lower ray.cpus"
+            ) from None
+
+    async def connect(self, host: Host) -> Channel:
+        index = list(self.cluster.hosts).index(host.name)
+        bundle, where = self._bundles[index], PlacementGroupSchedulingStrategy(self._group, index)
+        kind = ray.remote(num_cpus=bundle["CPU"], num_gpus=bundle["GPU"])(AgentActor)
+        actor = kind.options(scheduling_strategy=where).remote()
+        self.hints[host.name] = [await _result(actor.start.remote(self.words(host)))]
+        return ActorChannel(actor)
+
+
+async def _result(reference: Any) -> Any:
+    try:
+        return await reference
+    except RayError as error:
+        raise UserError(str(error).strip().splitlines()[-1]) from None

@@ -1,0 +1,217 @@
+"""Keeps one replica running. When one of its ranks fails, all end, and all start again."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from dspark.app.launcher.cluster import VLLM, WORKER, Replica
+from dspark.app.launcher.host_link import HostLink, Process
+from dspark.app.launcher.role_commands import Layout
+from dspark.app.launcher.state import POLL_S, Folder
+from dspark.errors import UserError
+
+LOOK_S, RECONNECT_S, LONGEST_PAUSE_S = 0.5, 2.0, 30.0
+FAREWELL_S = 2.0
+"""How long the other ranks of a broken group have to tell their clients and end by themselves."""
+GROUP_BROKE = 75
+"""Exit code of a rank that ends because of another."""
+
+
+@dataclass(slots=True)
+class Shared:
+    """What all runners of a cluster have in common. `log` takes a role's name and a line of its output."""
+
+    links: Mapping[str, HostLink]
+    folder: Folder
+    say: Callable[[str], None]
+    log: Callable[[str, str], None]
+    runners: dict[str, ReplicaRunner] = field(default_factory=dict)
+
+
+class ReplicaRunner:
+    """layout: as of its last start by the user. listed: whether groups are told of this worker.
+
+    engine: what a group said of itself and its workers when it was last asked.
+    """
+
+    def __init__(self, replica: Replica, layout: Layout, shared: Shared) -> None:
+        self.layout = layout
+        self.name = replica.name
+        self.state, self.why, self.restarts = "starting", "", 0
+        self.listed = True
+        self.engine: dict[str, Any] = {}
+        self._service, self._index = replica.service.name, replica.index
+        self._shared, self._leader = shared, shared.links[replica.ranks[0]]
+        self._processes: list[Process] = []
+        self._keeper: asyncio.Task[None] | None = None
+
+    @property
+    def replica(self) -> Replica:
+        return Replica(self.layout.cluster.services[self._service], self._index)
+
+    def record(self) -> dict[str, object]:
+        pids = {process.role: process.pid for process in self._processes if not process.ended.done()}
+        return {
+            "service": self._service, "state": self.state, "why": self.why, "restarts": self.restarts,
+            "address": self.layout.address(self.replica), "url": self.layout.url(self.replica), "engine": self.engine,
+            "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.replica.roles.items()},
+        }
+
+    async def start(self) -> None:
+        """Returns when it is ready, and keeps it so. Raises UserError: what ends a first start would end the next."""
+        try:
+            await self._attempt()
+        except UserError as error:
+            self.state, self.why = "failed", str(error)
+            with suppress(UserError):
+                await self._end(0)
+            raise
+        self._keeper = asyncio.create_task(self._keep())
+
+    async def stop(self) -> None:
+        """Returns when its processes are gone. Raises UserError where that is not certain."""
+        if self._keeper is not None:
+            self._keeper.cancel()
+            await asyncio.wait([self._keeper])
+        if self.state != "failed":
+            grace_s = self.layout.cluster.deadlines.stop_s if self.state in ("running", "not ready") else 0
+            self.state = "stopping"
+            await self._end(grace_s)
+            self.state = "stopped"
+
+    async def write_workers(self) -> None:
+        group, runners = self.replica, self._shared.runners.values()
+        workers = [one.replica for one in runners if one.listed and one.replica.service.name in group.service.pools]
+        text = self.layout.workers_text(group, workers)
+        await self._leader.call("write", path=self.layout.workers_file(group), text=text)
+
+    async def _attempt(self) -> None:
+        replica, shared = self.replica, self._shared
+        self.state, began = "starting", time.monotonic()
+        if replica.service.kind != WORKER:
+            await self.write_workers()
+        self._processes = [Process(role, shared.links[host], shared.log) for role, host in replica.roles.items()]
+        for role in replica.roles:
+            with suppress(OSError):
+                shared.folder.rotate(role)
+        await asyncio.gather(
+            *(one.link.start(one, self.layout.command(replica, rank)) for rank, one in enumerate(self._processes))
+        )
+        await self._while_alive(self._become_ready())
+        self.state = "running"
+        took, hosts = time.monotonic() - began, ", ".join(replica.ranks)
+        shared.say(f"{self.name} is ready after {took:.1f} s at {self.layout.address(replica)} (on {hosts})")
+
+    async def _while_alive(self, work: Coroutine[Any, Any, None]) -> None:
+        """Raises UserError, with the last lines of the rank at fault, as soon as any rank ends."""
+        task = asyncio.create_task(work)
+        waits: list[asyncio.Future[Any]] = [task, *(process.ended for process in self._processes)]
+        try:
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            task.cancel()
+        if ended := [process for process in self._processes if process.ended.done()]:
+            first = min(ended, key=lambda process: process.code == GROUP_BROKE)
+            raise _with_last_lines(first, first.ended.result())
+        if error := task.exception():
+            raise _with_last_lines(self._processes[0], str(error))
+
+    async def _look(self, route: str, timeout_s: float) -> bool:
+        status, body = await self._leader.call(
+            "look", url=self.layout.url(self.replica), route=route, timeout_s=timeout_s
+        )
+        self.engine = body.get("engine", self.engine)
+        return bool(status == 200)
+
+    async def _become_ready(self) -> None:
+        service, deadlines = self.replica.service, self.layout.cluster.deadlines
+        try:
+            async with asyncio.timeout(deadlines.load_s):
+                while not await self._look("/health" if service.kind == VLLM else "/ready", deadlines.health_s):
+                    await asyncio.sleep(POLL_S)
+                if service.kind != WORKER:
+                    url, key_file = self.layout.url(self.replica), service.option("--api-key-file")
+                    await self._leader.call("token", url=url, key_file=key_file, timeout_s=deadlines.load_s)
+        except TimeoutError:
+            raise UserError(f"was not ready after {deadlines.load_s} s (deadlines.load_s)") from None
+
+    async def _watch(self) -> None:
+        """Nobody else notices a lone process that hangs, and its clients would wait for ever."""
+        health_s = self.layout.cluster.deadlines.health_s
+        routes = ["/health"] if self.replica.service.kind == VLLM else ["/ready", "/health"]
+        while True:
+            until = time.monotonic() + health_s
+            await asyncio.sleep(LOOK_S)
+            healthy = await self._look(routes[0], health_s)
+            self.state = "running" if healthy else "not ready"
+            while not healthy:
+                await asyncio.sleep(POLL_S)
+                if (left := until - time.monotonic()) <= 0:
+                    raise UserError(f"has not been healthy for {health_s} s (deadlines.health_s)")
+                healthy = await self._look(routes[-1], left)
+
+    async def _keep(self) -> None:
+        policy, say = self.layout.cluster.restart, self._shared.say
+        failures: deque[float] = deque()
+        while True:
+            try:
+                if failures:
+                    await self._attempt()
+                await self._while_alive(self._watch())
+            except UserError as error:
+                self.state, self.why = "restarting", str(error)
+            say(self.why)
+            await self._clear_away()
+            failures.append(time.monotonic())
+            while failures[-1] - failures[0] > policy.within_s:
+                failures.popleft()
+            if len(failures) > policy.attempts:
+                self.state = "failed"
+                say(f"{self.name} stays down after {policy.attempts} restarts within {policy.within_s} s")
+                return
+            await asyncio.sleep(0 if len(failures) < 3 else min(LONGEST_PAUSE_S, 2 ** (len(failures) - 3)))
+            await self._await_hosts()
+            self.restarts += 1
+            say(f"starting {self.name} again")
+
+    async def _clear_away(self) -> None:
+        ends = [process.ended for process in self._processes]
+        # If the others have given up on rank 0, only its death frees its clients.
+        if any(process.ended.done() and process.code != GROUP_BROKE for process in self._processes):
+            await asyncio.wait(ends[:1], timeout=FAREWELL_S)
+        elif any(end.done() for end in ends):
+            await asyncio.wait(ends[:1], timeout=FAREWELL_S / 4)
+        try:
+            await self._end(0)
+        except UserError as error:
+            self._shared.say(str(error))
+
+    async def _await_hosts(self) -> None:
+        """A host that reboots uses up no attempts."""
+        for host in self.replica.ranks:
+            while True:
+                try:
+                    await self._shared.links[host].connect()
+                    break
+                except UserError as error:
+                    self.state, self.why = "waiting", f"host {host}: {error}"
+                    await asyncio.sleep(RECONNECT_S)
+
+    async def _end(self, grace_s: float) -> None:
+        alive = [process for process in self._processes if not process.ended.done()]
+        calls = (process.link.call("stop", number=process.number, grace_s=grace_s) for process in alive)
+        results = await asyncio.gather(*calls, return_exceptions=True)
+        self.engine = {}
+        for process, error in zip(alive, results, strict=True):
+            if error:
+                raise UserError(f"{process.role} (process {process.pid} on {process.link.host.name}) may live: {error}")
+
+
+def _with_last_lines(process: Process, what: str) -> UserError:
+    return UserError("\n  | ".join([f"{process.role} on {process.link.host.name} {what}", *process.tail]))

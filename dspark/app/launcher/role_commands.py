@@ -1,0 +1,182 @@
+"""The command line and environment of every role. All backends take them from here."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark_proto.transports.endpoint import Address
+
+USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
+"""For backends that cannot ask a host for free ones."""
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """What is known of a host. state: the folder of its workers files. cores, gpus: 0 where unknown.
+
+    drafters: the directory that each drafter's name stands for, which may be in the hub's cache.
+    """
+
+    address: str
+    state: str
+    directory: str = ""
+    home: str = "~"
+    interface: str | None = None
+    cores: int = 0
+    gpus: int = 0
+    drafters: dict[str, str] = field(default_factory=dict)
+
+    def expanded(self, word: str) -> str:
+        return self.home + word[1:] if word.startswith("~/") else word
+
+
+@dataclass(frozen=True, slots=True)
+class Command:
+    words: list[str]
+    env: dict[str, str]
+
+
+@dataclass(slots=True)
+class Layout:
+    """A cluster with addresses (by host) and ports (by replica and key)."""
+
+    cluster: Cluster
+    sites: dict[str, Site] = field(default_factory=dict)
+    ports: dict[str, dict[str, int]] = field(default_factory=dict)
+
+    def address(self, replica: Replica) -> str:
+        """Where its clients connect."""
+        if replica.service.kind != WORKER:
+            return self.url(replica)
+        host = self.sites[replica.ranks[0]].address
+        return str(Address(replica.service.transport, host, self.ports[replica.name]["port"]))
+
+    def url(self, replica: Replica) -> str:
+        """Of its HTTP routes."""
+        host = replica.service.option("--host") or ""
+        if host in ("", "0.0.0.0", "::"):
+            host = self.sites[replica.ranks[0]].address
+        ports = self.ports[replica.name]
+        return str(Address("http", host, ports.get("http_port", ports["port"])))
+
+    def workers_file(self, group: Replica) -> str:
+        return f"{self.sites[group.ranks[0]].state}/{group.name}.workers"
+
+    def workers_text(self, group: Replica, workers: Collection[Replica]) -> str:
+        site, own = self.sites[group.ranks[0]], self.cluster.drafters(group.service)[:1]
+        return "".join(worker_line(self.address(worker), worker.service, site, own) for worker in workers)
+
+    def command(self, replica: Replica, rank: int, instead: Mapping[str, str] | None = None) -> Command:
+        """instead: values of the launcher's own flags that the backend knows better."""
+        service, host = replica.service, self.cluster.hosts[list(replica.roles.values())[rank]]
+        site = self.sites[host.name]
+        own = self._listening(replica) | self._ranks(replica, rank) | self._share(replica, rank)
+        own |= {flag: value for flag, value in (instead or {}).items() if flag in own}
+        own["--target"] = self.cluster.target(service, host.name)
+        options = {**service.options, **{flag: (str(value),) for flag, value in own.items()}}
+        options = {flag: tuple(map(site.expanded, values)) for flag, values in options.items()}
+        # -P: a folder named dspark in the working directory must not hide the installed package.
+        python = [site.expanded(host.python), "-P", "-m"]
+        env = {"PYTHONUNBUFFERED": "1"}
+        if site.interface and len(replica.ranks) > 1:
+            env |= dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), site.interface)
+        if service.kind == VLLM:
+            env["VLLM_HOST_IP"] = site.address
+            words = [*python, "dspark.app.launcher.vllm_role", *self._vllm(replica, site, options), *service.args]
+        else:
+            if service.kind != WORKER:
+                options["--speculative-config"] = (json.dumps(self._speculative(service)),)
+            words = [*python, "dspark.cli", service.kind, *_words(options)]
+        return Command(words, {**env, **service.env, **host.env})
+
+    def _listening(self, replica: Replica) -> dict[str, object]:
+        address, ports = self.sites[replica.ranks[0]].address, self.ports[replica.name]
+        if replica.service.kind == WORKER:
+            return {"--listen": self.address(replica), "--http-host": address, "--http-port": ports["http_port"]}
+        host = replica.service.option("--host") or address
+        return {"--host": host, "--port": ports["port"], "--workers-file": self.workers_file(replica)}
+
+    def _ranks(self, replica: Replica, rank: int) -> dict[str, object]:
+        flags: dict[str, object] = {"--tensor-parallel-size": len(replica.ranks)} if len(replica.ranks) > 1 else {}
+        if len(replica.roles) > 1:
+            flags |= {"--nnodes": len(replica.roles), "--node-rank": rank}
+            flags["--master-addr"] = self.sites[replica.ranks[0]].address
+            flags["--master-port"] = self.ports[replica.name]["master_port"]
+            for stage in () if replica.service.kind == VLLM else ("join", "load", "step"):
+                flags[f"--{stage}-deadline-s"] = getattr(self.cluster.deadlines, f"{stage}_s")
+        return flags
+
+    def _share(self, replica: Replica, rank: int) -> dict[str, object]:
+        """Ranks of a replica compute at the same time, so they split a host's cores. GPUs are dealt out in turn."""
+        service, host = replica.service, replica.ranks[rank]
+        site, beside = self.sites[host], replica.ranks.count(host)
+        flags: dict[str, object] = {}
+        if service.kind == VLLM:
+            return flags
+        if site.cores and beside > 1 and "--threads" not in service.options:
+            flags["--threads"] = max(1, site.cores // beside)
+        if site.gpus > 1 and service.option("--device") == "cuda" and "CUDA_VISIBLE_DEVICES" not in service.env:
+            order = [(one.name, number) for one, number in self.cluster.ranks_on(host) if one.service.on_gpu]
+            flags["--device"] = f"cuda:{order.index((replica.name, rank)) % site.gpus}"
+        return flags
+
+    def _speculative(self, group: Service) -> dict[str, object]:
+        if not group.pools:
+            return {"method": "dspark", "num_speculative_tokens": 0}
+        config = {**json.loads(group.option("--speculative-config") or "{}"), "method": "dspark"}
+        drafters = self.cluster.drafters(group)
+        return config | ({"model": drafters[0]} if drafters else {})
+
+    def _vllm(self, replica: Replica, site: Site, options: dict[str, tuple[str, ...]]) -> list[str]:
+        (target,) = options.pop("--target")
+        config = json.loads(options.pop("--speculative-config", ("{}",))[0])
+        config.pop("model", None)
+        options.pop("--device", None)
+        link = [flag for flag in ("--workers-file", *KEY_FILES) if flag != "--api-key-file"]
+        plugin: dict[str, object] = {one[2:].replace("-", "_"): options.pop(one)[0] for one in link if one in options}
+        if drafters := self.cluster.drafters(replica.service):
+            plugin["drafter"] = site.expanded(drafters[0])
+        contexts = [self.cluster.services[pool].option("--max-context") for pool in replica.service.pools]
+        if contexts and all(contexts):
+            plugin["worker_context"] = min(int(context or 0) for context in contexts)
+        if options.pop("--digest-whole-files", None) is not None:
+            plugin["digest_whole_files"] = True
+        plugin |= {key: config.pop(key) for key in ("draft_temperature", "draft_support") if key in config}
+        if replica.service.pools and config.get("num_speculative_tokens") != 0:
+            config |= {"method": "dspark_remote", "speculator_options": plugin | config.get("speculator_options", {})}
+            options["--speculative-config"] = (json.dumps(config),)
+        names = options.pop("--served-model-name", ())
+        return [target, *_words(options), *(("--served-model-name", *names) if names else ())]
+
+
+def worker_line(address: str, pool: Service, reader: Site, configured: Collection[str]) -> str:
+    """A line of a workers file, where a relative directory would be relative to that file."""
+    drafter = pool.option("--drafter")
+    if drafter is None or drafter in configured:
+        return f"{address}\n"
+    return f"{address} {reader.drafters.get(drafter) or posixpath.join(reader.directory, reader.expanded(drafter))}\n"
+
+
+def fixed_ports(replicas: Collection[Replica]) -> dict[str, dict[str, int]]:
+    """Where the file leaves a port open, the usual one or the next that no other replica on the host has."""
+    taken = {(replica.ranks[0], port) for replica in replicas for port in replica.ports.values()}
+    ports = {replica.name: replica.ports for replica in replicas}
+    for replica in replicas:
+        for key in [key for key, port in replica.ports.items() if not port]:
+            port = 8000 if key == "port" and replica.service.kind != WORKER else USUAL_PORTS[key]
+            while (replica.ranks[0], port) in taken:
+                port += 1
+            taken.add((replica.ranks[0], port))
+            ports[replica.name][key] = port
+    return ports
+
+
+def _words(options: Mapping[str, tuple[str, ...]]) -> list[str]:
+    words = []
+    for flag, values in options.items():
+        words += [word for value in values for word in (flag, value)] or [flag]
+    return words

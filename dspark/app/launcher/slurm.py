@@ -1,0 +1,64 @@
+"""Slurm: a batch job runs the supervisor, which reaches each node's agent through a step of `srun`."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import socket
+from contextlib import suppress
+
+from dspark.app.launcher import state, tools
+from dspark.app.launcher.backends import Backend
+from dspark.app.launcher.cluster import Cluster, Host
+from dspark.errors import UserError
+
+
+def script(cluster: Cluster) -> str:
+    gpus = max(map(cluster.gpus_on, cluster.hosts))
+    options: dict[str, object] = {"job-name": f"dspark-{cluster.name}", "nodes": len(cluster.hosts)}
+    options |= {"ntasks-per-node": 1, "signal": f"B:TERM@{cluster.deadlines.stop_s}"}
+    if gpus and not any(name.startswith(("gres", "gpus")) for name in cluster.slurm):
+        options["gpus-per-node"] = gpus
+    if "cpus-per-task" not in cluster.slurm:
+        options["exclusive"] = "true"  # else all roles of a node would share one core
+    lines = ["#!/bin/sh"]
+    for name, value in {**options, **cluster.slurm}.items():
+        if value != "false":
+            lines.append(f"#SBATCH --{name}" + ("" if value == "true" else f"={shlex.quote(str(value))}"))
+    lines += ["", "# The launcher checks every node, starts these roles through srun, and restarts what fails."]
+    for number, host in enumerate(cluster.hosts):
+        roles = [role for replica in cluster.replicas for role, where in replica.roles.items() if where == host]
+        lines.append(f"#   node {number}: {', '.join(roles)}")
+    python = os.path.expanduser(next(iter(cluster.hosts.values())).python)
+    launch = [python, "-P", "-m", "dspark.cli", "launch", str(cluster.file), "--backend", "slurm", "--in-allocation"]
+    return "\n".join([*lines, f"exec {shlex.join(launch)}", ""])
+
+
+def submit(cluster: Cluster, folder: state.Folder) -> str:
+    """Returns the job's id. The job is held, so that it cannot write its record before the caller has."""
+    output = f"--output={folder.path / 'slurm.out'}"
+    return tools.run("sbatch", "--parsable", "--hold", output, stdin=script(cluster)).strip().partition(";")[0]
+
+
+def is_queued(job: str) -> bool:
+    """Whether the job waits or runs."""
+    return job in tools.run("squeue", "--me", "--noheader", "--format=%A").split()
+
+
+class Allocation(Backend):
+    async def allocate(self) -> None:
+        listed = os.environ.get("SLURM_JOB_NODELIST")
+        nodes = tools.run("scontrol", "show", "hostnames", listed).split() if listed else []
+        hosts = self.cluster.hosts
+        if len(nodes) < len(hosts):
+            raise UserError(f"--in-allocation: the job has {len(nodes)} nodes: ask Slurm for {len(hosts)}")
+        others = (node for node in nodes if node not in hosts)
+        self._nodes = {host: host if host in nodes else next(others) for host in hosts}
+        for host, node in self._nodes.items():
+            with suppress(OSError):
+                self.hints[host] = [str(found[4][0]) for found in socket.getaddrinfo(node, None)]
+
+    def words(self, host: Host) -> list[str]:
+        python, *agent = super().words(host)
+        step = ["--nodes=1", "--ntasks=1", f"--nodelist={self._nodes[host.name]}", "--overlap", "--cpu-bind=none"]
+        return ["srun", *step, os.path.expanduser(python), *agent]

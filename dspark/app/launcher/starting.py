@@ -1,0 +1,121 @@
+"""Where a launch's supervisor runs: in this process, in a detached one, or in a Slurm job."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shlex
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+from dspark.app.launcher import slurm, state, tools
+from dspark.app.launcher.backends import Backend, Ssh
+from dspark.app.launcher.cluster import Cluster
+from dspark.app.launcher.control import Control
+from dspark.app.launcher.log_view import LogView
+from dspark.app.launcher.role_commands import Layout, Site
+from dspark.app.launcher.supervisor import FAILED, Supervisor
+
+
+def backend_of(cluster: Cluster) -> Backend:
+    if cluster.backend == "ray":
+        from dspark.app.launcher.ray_backend import RayBackend
+
+        return RayBackend(cluster)
+    return {"local": Backend, "ssh": Ssh, "slurm": slurm.Allocation}[cluster.backend](cluster)
+
+
+def dry_run(cluster: Cluster) -> str:
+    sites = {name: Site(host.address or f"ADDRESS-OF-{name}", "STATE") for name, host in cluster.hosts.items()}
+    layout = Layout(cluster, sites, {replica.name: replica.ports for replica in cluster.replicas})
+    lines = ["# Preflight fills in addresses, the state folder, ports that are 0, and shares of cores and GPUs."]
+    for replica in cluster.replicas:
+        for rank, (role, host) in enumerate(replica.roles.items()):
+            command = layout.command(replica, rank)
+            variables = [f"{name}={shlex.quote(value)}" for name, value in command.env.items()]
+            lines += ["", f"# {role} on {host}", " ".join([*variables, shlex.join(command.words)])]
+    return "\n".join(lines) + "\n"
+
+
+def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> None:
+    roles = {role: [replica.name, replica.service.name] for replica in cluster.replicas for role in replica.roles}
+    for role in (*roles, state.LAUNCHER):
+        folder.rotate(role)
+    longest_stop_s = 2 * (cluster.deadlines.stop_s + cluster.deadlines.host_s)
+    folder.write(
+        name=cluster.name, file=str(cluster.file), backend=cluster.backend, roles=roles, longest_stop_s=longest_stop_s,
+        **{"state": "starting", "pid": os.getpid(), **fields},
+    )
+
+
+def launch(cluster: Cluster, read_again: Callable[[], Cluster], detach: bool, in_allocation: bool) -> int:
+    """Returns the exit code."""
+    folder, backend = state.Folder(cluster.name), backend_of(cluster)
+    job = os.environ.get("SLURM_JOB_ID") if in_allocation else None
+    if not (job and job == folder.record().get("job")) and Control(folder).is_alive():
+        raise folder.runs_already()
+    with folder.claim():
+        print(f"launching {cluster.name}; Ctrl-C stops all of it; logs are in {folder.path}", flush=True)
+        if cluster.backend == "slurm" and not in_allocation:
+            begin_record(cluster, folder, state="queued", job=slurm.submit(cluster, folder))
+        else:
+            begin_record(cluster, folder, job=job)
+            if not detach:
+                return _supervise_here(Supervisor(backend, folder, read_again), folder)
+            if os.fork() == 0:
+                _leave_terminal(folder)
+                return asyncio.run(Supervisor(backend, folder, read_again).run())
+    if (record := folder.record())["state"] == "queued":
+        tools.run("scontrol", "release", record["job"])
+        print(f"submitted as job {record['job']}; Slurm's own output goes to slurm.out there", flush=True)
+    return _attend(Control(folder), detach)
+
+
+def _supervise_here(supervisor: Supervisor, folder: state.Folder) -> int:
+    over = threading.Event()
+
+    def show() -> None:
+        with suppress(OSError):  # the terminal is gone
+            _whole_view(folder).follow(until=over.is_set)
+
+    thread = threading.Thread(target=show, daemon=True)
+    thread.start()
+    try:
+        return asyncio.run(supervisor.run())
+    finally:
+        over.set()
+        thread.join()
+
+
+def _whole_view(folder: state.Folder) -> LogView:
+    roles = {folder.log(role): f"[{role}] " for role in folder.record()["roles"]}
+    return LogView(roles | {folder.log(state.LAUNCHER): ""})
+
+
+def _leave_terminal(folder: state.Folder) -> None:
+    os.setsid()
+    with open(os.devnull, "rb") as nothing, folder.log(state.LAUNCHER).open("ab") as log:
+        for file, stream in ((nothing, sys.stdin), (log, sys.stdout), (log, sys.stderr)):
+            os.dup2(file.fileno(), stream.fileno())
+    folder.update(pid=os.getpid())
+
+
+def _attend(control: Control, detach: bool) -> int:
+    """Show a supervisor that runs elsewhere, until it is ready or to its end."""
+    folder = control.folder
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        view = control.view(last=None) if detach else _whole_view(folder)
+        view.follow(until=lambda: (detach and folder.record().get("state") == "running") or not control.is_alive())
+    except KeyboardInterrupt:
+        control.stop()
+    status = control.status()
+    if status["state"] == "running":
+        print(f"it keeps running: see `dspark status`, `dspark logs -f`, `dspark stop {folder.name}`")
+    elif status["state"] == "failed" and not status.get("code"):
+        print(f"dspark: {folder.name}: {status['why']}: look in {folder.path}", file=sys.stderr)
+        return FAILED
+    return int(status.get("code", 0))

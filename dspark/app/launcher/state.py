@@ -1,0 +1,117 @@
+"""A cluster's folder: its record, its logs, and requests to its launcher.
+
+These are files and no socket, so that a login node can look at a launcher that runs on a compute node.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import time
+from pathlib import Path
+from typing import IO, Any
+
+from dspark.errors import UserError
+
+LOG_BYTES = 64 << 20
+LAUNCHER = "launcher"
+POLL_S = 0.1
+
+
+def root() -> Path:
+    return Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser().absolute() / "dspark"
+
+
+def write_whole(path: Path, text: str) -> None:
+    """A reader finds the old text or the new one."""
+    new = path.with_name(f".{path.name}.new")
+    new.write_text(text, "utf-8")
+    new.replace(path)
+
+
+def lock(path: Path) -> IO[bytes] | None:
+    """Held until every process that has the file open has ended; None when somebody else holds it."""
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    file = path.open("a+b")
+    for _ in range(5):  # `is_locked` holds it for a moment
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return file
+        except BlockingIOError:
+            time.sleep(POLL_S)
+    file.close()
+    return None
+
+
+def is_locked(path: Path) -> bool:
+    try:
+        with path.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except (BlockingIOError, FileNotFoundError) as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+class Folder:
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.path = root() / name
+        self.lock_file = self.path / "launcher.lock"
+
+    def claim(self) -> IO[bytes]:
+        """Become the cluster's only launcher. Raises UserError."""
+        try:
+            held = lock(self.lock_file)
+        except OSError as error:
+            raise UserError(f"{self.path}: {error.strerror}: set XDG_STATE_HOME to a folder of yours") from None
+        if held is None:
+            raise self.runs_already()
+        for stale in (*self.path.glob("*.request"), *self.path.glob("*.answer")):
+            stale.unlink()
+        return held
+
+    def runs_already(self) -> UserError:
+        return UserError(f"{self.name} runs already: `dspark stop {self.name}` ends it, or give another `name`")
+
+    def record(self) -> dict[str, Any]:
+        try:
+            return dict(json.loads((self.path / "run.json").read_text("utf-8")))
+        except (OSError, ValueError):
+            return {}
+
+    def update(self, **fields: object) -> None:
+        self.write(**(self.record() | fields))
+
+    def write(self, **record: object) -> None:
+        write_whole(self.path / "run.json", json.dumps(record))
+
+    def log(self, role: str, previous: bool = False) -> Path:
+        return self.path / (f"{role}.log.1" if previous else f"{role}.log")
+
+    def rotate(self, role: str) -> None:
+        if self.log(role).exists():
+            self.log(role).replace(self.log(role, previous=True))
+
+    def append(self, role: str, line: str) -> None:
+        try:
+            with self.log(role).open("a", encoding="utf-8", errors="replace") as file:
+                file.write(line + "\n")
+                if file.tell() > LOG_BYTES:
+                    self.rotate(role)
+        except OSError:
+            pass  # a full disk must not end the cluster
+
+    def ask(self, verb: str, role: str = "") -> Path:
+        """Leave a request. The answer will be in the file returned: empty, or what went wrong."""
+        request = self.path / f"{time.time_ns()}-{os.getpid()}.request"
+        write_whole(request, f"{verb} {role}")
+        return request.with_suffix(".answer")
+
+    def take_requests(self) -> list[tuple[str, str, Path]]:
+        requests = []
+        for file in sorted(self.path.glob("*.request")):
+            verb, _, role = file.read_text("utf-8").partition(" ")
+            file.unlink()
+            requests.append((verb, role, file.with_suffix(".answer")))
+        return requests

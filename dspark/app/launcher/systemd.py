@@ -1,0 +1,93 @@
+"""A cluster as systemd units, for hosts that must come up by themselves. No launcher runs then.
+
+The ranks of a broken group all end by themselves, so restarting each unit on its own forms the group again.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from dataclasses import replace
+
+from dspark.app.launcher.cluster import KEY_FILES, WORKER, Cluster, Host, Replica
+from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.errors import UserError
+
+HOME = "/var/lib/dspark"
+UNITS = "etc/systemd/system"
+
+_SERVICE = """\
+[Unit]
+Description=dspark {cluster.name}: {role}
+Wants=network-online.target
+After=network-online.target
+PartOf=dspark-{cluster.name}.target
+# A rank must keep trying for as long as another host is down.
+StartLimitIntervalSec=0
+
+[Service]
+Type=exec
+User=dspark
+StateDirectory=dspark
+WorkingDirectory={directory}
+{lines}
+Restart=always
+RestartSec=2
+KillMode=mixed
+TimeoutStopSec={cluster.deadlines.stop_s}
+LimitMEMLOCK=infinity
+LimitNOFILE=65536
+NoNewPrivileges=yes
+ProtectSystem=full
+"""
+_TARGET = "[Unit]\nDescription=dspark {name}\nWants={units}\n\n[Install]\nWantedBy=multi-user.target\n"
+
+
+def files(cluster: Cluster) -> dict[str, str]:
+    """Texts by HOST/PATH, where PATH is the place below the host's root. Raises UserError."""
+    sites = {name: _site(cluster, host) for name, host in cluster.hosts.items()}
+    layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
+    found, units = {}, {host: list[str]() for host in cluster.hosts}
+    for replica in cluster.replicas:
+        for rank, (role, host) in enumerate(replica.roles.items()):
+            unit = f"dspark-{cluster.name}-{role}"
+            units[host].append(f"{unit}.service")
+            lines = "\n".join(_lines(layout, replica, rank, sites[host], unit)).replace("%", "%%")
+            found[f"{host}/{UNITS}/{unit}.service"] = _SERVICE.format(
+                cluster=cluster, role=role, directory=sites[host].directory.replace("%", "%%"), lines=lines
+            )
+        if replica.service.kind != WORKER:
+            workers = layout.workers_text(replica, cluster.workers_of(replica.service))
+            found[replica.ranks[0] + layout.workers_file(replica)] = workers
+    for host, names in units.items():
+        found[f"{host}/{UNITS}/dspark-{cluster.name}.target"] = _TARGET.format(name=cluster.name, units=" ".join(names))
+        found[f"{host}/etc/sysusers.d/dspark.conf"] = f'u dspark - "dspark" {HOME}\n'
+    return found
+
+
+def _site(cluster: Cluster, host: Host) -> Site:
+    if host.address is None and len(cluster.hosts) > 1:
+        raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
+    directory = posixpath.normpath(posixpath.join(HOME, re.sub("^~", ".", host.directory)))
+    gpus = max(one.ranks.count(host.name) * one.service.on_gpu for one in cluster.replicas)
+    return Site(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=gpus)
+
+
+def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -> list[str]:
+    options, lines = dict(replica.service.options), [f"RuntimeDirectory={unit}"]
+    for flag in (flag for flag in KEY_FILES if flag in options):
+        path, name = posixpath.join(site.directory, site.expanded(options.pop(flag)[0])), flag[2:]
+        if rank == 0 or flag == "--secret-file":
+            # systemd grants a credential by an ACL, which shows as a group's right; dspark refuses such a key.
+            copy = f"install -m 600 /run/credentials/{unit}.service/{name} /run/{unit}/{name}"
+            lines += [f"LoadCredential={name}:{path}", f"ExecStartPre={copy}"]
+            options[flag] = (f"/run/{unit}/{name}",)
+    command = layout.command(Replica(replace(replica.service, options=options), replica.index), rank)
+    lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in command.env.items()]
+    return [*lines, "ExecStart=" + " ".join(_quoted(word.replace("$", "$$")) for word in command.words)]
+
+
+def _quoted(word: str) -> str:
+    if re.fullmatch(r"[\w./:=+,-]+", word):
+        return word
+    return "'" + word.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n") + "'"

@@ -1,0 +1,128 @@
+"""`dspark bench plan`: the capacity model against a real engine and worker, or against simulated fleets.
+
+The model's times come from three loads; the loads and links that it must then predict are others. Acceptance is an
+input of the model, so each case gives it its own.
+"""
+
+from __future__ import annotations
+
+import queue
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from statistics import median
+from typing import Any, NamedTuple
+
+from dspark import capacity
+from dspark.app.launcher.table import table
+from dspark.capacity import Setup
+from dspark.lab.bench.held_out import PROMPT_SETS
+from dspark.lab.relay import DelayedLink
+from dspark.speculative import ResolvedDrafter
+from dspark_spark.build import Spark
+from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
+
+ROUNDS, SEVERAL = 16, 4
+PREDICTED = ((1, 20.0), (2, 0.0), (3, 5.0), (6, 0.0))
+"""Requests, and milliseconds added to a round trip."""
+_FLEET = Setup(25, 0.05, 4, 0.5, 0, 4, rtt_ms=0.3, gbit_s=1e9, worker_slots=256)
+FLEETS = [
+    replace(_FLEET, sessions=8, rtt_ms=20),
+    replace(_FLEET, sessions=32, groups=4, workers=2),
+    replace(_FLEET, sessions=128, groups=8, workers=1),
+    replace(_FLEET, sessions=128, groups=8, workers=4),
+    replace(_FLEET, sessions=1000, groups=20, workers=64),
+]
+
+
+class Rounds(NamedTuple):
+    """Means of a round while all requests decode: its length, its wait for drafts, and a request's tokens."""
+
+    ms: float
+    wait_ms: float
+    tokens: float
+
+
+def simulated() -> dict[str, Any]:
+    from dspark.lab.fleet import simulate
+
+    return {"cases": [compared(setup, *simulate(setup)) for setup in FLEETS]}
+
+
+def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafter, repetitions: int) -> dict[str, Any]:
+    """build: makes a Spark rank, not started, whose worker is at the address that it is given."""
+    cases = [(1, 0.0, False), (1, 0.0, True), (SEVERAL, 0.0, True), *((n, ms, True) for n, ms in PREDICTED)]
+    runs: list[list[Rounds]] = [[] for _ in cases]
+    with DelayedLink(worker) as link:
+        spark = build(link.endpoint)
+        spark.engine.groups.fixed = 1
+        spark.engine.start()
+        try:
+            if spark.engine.link is None or not spark.engine.link.wait_up(30):
+                raise RuntimeError("the drafter worker did not come up")
+            for _ in range(repetitions):
+                for run, (requests, delay_ms, speculate) in zip(runs, cases, strict=True):
+                    link.delay(delay_ms)
+                    run.append(_decode(spark, requests, speculate))
+        finally:
+            spark.engine.stop()
+    alone, one, several, *others = (Rounds(*map(median, zip(*run, strict=True))) for run in runs)
+    inputs: dict[str, Any] = {
+        "step_ms": alone.ms,
+        "row_ms": max(0, several.ms - several.wait_ms - alone.ms) / (SEVERAL * (drafter.depth + 1) - 1),
+        "draft_ms": one.wait_ms,
+        "draft_request_ms": max(0, several.wait_ms - one.wait_ms) / (SEVERAL - 1),
+        "acceptance": capacity.acceptance_for(several.tokens, drafter.depth),
+        "depth": drafter.depth,
+        "tap_bytes": 2 * drafter.config.hidden_size * len(drafter.config.target_layer_ids),
+    }
+    results = [
+        compared(Setup(**inputs, sessions=requests, rtt_ms=ms), 1000 * requests * seen.tokens / seen.ms, seen.tokens)
+        for (requests, ms), seen in zip(PREDICTED, others, strict=True)
+    ]
+    return {"inputs": {name: round(value, 3) for name, value in inputs.items()}, "cases": results}
+
+
+def _decode(spark: Spark, requests: int, speculate: bool) -> Rounds:
+    steps: queue.SimpleQueue[tuple[float, float, int, Delta]] = queue.SimpleQueue()
+    ends: queue.SimpleQueue[None] = queue.SimpleQueue()
+    made = 0
+
+    def sink(last: bool, delta: Delta) -> None:
+        nonlocal made
+        made += len(delta.token_ids)
+        if last:  # when the last request has its first token, no prefill is left
+            stages = spark.engine.stopwatch.take()[1]
+            steps.put((time.perf_counter(), stages.get("drafter", 0) + stages.get("link", 0), made, delta))
+        if delta.finish_reason:
+            ends.put(None)
+
+    params = SamplingParams(temperature=0.0, max_tokens=150, ignore_eos=True)
+    for number, prompt in enumerate(PROMPT_SETS["self"][:requests], 1):
+        ids = spark.tokenizer.encode(spark.tokenizer.apply_chat_template([{"role": "user", "content": prompt}]))
+        request = GenerateRequest(f"plan-{number}", tuple(ids[-64:]), params, speculate=speculate)
+        spark.engine.submit(request, partial(sink, number == requests))
+    seen = [steps.get()]
+    while len(seen) < ROUNDS + 3 and not seen[-1][3].finish_reason:
+        seen.append(steps.get())
+    if seen[-1][3].error:
+        raise RuntimeError(f"the engine failed: {seen[-1][3].error}")
+    for number in range(1, requests + 1):
+        spark.engine.cancel(f"plan-{number}")
+        ends.get()
+    first, *rest = seen[2:]  # the first round carries the prompt's taps
+    ms, wait_ms = 1000 * (rest[-1][0] - first[0]), 1000 * sum(step[1] for step in rest)
+    return Rounds(ms / len(rest), wait_ms / len(rest), (rest[-1][2] - first[2]) / len(rest) / requests)
+
+
+def compared(setup: Setup, tok_s: float, tokens_per_step: float) -> dict[str, float]:
+    planned = capacity.tok_s(replace(setup, acceptance=capacity.acceptance_for(tokens_per_step, setup.depth)))
+    case = {name: getattr(setup, name) for name in ("sessions", "groups", "workers", "rtt_ms")}
+    return case | {"tok_s": round(tok_s, 1), "planned_tok_s": round(planned, 1), "ratio": round(planned / tok_s, 3)}
+
+
+def as_table(result: dict[str, Any]) -> str:
+    text = table([list(result["cases"][0]), *(list(case.values()) for case in result["cases"])])
+    options = [f"--{name.replace('_', '-')} {value}" for name, value in result.get("inputs", {}).items()]
+    return f"{text}\n\ndspark plan {' '.join(options)}" if options else text

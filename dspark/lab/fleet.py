@@ -1,0 +1,94 @@
+"""A fleet in the simulator, without faults: production engines, pools and connections, and workers that take time.
+
+It is given the times of a pass, a batch and the link. Placement, batching and queueing come about by themselves, and
+those are what the capacity model has to predict.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cached_property, partial
+from zlib import crc32
+
+from dspark.capacity import Setup
+from dspark.lab.sim.clock import MS
+from dspark.lab.sim.host import Host
+from dspark.lab.sim.options import draw_options
+from dspark.lab.sim.worker import ToyWorker
+from dspark.lab.sim.world import World
+from dspark_proto import DrafterConnection, StepItem, SupportPolicy
+
+WARM_UP_ROUNDS, ROUNDS = 4, 8
+_Job = tuple[int, DrafterConnection, list[tuple[StepItem, int]]]
+
+
+class BatchingWorker(ToyWorker):
+    """Drafts all that has arrived as one batch, and reads nothing meanwhile, as the real worker does."""
+
+    setup: Setup
+    _busy = False
+
+    @cached_property
+    def _waiting(self) -> list[_Job]:
+        return []
+
+    def _begin(self, group: int, connection: DrafterConnection, items: tuple[StepItem, ...]) -> None:
+        for item in items:
+            slot = self.slots[group, item.slot]
+            slot.context = crc32(item.taps, slot.context)
+        self._waiting.append((group, connection, [(item, self.slots[group, item.slot].context) for item in items]))
+        if not self._busy:
+            self._turn([])
+
+    def _turn(self, done: list[_Job]) -> None:
+        for job in done:
+            self._answer(*job)
+        batch = self._waiting.copy()
+        self._waiting.clear()
+        self._busy = bool(batch)
+        if batch:
+            ms = self.setup.draft_ms + self.setup.draft_request_ms * (sum(len(job[2]) for job in batch) - 1)
+            self.after(int(ms * MS), lambda: self._turn(batch))
+
+
+class Fleet(World):
+    worker_class = BatchingWorker
+
+    def run_rounds(self, count: int) -> tuple[int, int, int]:
+        """Returns the time, and the tokens and rounds of all sessions so far."""
+        until = self.ledger.rounds + count
+        self._run_while(lambda: self.ledger.rounds < until)
+        if self.ledger.violations:
+            raise RuntimeError(str(self.ledger.violations[0]))
+        tokens = sum(len(text) for spark in self.sparks for text in spark.prefixes().values())
+        return self.clock.now_ns, tokens, self.ledger.rounds
+
+
+def _open(spark: Host) -> None:
+    spark.traffic.closing = False
+    spark.wake()
+
+
+def simulate(setup: Setup, seed: int = 1) -> tuple[float, float]:
+    """Tokens per second of virtual time, and tokens of a session per step."""
+    slots, pass_us = setup.sessions // setup.groups, 1000 * setup.pass_ms(setup.depth)
+    way_us = int(500 * setup.rtt_ms)
+    options = replace(
+        draw_options(seed, 0), groups=setup.groups, workers=setup.workers, slots=slots, request_groups=1, vocab=16,
+        depth=setup.depth, support=SupportPolicy.K16, max_in_flight=slots + 1, credit_rows=4096, heartbeat_ms=1000,
+        deadline_ms=1000, rank_deadline_ms=10_000, delay_us=(way_us, way_us), read_us=(0, 0),
+        forward_us=(int(0.9 * pass_us), int(1.1 * pass_us)), prompt_max=3, tokens_max=20_000, direct=False,
+        abort_permille=0, watched=False, prefill_chunk=256,
+    )
+    fleet = Fleet(seed, 0, 0, only=(), options=options)
+    for worker in fleet.workers:
+        assert isinstance(worker, BatchingWorker)
+        worker.setup = setup
+    for spark in fleet.sparks:
+        # Requests that came before the handshakes are over would all go to the first worker that answers.
+        spark.traffic.closing = True
+        spark.begin()
+        fleet.clock.after(1000 * (4 * way_us + int(pass_us * (1 + spark.index / setup.groups))), partial(_open, spark))
+    before, after = (fleet.run_rounds(rounds * setup.sessions) for rounds in (WARM_UP_ROUNDS, ROUNDS))
+    ns, tokens, rounds = (late - early for early, late in zip(before, after, strict=True))
+    return 1e9 * tokens / ns, tokens / rounds

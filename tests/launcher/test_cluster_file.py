@@ -1,0 +1,120 @@
+"""What a cluster file may say, and the command lines that come of it."""
+
+import json
+import os
+
+import pytest
+import typer
+
+from dspark.app.cli import app
+from dspark.app.launcher import vllm_role
+from dspark.app.launcher.preflight import choose_address
+from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.errors import UserError
+from tests.launcher.conftest import EXAMPLES, read
+
+ONE = "groups: {g: {}}\n"
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    def of(text):
+        (tmp_path / "c.yaml").write_text("target: embedded\n" + text)
+        return read(tmp_path / "c.yaml")
+
+    return of
+
+
+def commands(cluster):
+    sites = {
+        host: Site(f"fd00::{number}", "/state", "/cwd", "/home/u", f"if{number}", cores=8, gpus=2)
+        for number, host in enumerate(cluster.hosts, 1)
+    }
+    layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
+    return {role: layout.command(one, rank) for one in cluster.replicas for rank, role in enumerate(one.roles)}
+
+
+def parsed(command):
+    name, *words = command.words[4:]
+    return typer.main.get_command(app).commands[name].make_context(name, words).params
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ("", "nothing to start"),
+        ("grops: {}", "line 2: grops: .*did you mean groups"),
+        (ONE + ONE, "line 3: groups: line 2 has it too"),
+        ("groups:\n  g:\n    slots: many", "line 4: groups.g.slots"),
+        ("groups: {g: {tp: 2}}", "use `ranks`"),
+        ("groups: {g: {ranks: 0}}", "1 to 64"),
+        ("groups: {g: {port: 70000}}", "0 to 65535"),
+        ("groups: {g: {workers: [p]}}", "no pool is named p"),
+        ("groups: {g: {}, h: {}}", "g has 8000 on this machine too"),
+        ("groups: {../g: {}}", "is no name"),
+        ("groups: {p-0: {}}\nworkers: {p: {}}", "p-0 is taken"),
+        ("groups: {g: {speculative_config: {depth: 3}}}", "speculative_config: depth"),
+        ("groups: {g: {engine: vllm, args: [--api-key=hush]}}", "secrets as files"),
+        ("groups: {g: {engine: vllm, ranks: [a, a, b]}}", "same number"),
+        (ONE + "env: {HF_TOKEN: hush}", "name a file"),
+        (ONE + "secrets: {api_key: hush}", "did you mean api_key_file"),
+        (ONE + "secrets: {api_key_file: }", "no value"),
+        (ONE + "workers: {p: {secret_file: s}}", "to both"),
+        (ONE + "workers: {p: {replicas: 65}}", "at most 64"),
+        (ONE + "backend: ssh", "host of each rank"),
+        (ONE + "backend: kubernetes", "image"),
+        (ONE + "deadlines: {load_s: 5m}", "whole number"),
+        ("hosts: {a: {}}\ngroups: {g: {ranks: [b]}}", "no host is named b"),
+        ("backend: ssh\nhosts: {a: {address: 127.0.1.1}, b: {}}\ngroups: {g: {ranks: [a, b]}}", "cannot reach"),
+        ("backend: ssh\nworkers: {p: {hosts: [a, b]}}", "secret_file"),
+    ],
+)
+def test_mistakes_are_named_and_secrets_are_not_repeated(cluster, text, said):
+    with pytest.raises(UserError, match=said) as error:
+        cluster(text)
+    assert "hush" not in str(error.value)
+
+
+def test_files_as_windows_saves_them(tmp_path):
+    example = EXAMPLES / "two-sparks.yaml"
+    (tmp_path / "c.yaml").write_text(example.read_text(), "utf-8-sig", newline="\r\n")
+    assert commands(read(tmp_path / "c.yaml")) == commands(read(example))
+
+
+def test_options_reach_the_roles_that_have_them(cluster):
+    made = commands(cluster(
+        "slots: 3\ncopy: false\nfixed-depth: true\ndevice: cuda\nx-big: &big {slots: 5}\n"
+        "groups: {g: {<<: *big, ranks: 2}}\nworkers: {p: {replicas: 2, port: 7000, drafter: ~/d}}"
+    ))
+    rank, worker = parsed(made["g.rank1"]), parsed(made["p-1"])
+    assert [rank[key] for key in ("slots", "adaptive_depth", "node_rank", "threads")] == [5, False, 1, 4]
+    assert (rank["device"], rank["master_addr"]) == ("cuda:1", "fd00::1")
+    assert [str(worker[key]) for key in ("slots", "copy", "drafter")] == ["3", "False", "/home/u/d"]
+    assert worker["listen"] == "tcp://[fd00::1]:7001"
+
+
+def test_a_vllm_group(tmp_path, monkeypatch):
+    made = commands(read(EXAMPLES / "two-sparks.yaml"))
+    env = made["main.rank1"].env
+    assert (env["GLOO_SOCKET_IFNAME"], env["NCCL_SOCKET_IFNAME"]) == ("if2", "enp1s0f0np0")
+    (tmp_path / "keys").write_text(f"sha256:{'0' * 64}\nhush\n")
+    started = []
+    monkeypatch.setattr(os, "execv", lambda program, words: started.append(words))
+    monkeypatch.setenv("VLLM_API_KEY", "")
+    for role in ("main.rank0", "main.rank1"):
+        vllm_role.main([str(tmp_path / "keys") if "api-keys" in word else word for word in made[role].words[4:]])
+    assert ["--headless" in words for words in started] == [False, True]
+    assert os.environ["VLLM_API_KEY"] == "hush"
+    assert json.loads(started[0][started[0].index("--speculative-config") + 1])["speculator_options"] == {
+        "workers_file": "/state/main.workers", "secret_file": "/home/u/dspark/link.secret",
+        "drafter": "/home/u/models/qwen3-32b-drafter", "worker_context": 8192,
+    }
+
+
+def test_an_address_is_never_loopback_and_never_a_guess(cluster):
+    text = "backend: ssh\ngroups: {g: {ranks: [a, b]}}\n"
+    interfaces = {"127.0.0.1": "lo", "172.17.0.1": "docker0", "10.0.0.5": "eth0"}
+    assert choose_address(cluster(text), "a", interfaces, ["127.0.0.1", "10.0.0.5"]) == "10.0.0.5"
+    assert choose_address(cluster(text + "network: 10.0.0.0/8"), "a", interfaces, ["172.17.0.1"]) == "10.0.0.5"
+    with pytest.raises(UserError, match=r"docker0.*choose with"):
+        choose_address(cluster(text), "a", interfaces, ["127.0.1.1"])

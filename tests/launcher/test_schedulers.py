@@ -1,0 +1,128 @@
+"""Real Slurm, Ray and a Kubernetes API server, each inside network namespaces; skipped where not installed.
+
+LWS_CRD names the file of the LeaderWorkerSet's CustomResourceDefinition.
+"""
+
+import importlib.util
+import json
+import os
+import sys
+import tempfile
+
+import pytest
+import yaml
+
+from dspark.errors import UserError
+from tests.launcher.conftest import EXAMPLES, PATIENT, complete, gone, until
+from tests.launcher.hosts import need
+
+pytestmark = pytest.mark.slow
+
+
+def serves_and_recovers(user, host, **fields):
+    user.prefix = host.prefix
+    launcher = user.launch(
+        "--detach", groups={"main": {"ranks": ["x", "y"]}}, workers={"pool": {"hosts": ["y"]}},
+        secrets={"secret_file": str(user.secret)}, **fields,
+    )
+    assert launcher.wait() == 0
+    text = host.submit(complete, user.replica()["address"]).result()
+    user.process("main.rank1").kill()
+    user.await_restart(1)
+    user.await_pool(1)
+    assert host.submit(complete, user.replica()["address"]).result() == text
+    ours = [user.process(role) for role in ("main.rank0", "main.rank1", "pool-0")]
+    print(user.output(), host.sh(f"{sys.executable} -m dspark.cli status; {sys.executable} -m dspark.cli stop"))
+    assert gone(ours)
+
+
+def test_slurm(user, network, monkeypatch):
+    need("slurmctld", "slurmd", "sbatch", "munged")
+    home, a, b = user.home, network.add("a"), network.add("b")
+    settings = [
+        "ClusterName=test", "SlurmctldHost=a(10.77.0.1)", "SlurmUser=root", "ProctrackType=proctrack/linuxproc",
+        "TaskPlugin=task/none", "StateSaveLocation=/run/state", "SlurmdSpoolDir=/run/spool", "MessageTimeout=60",
+    ]
+    nodes = ["NodeName=a NodeAddr=10.77.0.1", "NodeName=b NodeAddr=10.77.0.2", "PartitionName=all Nodes=a,b", ""]
+    (home / "slurm.conf").write_text("\n".join(settings + nodes))
+    monkeypatch.setenv("SLURM_CONF", str(home / "slurm.conf"))
+    a.sh(f"mungekey --keyfile={home}/munge.key")
+    for host in (a, b):
+        host.sh("mkdir /run/munge /run/state /run/spool")
+        host.serve(f"munged --foreground --force --key-file={home}/munge.key --seed-file=/run/munge/seed")
+        until(lambda host=host: "socket" in host.sh("ls /run/munge"))
+    a.serve("slurmctld -D", 6817)
+    for host in (a, b):
+        host.serve("slurmd -D", 6818)
+    serves_and_recovers(user, a, backend="slurm", network="10.77.0.0/24", slurm={"partition": "all", "time": 20})
+    until(lambda: not a.sh("squeue --noheader"))
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs ray")
+def test_ray(user, network, monkeypatch):
+    host = network.add("a")
+    # Without this file Ray asks the clouds' metadata services where it runs, even with usage statistics off.
+    (user.home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+    monkeypatch.setenv("HOME", str(user.home))
+    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
+    monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # loopback, and no look for a route to the internet
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as short:  # Ray's sockets need a short path
+        host.serve(
+            f"{sys.executable} -m ray.scripts.scripts start --head --block --node-ip-address=127.0.0.1 --num-cpus=3 "
+            f"--num-gpus=0 --include-dashboard=false --disable-usage-stats --object-store-memory=100000000 "
+            f"--temp-dir={short}", 6379,
+        )
+        until(lambda: "runtime started" in (user.home / "a-0.out").read_text())
+        ray = {"address": "127.0.0.1:6379"}
+        serves_and_recovers(user, host, backend="ray", ray=ray, network="10.77.0.0/24")
+        greedy = user.write(backend="ray", ray=ray | {"cpus": 9}, deadlines=PATIENT | {"join_s": 2})
+        assert user.start(greedy).wait() == 1
+        assert "9 CPU asked" in user.output()
+
+
+@pytest.mark.skipif("LWS_CRD" not in os.environ, reason="needs LWS_CRD")
+def test_kubernetes(user, network, monkeypatch):
+    need("etcd", "kube-apiserver", "kubectl", "openssl")
+    home, host = user.home, network.add("a")
+    monkeypatch.setenv("KUBECONFIG", str(home / "kubeconfig"))
+    monkeypatch.setenv("KUBECACHEDIR", str(home / "cache"))
+    host.sh(f"cd {home}; openssl genrsa -out accounts.key; echo token,test,1,system:masters > tokens")
+    host.serve("etcd --data-dir /run/etcd", 2379)
+    host.serve(
+        f"kube-apiserver --etcd-servers=http://127.0.0.1:2379 --cert-dir={home} --advertise-address=10.77.0.1 "
+        f"--service-account-key-file={home}/accounts.key --service-account-signing-key-file={home}/accounts.key "
+        f"--service-account-issuer=test --token-auth-file={home}/tokens --disable-admission-plugins=ServiceAccount",
+        6443,
+    )
+    host.sh(
+        f"kubectl config set-cluster c --server=https://10.77.0.1:6443 --certificate-authority={home}/apiserver.crt;"
+        "kubectl config set-credentials u --token=token; kubectl config set-context c --cluster=c --user=u "
+        "--namespace=serving; kubectl config use-context c;"
+        "timeout 300 sh -c 'until kubectl get --raw /readyz; do sleep 2; done'; kubectl create namespace serving"
+    )
+
+    def run(*words):
+        return host.submit(user.run, *words).result()
+
+    fields = yaml.safe_load((EXAMPLES / "sixteen-groups.yaml").read_text())
+    del fields["kubernetes"]["models_claim"]
+    with pytest.raises(UserError, match="kind: StatefulSet"):
+        run("launch", user.write(**fields))
+    host.sh("kubectl create -f $LWS_CRD; timeout 120 sh -c 'until kubectl get leaderworkersets; do sleep 2; done'")
+    with pytest.raises(UserError, match='secrets "fleet" not found'):
+        run("launch", user.write(**fields))
+    host.sh("kubectl create secret generic fleet")
+    for kind, sets in (("LeaderWorkerSet", 2), ("StatefulSet", 17)):
+        fields["kubernetes"]["kind"] = kind
+        assert run("launch", user.write(**fields), "--detach").exit_code == 0
+        assert run("restart", "main" if sets == 2 else "pool").exit_code == 0
+        made = json.loads(host.sh("kubectl get statefulsets,leaderworkersets -o json"))["items"]
+        assert (len(made), sum("restartedAt" in str(one["spec"]) for one in made)) == (sets, 1)
+    # No controller runs, so the test makes a pod of a template.
+    pod = made[0]["spec"]["template"] | {"apiVersion": "v1", "kind": "Pod"}
+    pod["metadata"]["name"] = "fleet-main-0-0"
+    (home / "pod.json").write_text(json.dumps(pod))
+    host.sh(f"kubectl create -f {home}/pod.json")
+    assert all(said in run("status").stdout for said in ("0 of 48 pods ready", "fleet-main-0-0"))
+    assert run("logs", "main").exit_code == run("stop").exit_code == 0
+    assert host.sh("kubectl get statefulsets,services,configmaps,pods -o name") == ""
