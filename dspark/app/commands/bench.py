@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from dspark.app import roles
+from dspark.app.commands.serving_bench import bench_features, bench_load
 from dspark.app.options import (
     DEFAULT_SPECULATIVE,
     Copy,
@@ -30,6 +31,8 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command("spec")(bench_spec)
     app.command("step")(bench_step)
+    app.command("features")(bench_features)
+    app.command("load")(bench_load)
     app.command("rows")(bench_rows)
     app.command("wire")(bench_wire)
     app.command("overlap")(bench_overlap)

@@ -58,7 +58,7 @@ def run(spark: Spark, options: BenchOptions, log: Callable[[str], None]) -> dict
     held_out = PROMPT_SETS[options.prompt_set]
     spark.engine.start()
     try:
-        _await_link(spark)
+        await_link(spark)
         arms = {(t, s): ArmTotals() for t in TEMPERATURES for s in (False, True)}
         for key in arms:
             _answer(spark, held_out[-1], key, 16, ArmTotals(), seed=0)
@@ -75,7 +75,7 @@ def run(spark: Spark, options: BenchOptions, log: Callable[[str], None]) -> dict
         spark.engine.stop()
 
 
-def _await_link(spark: Spark) -> None:
+def await_link(spark: Spark) -> None:
     link = spark.engine.link
     if link is None or not link.wait_up(LINK_TIMEOUT_S):
         error = "there is no link" if link is None else link.last_error

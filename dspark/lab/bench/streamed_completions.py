@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -27,13 +28,17 @@ class RequestFailed(UserError):
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """Seconds from the request to the first token and to the end; tokens as the server counts them."""
+    """Seconds from the request to the first token and to the end; tokens as the server counts them.
+
+    gaps_s: between the arrivals of tokens.
+    """
 
     first_s: float
     total_s: float
     prompt_tokens: int
     completion_tokens: int
     cached_tokens: int
+    gaps_s: tuple[float, ...] = ()
 
 
 def call(url: str, path: str, body: Mapping[str, object] | None = None, timeout_s: float = 10.0) -> Any:
@@ -112,22 +117,24 @@ def _accepted(response: http.client.HTTPResponse, path: str) -> http.client.HTTP
 
 def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
     """The times and counts of a stream whose pieces came at these times."""
-    text, first = b"", None
+    text, rest, arrivals = b"".join(piece for _, piece in pieces), b"", []
     for at, piece in pieces:
-        text += piece
-        if first is None and any(_has_token(event) for event in _events(text)):
-            first = at
+        rest = (rest + piece).replace(b"\r\n", b"\n")
+        if any(_has_token(event) for event in _events(rest)):
+            arrivals.append(at)
+        rest = rest.rpartition(b"\n\n")[2]
     events = _events(text)
     usage = next((event["usage"] for event in reversed(events) if event.get("usage")), None)
     failure = next((event["error"] for event in events if "error" in event), None)
-    if failure is not None or usage is None or first is None:
+    if failure is not None or usage is None or not arrivals:
         raise RequestFailed(f"the stream ended without its tokens and usage: {failure or text[-500:]!r}")
     return Answer(
-        first_s=first - began,
+        first_s=arrivals[0] - began,
         total_s=pieces[-1][0] - began,
         prompt_tokens=usage["prompt_tokens"],
         completion_tokens=usage["completion_tokens"],
         cached_tokens=(usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0),
+        gaps_s=tuple(later - earlier for earlier, later in pairwise(arrivals)),
     )
 
 

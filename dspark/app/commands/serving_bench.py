@@ -1,0 +1,73 @@
+"""`dspark bench features` and `dspark bench load`: what requests cost, by their parameters and by their number."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import Annotated
+
+import typer
+
+from dspark.app import roles
+from dspark.app.options import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
+from dspark.app.settings import Decoding, Machine
+
+MaxTokens = Annotated[int, typer.Option(min=8, help="Tokens per answer.")]
+
+
+def _log(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def bench_features(
+    target: Target = "embedded",
+    speculative: Speculative = DEFAULT_SPECULATIVE,
+    quantization: Quantization = "none",
+    threads: Threads = None,
+    prompts: Annotated[int, typer.Option(min=1, help="Held-out prompts to use, in order.")] = 8,
+    max_tokens: MaxTokens = 64,
+    long_prompt: Annotated[int, typer.Option(min=256, help="Tokens of the prompt that is cached.")] = 1500,
+    abandoned: Annotated[int, typer.Option(min=5, help="Requests that leave behind their first token.")] = 1000,
+    adaptive_depth: Annotated[
+        bool, typer.Option("--adaptive-depth/--fixed-depth", help="Depths as `dspark serve` chooses them, or full.")
+    ] = True,
+    as_json: Json = False,
+) -> None:
+    """What grammars and logprobs cost, what the prefix cache gains, and memory under abandoned requests."""
+    context = long_prompt + max_tokens
+    machine = roles.prepare(Machine(target, threads=threads, max_context=context, quantization=quantization))
+    from dspark.lab.bench import features
+
+    with roles.local_worker(machine, speculative, restart=False, log=_log) as worker:
+        if worker is None:
+            raise typer.BadParameter("without a drafter there is nothing to compare")
+        decoding = Decoding(speculative, 5000, adaptive_depth=adaptive_depth)
+        spark = roles.load_spark(machine, decoding, worker=worker.endpoint)
+        worker.wait_ready()
+        result = features.run(spark, features.FeatureOptions(prompts, max_tokens, long_prompt, abandoned), _log)
+    typer.echo(json.dumps(result, indent=1) if as_json else features.as_table(result))
+
+
+def bench_load(
+    target: Target = "embedded",
+    speculative: Speculative = DEFAULT_SPECULATIVE,
+    quantization: Quantization = "none",
+    threads: Threads = None,
+    streams: Annotated[str, typer.Option(help="Numbers of requests at once, comma-separated.")] = "1,4,16,64",
+    repetitions: Annotated[int, typer.Option(min=1, help="Interleaved repetitions, whose requests are pooled.")] = 2,
+    max_tokens: MaxTokens = 48,
+    temperature: Annotated[float, typer.Option(min=0, max=2, help="Of every request.")] = 0.0,
+    as_json: Json = False,
+) -> None:
+    """Time to the first token and between tokens over HTTP, by streams, with speculation on and off."""
+    counts = [int(word) if word.strip().isdecimal() else 0 for word in streams.split(",")]
+    if not all(1 <= count <= 256 for count in counts):
+        raise typer.BadParameter("give numbers from 1 to 256, such as 1,4,16", param_hint="--streams")
+    from dspark.lab.bench import load
+
+    arguments = ["--quantization", quantization, *(["--threads", str(threads)] if threads else [])]
+    options = load.LoadOptions(counts, repetitions, max_tokens, temperature, arguments)
+    rows = load.run(target, speculative, options, _log)
+    typer.echo(json.dumps(rows, indent=1) if as_json else load.as_table(rows))
+    if any(row["failures"] for row in rows):
+        raise typer.Exit(1)

@@ -1,0 +1,110 @@
+"""`dspark bench load`: latencies over HTTP at several numbers of streams, with speculation on and off.
+
+Two `dspark serve` take turns. Each stream sends its next request when the last has ended. A speculative step sends
+several tokens at once, so there are two measures: the gaps between arrivals, and each request's mean time per token.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+
+from dspark.lab.bench.held_out import PROMPT_SETS
+from dspark.lab.bench.peer_servers import DsparkServer, Room
+from dspark.lab.bench.streamed_completions import Answer, RequestFailed, ask
+from dspark.models.source import open_target
+
+NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
+FEWEST_REQUESTS = 8
+_LATENCIES = {"first_token_ms": "first token", "gap_ms": "between chunks", "per_token_ms": "per token"}
+
+
+@dataclass(frozen=True, slots=True)
+class LoadOptions:
+    """arguments: further ones for both servers."""
+
+    streams: Sequence[int]
+    repetitions: int
+    max_tokens: int
+    temperature: float
+    arguments: Sequence[str] = ()
+
+
+@dataclass
+class Level:
+    """What one server did at one number of streams."""
+
+    streams: int
+    seconds: float = 0.0
+    answers: list[Answer] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+
+    def load(self, url: str, bodies: Sequence[Mapping[str, object]]) -> None:
+        def send(body: Mapping[str, object]) -> None:
+            try:
+                self.answers.append(ask(url, body))
+            except RequestFailed as error:
+                self.failures.append(str(error))
+
+        started = time.perf_counter()
+        with ThreadPoolExecutor(self.streams) as pool:
+            list(pool.map(send, bodies))
+        self.seconds += time.perf_counter() - started
+
+    def figures(self) -> dict[str, Any]:
+        answers = self.answers
+        return {
+            "streams": self.streams,
+            "answered": len(answers),
+            "requests": len(answers) + len(self.failures),
+            "failures": sorted(set(self.failures)),
+            "tok_s": round(sum(a.completion_tokens for a in answers) / self.seconds, 1),
+            "first_token_ms": _percentiles([a.first_s for a in answers]),
+            "gap_ms": _percentiles([gap for a in answers for gap in a.gaps_s]),
+            "per_token_ms": _percentiles([(a.total_s - a.first_s) / (a.completion_tokens - 1) for a in answers]),
+        }
+
+
+def _percentiles(seconds: Sequence[float]) -> dict[str, float | None]:
+    return {f"p{q}": round(1000 * float(np.percentile(seconds, q)), 1) if seconds else None for q in (50, 99)}
+
+
+def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str], None]) -> list[dict[str, Any]]:
+    """One row for each number of streams and each server."""
+    tokenizer = open_target(target).tokenizer()
+    prompts = [tokenizer.encode_chat([{"role": "user", "content": text}]) for text in PROMPT_SETS["people"]]
+    sampling = {"max_tokens": options.max_tokens, "temperature": options.temperature, "ignore_eos": True}
+    bodies = [{"prompt": prompt, **sampling} for prompt in prompts]
+    room = Room(max(options.streams), max(map(len, prompts)) + options.max_tokens)
+    configs = {"on": speculative, "off": NO_DRAFTS}
+    servers = {n: DsparkServer(f"speculation {n}", target, c, room, options.arguments) for n, c in configs.items()}
+    levels = {(streams, name): Level(streams) for streams in options.streams for name in servers}
+    with ExitStack() as stack:
+        for server in servers.values():
+            stack.callback(server.stop)
+            server.start()
+            server.ask(bodies[-1:])
+        for repetition in range(options.repetitions):
+            for streams, name in list(levels)[:: -1 if repetition % 2 else 1]:
+                count = max(FEWEST_REQUESTS, streams)
+                chosen = [bodies[(repetition * count + i) % len(bodies)] for i in range(count)]
+                levels[streams, name].load(servers[name].url, chosen)
+                log(f"repetition {repetition + 1}/{options.repetitions}: {streams} streams, speculation {name}")
+    return [{"speculation": name, **level.figures()} for (_, name), level in levels.items()]
+
+
+def as_table(rows: Sequence[Mapping[str, Any]]) -> str:
+    """The same figures for people."""
+    line = "{:>7}{:>13}{:>10}{:>9}{:>20}{:>20}{:>20}".format
+    lines = ["latencies in ms, p50 / p99", line("streams", "speculation", "requests", "tok/s", *_LATENCIES.values())]
+    for row in rows:
+        latencies = ("{p50} / {p99}".format(**row[name]) for name in _LATENCIES)
+        answered = f"{row['answered']}/{row['requests']}"
+        lines.append(line(row["streams"], row["speculation"], answered, row["tok_s"], *latencies))
+    return "\n".join([*lines, *(failure for row in rows for failure in row["failures"])])
