@@ -162,7 +162,8 @@ class GenerationFields(StrictModel):
     )
     presence_penalty: Penalty | None = optional("a number from -2 to 2")
     frequency_penalty: Penalty | None = optional("a number from -2 to 2")
-    repetition_penalty: Annotated[float, Field(gt=0)] | None = optional("a number above 0")
+    # Logits are divided by it, and must stay finite in FP32.
+    repetition_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
     bad_words: Annotated[list[StopString], Field(max_length=MAX_BAD_WORDS)] | None = optional(
         f"a list of at most {MAX_BAD_WORDS} strings of 1 to {MAX_STOP_CHARS} characters"
     )

@@ -7,6 +7,7 @@ Never: knows a parameter.
 
 from __future__ import annotations
 
+import codecs
 import json
 import math
 import zlib
@@ -50,7 +51,7 @@ def unpacked(body: bytes, coding: str, max_bytes: int) -> bytes:
 def json_object(body: bytes) -> dict[str, object]:
     """Strict JSON: no infinity, no NaN, no lone surrogate (which no tokenizer could take). Raises ApiError 400."""
     try:
-        raw = msgspec.json.decode(body)
+        raw = msgspec.json.decode(body.removeprefix(codecs.BOM_UTF8))
     except (msgspec.DecodeError, RecursionError) as error:
         where = _endless_number(body)
         if where is not None:

@@ -52,17 +52,17 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
 
 
 def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | UnsetType:
-    """What vLLM reports, and when it does. Proposals that were discarded unseen belong to no step, and are left out."""
+    """What vLLM reports, and when it does."""
     if len(choices) > 1 or not depth:
         return UNSET
     stats = choices[0].stats
     figures = SpeculativeDecoding(
         mean_acceptance_length=1 + stats.accepted / max(1, stats.rounds),
-        draft_acceptance_rate=stats.accepted / max(1, stats.verified),
+        draft_acceptance_rate=stats.accepted / max(1, stats.drafted),
         acceptance_histogram=[stats.per_step_accepted.count(length) for length in range(depth + 1)],
         num_spec_steps=stats.rounds,
         num_accepted_draft_tokens=stats.accepted,
-        num_draft_tokens=stats.verified,
+        num_draft_tokens=stats.drafted,
         num_spec_tokens=depth,
         num_verified_tokens=stats.verified,
     )

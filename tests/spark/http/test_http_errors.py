@@ -162,6 +162,7 @@ BAD_VALUES = [
     ("presence_penalty", True, "presence_penalty"),
     ("frequency_penalty", -2.01, "frequency_penalty"),
     ("repetition_penalty", 0, "repetition_penalty"),
+    ("repetition_penalty", 5e-324, "repetition_penalty"),
     ("repetition_penalty", -1.0, "repetition_penalty"),
     ("repetition_penalty", 10**400, "repetition_penalty"),
     ("logit_bias", [5], "logit_bias"),

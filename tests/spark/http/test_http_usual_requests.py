@@ -69,6 +69,11 @@ def test_packed_bodies(endpoint: Any, coding: str) -> None:
     assert response.status_code == 200, response.text
 
 
+def test_a_body_from_a_file_with_a_byte_order_mark(endpoint: Any) -> None:
+    body = json.dumps({"messages": [USER]}).encode("utf-8-sig")
+    assert endpoint.http.post(CHAT, content=body, headers=JSON).status_code == 200
+
+
 def test_packed_bodies_that_cannot_be_used(serve_with: Callable[..., Any]) -> None:
     """A small body may unpack to a large one: the limit is on what comes out."""
     large = json.dumps({"messages": [USER], "user": "x" * 10_000}).encode()

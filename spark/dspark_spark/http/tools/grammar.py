@@ -50,6 +50,7 @@ async def call_grammar(
 def _arguments(path: str, function: Function) -> dict[str, Any]:
     """The schema of the arguments. A function takes no parameter that it does not list, unless it says so."""
     schema = ANY_OBJECT | (function.parameters or {"properties": {}})
+    schema.pop("x-guidance", None)  # the parser relies on the layout
     if schema["type"] != "object":
         raise bad_request(f'{path}.parameters: give a schema of the type "object"', f"{path}.parameters")
     if "properties" in schema and not _COMPOSING & schema.keys():
