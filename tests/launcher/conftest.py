@@ -21,7 +21,7 @@ from dspark.lab.proof.tiny_pair import write_drafter, write_target
 from tests.conftest import TinyPair
 
 EXAMPLES = Path(__file__).parents[2] / "deploy" / "examples"
-PATIENT = {"health_s": 120, "step_s": 120, "host_s": 120}
+PATIENT = {"health_s": 120, "step_s": 120, "host_s": 120, "join_s": 600}
 SECRET = "canary-0123456789-canary"
 
 

@@ -66,6 +66,7 @@ def test_ray(user, network, monkeypatch):
     monkeypatch.setenv("HOME", str(user.home))
     monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
     monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")  # loopback, and no look for a route to the internet
+    host.sh(f"{sys.executable} -m ray.scripts.scripts get-auth-token --generate")
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as short:  # Ray's sockets need a short path
         host.serve(
             f"{sys.executable} -m ray.scripts.scripts start --head --block --node-ip-address=127.0.0.1 --num-cpus=3 "

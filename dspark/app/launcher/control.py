@@ -114,8 +114,9 @@ def status_text(status: dict[str, Any]) -> str:
             address = replica["address"] * (rank == 0)
             rows.append((role, where["host"], where["pid"] or "-", replica["state"], replica["restarts"], address))
         if replica["why"]:
-            whole = replica["state"] == "failed"
-            notes.append(f"last failure of {name}: {replica['why'] if whole else replica['why'].splitlines()[0]}")
+            what, *output = replica["why"].splitlines()
+            shown = [line for line in output if replica["state"] == "failed" or "dspark: " in line]
+            notes.append("\n".join([f"last failure of {name}: {what}", *shown]))
         if replica["engine"].get("workers"):
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
     roles = [table([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows])] if rows else []

@@ -60,7 +60,7 @@ class RayBackend(Backend):
         cluster = self.cluster
         try:
             ray.init(address=cluster.ray.address, logging_level="error", log_to_driver=False)
-        except (OSError, ValueError, RuntimeError) as error:
+        except (OSError, ValueError, RuntimeError, RayError) as error:
             raise UserError(f"ray.address {cluster.ray.address}: {error}") from None
         self._bundles = [
             {"CPU": cluster.ray.cpus * len(cluster.ranks_on(host)), "GPU": cluster.gpus_on(host)}

@@ -45,6 +45,11 @@ async def restart(shared: Shared, role: str, cluster: Cluster) -> None:
             shared.say(f"{runner.name} did not come up: going back to its old settings")
             await _replace(shared, runner, before)
             raise UserError(f"{runner.name} runs with its old settings again, because {error}") from None
+        finally:
+            if not runner.listed:  # a host was lost midway: the other groups must not lose the worker for that
+                runner.listed = True
+                writes = (group.write_workers() for group in _groups_of(shared, runner))
+                await asyncio.gather(*writes, return_exceptions=True)
 
 
 def _shape(cluster: Cluster) -> object:
