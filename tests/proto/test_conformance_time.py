@@ -1,5 +1,6 @@
 """Verdicts on a busy machine, and bounds on waits. The machine's clock is played by a virtual one that can jump."""
 
+import threading
 import time
 from dataclasses import replace
 
@@ -9,7 +10,10 @@ from dspark_proto import encode_frame
 from dspark_proto.conformance import (
     Behaviour,
     InProcess,
+    RemoteDrafter,
+    RemoteVerifier,
     Role,
+    Unreachable,
     as_junit,
     as_object,
     gallery,
@@ -23,8 +27,10 @@ from dspark_proto.conformance import (
 )
 from dspark_proto.conformance.clock import NS_PER_MS, RealClock, VirtualClock
 from dspark_proto.conformance.mutants import Shell
+from dspark_proto.conformance.peers import DrafterHost, VerifierHost
 from dspark_proto.conformance.selftest import reference_factory
 from dspark_proto.messages import Ping
+from dspark_proto.transports import open_client, open_server
 
 FACTS = reference_facts()
 HONEST = reference_factory(Role.DRAFTER, FACTS)
@@ -119,9 +125,56 @@ def test_a_drafter_that_only_pings_cannot_hold_a_case_for_ever(machine):
     assert (result.behaviour, result.note) == (Behaviour.TIMEOUT, "the case did not come to an end")
 
 
+def test_a_verifier_gets_time_to_start_and_one_that_never_comes_ends_the_run(machine):
+    class Loading(Shell):
+        def start(self, now_ns):
+            return []
+
+        def expire(self, now_ns):
+            if now_ns > 60 * 10**9 and not self.memory:
+                self.memory["started"] = True
+                return super().start(now_ns)
+            return super().expire(now_ns)
+
+    def make():
+        return Loading(reference_factory(Role.VERIFIER, FACTS)())
+
+    cases = select(patterns=["DSP2-AUT-100", "DSP2-LIV-100"])
+    assert run(InProcess(Role.VERIFIER, FACTS, make), cases)[1].behaviour is Behaviour.PASS
+    with pytest.raises(Unreachable):
+        run(InProcess(Role.VERIFIER, replace(FACTS, max_wait_ms=0), make), cases)
+
+
 def test_cases_are_not_waited_for_once_the_drafter_is_gone(machine):
     lives = [HONEST()]
     testee = InProcess(Role.DRAFTER, FACTS, lambda: lives.pop() if lives else Shell(HONEST(), lambda shell, frame: []))
     results = run(testee, select(patterns=["DSP2-LIV-00[1-5]"]))
     assert [(r.good, r.attempts) for r in results] == [(True, 1), (False, 2), (False, 2), (False, 0), (False, 0)]
     assert "TIMEOUT for 2 cases: not run" in summary(merged("gone", [results], {}))
+
+
+@pytest.mark.parametrize("role", [Role.DRAFTER, Role.VERIFIER])
+def test_a_peer_with_a_clock_of_its_own_is_judged(role):
+    make, facts = reference_factory(role, FACTS), replace(FACTS, quiet_ms=5, deadline_ms=60_000)
+    if role is Role.DRAFTER:
+        server = open_server("plain+tcp://127.0.0.1:0")
+        testee, host = RemoteDrafter(server.endpoint, facts), DrafterHost(server, make)
+    else:
+        testee = RemoteVerifier("plain+tcp://127.0.0.1:0", facts)
+        host = VerifierHost(open_client(testee.endpoint), make())
+    ended = threading.Event()
+
+    def serve():
+        while not ended.is_set():
+            host.turn(time.monotonic_ns(), 5)
+        host.close()
+
+    thread = threading.Thread(target=serve)
+    thread.start()
+    try:
+        results = run(testee, select(patterns=["DSP2-HEL-062", "DSP2-VER-025", "DSP2-LIV-10[06]"]))
+    finally:
+        ended.set()
+        thread.join()
+        testee.close()
+    assert [result.behaviour for result in results] == [Behaviour.PASS] * 2

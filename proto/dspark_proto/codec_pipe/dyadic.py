@@ -42,7 +42,9 @@ def read_rows(block: Buffer, layout: ReplyLayout) -> Iterator[ReadRow]:
             continue
         _, *ids_span, (q_at, _) = layout.spans(index, 1)
         ids: Sequence[int] = unpack_from(f"<{entries}i", block, ids_span[0][0]) if ids_span else range(entries)
-        yield ReadRow(token, ids, tuple(map(_count, unpack_from(f"<{entries}I", block, q_at))))
+        patterns = unpack_from(f"<{entries}I", block, q_at)
+        counts = {bits: _count(bits) for bits in set(patterns)}  # a dense row has few different ones
+        yield ReadRow(token, ids, tuple(map(counts.__getitem__, patterns)))
 
 
 def row_fault(block: Buffer, layout: ReplyLayout, vocab_size: int) -> str:
@@ -58,11 +60,11 @@ def row_fault(block: Buffer, layout: ReplyLayout, vocab_size: int) -> str:
 
 
 def _fault(row: ReadRow, vocab_size: int, sparse: bool) -> str:
-    if any(not 0 <= token < vocab_size for token in row.ids):
+    if sparse and any(not 0 <= token < vocab_size for token in row.ids):
         return "an id is not below the vocabulary size"
-    if any(left >= right for left, right in pairwise(row.ids)):
+    if sparse and any(left >= right for left, right in pairwise(row.ids)):
         return "ids are not strictly ascending"
-    if any(count < 0 for count in row.counts):
+    if min(row.counts, default=0) < 0:
         return "a q is not a multiple of 2^-24 between 0 and 1"
     if sparse and 0 in row.counts:
         return "an entry has count 0"

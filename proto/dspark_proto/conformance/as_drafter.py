@@ -49,7 +49,7 @@ QUIET_MS = 100
 """After that long without a frame the verifier has said what it had to say."""
 BESIDE_MS = 20
 """How far apart the STEPs of two slots come."""
-_HELLO_MS = 15_000
+HELLO_MS = 15_000
 _ATTEMPTS = 4
 _TOLERATED = frozenset({ErrorCode.DUPLICATE, ErrorCode.HELLO_REQUIRED})
 """A verifier may retry; and what it sent before it heard of the restart is no fault."""
@@ -95,6 +95,8 @@ class Traffic:
     def __init__(self, link: Link, facts: Facts) -> None:
         self.link = link
         self.facts = facts
+        # Another process may load a model before its first HELLO, and pause ever longer after each drafter that lied.
+        self.absence_ms = facts.max_wait_ms if link.clock.real else 0
 
     def send(self, *frames: Buffer) -> None:
         """Whole frames, in order."""
@@ -149,7 +151,7 @@ class StandInDrafter:
         self._agreed: dict[str, Any] = {}
         self._heard = False
 
-    def await_hello(self, timeout_ms: int = _HELLO_MS) -> Hello:
+    def await_hello(self, timeout_ms: int = HELLO_MS) -> Hello:
         """The testee's next HELLO; anything before it belongs to the connection that ended."""
         for _ in self._wire.until(timeout_ms, "HELLO"):
             raw = self._wire.next_raw(timeout_ms, "HELLO")
@@ -474,14 +476,14 @@ class VerifierUnderTest(Remarks):
         self.peer.drain_frames(self.paced(BESIDE_MS) if self.link.clock.real else 0)
         return outcome
 
-    def attempt(self, spoil: Callable[[HonestReply], Sequence[Buffer]]) -> Outcome:
+    def attempt(self, spoil: Callable[[HonestReply], Sequence[Buffer]], timeout_ms: int | None = None) -> Outcome:
         """Answer the next round with what ``spoil`` makes of a right reply. A session that ends just then is no
         answer."""
         self.peer.again()
         for _ in range(_ATTEMPTS):
             item = self.await_step()
             self.wire.send(*spoil(self.honest(item)))
-            outcome = self.outcome(item)
+            outcome = self.outcome(item, timeout_ms)
             if outcome is not Outcome.CLOSED:
                 return outcome
         raise Unsupported("sessions that end after one round")
@@ -496,7 +498,7 @@ class VerifierUnderTest(Remarks):
         ``may_leave``: it may also end the connection, and go on with another drafter process.
         """
         leaving = (Outcome.LEFT,) if may_leave else ()
-        outcome = self.attempt(spoil)
+        outcome = self.attempt(spoil, self.facts.deadline_ms + self.wire.absence_ms if may_leave else None)
         self._expect(outcome, Outcome.PASSED_OVER, Outcome.NEW_GENERATION, *leaving)
         if outcome is Outcome.LEFT:
             self.inform("the verifier has left this drafter process")

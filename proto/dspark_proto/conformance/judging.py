@@ -136,8 +136,8 @@ def _check_values(
     fault = row_fault(block, layout, vocab_size)
     if fault:
         raise Unmet("dyadic rows", fault, actual_frame=bytes(block[layout.ids_offset :]))
-    for row in read_rows(block, layout):
-        used = sum(count > 0 for count in row.counts)
-        if book.lane is not Lane.RATIO and used != 1:
+    for row in () if book.lane is Lane.RATIO else read_rows(block, layout):
+        used = len(row.counts) - row.counts.count(0)
+        if used != 1:
             raise Unmet(f"rows of one count in lane {book.lane.name}", f"{used} counts")
     return records.tokens, records.entries

@@ -14,7 +14,7 @@ from ..errors import RemoteProtocolError
 from ..frame import encode_frame
 from ..negotiation import hello_message
 from .as_codec import Codec, CodecUnderTest
-from .as_drafter import VerifierUnderTest
+from .as_drafter import HELLO_MS, VerifierUnderTest
 from .as_verifier import DrafterUnderTest
 from .clock import NS_PER_MS
 from .record import Case, Level, Role
@@ -122,7 +122,7 @@ def run(
             result = run_case(testee, case)
             absences = absences + 1 if result.closure is Closure.HUNG and _is_gone(testee) else 0
         except Unreachable as reason:
-            if not results:
+            if all(one.case.needs_secret and one.left_out for one in results):  # those need no connection
                 raise
             result = replace(_Findings(Behaviour.TIMEOUT, note=str(reason)).result(case, testee.transport), attempts=0)
             absences += 1
@@ -278,7 +278,7 @@ def _run_verifier_case(handle: VerifierUnderTest, case: Case, findings: _Finding
 def _begin(handle: VerifierUnderTest) -> None:
     """A verifier of an earlier case is told that its drafter was restarted."""
     if getattr(handle.link, "peer", None) is None:
-        handle.peer.await_hello()
+        handle.peer.await_hello(HELLO_MS + handle.wire.absence_ms)
     else:
         handle.peer.restart()
 

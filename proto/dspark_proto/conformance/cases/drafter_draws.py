@@ -35,7 +35,7 @@ def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: Reply) -> int:
                 f"token {row.token}; the key is {key}",
                 actual_frame=reply.frames[0],
             )
-        choices += sum(count > 0 for count in row.counts) > 1
+        choices += len(row.counts) - row.counts.count(0) > 1
     return choices
 
 
