@@ -39,7 +39,7 @@ class BatchDrafter:
         """A new or resumed request has the slot. data: vLLM's `NewRequestData`."""
         with self._lock, self._contained():
             self._remove(slot)
-            if (request := new_request(data, self._rows)) is not None:
+            if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is not None:
                 self._requests[slot] = request
 
     def finish(self, ids: Collection[str]) -> None:

@@ -31,6 +31,7 @@ def find_pair(spec: Any) -> Pair:
             method="dspark",
             model=options.drafter or spec.model or str(shipped_drafter(name, remedy)),
             num_speculative_tokens=spec.num_speculative_tokens or None,
+            draft_temperature=options.draft_temperature,
             draft_support=options.draft_support,
         )
         drafter = resolve(wanted, name, target.config)

@@ -45,19 +45,21 @@ class Request:
     drafts: list[int] = field(default_factory=list)
 
 
-def new_request(data: Any, rows: bool) -> Request | None:
+def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Request | None:
     """From vLLM's `NewRequestData`; None for one that needs no drafts. rows: vLLM takes q, so drafts are sampled."""
     params = data.sampling_params
     # vLLM warms its kernels up with requests of nonsense. The ids of real ones never begin like theirs.
     if params is None or (data.req_id.startswith("_") and "warmup" in data.req_id):
         return None
     lane, hottest = (Lane.RATIO, HOTTEST_DRAFTS) if rows else (Lane.MATCH, MATCH_DRAFT_TEMPERATURE)
+    if draft_temperature is None or not params.temperature:
+        draft_temperature = min(params.temperature, hottest)
     return Request(
         id=data.req_id,
         tokens=list(data.prefill_token_ids),
         longest=data.prompt_len + params.max_tokens,
         lane=lane if params.temperature else Lane.GREEDY,
-        temperature=min(params.temperature, hottest),
+        temperature=draft_temperature,
         seed=_draft_seed(params.seed),
         salt=_salt(data),
     )

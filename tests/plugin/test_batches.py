@@ -22,6 +22,7 @@ from dspark_vllm import metrics_relay
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import Options
 from dspark_vllm.proposer import Proposer
+from dspark_vllm.requests import new_request
 from tests.rig import Wire, check_link_idle, load_parts, type_of
 
 SLOTS, DEPTH, VOCAB, SUPPORT = 4, 4, 288, 256
@@ -241,6 +242,13 @@ def test_drafts_follow_the_seed_and_leave_global_generators_alone(parts):
     a, b, c, _ = runner.step(a=40, b=40, c=40, d=40)
     assert a == b != c
     assert states() == before
+
+
+@pytest.mark.parametrize(("rows", "own", "fixed", "used"), [
+    (True, 0.7, None, 0.7), (True, 1000, None, 4), (True, 0.7, 0.3, 0.3), (True, 0, 0.3, 0), (False, 0.7, None, 0.01),
+])
+def test_the_temperature_of_drafts(rows, own, fixed, used):
+    assert new_request(request_data("a", PROMPT, own), rows, fixed).temperature == used
 
 
 def test_pings_go_out_while_vllm_is_idle(runner):

@@ -10,7 +10,7 @@ import pytest
 from dspark.errors import UserError
 from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
-from dspark_vllm.options import field_names, parse
+from dspark_vllm.options import Options, field_names, parse
 from dspark_vllm.pair import find_pair
 
 ROOT = Path(__file__).parents[2]
@@ -82,3 +82,8 @@ def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_h
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout == "False\n"
     assert "install vLLM 0.35" in done.stderr
+
+
+def test_the_guide_has_every_option():
+    guide = (ROOT / "docs/guides/vllm.md").read_text("utf-8")
+    assert [name for name in Options.model_fields if f"`{name}`" not in guide] == []

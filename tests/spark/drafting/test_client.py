@@ -1,11 +1,14 @@
 """The drafting client without an engine: what it keeps of contexts, and what a real worker makes of them."""
 
 import random
+import runpy
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
 
+from dspark.models.segments import Segment
 from dspark_proto import Lane, prefix_digest
 from dspark_spark.drafting.client import Ask, DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
@@ -133,3 +136,21 @@ def test_every_request_keeps_its_own_taps_whatever_is_shared_and_evicted(parts, 
         client.end(lease)
     assert client.contexts.store.held_bytes == 0
     assert client.contexts.positions["restored"] > 0
+
+
+def test_the_guides_example_writes_the_greedy_text_in_fewer_passes(parts, rig, tiny_pair, tiny_worker, tmp_path):
+    guide = (Path(__file__).parents[3] / "docs/guides/drafting-client.md").read_text("utf-8")
+    (tmp_path / "example.py").write_text(guide.split("```")[1].removeprefix("python"))
+    example, cache, passes = runpy.run_path(str(tmp_path / "example.py")), parts.model.new_cache(1, 128), []
+
+    def forward(position, tokens):
+        passes.append(position)
+        rows, layers = list(range(len(tokens))), parts.drafter.config.target_layer_ids
+        result = parts.model.forward(cache, [Segment(0, position, tokens)], tap_layers=layers, logit_rows=rows)
+        return result.logits.argmax(-1).tolist(), result.taps
+
+    with example["open_client"](str(tiny_pair.target), str(tiny_pair.drafter), [tiny_worker.endpoint]) as client:
+        assert any(client.link.pump() or client.link.wait_up(0.05) for _ in range(1000))
+        text = example["generate"](client, forward, TEXT[:20], 60)
+    assert text[20:] == rig.answer(TEXT[:20], max_tokens=40, speculate=False).ids
+    assert len(passes) < 40

@@ -1,0 +1,261 @@
+"""The plugin in `vllm serve`, through HTTP. DSPARK_VLLM_RIG names the directory that `vllm-cpu-rig.sh` has filled."""
+
+import json
+import os
+import random
+import shutil
+import signal
+import subprocess
+import time
+from contextlib import contextmanager, suppress
+
+import httpx
+import numpy as np
+import pytest
+import torch
+from prometheus_client.parser import text_string_to_metric_families
+
+from dspark.app.launch import LocalWorker, free_port
+from dspark.lab.proof.chi_square import chi_square
+from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target
+from dspark.models.segments import Segment
+from dspark.models.source import open_target
+from dspark.models.torch_loading import load_target
+from dspark.speculative import SHIPPED_DRAFTER
+from dspark.training import portable
+from tests.conftest import TinyPair, worker_arguments
+
+RIG = os.environ.get("DSPARK_VLLM_RIG")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not RIG, reason="needs DSPARK_VLLM_RIG: see docs/guides/vllm.md")]
+
+PROMPTS = [random.Random(i).choices(range(256), k=5 + 9 * i) for i in range(10)]
+"""The longest take two chunks."""
+PATIENCE_S = 900
+ACCEPTED = "spec_decode_num_accepted_tokens_total"
+
+
+def until(condition):
+    deadline = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(1)
+
+
+class Server:
+    def __init__(self, http, worker):
+        self.http, self.worker = http, worker
+
+    @staticmethod
+    def body(prompts, tokens, **more):
+        usual = {"temperature": 0, "ignore_eos": True, "return_token_ids": True}
+        return {"prompt": prompts, "max_tokens": tokens, **usual, **more}
+
+    def complete(self, prompts, tokens=12, **more):
+        reply = self.http.post("/v1/completions", json=self.body(prompts, tokens, **more))
+        assert reply.is_success, reply.text
+        return [choice["token_ids"] for choice in reply.json()["choices"]]
+
+    def stream(self, prompt, tokens):
+        with self.http.stream("POST", "/v1/completions", json=self.body(prompt, tokens, stream=True)) as reply:
+            for line in reply.iter_lines():
+                if line.startswith("data: {"):
+                    yield json.loads(line[6:])["choices"][0]["token_ids"]
+
+    def count(self, name, *labels):
+        families = text_string_to_metric_families(self.http.get("/metrics").text)
+        samples = (sample for family in families for sample in family.samples if sample.name == name)
+        return sum(sample.value for sample in samples if set(labels) <= set(sample.labels.values()))
+
+
+@contextmanager
+def vllm(target, *options, speculative=None, worker=None):
+    port = free_port()
+    command = [
+        "vllm", "serve", target, "--host", "127.0.0.1", "--port", port, "--dtype", "float32", "--enforce-eager",
+        "--max-model-len", 128, "--max-num-seqs", 4, "--max-num-batched-tokens", 64, "--block-size", 32,
+        "--disable-uvicorn-access-log", *options,
+        *(("--speculative-config", json.dumps(speculative)) if speculative else ()),
+    ]
+    process = subprocess.Popen(["sh", "-c", '. "$0/env.sh" && exec "$@"', RIG, *map(str, command)], process_group=0)
+
+    def answers():
+        assert process.poll() is None, "vLLM has ended"
+        with suppress(httpx.TransportError):
+            return http.get("/health").is_success
+
+    try:
+        with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=PATIENCE_S, trust_env=False) as http:
+            until(answers)
+            yield Server(http, worker)
+    finally:
+        process.terminate()
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(60)
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+@contextmanager
+def with_plugin(pair, *options, method="greedy", depth=3):
+    worker = LocalWorker([*worker_arguments(pair), "--no-copy"], restart=True)
+    worker.start()
+    own = {"workers": [worker.endpoint], "drafter": str(pair.drafter), "draft_deadline_ms": 20_000}
+    speculative = {
+        "method": "dspark_remote", "num_speculative_tokens": depth, "draft_sample_method": method,
+        "speculator_options": own,
+    }
+    try:
+        with vllm(pair.target, *options, speculative=speculative, worker=worker) as server:
+            worker.wait_ready(PATIENCE_S)
+            until(lambda: server.count("dspark:worker_up"))
+            yield server
+            print(*(line for line in server.http.get("/metrics").text.splitlines() if is_shown(line)), sep="\n")
+            assert server.count(f"dspark:{ACCEPTED}") > 0
+            assert server.count("dspark:target_only_steps_total", "plugin_error") == 0
+    finally:
+        worker.stop()
+
+
+def is_shown(line):
+    return line.startswith(("dspark:", "vllm:spec", "vllm:num_pre")) and "_total" in line and not line.endswith(" 0.0")
+
+
+@pytest.fixture(scope="module")
+def pair(tmp_path_factory):
+    root = tmp_path_factory.mktemp("pair")
+    target = write_target(root / "target", scale=0.04, head_dim=32)  # the smallest head of vLLM's CPU attention
+    return TinyPair(target, write_drafter(root / "drafter", target))
+
+
+def logits_of(pair, text):
+    """By our own reference network."""
+    source = open_target(str(pair.target))
+    model = load_target(source, device="cpu", dtype=torch.float32)
+    hidden = model.forward(model.new_cache(1, len(text)), [Segment(0, 0, text)]).hidden
+    return hidden @ dict(source.weights())["lm_head.weight"].T
+
+
+def check_greedy(pair, prompts, answers, tokens=12):
+    for prompt, answer in zip(prompts, answers, strict=True):
+        assert answer == logits_of(pair, prompt + answer)[-1 - tokens : -1].argmax(-1).tolist()
+
+
+def check_killed_worker(pair, server):
+    stream = server.stream(PROMPTS[1], 32)
+    answer = next(stream) + next(stream)
+    os.kill(server.worker.pid, signal.SIGKILL)
+    check_greedy(pair, PROMPTS[1:2], [answer + [token for piece in stream for token in piece]], 32)
+    assert server.count("dspark:target_only_steps_total", "worker_down") > 0
+
+
+def check_law(pair, server, requests):
+    """Under the target's law, a token's place in the cumulative distribution of its row is uniform."""
+    prompt, rng = PROMPTS[0], np.random.default_rng(0)
+    answers = server.complete([prompt], 100, temperature=1.3, n=requests, seed=1)
+
+    def against(temperature):
+        places = []
+        for answer in answers:
+            rows = (logits_of(pair, prompt + answer)[len(prompt) - 1 : -1].double() / temperature).softmax(-1).numpy()
+            places += [p[p > p[token]].sum() + rng.random() * p[token] for p, token in zip(rows, answer, strict=True)]
+        return chi_square([[(seen, len(places) / 8) for seen in np.histogram(places, 8, (0, 1))[0]]])
+
+    right, wrong = against(1.3), against(1.0)
+    print(f"law of {100 * requests} tokens: {right}; against another temperature: {wrong}")
+    assert right.p > 1e-3 > wrong.p
+
+
+def test_vllm_alone_writes_the_greedy_texts_that_the_other_tests_expect(pair):
+    with vllm(pair.target) as server:
+        check_greedy(pair, PROMPTS, server.complete(PROMPTS))
+
+
+class TestOneRank:
+    @pytest.fixture(scope="class")
+    def server(self, pair):
+        with with_plugin(pair, "--num-gpu-blocks-override", 7) as server:
+            yield server
+
+    def test_greedy_texts_are_unchanged_and_drafts_are_counted(self, pair, server):
+        check_greedy(pair, PROMPTS, server.complete(PROMPTS))
+        assert 0 < server.count(f"dspark:{ACCEPTED}") <= server.count(f"vllm:{ACCEPTED}")
+
+    def test_a_cached_prefix_drafts_as_well_as_a_fresh_one(self, server):
+        def counts():
+            restored = server.count("dspark:tap_positions_total", "restored")
+            return np.array([server.count(f"dspark:{ACCEPTED}"), restored])
+
+        gains = []
+        for _ in range(2):
+            before = counts()
+            server.complete([PROMPTS[9][::-1]], 24)
+            gains.append((counts() - before).tolist())
+        accepted = gains[0][0]
+        assert gains == [[accepted, 0], [accepted, 64]]
+        assert accepted > 0
+
+    def test_preempted_requests_go_on(self, pair, server):
+        before, prompts = server.count("vllm:num_preemptions_total"), [prompt[-22:] for prompt in PROMPTS[3:7]]
+        check_greedy(pair, prompts, server.complete(prompts, 24), 24)
+        assert server.count("vllm:num_preemptions_total") > before
+
+    def test_an_aborted_request_gives_its_lease_back(self, server):
+        stream = server.stream(PROMPTS[0], 120)
+        next(stream)
+        assert server.count("dspark:tap_memory_bytes", "running") > 0
+        stream.close()
+        until(lambda: server.count("dspark:pool_leases") == server.count("dspark:tap_memory_bytes", "running") == 0)
+
+    def test_sampled_tokens_have_the_targets_law(self, pair, server):
+        check_law(pair, server, 4)
+
+    def test_a_killed_worker_costs_no_token_and_its_successor_drafts(self, pair, server):
+        check_killed_worker(pair, server)
+        until(lambda: server.count("dspark:worker_reconnects_total") and server.count("dspark:worker_up"))
+        before = server.count(f"dspark:{ACCEPTED}")
+        server.complete(PROMPTS[:2])
+        assert server.count(f"dspark:{ACCEPTED}") > before
+
+    def test_structured_output_holds(self, pair, server):
+        (answer,) = server.complete([PROMPTS[0]], 8, structured_outputs={"regex": "[a-z]{20}"})
+        assert open_target(str(pair.target)).tokenizer().decode_bytes(answer).isalpha()
+
+
+def test_q_rows_keep_the_targets_law(pair):
+    with with_plugin(pair, method="probabilistic") as server:
+        check_law(pair, server, 8)
+        assert server.count("dspark:draft_audits_total", "passed") > 0
+
+
+@pytest.mark.parametrize("kind", ["tensor", "pipeline"])
+def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path, kind):
+    target = shutil.copytree(pair.target, tmp_path / "target")
+    like_llama = hf_config("GraniteForCausalLM", head_dim=32, attention_multiplier=32**-0.5)
+    (target / "config.json").write_text(json.dumps(like_llama))
+    with with_plugin(TinyPair(target, pair.drafter), f"--{kind}-parallel-size", 2, method="probabilistic") as server:
+        check_greedy(pair, PROMPTS[::3], server.complete(PROMPTS[::3]))
+        # Ranks with different q would go on with different texts, and the rows would be those of neither.
+        (answer,) = server.complete(PROMPTS[:1], 16, temperature=1.0, top_k=2)
+        best = logits_of(pair, PROMPTS[0] + answer)[-17:-1].topk(2).indices.tolist()
+        assert all(token in two for token, two in zip(answer, best, strict=True))
+        check_killed_worker(pair, server)
+
+
+def test_an_export_is_accepted_as_often_from_our_worker_as_from_vllms_own_drafter(tmp_path):
+    name, export = "HuggingFaceTB/SmolLM2-135M-Instruct", tmp_path / "export"
+    source = open_target(name)
+    portable.export(SHIPPED_DRAFTER, source, export)
+    questions = ["Why is the sky blue?", "Write a Python function that adds two numbers.", "How do I make tea?"]
+    prompts = [source.tokenizer().encode_chat([{"role": "user", "content": text}]) for text in questions]
+    results = []
+    for start in (
+        vllm(name, speculative={"method": "dspark", "model": str(export), "num_speculative_tokens": 5}),
+        with_plugin(TinyPair(name, export), depth=5),
+    ):
+        with start as server:
+            results.append((server.complete(prompts, 32), server.count("vllm:spec_decode_num_drafts_total")))
+    (own_texts, own_rounds), (texts, rounds) = results
+    print(f"rounds for {3 * 31} tokens: {own_rounds} in process, {rounds} remote")
+    assert texts == own_texts
+    assert rounds == pytest.approx(own_rounds, abs=2)  # taps travel in bf16
+    assert rounds < 0.8 * 3 * 31
