@@ -15,8 +15,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.errors import UserError
+from dspark.models.outline import TargetOutline
 from dspark.models.shapes import EMBED, HEAD, check_drafter, drafter_shapes
-from dspark.models.source import TargetSource
 from dspark.models.step_library import padded
 from dspark.models.stored_drafter import StoredDrafter
 from dspark.models.torch_loading import as_tensor
@@ -32,7 +32,7 @@ def check_output(output: Path) -> None:
         raise UserError(f"{output} is not empty: export into a new directory")
 
 
-def export(checkpoint: Path, source: TargetSource, output: Path) -> int:
+def export(checkpoint: Path, source: TargetOutline, output: Path) -> int:
     """Write the portable form of a checkpoint into a new directory; returns the bytes of its weights."""
     check_output(output)
     stored = StoredDrafter(checkpoint)

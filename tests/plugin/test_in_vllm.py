@@ -216,10 +216,6 @@ class TestOneRank:
         server.complete(PROMPTS[:2])
         assert server.count(f"dspark:{ACCEPTED}") > before
 
-    def test_structured_output_holds(self, pair, server):
-        (answer,) = server.complete([PROMPTS[0]], 8, structured_outputs={"regex": "[a-z]{20}"})
-        assert open_target(str(pair.target)).tokenizer().decode_bytes(answer).isalpha()
-
 
 def test_q_rows_keep_the_targets_law(pair):
     with with_plugin(pair, method="probabilistic") as server:

@@ -54,11 +54,12 @@ def check(
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
     from dspark.identity import compatibility
-    from dspark.models.source import open_target
+    from dspark.models.outline import open_outline
     from dspark.refusals import ModelNames
+    from dspark.speculative import SpeculativeConfig, resolve
 
-    source = open_target(target, digest_whole_files)
-    found = roles.resolve_drafter(target, json.dumps({"method": "dspark", **({"model": drafter} if drafter else {})}))
+    source = open_outline(target, digest_whole_files)
+    found = resolve(SpeculativeConfig(method="dspark", model=drafter or None), target, source.config)
     assert found is not None
     names = ModelNames(source.name, str(found.directory))
     return compatibility(source, source.tokenizer(), found.directory, found.config), names

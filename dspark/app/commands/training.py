@@ -65,8 +65,8 @@ def export(
     target: Target = "embedded",
 ) -> None:
     """Write a drafter in the form that vLLM and DeepSpec's evaluator load."""
-    from dspark.models.source import open_target
+    from dspark.models.outline import open_outline
     from dspark.training import portable
 
-    size = portable.export(checkpoint, open_target(target), output)
+    size = portable.export(checkpoint, open_outline(target), output)
     roles.say(f"{output}: {size / 1e6:.1f} MB")
