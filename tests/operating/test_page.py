@@ -44,7 +44,8 @@ def test_colours_follow_the_tokens_and_a_cut_stream_is_said(page):
     page.route("**/token-lengths", lambda route: route.fulfill(json=[3, 9, 4]))
     page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(chunk)}\n\n"))
     assert send(page, "hello", 5) == "The answer was cut off."
-    assert page.inner_html(".answer") == "<mark>né</mark><mark> &lt;b&gt;x&lt;/b&gt;</mark> end"
+    assert page.text_content(".answer") == "né <b>x</b> end"
+    assert page.locator(".answer mark").all_text_contents() == ["né", " <b>x</b>"]
 
 
 def test_chat_rounds_trace_and_a_lost_worker(page, deployment):

@@ -197,8 +197,9 @@ class ZmqClient(_Link):
         super().__init__(zmq.DEALER)
         self.endpoint = endpoint
         with self._closing_on_error():
-            curve = security.curve
-            self._keys = curve and Renewed([curve.secret_key, curve.peers], partial(connect_curve, self._socket, curve))
+            self._keys: Renewed[None] | None = None
+            if (curve := security.curve) is not None:
+                self._keys = Renewed([curve.secret_key, curve.peers], partial(connect_curve, self._socket, curve))
             self._monitor = ConnectMonitor(self._socket, curve is not None)
             self._poller.register(self._monitor.socket, zmq.POLLIN)  # to be closed with the others
             self._socket.setsockopt(zmq.IMMEDIATE, 1)

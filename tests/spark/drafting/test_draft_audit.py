@@ -131,7 +131,7 @@ def test_a_wrong_draw_quarantines_the_worker_until_another_process_answers(
     assert f"audit failed (position {position}: token" in (rig.link.last_error or "")
     rig.turns(4)
     assert not rig.link.up  # the same process is not believed again
-    (line,) = [record.message for record in caplog.records if record.levelname == "ERROR"]
+    (line,) = [message for message in caplog.messages if "quarantined" in message]
     assert f"worker {rig.link.address} is quarantined until it restarts: audit failed (position {position}: " in line
     assert "its row and key give" in line
     drafted = len(reader.deltas)

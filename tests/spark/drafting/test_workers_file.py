@@ -235,7 +235,7 @@ def test_an_edit_reaches_the_pool_and_a_bad_one_is_shown(tiny_pair: TinyPair, tm
         assert words in (pool.last_error or "")
     assert after(f"tcp://127.0.0.1:10 {other}\n") == ["tcp://127.0.0.1:10"]
     assert pool._workers != [kept]  # the same address, but another checkpoint
-    assert pool.last_error is None
+    assert pool.trouble is None
     pool.close()
 
 
