@@ -89,9 +89,15 @@ def burst(t: VerifierUnderTest) -> None:
     nonces = range(1000, 1000 + _BURST)
     mark = len(t.peer.log)
     pings = [encode_frame(Ping(t.peer.epoch, nonce)) for nonce in nonces]
-    t.accepts(lambda reply: [reply.frames[0], *pings, reply.frames[1]])
+    asked: list[int] = []
+
+    def with_pings(reply: HonestReply) -> Sequence[Buffer]:
+        asked.extend(nonces)  # more than once if a session ends with the round
+        return [reply.frames[0], *pings, reply.frames[1]]
+
+    t.accepts(with_pings)
     answered = [frame.message.nonce for frame in t.peer.log[mark:] if isinstance(frame.message, Pong)]
-    if answered != [*nonces]:
+    if answered != asked:
         raise Unmet(f"PONGs {nonces[0]} to {nonces[-1]} in order", f"{len(answered)}: {answered[:8]} ..")
 
 
