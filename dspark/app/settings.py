@@ -206,7 +206,7 @@ class Link:
 
 
 class Backend(StrEnum):
-    """What sums the hidden rows of a group's ranks."""
+    """What carries the hidden rows of a group's ranks."""
 
     AUTO = "auto"
     SHM = "shm"

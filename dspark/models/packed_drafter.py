@@ -56,6 +56,8 @@ class PackedDrafter:
         share: Share | None = None,
     ) -> None:
         check_drafter(config, stored, embedding=True)
+        if share is not None:
+            config, stored = share.sizes(config), share.packed(stored)
         self.config = config
         packed = {name: _in_bytes(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
         self._network = PackedNetwork(

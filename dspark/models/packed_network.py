@@ -6,6 +6,7 @@ blocks of 32, keys and values are halves or bytes. A row's bits depend on its re
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -147,8 +148,10 @@ class PackedNetwork:
         self._taps, self._logits, self._hidden = Buffer(np.uint16), Buffer(np.float32), Buffer(np.float32)
         self._work, self._share = step_library.Pass(), share
         if share is not None:
-            self._work.sum, self._work.sum_context = share.ranks.native_sum()
-            self._work.rank, self._work.split_embedding = share.ranks.rank, share.embedded is not None
+            ranks, bounds = share.ranks, np.array(share.bounds, np.int64)
+            self._kept.append(bounds)
+            fields = (*ranks.native_gather(), bounds.ctypes.data, ranks.rank, ranks.size, share.embedded is not None)
+            self._work.group = ctypes.pointer(step_library.RankGroup(*fields))
         self._network = self._describe(names, vocabulary, whole_block)
 
     def forget_file(self) -> None:

@@ -45,12 +45,11 @@ class PackedTarget:
         kv_in_bytes: bool = False,
         share: Share | None = None,
     ) -> None:
-        if share is not None:
-            check_target(config, stored)
-            config, stored = share.sizes(config), {name: share.stored(name, whole) for name, whole in stored.items()}
         if reason := obstacle(config, max_positions):
             raise ModelConfigError(reason)
         check_target(config, stored)
+        if share is not None:
+            config, stored = share.sizes(config), share.packed(stored)
         self.config, self._kv_in_bytes = config, kv_in_bytes
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"

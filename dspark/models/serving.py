@@ -82,13 +82,14 @@ def load_drafter(
 ) -> DrafterNetwork | PackedDrafter:
     """The drafter of a worker, with the target's embedding. share: load only this rank's part."""
     config, stored = checkpoint.config, checkpoint.with_embedding(source)
-    if share is not None:
-        check_drafter(config, stored, embedding=True)
-        config, stored = share.sizes(config), {name: share.stored(name, whole) for name, whole in stored.items()}
     if dtype in (PACKED, PACKED16) and packed_drafter.is_supported(config, max_positions):
         return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.models.drafter import DrafterNetwork
     from dspark.models.torch_loading import DTYPES, as_tensor
 
-    weights = {name: as_tensor(tensor).to(device=device, dtype=DTYPES[dtype]) for name, tensor in stored.items()}
+    tensors = ((name, as_tensor(tensor)) for name, tensor in stored.items())
+    if share is not None:
+        check_drafter(config, stored, embedding=True)
+        config, tensors = share.sizes(config), ((name, share.tensor(name, whole)) for name, whole in tensors)
+    weights = {name: tensor.to(device=device, dtype=DTYPES[dtype]) for name, tensor in tensors}
     return DrafterNetwork(config, weights, max_positions=max_positions, share=share)

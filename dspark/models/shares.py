@@ -1,26 +1,28 @@
 """A rank's share of a decoder under tensor parallelism: some heads, some of the MLP, some of the vocabulary.
 
-A share is a smaller decoder with the same hidden size. The ranks add their outputs of attention and of the MLP, so each
-holds the whole residual stream. Source: Shoeybi et al., Megatron-LM (1909.08053).
+Every rank holds the whole residual stream. On torch, the two matrices that write it are cut by their inputs, and the
+ranks add their outputs (Shoeybi et al., Megatron-LM, 1909.08053). That changes the order of sums, and a packed pass
+would turn a last bit into another 8-bit activation and soon another text. So there every matrix is cut by its outputs:
+four gathers a layer instead of two sums, and the bits of one rank.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.drafter_config import DrafterConfig
+from dspark.models.step_library import BLOCK
+from dspark.models.stored_tensor import StoredTensor, as_floats, from_floats
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from dspark.models.stored_tensor import StoredTensor
-
 Config = TypeVar("Config", DecoderConfig, DrafterConfig)
 
 _ALL = slice(None)
-_QUANTIZED_BLOCKS = (256, 32, 1)
 
 
 class Ranks(Protocol):
@@ -32,11 +34,11 @@ class Ranks(Protocol):
     def sum_tensor(self, part: Tensor) -> Tensor:
         """The sum over all ranks; `part` may be overwritten."""
 
-    def native_sum(self) -> tuple[int, int]:
-        """Addresses of `sum` and `sum_context` for a native pass (step.h)."""
+    def native_gather(self) -> tuple[int, int]:
+        """Addresses of `gather` and `context` of a `rank_group` (step.h)."""
 
     def check(self) -> None:
-        """Raises if a sum has failed."""
+        """Raises if a collective has failed."""
 
 
 def check_ranks(config: DecoderConfig | DrafterConfig, size: int) -> None:
@@ -54,6 +56,11 @@ def part_of(count: int, rank: int, size: int, unit: int = 1) -> range:
     return range(units * rank // size * unit, units * (rank + 1) // size * unit)
 
 
+def _bounds(width: int, size: int) -> list[int]:
+    unit = BLOCK if width % BLOCK == 0 and width >= size * BLOCK else 1
+    return [0, *(part_of(width, rank, size, unit).stop for rank in range(size))]
+
+
 def _heads(config: DecoderConfig | DrafterConfig, rank: int, size: int) -> tuple[range, range]:
     """Query heads and KV heads: whole groups, or with more ranks than groups a copy of one KV head and some queries."""
     group = config.heads // config.kv_heads
@@ -67,7 +74,9 @@ def _heads(config: DecoderConfig | DrafterConfig, rank: int, size: int) -> tuple
 
 @dataclass(frozen=True, slots=True)
 class Share:
-    """predicted: rows of the head. embedded: rows of the embedding; None where every rank has all."""
+    """predicted: rows of the head. embedded: rows of the embedding; None where every rank has all.
+    bounds: those of a `rank_group` (step.h).
+    """
 
     ranks: Ranks
     head_dim: int
@@ -76,18 +85,20 @@ class Share:
     mlp: range
     predicted: range
     embedded: range | None
+    bounds: list[list[int]]
 
     @classmethod
     def of(cls, config: DecoderConfig | DrafterConfig, ranks: Ranks, *, whole_head: bool = False) -> Share:
         """Raises ModelConfigError as `check_ranks` does."""
-        rank, size, width = ranks.rank, ranks.size, config.intermediate_size
+        rank, size = ranks.rank, ranks.size
         check_ranks(config, size)
-        unit = next((block for block in _QUANTIZED_BLOCKS if width % block == 0 and width >= size * block), 1)
         vocabulary = config.draft_vocab_size if isinstance(config, DrafterConfig) else config.vocab_size
         predicted = range(vocabulary) if whole_head else part_of(vocabulary, rank, size)
         embedded = None if whole_head or isinstance(config, DrafterConfig) else predicted
-        mlp = part_of(width, rank, size, unit)
-        return cls(ranks, config.head_dim, *_heads(config, rank, size), mlp, predicted, embedded)
+        heads = [0, *(_heads(config, other, size)[0].stop * config.head_dim for other in range(size))]
+        bounds = [heads, _bounds(config.intermediate_size, size), _bounds(config.hidden_size, size)]
+        mlp = range(*bounds[1][rank : rank + 2])
+        return cls(ranks, config.head_dim, *_heads(config, rank, size), mlp, predicted, embedded, bounds)
 
     def sizes(self, config: Config) -> Config:
         """The smaller decoder."""
@@ -96,13 +107,24 @@ class Share:
             return replace(own, draft_vocab_size=len(self.predicted))
         return replace(own, vocab_size=len(self.predicted))
 
-    def stored(self, name: str, tensor: StoredTensor) -> StoredTensor:
-        """This rank's part of a tensor in its file."""
-        outputs, inputs = self._cut(name)
-        return tensor.columns(outputs) if len(tensor.shape) == 1 else tensor.rows(outputs).columns(inputs)
+    def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
+        """This rank's outputs of every tensor. Raises ModelConfigError where it gets no whole blocks."""
+        if any(bound % BLOCK for bounds in self.bounds for bound in bounds):
+            raise ModelConfigError(
+                f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
+                "each rank: give fewer ranks, or --dtype fp32"
+            )
+        own, stream = dict(stored), slice(*self.bounds[2][self.ranks.rank :][:2])
+        for name, whole in stored.items():
+            outputs, inputs = self._cut(name)
+            if len(whole.shape) == 2:
+                own[name] = whole.rows(outputs if inputs == _ALL else stream)
+            elif outputs != _ALL:
+                own[name] = replace(from_floats(as_floats(whole).reshape(-1)[outputs]), paired=whole.paired)
+        return own
 
     def tensor(self, name: str, tensor: Tensor) -> Tensor:
-        """This rank's part, copied so that the rest can be freed."""
+        """This rank's part for torch, copied so that the rest can be freed."""
         return tensor[self._cut(name)[: tensor.ndim]].clone()
 
     def _cut(self, name: str) -> tuple[slice, slice]:

@@ -15,7 +15,7 @@ from pathlib import Path
 import dspark
 
 FOLDER = Path(dspark.__file__).resolve().parent / "native"
-INTERFACE = 4
+INTERFACE = 5
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
@@ -59,6 +59,13 @@ class KeyValues(ctypes.Structure):
     _fields_ = [("keys", _POINTER), ("values", _POINTER), ("scales", _POINTER), ("slots", _LONG), ("length", _LONG)]
 
 
+class RankGroup(ctypes.Structure):
+    _fields_ = [
+        *((name, _POINTER) for name in ("gather", "context", "bounds")),
+        *((name, _LONG) for name in ("rank", "size", "split_embedding")),
+    ]
+
+
 class Pass(ctypes.Structure):
     _fields_ = [
         *(
@@ -66,12 +73,11 @@ class Pass(ctypes.Structure):
             for name in ("tokens", "segments", "tap_layers", "taps", "logit_rows", "logits", "hidden", "scratch")
         ),
         *((name, _LONG) for name in ("scratch_bytes", "rows", "segment_count", "tap_count", "logit_count")),
-        *((name, _POINTER) for name in ("sum", "sum_context")),
-        *((name, _LONG) for name in ("rank", "split_embedding")),
+        ("group", ctypes.POINTER(RankGroup)),
     ]
 
 
-Sum = ctypes.CFUNCTYPE(_INT, _POINTER, _POINTER, _LONG)
+Gather = ctypes.CFUNCTYPE(_INT, _POINTER, _POINTER, _LONG)
 
 
 class Exchange(ctypes.Structure):

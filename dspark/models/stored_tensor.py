@@ -29,17 +29,6 @@ class StoredTensor:
         data = self.data[rows]
         return replace(self, data=data, shape=(len(data), self.shape[1]))
 
-    def columns(self, columns: slice) -> StoredTensor:
-        """A part of every row: without a copy, or in fp32 where the cut goes through a quantised block."""
-        if columns == slice(None):
-            return self
-        values, size = gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType(self.kind)]
-        if columns.start % values or columns.stop % values:
-            part = from_floats(np.ascontiguousarray(as_floats(self).reshape(self.shape)[..., columns]))
-            return replace(self, kind=part.kind, data=part.data, shape=part.shape)
-        data = self.data[..., columns.start // values * size : columns.stop // values * size]
-        return replace(self, data=data, shape=(*self.shape[:-1], columns.stop - columns.start))
-
 
 def as_floats(tensor: StoredTensor) -> np.ndarray:
     """All of it in fp32: for norms, and for a few rows at a time."""

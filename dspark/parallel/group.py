@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 Array = TypeVar("Array", bound=NDArray[Any])
 Plan = TypeVar("Plan")
+Result = TypeVar("Result")
 
 _FITS_SOCKET = 16 << 10
 """Bytes that both ends can send before either reads."""
@@ -52,13 +53,13 @@ class RankGroup:
         self._work, self._step_deadline_s = meeting.work, step_deadline_s
         self._shared: shared_memory.SharedMemory | None = None
         self._torch: TorchBackend | None = None
-        self._callback = step_library.Sum(self._sum_for_native)
+        self._callback = step_library.Gather(self._gather_for_native)
         for connection in self._work:
             connection.socket.settimeout(load_deadline_s)
         self.heartbeats.on_end(self._interrupt)
 
     def connect(self, backend: str, device: str) -> None:
-        """Choose what sums hidden rows: auto, shm, tcp, gloo or nccl. Raises UserError where shm cannot be had."""
+        """Choose what carries hidden rows: auto, shm, tcp, gloo or nccl. Raises UserError where shm cannot be had."""
         route = self._work[0].socket
         is_local = self._all(route.getsockname()[0] == route.getpeername()[0])
         if backend == "shm" or (is_local and backend != "tcp"):
@@ -153,37 +154,34 @@ class RankGroup:
     def broadcast(self, values: Array, source: int) -> Array:
         return cast(Array, self.all_gather(values)[source])
 
-    def sum(self, values: NDArray[np.float32]) -> None:
-        """Replace contiguous values by their sum over the ranks."""
-        if self._torch is not None:
-            self._sum_on_torch(self._torch, values)
-        elif self._shared is None:
-            values[...], *others = self.all_gather(values)
-            for part in others:
-                values += part
-        elif self._shared.sum(self._shared.address, values.ctypes.data, values.size):
-            self.check()
-
     def sum_tensor(self, part: Tensor) -> Tensor:
         if self._torch is not None:
-            return self._sum_on_torch(self._torch, part.contiguous())
-        values = part.float().cpu().contiguous()
-        self.sum(values.numpy())
-        return values.to(part)
+            return self._on_torch(self._torch.sum, part.contiguous())
+        total = part.float().cpu().contiguous()
+        if self._shared is None:
+            first, *others = self.all_gather(total.numpy())
+            total.numpy()[...] = sum(others, first)
+        elif self._shared.sum(self._shared.address, total.data_ptr(), total.numel()):
+            self.check()
+        return total.to(part)
 
-    def native_sum(self) -> tuple[int, int]:
+    def native_gather(self) -> tuple[int, int]:
         shared = self._shared if self._torch is None else None
-        function, context = (shared.sum, shared.address) if shared else (self._callback, 0)
+        function, context = (shared.gather, shared.address) if shared else (self._callback, 0)
         return ctypes.cast(function, ctypes.c_void_p).value or 0, context
 
-    def _sum_for_native(self, _context: int, address: int, count: int) -> int:
+    def _gather_for_native(self, _context: int, address: int, length: int) -> int:
         with suppress(Exception), self.together():  # no exception crosses C: the pass calls `check` afterwards
-            self.sum(np.frombuffer((ctypes.c_float * count).from_address(address), np.float32))
+            parts = np.frombuffer((ctypes.c_char * (self.size * length)).from_address(address), np.uint8)
+            if self._torch is None:
+                self._gather_over_tcp(parts)
+            else:
+                self._on_torch(self._torch.gather, parts)
         return self.heartbeats.reason is not None
 
-    def _sum_on_torch(self, backend: TorchBackend, part: Tensor | NDArray[np.float32]) -> Tensor:
+    def _on_torch(self, collective: Callable[[Any], Result], values: object) -> Result:
         try:
-            return backend.sum(part)
+            return collective(values)
         except RuntimeError as error:
             self.heartbeats.ended.wait(_REASON_S)
             self._break(self.rank, f"lost the others in {self.backend}: {error}")
@@ -233,7 +231,7 @@ class RankGroup:
 
     # Failure.
 
-    def _over(self, connection: Connection, transfer: Callable[[Any, int], Plan], what: object) -> Plan:
+    def _over(self, connection: Connection, transfer: Callable[[Any, int], Result], what: object) -> Result:
         try:
             return transfer(what, self.step)
         except OutOfStepError as error:

@@ -1,4 +1,4 @@
-"""Sums on `torch.distributed`: NCCL for GPUs, gloo for CPUs.
+"""Collectives on `torch.distributed`: NCCL for GPUs, gloo for CPUs.
 
 The process group is an object of its own, not torch's global one, so that a process can form another after a failure.
 """
@@ -11,6 +11,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed
 from torch import Tensor
@@ -55,15 +56,19 @@ class TorchBackend:
             options = dist.ProcessGroupGloo._Options()
             options._devices, options._timeout = [dist.ProcessGroupGloo.create_device(hostname=own)], _CONNECT
             self._group = dist.ProcessGroupGloo(store, rank, size, options)
-        self._name, self._size = name, size
+        self._name, self._rank, self._size = name, rank, size
         self.sum(torch.zeros(1, device=device)).item()  # NCCL connects in its first collective
 
     def set_deadline(self, seconds: float) -> None:
         self._group._set_default_timeout(timedelta(seconds=seconds))
 
-    def sum(self, part: Any) -> Tensor:
-        """In place, of a tensor or an array."""
-        values = torch.as_tensor(part)
+    def gather(self, memory: np.ndarray) -> None:
+        """Of equal parts, this rank's is there; the others are filled in."""
+        parts = list(torch.from_numpy(memory).chunk(self._size))
+        self._group.allgather([parts], [parts[self._rank]]).wait()
+
+    def sum(self, values: Tensor) -> Tensor:
+        """In place."""
         if self._name == "nccl" or self._size == 2:
             self._group.allreduce([values]).wait()
             return values

@@ -6,10 +6,12 @@ from unittest.mock import patch
 
 import pytest
 
+from dspark.errors import GroupBrokenError
 from dspark.models.serving import load_for_serving
 from dspark.models.source import open_target
 from dspark.sampling.grammar import TokenAutomaton
-from dspark_spark.ranks import group_target
+from dspark_spark.engine.engine import EngineSettings
+from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
 from tests.parallel.threads import leading
 from tests.rig import build_rig, load_parts
@@ -72,3 +74,31 @@ def test_a_request_with_nothing_left_fails_alone_as_on_one_rank(tiny_pair, parts
     assert [refused for _, _, refused, _ in wanted] == [True, True, False]
     with on_ranks(tiny_pair, parts, sampler=sampler) as split:
         assert answers(split, requests) == wanted
+
+
+@pytest.mark.parametrize("sampler", ["vocabulary", "requests"])
+def test_logprobs_prefix_cache_and_preemption(tiny_pair, parts, sampler):
+    def story(parts):
+        settings = EngineSettings(2, 160, 16, enable_prefix_caching=True, kv_cache_tokens=160)
+        rig = build_rig(parts, settings=settings, deadline_ms=600_000)
+        readers = [rig.ask(range(50), logprobs=2, prompt_logprobs=1, max_tokens=40)]
+        rig.turns(5)
+        readers.append(rig.ask([*range(40), 7], logprobs=2))  # the first one runs, so its rows are copied
+        rig.turns(2)
+        readers.append(rig.ask(range(100, 220), priority=-1, max_tokens=4))
+        rig.finish(*readers)
+        assert readers[1].last.cached_tokens == 32
+        assert rig.total("num_preemptions_total") > 0
+        scores = [e.logprob for r in readers for delta in r.deltas for e in (*delta.prompt_logprobs, *delta.logprobs)]
+        return [reader.ids for reader in readers], scores
+
+    ids, scores = story(parts)
+    with on_ranks(tiny_pair, parts, sampler=sampler) as split:
+        assert story(split) == (ids, pytest.approx(scores, abs=1e-4))
+
+
+def test_the_turn_fails_when_a_rank_comes_to_another_verdict(tiny_pair, parts, monkeypatch):
+    by_rule = judging._by_rule
+    monkeypatch.setattr(judging, "_by_rule", lambda group, *rest: replace(by_rule(group, *rest), token=group.rank))
+    with pytest.raises(GroupBrokenError, match="another verdict"), on_ranks(tiny_pair, parts) as split:
+        answers(split, [{"temperature": 1.0}])

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+import torch
 from msgspec.msgpack import Decoder
 
 from dspark.errors import GroupBrokenError, UserError
@@ -30,8 +31,7 @@ def test_every_rank_gets_the_bits_of_the_sum_in_rank_order(backend, size):
             for parts in rounds:
                 own = parts[group.rank].copy()
                 assert np.array_equal(group.all_gather(own), parts)
-                group.sum(own)
-                assert np.array_equal(own, sum(parts))
+                assert np.array_equal(group.sum_tensor(torch.from_numpy(own)).numpy(), sum(parts))
 
     with groups_of(size, backend) as groups:
         on_all(groups, work)
@@ -68,7 +68,7 @@ def test_a_rank_that_beats_and_does_not_compute_ends_the_group_but_idle_ranks_do
         with groups[0].together("work"):
             assert plan.result() == "work"
         with pytest.raises(GroupBrokenError, match=r"rank 1 on \S+ did not answer|lost the others in gloo"):
-            groups[0].sum(np.zeros(4, np.float32))
+            groups[0].sum_tensor(torch.zeros(4))
 
 
 @pytest.mark.parametrize("backend", OWN)

@@ -49,7 +49,7 @@ def drafts(network, checkpoint):
     [
         (2, "fp32", "vanilla", 1e-4),
         (3, "fp32", "rnn", 1e-4),
-        pytest.param(2, "packed", "vanilla", 0.05, marks=needs_native),
+        pytest.param(2, "packed", "vanilla", 0, marks=needs_native),
     ],
 )
 def test_same_tokens_and_rows(tmp_path, size, dtype, head, within):

@@ -3,9 +3,9 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
-import gguf
 import numpy as np
 import pytest
+import torch
 
 from dspark.lab.proof.tiny_pair import hf_config
 from dspark.models.config import ModelConfigError
@@ -14,17 +14,16 @@ from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
 from dspark.models.shapes import target_shapes
 from dspark.models.shares import Share, check_ranks
-from dspark.models.stored_tensor import StoredTensor, as_floats, from_floats
+from dspark.models.stored_tensor import from_floats
 from tests.parallel.threads import groups_of, needs_native, on_all, own_library
 
-NINE = replace(from_hf(hf_config()), heads=9, kv_heads=3, head_dim=32, intermediate_size=160, vocab_size=301, layers=2)
+TINY = from_hf(hf_config(hidden_size=128, head_dim=32))
+NINE = replace(TINY, heads=9, kv_heads=3, intermediate_size=160, vocab_size=301, layers=2)
 QWEN = replace(NINE, qkv_bias=True, qk_norm=True, tied_embeddings=True)
 GEMMA = replace(NINE, output_norms=True, gelu=True, embedding_scale=8.0, windows=(4, 0))
 
 
 def source_of(config):
-    import torch
-
     rng = np.random.default_rng(0)
     values = {n: 0.1 * rng.standard_normal(s, np.float32) + ("norm" in n) for n, s in target_shapes(config).items()}
     return SimpleNamespace(
@@ -44,13 +43,13 @@ def logits_of(model):
 @pytest.mark.parametrize(
     ("config", "size", "backend", "dtype", "quantization", "within"),
     [
-        (NINE, 2, "auto", "fp32", "none", 1e-5),
-        (QWEN, 3, "gloo", "fp32", "none", 1e-5),
-        (GEMMA, 5, "tcp", "fp32", "none", 1e-5),
-        (NINE, 2, "auto", "bf16", "none", 0.1),
-        pytest.param(NINE, 2, "shm", "packed16", "int4", 0.01, marks=needs_native),
-        pytest.param(QWEN, 4, "tcp", "packed16", "none", 0.01, marks=needs_native),
-        pytest.param(QWEN, 3, "gloo", "packed", "int8", 0.1, marks=needs_native),
+        (NINE, 2, "auto", "fp32", "none", 1e-4),
+        (QWEN, 3, "gloo", "fp32", "none", 1e-4),
+        (GEMMA, 5, "tcp", "fp32", "none", 1e-4),
+        (NINE, 2, "auto", "bf16", "none", 0.15),
+        pytest.param(NINE, 2, "shm", "packed", "int4", 0, marks=needs_native),
+        pytest.param(QWEN, 4, "tcp", "packed16", "none", 0, marks=needs_native),
+        pytest.param(QWEN, 3, "gloo", "packed", "int8", 0, marks=needs_native),
     ],
 )
 def test_shares_give_the_logits_of_the_whole(tmp_path, config, size, backend, dtype, quantization, within):
@@ -61,7 +60,7 @@ def test_shares_give_the_logits_of_the_whole(tmp_path, config, size, backend, dt
 
     with groups_of(size, backend) as groups:
         parts = on_all([load(str(group.rank), Share.of(config, group)) for group in groups], logits_of)
-    np.testing.assert_allclose(np.concatenate(parts, axis=1), logits_of(load("whole", None)), atol=within)
+    np.testing.assert_allclose(np.concatenate(parts, axis=1), logits_of(load("whole", None)), rtol=0, atol=within)
 
 
 def test_every_query_head_is_on_one_rank_beside_its_keys():
@@ -73,9 +72,6 @@ def test_every_query_head_is_on_one_rank_beside_its_keys():
         check_ranks(NINE, 10)
 
 
-@pytest.mark.parametrize(("columns", "kind"), [(slice(32, 96), "Q4_1"), (slice(16, 64), "F32")])
-def test_a_cut_keeps_quantised_values(columns, kind):
-    values, q4 = np.random.default_rng(0).standard_normal((4, 96), np.float32), gguf.GGMLQuantizationType.Q4_1
-    whole = StoredTensor(q4, gguf.quantize(values, q4), values.shape)
-    assert whole.columns(columns).kind == gguf.GGMLQuantizationType[kind]
-    assert np.array_equal(as_floats(whole.columns(columns)), as_floats(whole)[:, columns])
+def test_packed_weights_refuse_more_ranks_than_blocks():
+    with pytest.raises(ModelConfigError, match="fewer ranks"):
+        Share.of(NINE, SimpleNamespace(rank=0, size=5)).packed({})

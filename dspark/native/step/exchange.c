@@ -125,9 +125,8 @@ static void add(float *out, const float *a, const float *b, int64_t count)
 EXPORT int64_t dspark_exchange_bytes(int64_t ranks) { return ranks * (int64_t)sizeof(mailbox); }
 
 /* Replace `values` by their sum over all ranks. Returns 0, or 1 with the reason in `status`. */
-EXPORT int dspark_exchange_sum(void *context, float *values, int64_t count)
+EXPORT int dspark_exchange_sum(exchange *e, float *values, int64_t count)
 {
-    exchange *e = context;
     for (int64_t first = 0; first < count; first += BUFFER_BYTES / 4) {
         const int64_t piece = least(BUFFER_BYTES / 4, count - first);
         const int turn = meet(e, (call){e->step, 4 * count, 1}, values + first, 4 * piece);
@@ -139,9 +138,11 @@ EXPORT int dspark_exchange_sum(void *context, float *values, int64_t count)
     return 0;
 }
 
-/* parts [ranks, bytes]: this rank's is there, the others are filled in. Returns as the sum does. */
-EXPORT int dspark_exchange_gather(exchange *e, char *parts, int64_t bytes)
+/* The `gather` of a `rank_group`. Returns as the sum does. */
+EXPORT int dspark_exchange_gather(void *context, void *memory, int64_t bytes)
 {
+    exchange *e = context;
+    char *parts = memory;
     for (int64_t first = 0; first < bytes; first += BUFFER_BYTES) {
         const int64_t piece = least(BUFFER_BYTES, bytes - first);
         const int turn = meet(e, (call){e->step, bytes, 0}, parts + e->rank * bytes + first, piece);

@@ -4,7 +4,7 @@
  * series of stages (`run_layers`); in each, every member of the team computes its share of the columns or rows.
  *
  * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other rows
- * nor the number of threads change the order of any sum.
+ * nor the number of threads or ranks change the order of any sum.
  */
 #include "attention.h"
 
@@ -29,6 +29,8 @@ typedef struct {
 struct member {
     stage *work;
     int64_t layer, tap;
+    enum { HEADS, MLP, STREAM } cut; /* what the ranks compute parts of, and gather next */
+    int64_t part_floats;
     norming norm;
     const network *n;
     const key_values *c;
@@ -38,6 +40,7 @@ struct member {
     /* shared */
     float *x;     /* [rows, hidden] */
     float *query; /* [kv_heads, rows, heads of a group, head_dim] */
+    float *parts; /* [ranks, part_floats], each [rows, that rank's columns] */
     place *places;
     activations normed, attended, between;
     char *own_memory; /* of all members, `own_bytes` each */
@@ -57,6 +60,39 @@ static size_t lay_out_own(member *me, void *base)
     return a.used;
 }
 
+typedef struct { int64_t begin, end; } range;
+
+INLINE range columns_of(const rank_group *g, int cut, int64_t rank)
+{
+    const int64_t *bounds = g->bounds + cut * (g->size + 1);
+    return (range){bounds[rank], bounds[rank + 1]};
+}
+
+static int64_t widest_part(const rank_group *g, int cut)
+{
+    int64_t widest = 0;
+    for (int64_t rank = 0; rank < g->size; rank++) {
+        const range columns = columns_of(g, cut, rank);
+        widest = columns.end - columns.begin > widest ? columns.end - columns.begin : widest;
+    }
+    return widest;
+}
+
+INLINE float *part_of(const member *me, int64_t rank, int64_t row)
+{
+    const range columns = columns_of(me->p->group, me->cut, rank);
+    return me->parts + rank * me->part_floats + row * (columns.end - columns.begin);
+}
+
+/* Values for the next product; in a group they are gathered first. */
+INLINE void hand_on(const member *me, const activations *to, int64_t row, int64_t first, const float *x, int64_t count)
+{
+    if (me->p->group)
+        __builtin_memcpy(part_of(me, me->p->group->rank, row) + first, x, (size_t)count * 4);
+    else
+        activate(to, row, first, x, count);
+}
+
 /* Returns the bytes that the team needs. */
 static size_t lay_out(member *me, int members)
 {
@@ -67,14 +103,14 @@ static size_t lay_out(member *me, int members)
     me->query = take(&a, p->rows * n->heads * n->head_dim * 4);
     me->places = take(&a, p->rows * (int64_t)sizeof(place));
     me->normed = take_rows(&a, p->rows > p->logit_count ? p->rows : p->logit_count, n->hidden);
-    me->attended = take_rows(&a, p->rows, n->heads * n->head_dim);
-    me->between = take_rows(&a, p->rows, me->from ? me->from->taps_to_hidden.inputs : n->intermediate);
+    me->attended = take_rows(&a, p->rows, n->layers->out.inputs);
+    me->between = take_rows(&a, p->rows, me->from ? me->from->taps_to_hidden.inputs : n->layers->down.inputs);
+    if (p->group) /* room for any cut, and for whole rows of the embedding */
+        me->parts = take(&a, p->group->size * p->rows * (n->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
     me->own_bytes = lay_out_own(me, NULL);
     me->own_memory = take(&a, members * (int64_t)me->own_bytes);
     return a.used;
 }
-
-typedef struct { int64_t begin, end; } range;
 
 /* This member's part of `count` things, in whole units. */
 INLINE range share_of(const member *me, int64_t count, int64_t unit)
@@ -190,7 +226,7 @@ static void attend(const member *me, const segment *s, int64_t kv, range queries
             seen[r] = s->start + (n->whole_block ? s->count : (q + r) / group + 1);
         attend_rows(&kept, first + q * hd, rows, seen, me->weights, out);
         for (int r = 0; r < rows; r++)
-            activate(&attended, s->first_row + (q + r) / group, (kv * group + (q + r) % group) * hd, out[r], hd);
+            hand_on(me, &attended, s->first_row + (q + r) / group, (kv * group + (q + r) % group) * hd, out[r], hd);
     }
 }
 
@@ -249,7 +285,7 @@ static void expand(const member *me)
                 BOTH store(block[r] + i + h * LANES, gate[r][h] / (exponential(-gate[r][h]) + 1.0f) * value[r][h]);
         }
         for (int r = 0; r < rows; r++)
-            activate(&between, row + r, column, block[r], BLOCK);
+            hand_on(me, &between, row + r, column, block[r], BLOCK);
     }
     fetch_share(me, &at->down, COLUMNS);
 }
@@ -267,17 +303,43 @@ static void tap(const member *me)
         }
 }
 
-/* The residual stream enters the ranks' sum once. */
-INLINE const float *residual(const member *me) { return me->p->rank ? NULL : me->x; }
+/* x += a @ m^T; in a group, `take_parts` adds. */
+static void add_product(const member *me, const matrix *m, const activations *a)
+{
+    const rank_group *g = me->p->group;
+    multiply(me, m, a, me->p->rows, g ? NULL : me->x, g ? part_of(me, g->rank, 0) : me->x);
+}
+
+INLINE void add_to(float *x, const float *part, int64_t count)
+{
+    for (int64_t i = 0; i < count; i += LANES)
+        store(x + i, load(x + i) + load(part + i));
+}
+
+/* Put the parts of all ranks where a whole network has its values. */
+static void take_parts(const member *me)
+{
+    const layer *at = me->n->layers + me->layer;
+    const activations to = me->cut == HEADS ? WANTED(&me->attended, &at->out) : WANTED(&me->between, &at->down);
+    const range rows = share_of(me, me->p->rows, TILE);
+    for (int64_t row = rows.begin; row < rows.end; row++)
+        for (int64_t rank = 0; rank < me->p->group->size; rank++) {
+            const range columns = columns_of(me->p->group, me->cut, rank);
+            if (me->cut == STREAM)
+                add_to(me->x + row * me->n->hidden + columns.begin, part_of(me, rank, row), columns.end - columns.begin);
+            else
+                activate(&to, row, columns.begin, part_of(me, rank, row), columns.end - columns.begin);
+        }
+}
 
 static void add_attended(const member *me)
 {
     const layer *at = me->n->layers + me->layer;
-    multiply(me, &at->out, &me->attended, me->p->rows, residual(me), me->x);
+    add_product(me, &at->out, &me->attended);
     fetch_share(me, &at->gate, BLOCK);
 }
 
-static void add_expanded(const member *me) { multiply(me, &me->n->layers[me->layer].down, &me->between, me->p->rows, residual(me), me->x); }
+static void add_expanded(const member *me) { add_product(me, &me->n->layers[me->layer].down, &me->between); }
 
 static void predict(const member *me)
 {
@@ -334,11 +396,34 @@ static void run_normed(member *team, stage *work, norming norm)
     run(team, work);
 }
 
-/* Returns 0 if the other ranks are lost. */
-static int sum_over_ranks(const member *team)
+/* A stage that ranks compute parts of. Returns 0 if the other ranks are lost. */
+static int run_cut(member *team, int cut, stage *work, norming norm)
 {
-    const pass *p = team->p;
-    return !p->sum || !p->sum(p->sum_context, team->x, p->rows * team->n->hidden);
+    const rank_group *g = team->p->group;
+    team->cut = cut;
+    team->part_floats = g ? team->p->rows * widest_part(g, cut) : 0;
+    run_normed(team, work, norm);
+    if (!g)
+        return 1;
+    if (g->gather(g->context, team->parts, team->part_floats * 4))
+        return 0;
+    team->work = take_parts;
+    team->p->rows > TILE ? dspark_team_share(do_share, team) : do_share(team, 0, 1);
+    return 1;
+}
+
+/* One rank has a token's row and the others have zeros, so the sum is exact. Returns as `run_cut` does. */
+static int gather_embedded(member *team)
+{
+    const rank_group *g = team->p->group;
+    const int64_t count = team->p->rows * team->n->hidden;
+    __builtin_memcpy(team->parts + g->rank * count, team->x, (size_t)count * 4);
+    if (g->gather(g->context, team->parts, count * 4))
+        return 0;
+    for (int64_t rank = 0; rank < g->size; rank++)
+        if (rank != g->rank)
+            add_to(team->x, team->parts + rank * count, count);
+    return 1;
 }
 
 static void run_layers(member *team)
@@ -346,17 +431,13 @@ static void run_layers(member *team)
     const network *n = team->n;
     const pass *p = team->p;
     run(team, embed);
-    if (p->split_embedding && !sum_over_ranks(team))
+    if (p->group && p->group->split_embedding && !gather_embedded(team))
         return;
     for (const layer *at = n->layers; team->layer < n->layer_count; team->layer++, at++) {
         run_normed(team, project, (norming){at->input_norm, p->rows, .readers = {&at->q, &at->k, &at->v}});
-        run(team, attend_all);
-        run(team, add_attended);
-        if (!sum_over_ranks(team))
-            return;
-        run_normed(team, expand, (norming){at->post_norm, p->rows, .readers = {&at->gate, &at->up}});
-        run(team, add_expanded);
-        if (!sum_over_ranks(team))
+        const norming none = {0}, post = {at->post_norm, p->rows, .readers = {&at->gate, &at->up}};
+        if (!(run_cut(team, HEADS, attend_all, none) && run_cut(team, STREAM, add_attended, none)
+              && run_cut(team, MLP, expand, post) && run_cut(team, STREAM, add_expanded, none)))
             return;
         for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
             run(team, tap);

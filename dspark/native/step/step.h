@@ -77,6 +77,16 @@ typedef struct {
     int64_t slot, start, first_row, count;
 } segment;
 
+/* The ranks that share a network. Each has some outputs of every matrix, and they gather what the next one reads. */
+typedef struct {
+    /* parts [size, bytes]: this rank's is there, and the others are filled in. Anything but 0 ends the pass. */
+    int (*gather)(void *context, void *parts, int64_t bytes);
+    void *context;
+    const int64_t *bounds; /* [3, size + 1]: each rank's columns of the attended heads, the MLP and the residual stream */
+    int64_t rank, size;
+    int64_t split_embedding; /* 1: a token whose row another rank has is -1 */
+} rank_group;
+
 typedef struct {
     const int32_t *tokens;
     const segment *segments;
@@ -87,11 +97,7 @@ typedef struct {
     float *hidden; /* [logit_count, hidden]: what the head read */
     void *scratch;
     int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
-    /* Where the network is one rank's share: `sum` replaces values by their sum over all ranks. If it returns other than 0,
-     * the pass ends there. With `split_embedding`, a token that another rank holds is -1. */
-    int (*sum)(void *context, float *values, int64_t count);
-    void *sum_context;
-    int64_t rank, split_embedding;
+    const rank_group *group; /* NULL where the network is whole */
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's hidden
