@@ -7,9 +7,9 @@ the matcher back and forth to the state that is asked. The first state has none,
 from __future__ import annotations
 
 import json
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from typing import Protocol
 
 import numpy as np
@@ -35,7 +35,7 @@ class TextTokenizer(Protocol):
 
 
 class GrammarCompiler:
-    """Compiles grammars for one target, whose rows have `vocab` logits. Not thread-safe."""
+    """Compiles grammars for one target, whose rows have `vocab` logits. One thread at a time may `compile`."""
 
     def __init__(self, tokenizer: TextTokenizer, vocab: int) -> None:
         if not tokenizer.eos_ids:
@@ -43,12 +43,38 @@ class GrammarCompiler:
         self._ends = frozenset(tokenizer.eos_ids)
         vocabulary = _TargetVocabulary(tokenizer, vocab)
         self._tokenizer, self._trial = LLTokenizer(TokenizerWrapper(vocabulary)), GrammarTrial(vocabulary)
-        self.compile = lru_cache(_CACHED_GRAMMARS)(self._compile)
+        self._results: dict[GrammarSpec, Grammar | str] = {}  # or why it was refused; least recently used first
+        self._lock = threading.Lock()
 
-    def _compile(self, spec: GrammarSpec) -> Grammar:
+    def cached(self, spec: GrammarSpec) -> Grammar | None:
+        """What `compile` has lately returned or raised for it, else None. Quick, and safe from any thread."""
+        with self._lock:
+            if (result := self._results.pop(spec, None)) is not None:
+                self._results[spec] = result
+        if isinstance(result, str):
+            raise GrammarError(result)
+        return result
+
+    def compile(self, spec: GrammarSpec) -> Grammar:
         """The state before the first token. Raises GrammarError with what is wrong in the source."""
         if len(spec.source) > LONGEST_SOURCE:
             raise GrammarError(f"it has {len(spec.source)} characters: at most {LONGEST_SOURCE} are compiled")
+        if (grammar := self.cached(spec)) is None:
+            try:
+                grammar = self._compile(spec)
+            except GrammarError as error:
+                self._keep(spec, str(error))
+                raise
+            self._keep(spec, grammar)
+        return grammar
+
+    def _keep(self, spec: GrammarSpec, result: Grammar | str) -> None:
+        with self._lock:
+            self._results[spec] = result
+            if len(self._results) > _CACHED_GRAMMARS:
+                del self._results[next(iter(self._results))]
+
+    def _compile(self, spec: GrammarSpec) -> Grammar:
         try:
             matcher = new_matcher(self._tokenizer, self._trial.definition(*source_of(spec)))
         except RecursionError:

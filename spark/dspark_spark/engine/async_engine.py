@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
-from functools import cached_property
+from typing import TYPE_CHECKING
 
 from dspark_spark.engine.api import Delta, GenerateRequest, Grammar, GrammarSpec
 from dspark_spark.engine.runner import EngineRunner
+
+if TYPE_CHECKING:
+    from dspark.sampling.guidance import GrammarCompiler
 
 _Mail = list[tuple[asyncio.Queue[Delta], Delta]]
 
@@ -26,6 +29,7 @@ class EngineBridge:
         self._mail: dict[asyncio.AbstractEventLoop, _Mail] = {}  # belongs to the engine's thread
         # One thread: however many large grammars arrive, they take one core from the engine at most.
         self._compiling = ThreadPoolExecutor(1, "dspark-grammar")
+        self._compiler: GrammarCompiler | None = None
         engine.on_delivered.append(self._wake)
 
     async def generate(self, request: GenerateRequest) -> AsyncIterator[Delta]:
@@ -49,15 +53,17 @@ class EngineBridge:
 
     async def compile_grammar(self, spec: GrammarSpec) -> Grammar:
         """See `api.AsyncEngine.compile_grammar`."""
-        return await asyncio.get_running_loop().run_in_executor(self._compiling, lambda: self._compile(spec))
+        if self._compiler is not None and (grammar := self._compiler.cached(spec)) is not None:
+            return grammar
+        return await asyncio.get_running_loop().run_in_executor(self._compiling, self._compile, spec)
 
-    @cached_property
-    def _compile(self) -> Callable[[GrammarSpec], Grammar]:
-        """Made for the first grammar: indexing the vocabulary takes time and memory."""
-        from dspark.sampling.guidance import GrammarCompiler
+    def _compile(self, spec: GrammarSpec) -> Grammar:
+        if self._compiler is None:  # made for the first grammar: indexing the vocabulary takes time and memory
+            from dspark.sampling.guidance import GrammarCompiler
 
-        core = self._engine.core
-        return GrammarCompiler(core.tokenizer, core.model.config.vocab_size).compile
+            core = self._engine.core
+            self._compiler = GrammarCompiler(core.tokenizer, core.model.config.vocab_size)
+        return self._compiler.compile(spec)
 
     def _wake(self) -> None:
         while self._mail:

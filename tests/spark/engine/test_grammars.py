@@ -165,6 +165,15 @@ def test_forced_tokens_obey_every_other_parameter(params, text):
     assert sequence_of(compiled(GrammarSpec("regex", "abcde[0-9]")), "greedy", **params).commit([], 0, 97).text == text
 
 
+async def test_known_grammars_and_refusals_need_no_compiling_thread(rig):
+    bridge = EngineBridge(rig.engine, "tiny", {})
+    for _ in range(2):
+        await bridge.compile_grammar(CALLS)
+        with pytest.raises(GrammarError, match="unclosed"):
+            await bridge.compile_grammar(GrammarSpec("regex", "("))
+        bridge._compiling.shutdown()
+
+
 async def test_forced_tokens_take_no_steps(rig):
     grammar = await EngineBridge(rig.engine, "tiny", {}).compile_grammar(GrammarSpec("regex", "name: [a-z], done"))
     reader = rig.answer([1, 2], grammar=grammar, ignore_eos=False)
