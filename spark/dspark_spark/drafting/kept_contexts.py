@@ -48,6 +48,11 @@ class KeptContexts:
         ends = _block_digests(tokens)[1:]
         return BLOCK * next((i for i, end in enumerate(ends) if self.store.find((salt, end)) is None), len(ends))
 
+    def discard(self, tokens: Sequence[int], start: int, salt: Hashable = None) -> None:
+        """The engine's prefix cache has lost these tokens from `start` on, so nobody can use their taps."""
+        for end in reversed(_block_digests(tokens)[start // BLOCK + 1 :]):
+            self.store.discard((salt, end))
+
     def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
         """Start the context of a request whose first `computed` positions will bring no taps."""
         kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), salt)

@@ -81,6 +81,12 @@ class TapStore:
         if len(self._idle) > self.cache_limit:
             self._evict()
 
+    def discard(self, key: Hashable) -> None:
+        """Evict the block of this key now, unless a request holds it."""
+        if (block := self.find(key)) is not None and block in self._idle:
+            self._idle.move_to_end(block, last=False)
+            self._evict()
+
     def _evict(self) -> None:
         block, _ = self._idle.popitem(last=False)
         del self._by_key[self._keys.pop(block)]

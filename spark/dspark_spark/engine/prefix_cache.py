@@ -7,10 +7,10 @@ Otherwise the prefix is copied into the slot that has been free for longest.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from dspark.models.segments import Target
+from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.sequence import Sequence
 
@@ -24,11 +24,18 @@ class _Prefix:
     prompt_length: int = 0
     salt: str = ""
 
+    def shared(self, tokens: list[int], salt: str, most: int, grain: int) -> int:
+        """How many of these tokens it has rows for: at most `most`, and a multiple of `grain`."""
+        start, limit = 0, min(self.count, most) if salt == self.salt else 0
+        while (end := start + grain) <= limit and tokens[start:end] == self.tokens[start:end]:
+            start = end
+        return start
+
 
 class PrefixCache:
     """Owns `rows`, the target's cache. `free` has the slots without a request, the next one to be reused first.
 
-    chunk: where prompts are cut. tapped: how many of the first tokens have their taps cached, under a salt.
+    chunk: where prompts are cut. taps: where the taps of the same positions are cached; None without a drafter.
     """
 
     def __init__(
@@ -39,11 +46,11 @@ class PrefixCache:
         *,
         enabled: bool,
         chunk: int,
-        tapped: Callable[[list[int], str], int] | None,
+        taps: KeptContexts | None,
     ) -> None:
         self.rows = model.new_cache(slots, length)
         self.free = {slot: _Prefix() for slot in range(slots)}
-        self._model, self._enabled, self._tapped = model, enabled, tapped
+        self._model, self._enabled, self._taps = model, enabled, taps
         self._running: dict[int, Sequence] = {}
         self._written = [0] * slots  # by earlier requests: these positions still take memory
         # Where the last bits of a row depend on its chunk, a hit must end where a fresh prompt is cut too.
@@ -61,22 +68,25 @@ class PrefixCache:
         source, hit = self._longest_hit(sequence)
         continues = hit and source in self.free and self.free[source].prompt_length - hit <= self._grain
         slot = source if continues else next(iter(self.free))
+        if thrifty and slot == source and self._written[slot] - len(sequence.tokens) > hit:
+            # Memory goes back by whole slots, and this one holds more of an old text than the hit is worth.
+            slot = next((other for other in self.free if other != source), source)
+            hit = hit if slot != source else 0
         if thrifty and not (hit and slot == source):
             self._give_back(slot)
         if hit and slot != source:
             self._model.copy_rows(self.rows, source, slot, hit)
-        del self.free[slot]
         self._running[slot] = sequence
         sequence.slot, sequence.computed = slot, hit
+        self._drop_prefix(slot)
 
     def release(self, sequence: Sequence, keep: bool) -> None:
         """Free the request's slot. keep: later requests may use its rows."""
         slot, prefix = sequence.slot, self._prefix_of(sequence)
         self._written[slot] = self.positions(sequence)
         del self._running[slot]
-        if keep and self._enabled and prefix.count >= self._grain:
-            self.free[slot] = prefix
-        else:
+        self.free[slot] = prefix
+        if not (keep and self._enabled and prefix.count >= self._grain):
             self._forget(slot)
 
     def shrink(self, positions: int) -> None:
@@ -104,8 +114,16 @@ class PrefixCache:
         self._model.free_slot(self.rows, slot)
 
     def _forget(self, slot: int) -> None:
-        self.free.pop(slot, None)
+        self._drop_prefix(slot)
         self.free = {slot: _Prefix(), **self.free}
+
+    def _drop_prefix(self, slot: int) -> None:
+        """Its taps go too, as far as no other slot has their rows: they would crowd out taps that can still be hit."""
+        gone = self.free.pop(slot)
+        if self._enabled and self._taps is not None:
+            running = (_Prefix(s.tokens, s.computed, salt=s.request.cache_salt) for s in self._running.values())
+            kept = [p.shared(gone.tokens, gone.salt, p.count, BLOCK) for p in (*self.free.values(), *running)]
+            self._taps.discard(gone.tokens, max(kept, default=0), gone.salt)
 
     def _prefix_of(self, sequence: Sequence) -> _Prefix:
         count = sequence.computed if self._model.cut_invariant else min(sequence.computed, sequence.prompt_length)
@@ -119,17 +137,12 @@ class PrefixCache:
         hits = {slot: self._shared(sequence, prefix) for slot, prefix in prefixes.items()}
         source = max(hits, key=hits.__getitem__)
         hit = hits[source]
-        if hit and sequence.request.speculate and self._tapped is not None:
+        if hit and sequence.request.speculate and self._taps is not None:
             # Without their taps, cached positions would be missing from the drafter's context.
-            hit = self._tapped(sequence.tokens[:hit], sequence.request.cache_salt)
+            hit = self._taps.cached(sequence.tokens[:hit], sequence.request.cache_salt)
         return source, hit - hit % self._grain
 
     def _shared(self, sequence: Sequence, prefix: _Prefix) -> int:
         """Positions that the request can use: none whose logits it needs."""
-        if prefix.salt != sequence.request.cache_salt or sequence.scores_prompt:
-            return 0
-        tokens, grain, start = sequence.tokens, self._grain, 0
-        limit = min(prefix.count, len(tokens) - 1)
-        while (end := start + grain) <= limit and tokens[start:end] == prefix.tokens[start:end]:
-            start = end
-        return start
+        most = 0 if sequence.scores_prompt else len(sequence.tokens) - 1
+        return prefix.shared(sequence.tokens, sequence.request.cache_salt, most, self._grain)

@@ -94,6 +94,22 @@ def test_the_prefix_that_was_used_longest_ago_goes_first(packed):
     assert [cached(rig, text(seed, 40)) for seed in (1, 2, 1, 3, 1, 2)] == [0, 0, 32, 0, 32, 0]
 
 
+def test_taps_go_with_their_rows_and_no_sooner(packed):
+    rig = rig_of(packed, slots=2)
+    assert [cached(rig, LONG[:16] + text(seed, 40)) for seed in range(1, 9)] == [0] + [16] * 7
+    store = rig.engine.core.contexts.client.contexts.store
+    assert store.cached_bytes == store.rows[: 16 + 2 * 32].nbytes
+    assert cached(rig, LONG[:16] + text(7, 40)) == 48
+
+
+def test_a_hit_does_not_inherit_the_memory_of_a_long_answer(packed):
+    rig = rig_of(packed, max_context=128, kv_cache_tokens=128)
+    rig.answer(LONG[:20], max_tokens=100)
+    again, other = rig.ask(LONG[:20]), rig.ask(text(1, 10))
+    rig.turns(1)
+    assert (again.last.cached_tokens, len(other.ids)) == (16, 1)
+
+
 def test_choices_compute_their_prompt_once_and_differ(packed):
     rig = rig_of(packed)
     sampled = {"temperature": 1.0, "lane": "match", "max_tokens": 12}
