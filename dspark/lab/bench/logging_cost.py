@@ -30,7 +30,7 @@ def microseconds_per_round(level: str) -> float:
     for _ in range(ROUNDS):
         trace.add(record, 0.0)
         rules.turned(1, 1, record.target_only, time.monotonic())
-        rules.pool.seen(workers, time.monotonic())
+        rules.tick(workers, time.monotonic())
     seconds = time.thread_time() - started
     for handler in logging.getLogger().handlers:
         handler.flush()

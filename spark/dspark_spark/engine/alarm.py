@@ -31,8 +31,8 @@ class ZeroAcceptance:
         self._alarms = alarms
         self._fruitless = 0
         self._reason = (
-            f"no draft was accepted in the last {PROPOSALS} proposals: the drafter does not fit the target, or it is "
-            "broken; answers are right but no faster than without it"
+            f"no draft was accepted in the last {PROPOSALS} proposals: the drafter does not fit the target, it is "
+            "broken, or a request's grammar or logit_bias bans its drafts; answers are right but no faster"
         )
 
     def judged(self, proposals: int, accepted: int) -> None:
@@ -101,21 +101,30 @@ class RestingDrafts:
         self._alarms = alarms
         self._without: Counter[str] = Counter()
         self._steps = 0
-        self._began_s = 0.0
+        self._began_s = self._stepped_s = 0.0
 
     def stepped(self, with_drafts: int, without: Mapping[str, int], now_s: float) -> None:
         """Count a turn's steps. Those that wanted no drafts, such as a request's last one, do not count."""
         if not self._steps:
             self._began_s = now_s
+        self._stepped_s = now_s
         self._steps += with_drafts
         for cause, count in without.items():
             if cause in self.CAUSES:
                 self._without[cause] += count
                 self._steps += count
         if self._steps >= self.WINDOW_STEPS and now_s - self._began_s >= self.WINDOW_S:
-            self._alarms.set(self.NAME, self._reason())
-            self._without.clear()
-            self._steps = 0
+            self._end_window(self._reason())
+
+    def tick(self, now_s: float) -> None:
+        """An idle server has no drafts that rest."""
+        if now_s - self._stepped_s >= self.WINDOW_S and self.NAME in self._alarms.raised:
+            self._end_window(None)
+
+    def _end_window(self, reason: str | None) -> None:
+        self._alarms.set(self.NAME, reason)
+        self._without.clear()
+        self._steps = 0
 
     def _reason(self) -> str | None:
         share = self._without.total() / self._steps
@@ -162,9 +171,14 @@ class AlarmRules:
     NAMES: Final = (ZeroAcceptance.NAME, FadingAcceptance.NAME, RestingDrafts.NAME, DegradedPool.NAME)
 
     def __init__(self, alarms: Alarms) -> None:
-        self.pool = DegradedPool(alarms)
+        self._pool = DegradedPool(alarms)
         self._zero, self._fading = ZeroAcceptance(alarms), FadingAcceptance(alarms)
         self._resting = RestingDrafts(alarms)
+
+    def tick(self, workers: Sequence[WorkerStatus], now_s: float) -> None:
+        """Call it after every turn, and while the engine is idle."""
+        self._pool.seen(workers, now_s)
+        self._resting.tick(now_s)
 
     def turned(self, proposals: int, accepted: int, target_only: Mapping[str, int], now_s: float) -> None:
         """A turn verified `proposals`, and took the first draft of `accepted` of them."""

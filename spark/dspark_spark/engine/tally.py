@@ -90,7 +90,7 @@ class LinkReporter:
 
     def _publish_pool(self, link: DraftSource) -> None:
         workers = link.workers
-        self._metrics.rules.pool.seen(workers, time.monotonic())
+        self._metrics.rules.tick(workers, time.monotonic())
         if workers != self._workers:
             self._workers = workers
             self._metrics.set_pool(workers)

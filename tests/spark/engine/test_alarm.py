@@ -58,11 +58,20 @@ def test_resting_drafts_name_their_cause(cause: str, expected: int) -> None:
     assert value(metrics, "drafts_resting") == 0
 
 
+def test_drafts_do_not_rest_on_an_idle_server() -> None:
+    metrics = Metrics(4)
+    for second in (0, 60):
+        metrics.rules.turned(0, 0, {"worker_down": 300}, second)
+    for second, expected in [(119, 1), (120, 0)]:
+        metrics.rules.tick([], second)
+        assert value(metrics, "drafts_resting") == expected
+
+
 def test_one_worker_of_eight_is_an_alarm_and_a_restart_is_none() -> None:
     metrics = Metrics(4)
     for second, up, expected in [(0, 8, 0), (1, 0, 0), (20, 7, 0), (99, 7, 0), (100, 1, 0), (131, 1, 1), (132, 5, 0)]:
         workers = [WorkerStatus(str(n), "up" if n < up else "connecting", 0, None) for n in range(8)]
-        metrics.rules.pool.seen(workers, second)
+        metrics.rules.tick(workers, second)
         assert value(metrics, "pool_degraded") == expected
 
 
