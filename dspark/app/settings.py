@@ -163,6 +163,9 @@ class Http:
     requests_per_minute: Annotated[
         int | None, Option(min=1, help="Rate of one key (without keys: one address); more get 429.")
     ] = None
+    min_priority: Annotated[
+        int | None, Option(max=0, help="Lowest `priority` that requests may ask for; 0 lets none jump the queue.")
+    ] = None
     client_timeout: Annotated[
         int, Option(min=1, help="Seconds that a client may take to send a request, or to read on in an answer.")
     ] = 60

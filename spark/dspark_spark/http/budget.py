@@ -21,6 +21,7 @@ from dspark_spark.http.schema import MAX_CHOICES, GenerationFields
 from dspark_spark.http.tokenizer import ChatTokenizer
 
 CAPPED_HEADER = "x-dspark-max-tokens"
+MAX_LOGPROBS = 2**20
 
 Number = TypeVar("Number", int, float)
 
@@ -100,7 +101,7 @@ def engine_requests(
         raise bad_request(f"{param}: {made * len(prompts)} choices of all prompts, at most {MAX_CHOICES}", param)
     lane = _checked_lane(fields, params.temperature)
     kept = [_truncated(ids, fields, params, max_context) for ids in prompts]
-    return [
+    requests = [
         GenerateRequest(
             request_id=f"{name}-{index * made + choice}",
             prompt_ids=ids,
@@ -115,6 +116,18 @@ def engine_requests(
         for index, ids in enumerate(kept)
         for choice in range(made)
     ]
+    # All are kept until the answer is sent. Those of one choice are bounded by the context.
+    if len(requests) > 1 and (count := sum(map(_logprob_count, requests))) > MAX_LOGPROBS:
+        param = "prompt_logprobs" if params.logprobs is None else "logprobs"
+        message = f"{param}: up to {count} values, at most {MAX_LOGPROBS}; ask for fewer, or lower n or max_tokens"
+        raise bad_request(message, param)
+    return requests
+
+
+def _logprob_count(request: GenerateRequest) -> int:
+    params = request.params
+    scored = ((params.max_tokens, params.logprobs), (len(request.prompt_ids), params.prompt_logprobs))
+    return sum(tokens * (top + 1) for tokens, top in scored if top is not None)
 
 
 def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_context: int) -> Ids:

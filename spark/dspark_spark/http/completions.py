@@ -23,7 +23,7 @@ from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.budget import capped_headers, engine_requests, sampling_params
 from dspark_spark.http.conversation import Conversation, chat_conversation
 from dspark_spark.http.disconnect import until_disconnect
-from dspark_spark.http.errors import json_response
+from dspark_spark.http.errors import bad_request, json_response
 from dspark_spark.http.generation import Generation
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record
@@ -86,6 +86,9 @@ class CompletionRoutes:
     def _head(self, prefix: str, fields: GenerationFields) -> ReplyHead:
         """Checks that need no prompt, then the identity of the answer."""
         fields.check_together()
+        lowest = self.settings.min_priority
+        if lowest is not None and (fields.priority or 0) < lowest:
+            raise bad_request(f"priority: this server allows {lowest} or more", "priority")
         model = checked_model(self.engine, self.settings, fields.model)
         require_engine(self.engine, self.settings)
         return ReplyHead(
@@ -118,7 +121,7 @@ class CompletionRoutes:
             params = replace(params, grammar=await constraint.compile(self.engine))
         if offer is not None:
             grammar = await call_grammar(self.engine, self.tokenizer, self.dialect, offer, constraint)
-            params = replace(params, grammar=grammar, shown_tokens=self.dialect.shown_tokens)
+            params = replace(params, grammar=grammar, shown_tokens={**params.shown_tokens, **self.dialect.shown_tokens})
         return params
 
     async def _answer(

@@ -27,6 +27,9 @@ from dspark_spark.http.meter import RequestMeter
 
 logger = logging.getLogger(__name__)
 
+CHOICES_AT_ONCE = 16
+"""Of one request, in the engine: its queue counts choices, and a large `n` would fill it for everybody."""
+
 
 class ChoiceState:
     """What one choice has received so far."""
@@ -97,6 +100,7 @@ class Generation:
     ) -> None:
         self.choices = [ChoiceState(index, request) for index, request in enumerate(requests)]
         self._record = record
+        self._places = asyncio.Semaphore(CHOICES_AT_ONCE)
         self._retry_after_s = retry_after_s
         self._arrivals: asyncio.Queue[tuple[ChoiceState, Delta | Exception]] = asyncio.Queue()
         self._readers = [
@@ -137,8 +141,9 @@ class Generation:
 
     async def _read(self, choice: ChoiceState, deltas: AsyncIterator[Delta]) -> None:
         try:
-            async for delta in deltas:
-                self._arrivals.put_nowait((choice, delta))
+            async with self._places:
+                async for delta in deltas:
+                    self._arrivals.put_nowait((choice, delta))
         except Exception as error:
             self._arrivals.put_nowait((choice, error))
 

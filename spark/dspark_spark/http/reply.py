@@ -19,8 +19,9 @@ from dspark_spark.http.chunks import Answer, Choice
 from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.logprobs import LogprobShapes, TextOffsets
-from dspark_spark.http.schema import ChoiceFields
+from dspark_spark.http.schema import ChoiceFields, CompletionRequest
 from dspark_spark.http.stream import DONE, event
+from dspark_spark.http.tokenizer import spelled
 from dspark_spark.http.tools.formats import CallFormat
 from dspark_spark.http.tools.parser import CallParser, CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
@@ -173,23 +174,35 @@ class TextReply(ChoicesReply):
     whole_object = "text_completion"
     chunk_object = "text_completion"
 
-    def __init__(self, head: ReplyHead, fields: ChoiceFields) -> None:
+    def __init__(self, head: ReplyHead, fields: CompletionRequest) -> None:
         super().__init__(head, fields)
+        self._add_special = fields.add_special_tokens is not False
         self._offsets: dict[int, TextOffsets] = defaultdict(TextOffsets)
 
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         text, ids, top = delta.text, delta.token_ids, self.fields.top_count()
         entries: Sequence[TokenLogprob | None] = delta.logprobs
+        shown, tokenizer = state.request.params.shown_tokens, self.head.shapes.tokenizer
+        echoed: list[bytes] = []
         if is_first and self.fields.echo:
-            prompt = state.request.prompt_ids
-            text = b"".join(self._pieces(state, prompt)).decode("utf-8", "replace") + text
-            ids, entries = prompt + ids, (None, *delta.prompt_logprobs, *entries)
+            echoed = self._echo(state.request.prompt_ids)
+            text = b"".join(echoed).decode("utf-8", "replace") + text
+            ids, entries = state.request.prompt_ids + ids, (None, *delta.prompt_logprobs, *entries)
         choice = chunks.TextChoice(index=state.index, text=text, finish_reason=delta.finish_reason)
         if top is not None:
-            offsets = [self._offsets[state.index].take(piece) for piece in self._pieces(state, ids)]
+            pieces = echoed + [shown.get(token) or tokenizer.decode_bytes((token,)) for token in delta.token_ids]
+            offsets = [self._offsets[state.index].take(piece) for piece in pieces]
             choice.logprobs = self.head.shapes.text(ids, entries, top, offsets)
         return choice, bool(text)
 
-    def _pieces(self, state: ChoiceState, ids: Sequence[int]) -> list[bytes]:
-        shown, decode = state.request.params.shown_tokens, self.head.shapes.tokenizer.decode_bytes
-        return [shown.get(token) or decode((token,)) for token in ids]
+    def _echo(self, prompt: Sequence[int]) -> list[bytes]:
+        """Each token as the client wrote it: with control tokens, without the BOS and space that a tokenizer adds."""
+        tokenizer = self.head.shapes.tokenizer
+        pieces = [spelled(tokenizer, (token,)) for token in prompt]
+        added = spelled(tokenizer, tokenizer.encode("0", self._add_special)).rpartition(b"0")[0]
+        for index, piece in enumerate(pieces):
+            size = min(len(piece), len(added))
+            if not size or piece[:size] != added[:size]:
+                break
+            pieces[index], added = piece[size:], added[size:]
+        return pieces

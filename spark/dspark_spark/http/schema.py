@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-import msgspec
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
+from pydantic_core import from_json
 
 from dspark_spark.http.errors import bad_request
 from dspark_spark.http.tools.formats import NAME
@@ -39,7 +39,7 @@ def _whole(value: object) -> object:
 
 
 def _parsed(value: object) -> object:
-    return msgspec.json.decode(value) if isinstance(value, str) else value
+    return from_json(value, allow_inf_nan=False) if isinstance(value, str) else value
 
 
 def as_mode(value: object) -> object:

@@ -43,6 +43,7 @@ class EndpointSettings:
     max_requests: int = 1024
     max_requests_per_key: int | None = None
     requests_per_minute: int | None = None
+    min_priority: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("max_body_bytes", "max_prompts", "keepalive_s", "admission_grace_s", "retry_after_s"):

@@ -3,6 +3,7 @@
 import json
 import logging
 import re
+import threading
 
 import openai
 import pytest
@@ -138,6 +139,25 @@ def test_a_prompt_counts_once_for_all_its_choices(endpoint):
     assert [(one["index"], one["prompt_token_ids"][0]) for one in answer["choices"]] == [(0, 1), (1, 1), (2, 3), (3, 3)]
     assert (answer["usage"]["prompt_tokens"], answer["usage"]["prompt_tokens_details"]["cached_tokens"]) == (4, 2)
     assert [(one.choice, one.priority) for one in endpoint.engine.requests] == [(0, -3), (1, -3)] * 2
+
+
+def test_many_choices_take_turns_in_the_engine(endpoint):
+    endpoint.engine.script = [b"a", go_on := threading.Event(), END]
+    with endpoint.http.stream("POST", "/v1/completions", json={"prompt": "a", "n": 40, "stream": True}) as answer:
+        at_once = endpoint.engine.running
+        go_on.set()
+        assert (at_once, answer.read().count(b'"stop"')) == (16, 40)
+
+
+def test_logprobs_and_priority_have_bounds(serve_with):
+    with serve_with(EndpointSettings(min_priority=0)) as endpoint:
+        endpoint.engine.max_context = 2000
+        assert endpoint.complete(prompt="a" * 500, n=128, echo=True, logprobs=20).json()["error"]["param"] == "logprobs"
+        assert [endpoint.chat(priority=value).status_code for value in (-1, 0)] == [400, 200]
+
+
+def test_an_echo_keeps_the_prompts_control_tokens(endpoint):
+    assert endpoint.complete(prompt=[256, 97, 257, 256], echo=True).json()["choices"][0]["text"] == "a</s><s>ok"
 
 
 def test_truncation_takes_a_text_of_any_length(endpoint):

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
 from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarError, GrammarSpec, with_json_layout
-from dspark_spark.http.errors import bad_request
+from dspark_spark.http.errors import ApiError, bad_request
 from dspark_spark.http.schema import Function
 from dspark_spark.http.structured import ANY_OBJECT, Constraint
 from dspark_spark.http.tokenizer import ChatTokenizer
@@ -50,7 +49,8 @@ async def call_grammar(
 def _arguments(path: str, function: Function) -> dict[str, Any]:
     """The schema of the arguments. A function takes no parameter that it does not list, unless it says so."""
     schema = ANY_OBJECT | (function.parameters or {"properties": {}})
-    schema.pop("x-guidance", None)  # the parser relies on the layout
+    # Lenient passes over keywords that cannot be enforced. A client's own options go: the parser relies on the layout.
+    schema["x-guidance"] = {"lenient": not function.strict}
     if schema["type"] != "object":
         raise bad_request(f'{path}.parameters: give a schema of the type "object"', f"{path}.parameters")
     if "properties" in schema and not _COMPOSING & schema.keys():
@@ -59,16 +59,15 @@ def _arguments(path: str, function: Function) -> dict[str, Any]:
 
 
 async def _enforceable(engine: AsyncEngine, path: str, function: Function) -> Mapping[str, Any]:
-    """As much of the schema as compiles; only a strict function is refused for the rest."""
+    """The schema if it compiles. If not, a strict function is refused, and another takes any object."""
     schema = _arguments(path, function)
-    if function.strict:
+    try:
         await Constraint(f"{path}.parameters", GrammarSpec("json_schema", json.dumps(schema))).compile(engine)
-        return schema
-    schema["x-guidance"] = {"lenient": True}
-    with suppress(GrammarError):
-        await engine.compile_grammar(GrammarSpec("json_schema", json.dumps(schema)))
-        return schema
-    return ANY_OBJECT
+    except ApiError:
+        if function.strict:
+            raise
+        return ANY_OBJECT
+    return schema
 
 
 def _start_rules(dialect: ToolDialect, required: bool, answer: Constraint | None) -> list[str]:
