@@ -56,6 +56,7 @@ def parsed(command):
         ("groups: {g: {speculative_config: {depth: 3}}}", "speculative_config: depth"),
         ("groups: {g: {engine: vllm, args: [--api-key=hush]}}", "secrets as files"),
         ("groups: {g: {engine: vllm, ranks: [a, a, b]}}", "same number"),
+        ("groups: {g: {engine: vllm, speculative_config: {speculator_options: {draftr: x}}}}", "mean drafter"),
         (ONE + "env: {HF_TOKEN: hush}", "name a file"),
         (ONE + "secrets: {api_key: hush}", "did you mean api_key_file"),
         (ONE + "secrets: {api_key_file: }", "no value"),

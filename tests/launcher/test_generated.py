@@ -44,6 +44,7 @@ def test_only_leaders_are_probed_and_get_requests():
         "limits": {"nvidia.com/gpu": 1, "rdma/hca": 1}, "requests": {"cpu": 8, "memory": "64Gi"},
     }
     assert {"$(LWS_LEADER_ADDRESS)", "$(DSPARK_RANK)", "/run/dspark/keys/link.secret"} <= set(other["command"])
+    assert "/run/dspark/secret/api-keys" in leader["command"]  # no copy: a revoked key must stop working
     lines = found["ConfigMap", "fleet-main"]["data"]["workers"].splitlines()
     assert lines[15] == "tcp://fleet-pool-15.fleet-pool:7777"
 

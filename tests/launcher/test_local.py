@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psutil
 import pytest
 
+from dspark.app.launcher import probes
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
 from tests.launcher.conftest import PATIENT, SECRET, complete, gone, until
@@ -59,6 +60,11 @@ def test_preflight_names_everything_that_is_wrong_and_starts_nothing(user):
         assert said in red
     assert SECRET not in user.output()
     assert [log.name for log in user.home.glob("dspark/test/*.log")] == ["launcher.log"]
+
+
+def test_the_first_token_under_a_host_name_and_a_rate_limit(user):
+    user.launch(allowed_host=["*.example.org"], requests_per_minute=2)
+    assert not all(probes.token(user.replica()["address"], None, "a.example.org", 120) for _ in range(5))
 
 
 def test_a_role_that_ends_while_loading_ends_the_launch_with_its_last_words(user):

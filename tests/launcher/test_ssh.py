@@ -88,14 +88,14 @@ def test_a_cut_link_a_killed_rank_and_a_stopped_one(user, network, cluster):
     user.await_pool(2)
     workers = [user.process("pool-0"), user.process("pool-1")]
 
-    answers = [begin(client, url, 3000) for _ in workers]
+    answers = [begin(client, url, 1500) for _ in workers]
     network.plug("c", False)
     until(lambda: user.replica()["engine"]["workers"][1]["state"] != "up")
     network.plug("c", True)
     healed = time.monotonic()
     user.await_pool(2)
     print(f"link healed: its worker is up again after {time.monotonic() - healed:.1f} s")
-    expected = client.submit(complete, url, 3000).result()
+    expected = client.submit(complete, url, 1500).result()
     for text, end, ended, pause in (answer.result() for answer in answers):
         print(f"  a stream: {end}, {ended - healed:.1f} s after the healing, longest pause {pause:.1f} s")
         assert (text, end) == (expected, "length")

@@ -12,6 +12,8 @@ BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
 SPARK, VLLM, WORKER = "spark", "vllm", "worker"
 PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
 KEY_FILES = (*PRIVATE_FILES, "--curve-server-key", "--curve-clients", "--tls-ca", "--tls-certificate")
+FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
+"""Roles read these again when they change. A copy would keep a revoked key alive."""
 
 
 @dataclass(frozen=True, slots=True)

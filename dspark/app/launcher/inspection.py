@@ -20,8 +20,9 @@ from typing import Any
 import psutil
 
 from dspark import __version__
+from dspark.api_keys import read_api_keys
 from dspark.app import cores
-from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK
+from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM
 from dspark.app.launcher.probes import clear_key
 from dspark.errors import UserError
 from dspark.models import drafter_config, hub
@@ -48,7 +49,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
             name: {
                 "target": _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"]),
                 "drafters": {path: _tried(_drafter, path, wanted["whole"]) for path in wanted["drafters"]},
-                "keys": {flag: _tried(_key, flag, path, salt) for flag, path in wanted["keys"].items()},
+                "keys": {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()},
             }
             for name, wanted in services.items()
         },
@@ -113,7 +114,7 @@ def _drafter(name: str, whole: bool) -> Facts:
     return {"digest": file_digest(files, whole), "bytes": size, "directory": str(directory)}
 
 
-def _key(flag: str, name: str, salt: str) -> Facts:
+def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
     path = Path(name).expanduser()
     if not path.is_file():
         # Without the name: somebody may have written the secret itself in its place.
@@ -125,6 +126,8 @@ def _key(flag: str, name: str, salt: str) -> Facts:
         return {"warning": "it has only hashes, so no first token can be asked for"}
     if flag in PRIVATE_FILES:
         read_private(path)
+    if flag == "--api-key-file" and kind == VLLM and len(read_api_keys(path, "file")) > 1:
+        return {"warning": "vLLM gets only its first key"}
     return {}
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import yaml
 
-from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports, worker_line
 from dspark.errors import UserError
 
@@ -18,7 +18,7 @@ Object = dict[str, Any]
 INSTANCE, COMPONENT = "app.kubernetes.io/instance", "app.kubernetes.io/component"
 MANAGED_BY = "app.kubernetes.io/managed-by"
 POD_INDEX, WORKER_INDEX = "apps.kubernetes.io/pod-index", "leaderworkerset.sigs.k8s.io/worker-index"
-KEYS, WORKERS, MODELS = "/run/dspark/keys", "/run/dspark/workers", "/models"
+SECRET, KEYS, WORKERS, MODELS = "/run/dspark/secret", "/run/dspark/keys", "/run/dspark/workers", "/models"
 LONGEST_NAME = 52
 """Of a StatefulSet: its pods get a label of the name and a hash, which must fit into 63 characters."""
 _SITE = Site("$(POD_IP)", WORKERS, directory=MODELS)
@@ -37,7 +37,7 @@ class _Service:
     def __init__(self, cluster: Cluster, service: Service) -> None:
         self._cluster, self._settings = cluster, cluster.kubernetes
         self._keys = {flag: posixpath.basename(path) for flag in KEY_FILES if (path := service.option(flag))}
-        mounted = {flag: (f"{KEYS}/{name}",) for flag, name in self._keys.items()}
+        mounted = {flag: (f"{SECRET if flag in FOLLOWED_FILES else KEYS}/{name}",) for flag, name in self._keys.items()}
         self._service = replace(service, options={**service.options, **mounted})
         self._first = self._service.replicas[0]
         self._size = len(self._first.roles)
@@ -121,8 +121,9 @@ class _Service:
                 "items": [{"key": name, "path": name} for name in names],
             }
             spec["volumes"].append({"name": "secret", "secret": secret})
-            mounts = [{"name": "secret", "mountPath": "/secret"}, {"name": "keys", "mountPath": KEYS}]
-            copy = ["install", "-m", "600", *(f"/secret/{name}" for name in names), KEYS]
+            mounts = [{"name": "secret", "mountPath": SECRET}, {"name": "keys", "mountPath": KEYS}]
+            container["volumeMounts"].append(mounts[0])
+            copy = ["install", "-m", "600", *(f"{SECRET}/{name}" for name in names), KEYS]
             spec["initContainers"] = [
                 {"name": "keys", "image": container["image"], "command": copy, "volumeMounts": mounts}
             ]

@@ -37,19 +37,24 @@ def clear_key(file: str) -> str | None:
     return next((key for key in keys if not key.startswith("sha256:")), None)
 
 
-def token(url: str, key_file: str | None, timeout_s: float) -> None:
-    """Have one token made, which takes every rank. Raises UserError."""
+def token(url: str, key_file: str | None, allowed_host: str | None, timeout_s: float) -> bool:
+    """Have one token made, which takes every rank. False while clients leave no room for it. Raises UserError."""
     headers = {"Content-Type": "application/json"}
+    if allowed_host:
+        headers["Host"] = allowed_host  # a pattern with * or ? fits itself
     if key_file:
         if (key := clear_key(key_file)) is None:
-            return  # preflight has warned of that
+            return True  # preflight has warned of that
         headers["Authorization"] = f"Bearer {key}"
     status, answer = _request(url, "/v1/models", timeout_s, headers)
     if status == 200:
         body = {"model": answer["data"][0]["id"], "prompt": "Hi", "max_tokens": 1, "temperature": 0}
         status, answer = _request(url, "/v1/completions", timeout_s, headers, json.dumps(body))
+    if status in (429, 503):
+        return False
     if status != 200 or not answer["choices"][0]["finish_reason"]:
         raise UserError(f"the first token was not made: HTTP {status} {answer}")
+    return True
 
 
 def _request(

@@ -19,6 +19,8 @@ from dspark.errors import UserError
 LOOK_S, RECONNECT_S, LONGEST_PAUSE_S = 0.5, 2.0, 30.0
 FAREWELL_S = 2.0
 """How long the other ranks of a broken group have to tell their clients and end by themselves."""
+BUSY_TRIES = 10
+"""A group that is too busy for the first token this often is serving clients, and counts as ready."""
 GROUP_BROKE = 75
 """Exit code of a rank that ends because of another."""
 
@@ -135,9 +137,13 @@ class ReplicaRunner:
             async with asyncio.timeout(deadlines.load_s):
                 while not await self._look("/health" if service.kind == VLLM else "/ready", deadlines.health_s):
                     await asyncio.sleep(POLL_S)
-                if service.kind != WORKER:
-                    url, key_file = self.layout.url(self.replica), service.option("--api-key-file")
-                    await self._leader.call("token", url=url, key_file=key_file, timeout_s=deadlines.load_s)
+                for _ in range(0 if service.kind == WORKER else BUSY_TRIES):
+                    if await self._leader.call(
+                        "token", url=self.layout.url(self.replica), key_file=service.option("--api-key-file"),
+                        allowed_host=service.option("--allowed-host"), timeout_s=deadlines.load_s,
+                    ):
+                        break
+                    await asyncio.sleep(LOOK_S)
         except TimeoutError:
             raise UserError(f"was not ready after {deadlines.load_s} s (deadlines.load_s)") from None
 

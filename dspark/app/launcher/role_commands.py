@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark.errors import UserError
 from dspark_proto.transports.endpoint import Address
 
 USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
@@ -158,7 +159,10 @@ def worker_line(address: str, pool: Service, reader: Site, configured: Collectio
     drafter = pool.option("--drafter")
     if drafter is None or drafter in configured:
         return f"{address}\n"
-    return f"{address} {reader.drafters.get(drafter) or posixpath.join(reader.directory, reader.expanded(drafter))}\n"
+    directory = reader.drafters.get(drafter) or reader.expanded(drafter)
+    if not directory.startswith("/") and not reader.drafters:  # no preflight has looked, and it may be a hub's name
+        raise UserError(f"workers.{pool.name}.drafter: give a group's second drafter as an absolute path")
+    return f"{address} {posixpath.join(reader.directory, directory)}\n"
 
 
 def fixed_ports(replicas: Collection[Replica]) -> dict[str, dict[str, int]]:

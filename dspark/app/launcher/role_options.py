@@ -23,7 +23,6 @@ SET_BY_LAUNCHER = {
 _OF_VLLM = (
     "--target", "--host", "--device", "--speculative-config", "--served-model-name", "--digest-whole-files", *KEY_FILES,
 )
-_FIELDS_OF_VLLM = ("speculator_options", "draft_sample_method")
 
 
 class RoleOptions:
@@ -32,6 +31,7 @@ class RoleOptions:
     def __init__(self, context: typer.Context, kind: str) -> None:
         root: Any = context.find_root().command
         command = root.commands[SPARK if kind == VLLM else kind]
+        self._kind = kind
         self._context = typer.Context(command)
         self.by_key = {
             flag.removeprefix("--").replace("-", "_"): (flag, option)
@@ -58,14 +58,14 @@ class RoleOptions:
         except typer.BadParameter as error:
             raise value.error(error.message) from None
         if flag == "--speculative-config":
-            _check_speculative(texts[0], value)
+            _check_speculative(texts[0], value, self._kind)
         if isinstance(parsed, bool):
             flags = option.opts if parsed != (flag in option.secondary_opts) else option.secondary_opts
             return dict.fromkeys(flags[:1], ())
         return {option.opts[0]: tuple(texts)} if texts else {}
 
 
-def _check_speculative(text: str, value: Value) -> None:
+def _check_speculative(text: str, value: Value, kind: str) -> None:
     from dspark import speculative
 
     try:
@@ -73,7 +73,12 @@ def _check_speculative(text: str, value: Value) -> None:
     except (ValueError, TypeError):
         raise value.error("give a mapping, such as {num_speculative_tokens: 5}") from None
     try:
-        ours = {name: field for name, field in fields.items() if name not in _FIELDS_OF_VLLM}
-        speculative.parse(json.dumps(ours))
-    except ValueError as error:
+        if kind == VLLM:
+            from dspark_vllm import options
+
+            own = {name: fields[name] for name in ("draft_temperature", "draft_support") if name in fields}
+            options.parse({"workers_file": "the launcher's", **own, **fields.pop("speculator_options", {})})
+            fields.pop("draft_sample_method", None)
+        speculative.parse(json.dumps(fields))
+    except (ValueError, TypeError) as error:
         raise value.error(str(error).removeprefix("--speculative-config: ")) from None

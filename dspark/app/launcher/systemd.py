@@ -9,7 +9,7 @@ import posixpath
 import re
 from dataclasses import replace
 
-from dspark.app.launcher.cluster import KEY_FILES, WORKER, Cluster, Host, Replica
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, WORKER, Cluster, Host, Replica
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.errors import UserError
 
@@ -75,7 +75,7 @@ def _site(cluster: Cluster, host: Host) -> Site:
 
 def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -> list[str]:
     options, lines = dict(replica.service.options), [f"RuntimeDirectory={unit}"]
-    for flag in (flag for flag in KEY_FILES if flag in options):
+    for flag in (flag for flag in KEY_FILES if flag in options and flag not in FOLLOWED_FILES):
         path, name = posixpath.join(site.directory, site.expanded(options.pop(flag)[0])), flag[2:]
         if rank == 0 or flag == "--secret-file":
             # systemd grants a credential by an ACL, which shows as a group's right; dspark refuses such a key.
