@@ -20,6 +20,7 @@ Sources: vLLM's sampler for the order; Nguyen et al. 2407.01082 for min_p.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -122,7 +123,7 @@ def target_row(logits: Float32s, policy: SamplingPolicy, state: EditState | None
     if tickets is not None:
         return tickets
     peak = _checked_peak(logits)
-    if _peak_fills_nucleus(logits, peak, policy):
+    if peak_fills_nucleus(logits, peak, policy):
         return one_hot_tickets(logits.size, int(logits.argmax()))
     scaled = _scaled(logits, peak, policy.temperature)
     survivors = _survivors(logits, scaled, policy)
@@ -145,13 +146,18 @@ def greedy_token(logits: Float32s, state: EditState | None = None) -> int:
     return int(logits.argmax())
 
 
-def _peak_fills_nucleus(logits: Float32s, peak: np.floating, policy: SamplingPolicy) -> bool:
-    """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell."""
+def peak_fills_nucleus(
+    logits: Float32s, peak: np.floating, policy: SamplingPolicy, over_ranks: Callable[[float], float] = float
+) -> bool:
+    """Whether the best token surely reaches top_p alone, as in most rows of a cold text; a few logits tell.
+
+    over_ranks: where the logits are a shard, sums a number over all shards.
+    """
     if policy.top_p >= 1 or policy.temperature > _COLD:
         return False
     near = logits[logits >= peak - np.float32(_FAR * policy.temperature)]
     mass = np.exp(_scaled(near, peak, policy.temperature)).sum() + logits.size * math.exp(1 - _FAR)
-    return bool(mass * policy.top_p < 1 - _ROUNDING)
+    return bool(over_ranks(mass) * policy.top_p < 1 - _ROUNDING)
 
 
 def _scaled(logits: Float32s, peak: np.floating, temperature: float) -> Float64s:
@@ -212,6 +218,11 @@ def _keep(logits: Float64s, survivors: Indices) -> Float64s:
     return kept
 
 
+def heavy_tokens(weights: Float64s, top_p: float, vocab: int) -> Indices:
+    """Those that a nucleus can need: the others are so light that all of them together could not matter."""
+    return np.flatnonzero(weights >= (1 - top_p - _ROUNDING) / (2 * vocab))
+
+
 def _nucleus(logits: Values, top_p: float) -> Indices:
     """Indices of the shortest prefix, in (logit descending, id ascending) order, whose mass reaches top_p.
 
@@ -221,9 +232,7 @@ def _nucleus(logits: Values, top_p: float) -> Indices:
     weights = np.array(logits, dtype=np.float64)
     exponentiate(weights)
     wanted = top_p * weights.sum()
-    # Tokens so light that all of them together could not matter take no part in the search.
-    lightest = (1 - top_p - _ROUNDING) / (2 * logits.size)
-    heavy = np.flatnonzero(weights >= lightest)
+    heavy = heavy_tokens(weights, top_p, logits.size)
     logits, weights = logits.take(heavy), weights[heavy]
     depths = logits * -_BUCKETS_PER_NAT
     buckets = np.minimum(depths, _LAST_BUCKET, out=depths).astype(np.intp)

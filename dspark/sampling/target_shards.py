@@ -36,7 +36,7 @@ from dspark.sampling.collectives import Group, locate, split_sum
 from dspark.sampling.dyadic import Float32s, Float64s, Int64s, Row, RowError, RowFault, cool, top_indices
 from dspark.sampling.exponential import exponentiate
 from dspark.sampling.philox import Domain
-from dspark.sampling.processors import Indices, LogitsError, SamplingPolicy
+from dspark.sampling.processors import Indices, LogitsError, SamplingPolicy, heavy_tokens, peak_fills_nucleus
 from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, accepts, first_above
 from dspark.sampling.verify import Draws, Kind, Verdict
 
@@ -103,7 +103,7 @@ def target_part(
     """Tickets int64[n] of this rank's ids: its slice of ``processors.target_row``.
 
     Collectives: one for the maximum (the only one at temperature 0), one more with edits, one for top_k, four and one
-    per rank for top_p, three for the tickets.
+    per rank for top_p (one in all where the best token of a cold row reaches it), three for the tickets.
 
     Args:
         logits: float32[n] of one position, this rank's ids.
@@ -116,7 +116,9 @@ def target_part(
         ValueError: the logits are not those of this rank's ids.
     """
     logits, owner, peak = _edited(group, shards, logits, state)
-    if policy.temperature == 0:
+    if policy.temperature == 0 or peak_fills_nucleus(
+        logits, np.float32(peak), policy, lambda mass: group.all_gather(np.array([mass])).sum()
+    ):
         tickets = np.zeros(logits.size, dtype=np.int64)
         if owner == group.rank:
             tickets[logits.argmax()] = total
@@ -185,13 +187,15 @@ def _survivors(
     group: Group, shards: Shards, logits: Float32s, scaled: Float64s, policy: SamplingPolicy
 ) -> Indices:
     """Places in this shard that min_p, then top_k, then top_p leave."""
+    if policy.top_p < 1 and not (policy.min_p or policy.top_k):
+        return _nucleus(group, scaled, policy.top_p, shards.vocab)
     survivors = np.arange(logits.size)
     if policy.min_p > 0:
         survivors = np.flatnonzero(scaled >= math.log(policy.min_p))
     if 0 < policy.top_k < shards.vocab:
         survivors = survivors[_top_k(group, logits[survivors], policy.top_k)]
     if policy.top_p < 1:
-        survivors = survivors[_nucleus(group, scaled[survivors], policy.top_p)]
+        survivors = survivors[_nucleus(group, scaled[survivors], policy.top_p, shards.vocab)]
     return survivors
 
 
@@ -208,7 +212,7 @@ def _top_k(group: Group, logits: Float32s, how_many: int) -> Indices:
     return mine[chosen[(chosen >= 0) & (chosen < how_many)]]
 
 
-def _nucleus(group: Group, logits: Float64s, top_p: float) -> Indices:
+def _nucleus(group: Group, logits: Float64s, top_p: float, vocab: int) -> Indices:
     """Places of this rank's share of the nucleus: ``processors`` over all shards, bucket for bucket.
 
     All ranks know the mass of every bucket, so they find the same edge bucket; its logits and weights are gathered,
@@ -217,6 +221,8 @@ def _nucleus(group: Group, logits: Float64s, top_p: float) -> Indices:
     weights = logits.copy()
     exponentiate(weights)
     wanted = top_p * split_sum(group, weights)
+    heavy = heavy_tokens(weights, top_p, vocab)
+    logits, weights = logits[heavy], weights[heavy]
     buckets = np.minimum(logits * -_BUCKETS_PER_NAT, _LAST_BUCKET).astype(np.intp)
     reached = _bucket_masses(group, buckets, weights).cumsum()
     # Beyond the last bucket where rounding keeps the sum of the buckets below a top_p near 1: all survive then.
@@ -225,7 +231,7 @@ def _nucleus(group: Group, logits: Float64s, top_p: float) -> Indices:
         wanted -= reached[edge - 1]
     inside = np.flatnonzero(buckets == edge)
     needed = _shortest_prefix(group, logits[inside], weights[inside], wanted)
-    return np.concatenate((np.flatnonzero(buckets < edge), inside[needed]))
+    return heavy.take(np.concatenate((np.flatnonzero(buckets < edge), inside[needed])))
 
 
 def _bucket_masses(group: Group, buckets: Indices, weights: Float64s) -> Float64s:

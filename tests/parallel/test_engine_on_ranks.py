@@ -22,7 +22,7 @@ REQUESTS = [
     {},
     {"temperature": 0.3},
     {"temperature": 0.1, "top_k": 20, "top_p": 0.9, "min_p": 0.01},
-    {"temperature": 0.05, "lane": "match"},
+    {"temperature": 0.05, "top_p": 0.6, "lane": "match"},
     PENALTIES,
     {"temperature": 0.2, **PENALTIES},
     {"temperature": 0.2, "grammar": ODD_THEN_EVEN},
