@@ -157,11 +157,10 @@ def _serve_epoch(
 ) -> None:
     from dspark.parallel.heartbeats import STOPPED
 
-    spark, signalled = None, False
+    spark = None
 
     def on_signal() -> None:
-        nonlocal signalled
-        signalled = True
+        group.heartbeats.draining = True
         for one in endpoint.sockets:  # new clients are refused during the drain, not left waiting
             one.close()
 
@@ -170,7 +169,7 @@ def _serve_epoch(
 
     def on_end(reason: str) -> None:
         if reason != STOPPED and spark is not None:
-            if not signalled:
+            if not group.heartbeats.draining:
                 stand_in.start(reason)
             spark.engine.fail(GroupBrokenError(reason))
 
@@ -183,7 +182,7 @@ def _serve_epoch(
             copies = [one.dup() for one in endpoint.sockets]
             run(spark, replace(endpoint, sockets=copies, on_signal=on_signal))
         except SystemExit as failure:
-            if not signalled:
+            if not group.heartbeats.draining:
                 group.heartbeats.end(f"{group.heartbeats.name(0)} failed: {spark.engine.failure!r}")
                 group.heartbeats.close()  # waits for its thread, which may still be starting the stand-in
                 raise GroupBrokenError(group.heartbeats.reason) from failure

@@ -42,7 +42,7 @@ _IDLE_S, _REASON_S = 1.0, 0.5
 class RankGroup:
     """Call `connect`, load the model, then `start`. One thread at a time may compute.
 
-    leaving: set it to make `plans` end as soon as rank 0 has no work.
+    leaving: set it to make `plans` end as soon as rank 0 has no work, unless rank 0 is draining and will end it.
     """
 
     def __init__(self, meeting: Meeting, load_deadline_s: float, step_deadline_s: float) -> None:
@@ -115,7 +115,7 @@ class RankGroup:
         (leader,) = self._work
         with selectors.DefaultSelector() as selector:
             selector.register(leader.socket, selectors.EVENT_READ)
-            while (has_come := selector.select(_IDLE_S)) or not self.leaving:
+            while (has_come := selector.select(_IDLE_S)) or not self.leaving or self.heartbeats.draining:
                 try:
                     if has_come:
                         self._next_step()

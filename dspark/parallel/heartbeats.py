@@ -1,6 +1,6 @@
 """The control connections of a group, watched by a thread that no collective can block.
 
-A rank sends an empty line as its heartbeat, and one last line that says why the group ends. Rank 0 passes that on, so
+A rank sends one byte as its heartbeat, and one last line that says why the group ends. Rank 0 passes that on, so
 that every rank's log names the one at fault.
 """
 
@@ -18,13 +18,16 @@ from dspark.parallel.rendezvous import Meeting
 STOPPED = "rank 0 was stopped"
 """The one reason that is no failure."""
 _BEAT_S = 0.2
+_BEAT, _DRAINING_BEAT = b"\n", b"\r"
 
 
 class Heartbeats:
-    """silence_s: how long a rank may be silent. reason: why the group has ended; None while it lives."""
+    """silence_s: how long a rank may be silent. reason: why the group has ended; None while it lives.
+    draining: rank 0 sets it once it is finishing its last requests, and the others learn it with the next beat.
+    """
 
     def __init__(self, meeting: Meeting, silence_s: float) -> None:
-        self.silence_s = silence_s
+        self.silence_s, self.draining = silence_s, False
         self.reason: str | None = None
         self.ended = threading.Event()
         self._hosts, self._connections = meeting.hosts, meeting.heartbeats
@@ -59,7 +62,7 @@ class Heartbeats:
             if self.reason is not None:
                 return
             self.reason = reason
-            self._send(" ".join(reason.split()))
+            self._send(" ".join(reason[:1000].split()).encode(errors="replace") + b"\n")
         self.ended.set()
         while self._listeners:
             self._listeners.pop(0)(reason)
@@ -70,10 +73,10 @@ class Heartbeats:
         for connection in self._connections:
             connection.socket.close()
 
-    def _send(self, line: str) -> None:
+    def _send(self, data: bytes) -> None:
         for connection in self._connections:
             with suppress(OSError):  # reading finds out what is wrong
-                connection.socket.send(f"{line:.1000}\n".encode(errors="replace"))
+                connection.socket.send(data)
 
     def _watch(self) -> None:
         due = 0.0
@@ -84,7 +87,7 @@ class Heartbeats:
                 # The clock first: a rank that was itself stopped reads what has come before it blames another.
                 now = time.monotonic()
                 if now >= due:
-                    self._send("")
+                    self._send(_DRAINING_BEAT if self.draining else _BEAT)
                     due = now + _BEAT_S
                 for key, _ in selector.select(due - now) or selector.select(0):
                     self._read(*key.data)
@@ -98,8 +101,10 @@ class Heartbeats:
         with suppress(OSError):
             data = connection.socket.recv(1 << 16)
         self._heard[connection.peer] = time.monotonic()
-        line += data if line else data.lstrip(b"\n")
-        if line.endswith(b"\n"):
+        if _DRAINING_BEAT in data:
+            self.draining = True
+        line += data if line else data.lstrip(_BEAT + _DRAINING_BEAT)
+        if b"\n" in line:
             self.end(line.decode(errors="replace").strip())
         elif not data:
             self.end(f"{self.name(connection.peer)} has died")

@@ -92,6 +92,19 @@ def test_silence_ends_an_idle_group():
             leader.check()
 
 
+def test_a_rank_that_is_told_to_leave_stays_while_rank_0_drains(monkeypatch):
+    monkeypatch.setattr("dspark.parallel.group._IDLE_S", 0.001)
+    with ThreadPoolExecutor() as pool, groups_of(2) as (leader, follower):
+        follower.leaving = True
+        assert list(follower.plans(Decoder(str))) == []
+        leader.heartbeats.draining = True
+        assert any(follower.heartbeats.draining or time.sleep(0.05) for _ in range(2400))
+        plans = pool.submit(next, follower.plans(Decoder(str)), None)
+        time.sleep(0.1)
+        with leader.together("last round"):
+            assert plans.result() == "last round"
+
+
 @pytest.fixture
 def port():
     with rendezvous.listen("127.0.0.1", 0) as listener:

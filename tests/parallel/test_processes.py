@@ -85,6 +85,7 @@ def ready_again(url, epoch):
         except (httpx.RemoteProtocolError, httpx.ReadError):
             continue
         assert response.status_code in (200, 503)
+        assert "engine" in response.json()
         if response.status_code == 200 and response.json()["engine"]["group_epoch"] != epoch:
             return response.json()["engine"]["group_epoch"]
         time.sleep(0.1)

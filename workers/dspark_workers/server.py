@@ -169,6 +169,8 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
             turn(worker, server, IDLE_POLL_MS)
             health.turned_s = time.monotonic()
         health.is_draining = True
+        if settings.group is not None:
+            settings.group.heartbeats.draining = True
         _drain(worker, server, abort)
     finally:
         server.close()

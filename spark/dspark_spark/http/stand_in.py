@@ -33,7 +33,11 @@ class StandIn:
             self._thread.join()
 
     async def _answer(self, scope: Scope, receive: Receive, send: Send) -> None:
-        response = unavailable(f"the group of ranks is down: {self._reason}", "group_down", 1).response()
-        if self.restarts and scope["path"] == "/health":
+        error = unavailable(f"the group of ranks is down: {self._reason}", "group_down", 1)
+        response = error.response()
+        if scope["path"] == "/ready":
+            facts = {"worker": "down", "worker_error": error.body.error.message}
+            response = json_response({"error": error.body.error, "engine": facts}, error.status, error.headers)
+        elif self.restarts and scope["path"] == "/health":
             response = json_response({"status": "restarting"})
         await response(scope, receive, send)
