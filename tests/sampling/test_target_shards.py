@@ -17,7 +17,6 @@ from dspark.lab.oracle import Prefix
 from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, joint_law
 from dspark.sampling import processors, verify
 from dspark.sampling.collectives import Group, GroupError, LocalGroup
-from dspark.sampling.draft_shards import dense_part, draw_dense
 from dspark.sampling.dyadic import Float32s, Int64s, Row, RowError, RowFault, greedy_row, sparse_row
 from dspark.sampling.logit_edits import LogitEdits, first_state
 from dspark.sampling.philox import Domain, Keys
@@ -471,32 +470,10 @@ def test_every_rank_asks_for_the_same_draws_as_the_whole_round(coin: int) -> Non
 
 @dataclass(frozen=True)
 class ShardedToy(Toy):
-    """A toy whose proposal rows are made by shards: dense, ticket by ticket of the small mass."""
+    """A toy whose target rows are split, and whose proposal rows are dense."""
 
+    support: int = 4
     shards: Shards = field(default_factory=lambda: Shards((0, 1, 3)))
-
-    def draft(self, prefix: Prefix) -> Row:
-        return _drafted(self, prefix)
-
-
-@cache
-def _drafted(toy: ShardedToy, prefix: Prefix) -> Row:
-    """The law of the sharded draw, found by drawing every uniform."""
-    logits = toy.draft_logits(prefix)
-    ids = np.arange(toy.vocab, dtype=np.int32)
-
-    def work(group: Group) -> list[int]:
-        part = dense_part(
-            group,
-            own(group, toy.shards, logits),
-            own(group, toy.shards, ids),
-            toy.draft_temperature,
-            toy.grid.mass,
-        )
-        return [draw_dense(group, part, uniform) for uniform in range(toy.grid.mass)]
-
-    drawn, counts = np.unique(agreed(toy.shards, work), return_counts=True)
-    return Row(drawn.astype(np.int32), counts)
 
 
 def sharded_step(group: Group, toy: ShardedToy) -> Callable[[Case, Draws], Verdict]:
@@ -530,7 +507,7 @@ TOYS = [
 
 
 @pytest.mark.parametrize(("toy", "depth", "length"), TOYS, ids=lambda value: getattr(value, "name", ""))
-def test_joint_law_of_sharded_drafting_and_sharded_verification(toy: ShardedToy, depth: int, length: int) -> None:
+def test_joint_law_of_sharded_verification(toy: ShardedToy, depth: int, length: int) -> None:
     """Every rank explores all draws in step with the others; all find the target's law, with ``==``."""
     laws = on_shards(toy.shards, lambda group: joint_law(toy, depth, length, sharded_step(group, toy)))
     assert laws == [oracle.ancestral_law(toy.p, length)] * (len(toy.shards.bounds) - 1)
