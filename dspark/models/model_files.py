@@ -40,13 +40,21 @@ class ModelFiles:
             return listed_weights(self.directory)
         if self.repository is None:
             self.first_of(_WEIGHTS)
-            return [file.name for file in _matching(self.directory, _WEIGHTS)]
-        if (self.directory / SINGLE).is_file():
+        elif (self.directory / SINGLE).is_file():
             return [SINGLE]
+        here = [file.name for file in _matching(self.directory, _WEIGHTS)]
+        try:
+            return here if self.repository is None else self._weights_on_hub(self.repository)
+        except ModelConfigError:  # offline: without an index, nothing says whether the snapshot lacks a file
+            if here:
+                return here
+            raise
+
+    def _weights_on_hub(self, repository: str) -> list[str]:
         import huggingface_hub
 
-        with hub.explained(self.repository):
-            names = sorted(huggingface_hub.list_repo_files(self.repository, revision=self.directory.name))
+        with hub.explained(repository):
+            names = sorted(huggingface_hub.list_repo_files(repository, revision=self.directory.name))
         kinds = ([name for name in names if "/" not in name and Path(name).match(kind)] for kind in (SINGLE, *_WEIGHTS))
         return next(filter(None, kinds), [SINGLE])
 
@@ -127,7 +135,7 @@ def _snapshot(repository: str, revision: str | None) -> Path:
 
     with suppress(OSError, ValueError):
         folder = Path(snapshot_download(repository, revision=revision, allow_patterns=[], local_files_only=True))
-        if all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, SINGLE, *_WEIGHTS[1:]))):
+        if all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
             return folder
     with hub.explained(repository):
         # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.

@@ -79,6 +79,17 @@ def test_a_worker_says_the_same_hello_with_the_outline_as_with_the_model(tiny_pa
         hello(model, tiny_pair.drafter)
 
 
+def test_a_cached_model_without_an_index_has_its_identity_offline(tmp_path, monkeypatch):
+    def offline(*_, **__):
+        raise OSError("offline")
+
+    model = foreign(tmp_path / "model")
+    (model / INDEX).unlink()
+    monkeypatch.setattr(huggingface_hub, "snapshot_download", lambda *_, **__: model)
+    monkeypatch.setattr(huggingface_hub, "list_repo_files", offline)
+    assert open_outline("some/model").identity() == open_outline(str(model)).identity()
+
+
 def test_of_a_model_on_the_hub_a_worker_downloads_the_embeddings_shard_only(tiny_pair, tmp_path, monkeypatch):
     model, snapshot = foreign(tmp_path / "model"), tmp_path / ("c" * 40)
     shutil.copytree(model, snapshot, ignore=shutil.ignore_patterns("*.safetensors"))

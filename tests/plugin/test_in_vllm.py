@@ -30,7 +30,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not RIG, reason="needs DSPARK
 
 PROMPTS = [random.Random(i).choices(range(256), k=5 + 9 * i) for i in range(10)]
 """The longest take two chunks."""
-PATIENCE_S = 900
+PATIENCE_S = 1500
+SMALL = (
+    "--dtype", "float32", "--enforce-eager", "--max-model-len", 128, "--max-num-seqs", 4,
+    "--max-num-batched-tokens", 64, "--block-size", 32, "--disable-uvicorn-access-log",
+)
 ACCEPTED = "spec_decode_num_accepted_tokens_total"
 
 
@@ -67,15 +71,15 @@ class Server:
         return sum(sample.value for sample in samples if set(labels) <= set(sample.labels.values()))
 
 
-@contextmanager
 def vllm(target, *options, speculative=None, worker=None):
     port = free_port()
-    command = [
-        "vllm", "serve", target, "--host", "127.0.0.1", "--port", port, "--dtype", "float32", "--enforce-eager",
-        "--max-model-len", 128, "--max-num-seqs", 4, "--max-num-batched-tokens", 64, "--block-size", 32,
-        "--disable-uvicorn-access-log", *options,
-        *(("--speculative-config", json.dumps(speculative)) if speculative else ()),
-    ]
+    config = ("--speculative-config", json.dumps(speculative)) if speculative else ()
+    address = ("--host", "127.0.0.1", "--port", port)
+    return in_rig(["vllm", "serve", target, *address, *SMALL, *options, *config], port, worker)
+
+
+@contextmanager
+def in_rig(command, port, worker=None):
     process = subprocess.Popen(["sh", "-c", '. "$0/env.sh" && exec "$@"', RIG, *map(str, command)], process_group=0)
 
     def answers():
@@ -217,9 +221,21 @@ class TestOneRank:
         assert server.count(f"dspark:{ACCEPTED}") > before
 
 
-def test_q_rows_keep_the_targets_law(pair):
-    with with_plugin(pair, method="probabilistic") as server:
-        check_law(pair, server, 8)
+def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, tmp_path, monkeypatch):
+    port, file = free_port(), tmp_path / "cluster.yaml"
+    own = {"draft_deadline_ms": 20_000}
+    config = {"num_speculative_tokens": 3, "draft_sample_method": "probabilistic", "speculator_options": own}
+    file.write_text(json.dumps({
+        "target": str(pair.target),
+        "groups": {"main": {"engine": "vllm", "port": port, "args": SMALL, "speculative_config": config}},
+        "workers": {"pool": {"drafter": str(pair.drafter), "dtype": "fp32", "threads": 1}},
+        "deadlines": {"health_s": 120},
+    }))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with in_rig(["python", "-m", "dspark.cli", "launch", file], port) as server:
+        until(lambda: server.count("dspark:worker_up"))
+        check_law(pair, server, 4)
+        assert server.count(f"dspark:{ACCEPTED}") > 100
         assert server.count("dspark:draft_audits_total", "passed") > 0
 
 
@@ -231,9 +247,12 @@ def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path, 
     with with_plugin(TinyPair(target, pair.drafter), f"--{kind}-parallel-size", 2, method="probabilistic") as server:
         check_greedy(pair, PROMPTS[::3], server.complete(PROMPTS[::3]))
         # Ranks with different q would go on with different texts, and the rows would be those of neither.
-        (answer,) = server.complete(PROMPTS[:1], 16, temperature=1.0, top_k=2)
-        best = logits_of(pair, PROMPTS[0] + answer)[-17:-1].topk(2).indices.tolist()
-        assert all(token in two for token, two in zip(answer, best, strict=True))
+        body = server.body(PROMPTS[0], 16, temperature=1.0, logprobs=0)
+        (choice,) = server.http.post("/v1/completions", json=body).json()["choices"]
+        wanted = logits_of(pair, PROMPTS[0] + choice["token_ids"])[-17:-1].log_softmax(-1)
+        assert choice["logprobs"]["token_logprobs"] == pytest.approx(
+            wanted[range(16), choice["token_ids"]].tolist(), abs=1e-2
+        )
         check_killed_worker(pair, server)
 
 
