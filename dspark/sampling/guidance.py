@@ -10,6 +10,7 @@ import json
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib import metadata
 from typing import Protocol
 
 import numpy as np
@@ -22,6 +23,8 @@ from dspark.sampling.grammar_trial import GrammarTrial, Vocabulary, new_matcher
 LONGEST_SOURCE = 256 * 1024
 _CACHED_GRAMMARS = 32
 _LONGEST_MESSAGE = 400
+_ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
+"""1.7, which vLLM wants beside it, can give a wrong mask after a rollback. There the text is consumed again."""
 
 
 class TextTokenizer(Protocol):
@@ -173,7 +176,7 @@ class _Cursor:
     def mask_at(self, path: _Path) -> Mask:
         back, tokens = _way(self._at, path)
         # A matcher stays failed, also where only a rejected draft led it beyond its limits. Some cannot roll back.
-        if self._matcher.is_error() or (back and not self._matcher.rollback(back)):
+        if self._matcher.is_error() or (back and not (_ROLLS_BACK and self._matcher.rollback(back))):
             self._matcher, tokens = self.first.matcher.deep_copy(), _way(_NO_TOKENS, path)[1]
         self._matcher.consume_tokens(tokens)
         self._at = path
