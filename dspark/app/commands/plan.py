@@ -92,7 +92,7 @@ def bench_plan(
         result = benchmark.simulated()
     else:
         with roles.local_worker(machine, speculative, restart=False, log=lambda line: None) as worker:
-            drafter = worker and roles.resolve_drafter(target, speculative)
+            drafter = roles.resolve_drafter(target, speculative) if worker else None
             if worker is None or drafter is None:
                 raise typer.BadParameter("without a drafter there is nothing to plan")
             worker.wait_ready()

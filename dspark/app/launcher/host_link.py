@@ -93,7 +93,7 @@ class HostLink:
         return message["result"]
 
     async def hold(self, address: str, port: int, shared: bool) -> int:
-        port = await self.call("hold", address=address, port=port, shared=shared)
+        port = int(await self.call("hold", address=address, port=port, shared=shared))
         self._held.append({"address": address, "port": port, "shared": shared})
         return port
 
