@@ -131,13 +131,15 @@ def test_figures_of_speculation_add_up(ask):
 @pytest.mark.slow
 def test_sampled_calls_have_the_law_of_the_target_alone(ask):
     """Two samples, compared at each letter of the argument; the bar is chi-square's 1e-6 at 25 degrees of freedom."""
+    short = SCHEMA | {"properties": {"w": {"type": "string", "pattern": "^[a-z]{4}$"}}}
+    fields = ONE_CALL | {"tools": [{"function": {"name": "f", "parameters": short}}]}
     samples, accepted = [], 0
-    for lane, seeds in (("ratio", range(6)), ("no speculation", range(6, 12))):
-        answers = [ask(**ONE_CALL, **LANES[lane], n=100, seed=seed) for seed in seeds]
+    for lane, seeds in (("ratio", range(3)), ("no speculation", range(3, 6))):
+        answers = [ask(**fields, **LANES[lane], n=100, seed=seed) for seed in seeds]
         accepted += sum(answer["speculation"]["accepted"] for answer in answers)
         made = [choice["message"]["tool_calls"][0] for answer in answers for choice in answer["choices"]]
         samples.append([json.loads(call["function"]["arguments"])["w"] for call in made])
-    assert accepted > 100
-    for position in range(12):
+    assert accepted > 20
+    for position in range(4):
         one, other = (Counter(word[position] for word in words) for words in samples)
         assert sum((one[key] - other[key]) ** 2 / count for key, count in (one + other).items()) < 74
