@@ -153,7 +153,7 @@ class BatchDrafter:
                 computed=first,
                 salt=request.salt,
             )
-        self._client.context(lease, computed.taps, send=computed.anchor is None)
+        self._client.context(lease, *computed.taps, send=computed.anchor is None)
         return lease
 
     def _remove(self, slot: int) -> None:

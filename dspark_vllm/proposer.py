@@ -86,23 +86,25 @@ class Proposer:
         count = batch.num_reqs
         starts = batch.query_start_loc_np[: count + 1].tolist()
         rows = starts[-1]  # CUDA graphs pad the tensors
-        if len(self._taps) < rows:
-            self._taps = self._on_host((1 << (rows - 1).bit_length(), sum(t.shape[1] for t in taps)), torch.bfloat16)
-        layers = [tap[:rows].bfloat16() for tap in taps]
-        if self._device.type == "cpu":
-            torch.cat(layers, dim=1, out=self._taps[:rows])
-        else:
-            self._taps[:rows].copy_(torch.cat(layers, dim=1), non_blocking=self._pinned)
+        parts = [tap.bfloat16() for tap in taps] if self._device.type == "cpu" else [self._download(taps, rows)]
         firsts = batch.positions.index_select(0, batch.query_start_loc[:count])
         anchors = last_sampled.view(-1).index_select(0, batch.idx_mapping)
         numbers = torch.cat([firsts, anchors, sampled[:count], rejected[:count], batch.input_ids[:rows]]).tolist()
-        tokens, values = numbers[4 * count :], self._taps.view(torch.int16).numpy().view(np.uint16)
+        tokens, values = numbers[4 * count :], [part.view(torch.uint16).numpy() for part in parts]
         computed = []
         for i, slot in enumerate(batch.idx_mapping_np.tolist()):
             first, anchor, new, failed = numbers[i : 4 * count : count]
             kept = slice(starts[i], starts[i + 1] - failed)
-            computed.append(Computed(slot, first, tokens[kept], values[kept], anchor if new else None, failed))
+            own = [part[kept] for part in values]
+            computed.append(Computed(slot, first, tokens[kept], own, anchor if new else None, failed))
         return computed
+
+    def _download(self, taps: Sequence[Tensor], rows: int) -> Tensor:
+        """Join the layers on the device, and start one copy to the host."""
+        joined = torch.cat([tap[:rows].bfloat16() for tap in taps], dim=1)
+        if len(self._taps) < rows:
+            self._taps = self._on_host((1 << (rows - 1).bit_length(), joined.shape[1]), torch.bfloat16)
+        return self._taps[:rows].copy_(joined, non_blocking=self._pinned)
 
     def _write(self, proposals: Sequence[Proposal | None], message: np.ndarray) -> None:
         message[:] = self._filler

@@ -17,7 +17,7 @@ HOTTEST_DRAFTS = 4.0
 
 
 class Computed(NamedTuple):
-    """The `tokens` that a step has computed and kept, from position `first` on, and their `taps`.
+    """The `tokens` that a step has computed and kept, from position `first` on, and their `taps`, joined or by layer.
 
     anchor: the token sampled behind them, None for a chunk inside a prompt. rejected: drafts that failed.
     """
@@ -25,7 +25,7 @@ class Computed(NamedTuple):
     slot: int
     first: int
     tokens: list[int]
-    taps: Taps
+    taps: list[Taps]
     anchor: int | None
     rejected: int
 

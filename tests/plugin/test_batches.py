@@ -116,7 +116,9 @@ def runner(parts):
     return Runner(parts)
 
 
-def test_rejections_and_chunks_share_a_batch(runner):
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_rejections_and_chunks_share_a_batch(runner, device):
+    runner.ranks[0]._device = torch.device(device)  # chooses the way of the taps only: all tensors stay here
     runner.add("a", 2)
     runner.add("b", 0)
     (whole,) = runner.step(a=40)

@@ -1,6 +1,6 @@
 """`dspark bench vllm`: the plugin's own time in a step, with a link whose replies are there at once.
 
-Everything runs on one core, also what a GPU would do: joining the taps, and writing q. The tap store is small, so that
+All runs on one core: it writes q, which a GPU would do, and no taps come from a device. The tap store is small, so
 its pages have been written before, as in a server that has run for a while.
 """
 
@@ -46,9 +46,9 @@ class _InstantLink:
         self.collect = lambda round_: round_.ready
 
     def step(self, requests: Sequence[DraftRequest]) -> DraftRound:
-        started = time.perf_counter()
+        started = time.thread_time()
         round_ = DraftRound(0, set(), {request.lease.slot: _reply(request) for request in requests})
-        self.spent_s = time.perf_counter() - started
+        self.spent_s = time.thread_time() - started
         return round_
 
 
@@ -82,15 +82,15 @@ def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Ite
     anchors, temperature, drafts = torch.arange(requests), torch.ones(requests), proposer.fillers(requests)
     for first in count(0, ACCEPTED + 1):
         batch = input_batch([(slot, first, [slot, *tokens]) for slot, tokens in enumerate(drafts.tolist())])
-        started = time.perf_counter()
+        started = time.thread_time()
         drafts = proposer.propose(batch, taps, sampled, rejected, anchors, temperature)
-        yield time.perf_counter() - started - link.spent_s
+        yield time.thread_time() - started - link.spent_s
         if proposer.drafter.failures:
             raise RuntimeError("the plugin failed, so its time means nothing")
 
 
 def measure(requests: int, hidden_size: int, layers: int, steps: int) -> dict[str, float]:
-    """Median milliseconds of a step, by vLLM's `draft_sample_method`. The two take turns."""
+    """Median CPU milliseconds of a step, by vLLM's `draft_sample_method`. The two take turns."""
     torch.set_num_threads(1)
     pairs = zip(*(_step_times(requests, hidden_size, layers, rows) for rows in (False, True)), strict=True)
     timed = zip(*islice(pairs, WARM_STEPS, WARM_STEPS + steps), strict=True)

@@ -84,11 +84,13 @@ class DraftClient:
         self.link.lease(lease)
         return lease
 
-    def context(self, lease: DraftLease, taps: Taps, *, send: bool = False) -> None:
+    def context(self, lease: DraftLease, *taps: Taps, send: bool = False) -> None:
         """Copy the taps of the next committed positions. They travel with the next ask, or with `send` at once, so that
         the worker takes in one chunk of a prompt while the engine computes the next.
+
+        taps: one array with the layers side by side, or one array for each layer.
         """
-        if self.contexts.extend(lease, taps) and send:
+        if self.contexts.extend(lease, *taps) and send:
             self.link.feed(lease)
 
     def ask(self, asks: Iterable[Ask]) -> Pending:

@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 from dspark_spark.drafting.leases import DraftLease
@@ -65,19 +67,20 @@ class KeptContexts:
             self.positions["restored"] += computed - lease.start
             self.positions["missed"] += max(0, lease.start - kept.floor)
 
-    def extend(self, lease: DraftLease, taps: Taps) -> bool:
+    def extend(self, lease: DraftLease, *taps: Taps) -> bool:
         """Keep the taps of the next positions. False while they lie before the window, where no worker needs them."""
         kept = self._kept[lease.slot]
         self._move_window(kept)
         if self._tail is not None:
             self._drop_before(kept, (lease.known - self._tail) // BLOCK)
-        done, blocks = 0, kept.taps.blocks
-        while done < len(taps):
+        done, total, blocks = 0, len(taps[0]), kept.taps.blocks
+        while done < total:
             known, offset = lease.known, lease.known % BLOCK
             if not offset or not blocks:
                 blocks.append(self._new_block())
-            count, row = min(BLOCK - offset, len(taps) - done), blocks[-1] * BLOCK + offset
-            self.store.rows[row : row + count] = taps[done : done + count]
+            count, row = min(BLOCK - offset, total - done), blocks[-1] * BLOCK + offset
+            parts = taps if count == total else [part[done : done + count] for part in taps]
+            np.concatenate(parts, axis=1, out=self.store.rows[row : row + count])
             lease.digest = prefix_digest(lease.tokens[known : known + count], lease.digest)
             lease.known += count
             done += count
