@@ -100,7 +100,7 @@ class ModelFiles:
     def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
         """Size, beginning and end of a file on the hub, by two range requests."""
         from huggingface_hub import get_session, hf_hub_url
-        from huggingface_hub.utils import build_hf_headers, hf_raise_for_status
+        from huggingface_hub.utils import build_hf_headers, hf_raise_for_status  # type: ignore[attr-defined]
 
         url = hf_hub_url(repository, name, revision=self.directory.name)
 
