@@ -144,8 +144,11 @@ def serve(
                 time.sleep(LAST_ANSWERS_S)
                 stand_in.stop()
                 raise
-            logger.error("%s; starting the group again", error, extra=logs.event("group_restart"))
-        gc.collect()  # the old share of the weights goes before the new one is loaded
+            # Only its text: a log record would keep the traceback, and with it the weights.
+            logger.error("%s; starting the group again", str(error), extra=logs.event("group_restart"))
+        # The old weights must go before the new ones load, and the old server's finalizers keep them for one pass.
+        for _ in range(3):
+            gc.collect()
 
 
 def _serve_epoch(

@@ -11,6 +11,7 @@ import ctypes
 import selectors
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 import numpy as np
@@ -119,7 +120,7 @@ class RankGroup:
                 try:
                     if has_come:
                         self._next_step()
-                        yield self._over(leader, lambda *due: leader.receive(*due, _LONGEST_PLAN), decoder)
+                        yield self._over(leader, partial(leader.receive, limit=_LONGEST_PLAN), decoder)
                 except GroupBrokenError:
                     if self.heartbeats.reason == STOPPED:
                         return
@@ -172,7 +173,7 @@ class RankGroup:
 
     def _gather_for_native(self, _context: int, address: int, length: int) -> int:
         with suppress(Exception), self.together():  # no exception crosses C: the pass calls `check` afterwards
-            parts = np.frombuffer((ctypes.c_char * (self.size * length)).from_address(address), np.uint8)
+            parts = np.frombuffer(memoryview((ctypes.c_char * (self.size * length)).from_address(address)), np.uint8)
             if self._torch is None:
                 self._gather_over_tcp(parts)
             else:

@@ -30,7 +30,7 @@ def merge_best(group: Group, shards: Shards, logits: Float32s, count: int, also:
             out[span.start : span.stop] = part[: len(span)]
         return
     # Ids and logits are both exact in FP64. A NaN would not survive a selection, and the leader must refuse its row.
-    peak = logits.argmax(keepdims=True)
+    peak = logits.argmax(0, keepdims=True)
     places = peak if np.isnan(logits[peak[0]]) else top_indices(logits, count)
     mine = np.full((count + 1, 2), -1.0)
     mine[: places.size, 0], mine[: places.size, 1] = places + held.start, logits[places]

@@ -139,6 +139,7 @@ def test_torchrun_starts_a_group(start, pair):
     assert answer(url)["usage"]["completion_tokens"] == 12
 
 
+@pytest.mark.slow
 def test_a_lost_peer_ends_its_leader_and_costs_the_verifier_no_token(start, pair):
     leader = start("worker", "--tp", 2, "--drafter", pair.drafter, "--listen", "plain+tcp://127.0.0.1:0", *PATIENT)
     drafting = ["--speculative-config", pair.speculative(), "--fixed-depth", "--draft-deadline-ms", 60_000]
