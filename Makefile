@@ -1,10 +1,10 @@
 # Two commands do all the set-up on a fresh machine: `make serve` and `make test`.
-#   make serve [PORT=8000] [SPARK_TP=2] [DTYPE=auto|fp32|bf16] [SPEC=5 | SPEC='{"method":"dspark",...}'] [TARGET=embedded]
+#   make serve [PORT=8000] [SPARK_TP=2] [DTYPE=auto|fp32|bf16] [SPEC=5 | SPEC='{"method":"dspark",...}'] [TARGET=ORG/NAME]
 PYTHON ?= python3
 VENV ?= .venv
 PORT ?= 8000
 DTYPE ?= auto
-TARGET ?= embedded
+TARGET ?=
 SPARK_TP ?= 1
 JOBS ?= 2
 SPEC ?= {"method":"dspark"}
@@ -24,7 +24,7 @@ $(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(wildcard dspark/nat
 	@touch $@
 
 serve: $(SERVABLE)
-	$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) --target $(TARGET) --speculative-config '$(SPECULATIVE)'
+	$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) $(if $(TARGET),--target $(TARGET)) --speculative-config '$(SPECULATIVE)'
 
 chat: $(SERVABLE)
 	$(BIN)/dspark chat --url http://127.0.0.1:$(PORT)

@@ -29,7 +29,11 @@ from dspark.models.stored_tensor import as_floats
 from dspark_proto import SupportPolicy
 
 SHIPPED_DRAFTER = Path(__file__).parent / "checkpoints" / "smollm2-135m-instruct"
-SHIPPED = {"3b87f8e27335e67fc08f159cabfd2d18f205d6c5b225a6f978153552bf01d559": SHIPPED_DRAFTER}
+DEFAULT_DRAFTER = SHIPPED_DRAFTER.with_name("smollm2-360m-instruct")
+SHIPPED = {
+    "3b87f8e27335e67fc08f159cabfd2d18f205d6c5b225a6f978153552bf01d559": SHIPPED_DRAFTER,
+    "63e40617963ad8b07a0bf9125bb2e52a362cfea38a508106af0371e21ec836fd": DEFAULT_DRAFTER,
+}
 """The drafters that ship, by the `model_mark` of their target."""
 
 # Acceptance per width is measured by `dspark bench acceptance`: at low temperatures 32 entries hold nearly all of it.

@@ -140,6 +140,8 @@ def run_train(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -
     command = replaced(
         line, target=pair.target, output=tmp / "run", tokens=1000, blocks=400, draft_vocab=192, rows=8, threads=1
     )
+    if "--initial-target" in line:
+        command += ["--initial-target", str(pair.target), "--initial", str(pair.drafter)]
     subprocess.run(command, capture_output=True, text=True, timeout=300, check=True, cwd=ROOT)
     assert (tmp / "run" / "checkpoint" / "model.safetensors").is_file()
     assert "data:image/png" in (tmp / "run" / "report.html").read_text()

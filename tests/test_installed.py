@@ -114,7 +114,7 @@ def plain(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> 
     pip = (environment / "bin" / "python", "-m", "pip", "--quiet")
     call(*pip, "install", wheels["archive"], cwd=place)
     call(*pip, "check", cwd=place)
-    refused = call(environment / "bin" / "dspark", "serve", "--port", "0", cwd=place, status=2).splitlines()
+    refused = call(environment / "bin" / "dspark", "serve", "embedded", "--port", "0", cwd=place, status=2).splitlines()
     assert f"pip install --no-deps {EMBEDDED_TARGET}" in refused[-1]
     call(*pip, "install", "--no-deps", EMBEDDED_TARGET, cwd=place)
     return environment

@@ -117,7 +117,7 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
     """The client's errors as one line with the next command."""
     from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
 
-    start = f"{role.option} {repository}: it is not on this disk, and"
+    start = f"{role.option} {repository}: it is not on this disk ({Path(repository).absolute()}), and"
     try:
         yield
     except ModelConfigError:

@@ -6,6 +6,7 @@ An embedding that is the target's is not written. `d2t` holds offsets (target id
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -39,6 +40,7 @@ def write_checkpoint(
     save_file(tensors, str(file), metadata={"format": "pt"})
     (directory / "config.json").write_text(json.dumps(config.to_json(), indent=2) + "\n", "utf-8")
     (directory / "README.md").write_text(card, "utf-8")
+    shutil.copymode(directory / "config.json", file)  # the library lets only the owner read it
     return file.stat().st_size
 
 

@@ -41,8 +41,8 @@ def served() -> Iterator[Served]:
 
 
 @contextmanager
-def serving(*options: str) -> Iterator[Served]:
-    command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--fixed-depth", *options]
+def serving(*options: str, target: tuple[str, ...] = ("--target", "embedded")) -> Iterator[Served]:
+    command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--fixed-depth", *target, *options]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT)
     assert process.stdout is not None
     lines = []

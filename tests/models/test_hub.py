@@ -12,6 +12,7 @@ import pytest
 from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.generation_config import generation_config
+from dspark.models.hub import locate_drafter
 from dspark.models.source import open_target
 
 COMMIT = "c" * 40
@@ -78,6 +79,16 @@ def test_a_model_is_downloaded_once(hub, tmp_path, capsys):
     hub.asked.clear()
     assert open_target("org/Tiny").tokenizer().has_chat_template
     assert generation_config("auto", "org/Tiny") == {"top_k": 7}
+    assert hub.asked == []
+
+
+def test_a_drafter_is_downloaded_once(hub, tiny_pair, tmp_path, monkeypatch):
+    hub.files = {file.name: file.read_bytes() for file in tiny_pair.drafter.iterdir()}
+    assert (locate_drafter("org/Tiny") / "model.safetensors").read_bytes() == hub.files["model.safetensors"]
+    hub.asked.clear()
+    monkeypatch.chdir(tmp_path)
+    assert locate_drafter("org/Tiny").is_dir()
+    assert not locate_drafter("original/checkpoint").exists()
     assert hub.asked == []
 
 

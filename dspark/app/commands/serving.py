@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app import binding, cores, groups, placement, roles
+from dspark.app import binding, cores, default_pair, groups, placement, roles
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, WorkerHttp
 
 if TYPE_CHECKING:
@@ -20,10 +20,15 @@ Model = Annotated[str | None, typer.Argument(help="The target, as --target takes
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
-    app.command()(binding.command(serve))
+    app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}))
     app.command()(binding.command(spark, without=["curve_clients"]))
     verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, defaults={"slots": 16}, without=verifier_only))
+
+
+def _is_given(context: typer.Context, parameter: str) -> bool:
+    source = context.get_parameter_source(parameter)
+    return source is not None and source.name != "DEFAULT"
 
 
 def _with_model(context: typer.Context, machine: Machine, model: str | None) -> Machine:
@@ -55,18 +60,22 @@ def serve(
 
     With --workers 2 the requests of a worker that dies are taken over by the other one at once.
     """
+    with_defaults = partial(default_pair.choose, speculative=decoding.speculative, is_given=partial(_is_given, context))
     place, machine = placement.place(ranks), _with_model(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
-        groups.follow_spark(place, machine, secret_file)
+        groups.follow_spark(place, with_defaults(machine, http)[0], secret_file)
         return
     endpoint = roles.open_endpoint(http)
+    machine, http = with_defaults(machine, http)  # may download, so after the port is known to be free
+    endpoint = replace(endpoint, http=http)
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
     machine = roles.prepare(place.share_of(machine))
     whole = replace(machine, threads=all_threads)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     with roles.local_workers(whole, decoding.speculative, workers, drafting, restart=restart_worker) as started:
         how = f"{machine.dtype}, {machine.device}, {machine.threads} threads"
+        how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
         roles.say(f"loading the target {machine.target!r} ({how})")
         starting = list(started)
 

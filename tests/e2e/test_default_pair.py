@@ -1,0 +1,63 @@
+"""What a bare `dspark serve` starts. The last test downloads the model."""
+
+import json
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from dspark.app import cli, roles
+from dspark.app.default_pair import EARLIER_NAME, TARGET, choose
+from dspark.app.settings import Http, Machine
+from dspark.speculative import DEFAULT_DRAFTER, SHIPPED_DRAFTER
+from tests.e2e.test_embedded import serving
+
+
+@pytest.mark.parametrize(
+    ("words", "target", "quantization"),
+    [
+        ([], TARGET, "int8"),
+        (["--quantization", "none"], TARGET, "none"),
+        (["--dtype", "fp32"], TARGET, "none"),
+        (["mine"], "mine", "none"),
+        (["--config", "options.yaml"], "filed", "none"),
+        (["--speculative-config", json.dumps({"method": "dspark", "model": str(SHIPPED_DRAFTER)})], "embedded", "none"),
+        (["--speculative-config", json.dumps({"method": "dspark", "model": str(DEFAULT_DRAFTER)})], TARGET, "int8"),
+    ],
+)
+def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization, monkeypatch, tmp_path):
+    seen = []
+
+    def prepare(machine):
+        seen.append((machine.target, machine.quantization))
+        raise typer.Exit
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "options.yaml").write_text("target: filed")
+    monkeypatch.setattr("dspark.app.settings.Logs.start", lambda *_: None)
+    monkeypatch.setattr(roles, "open_endpoint", lambda http: roles.Endpoint(http, []))
+    monkeypatch.setattr("dspark.models.hub._cached", lambda *_: tmp_path)
+    monkeypatch.setattr(roles, "prepare", prepare)
+    CliRunner().invoke(cli.app, ["serve", *words])
+    assert seen == [(target, quantization)]
+
+
+def test_without_a_hub_the_embedded_model_serves(monkeypatch):
+    def unreachable(*_):
+        raise OSError("no route")
+
+    said = []
+    monkeypatch.setattr(roles, "say", said.append)
+    monkeypatch.setattr("dspark.models.hub._cached", lambda *_: None)
+    monkeypatch.setattr("dspark.models.hub._download", unreachable)
+    assert choose(Machine(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (Machine("embedded"), Http())
+    assert f"hf download {TARGET}" in said[0]
+
+
+def test_it_answers_sensibly_with_accepted_drafts():
+    with serving("--draft-deadline-ms", "60000", target=()) as served:
+        for name, question, wanted in ((TARGET, "What is 17 + 25?", "42"), (EARLIER_NAME, "Where is Rome?", "Italy")):
+            messages = [{"role": "user", "content": question}]
+            answer = served.client.chat.completions.create(model=name, messages=messages, temperature=0, max_tokens=40)
+            assert wanted in answer.choices[0].message.content
+            assert answer.speculation["accepted"] > 0
