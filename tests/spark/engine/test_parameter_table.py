@@ -25,7 +25,7 @@ from tests.rig import LENGTH, build_rig
 VOCAB, EOS, TOKENS, ALPHA = 288, 257, 32, 1e-6
 CLOSE = ord("}") - 33  # its id; the tiny target would answer "{}"
 LANES = ("none", "ratio", "match", "greedy")
-MANY = 150  # texts in the slow run of the ratio lane, the only one whose law depends on the drafts being judged well
+MANY = 100  # texts in the slow run of the ratio lane, the only one whose law depends on the drafts being judged well
 SCHEMA = {
     "type": "object",
     "properties": {"a": {"type": "string", "maxLength": 9}, "b": {"type": "boolean"}},
@@ -150,6 +150,7 @@ def tokens_with_laws(parts, name, asked):
 
 def p_value(pairs):
     rng, places, surprise = np.random.default_rng(0), Counter(), np.zeros(3)
+    undraftable = np.zeros(3)  # a rule that leans towards q gives too few of the ids that the drafter lacks
     for token, law in pairs:
         assert law[token] > 0
         if law[token] < 1:
@@ -157,7 +158,10 @@ def p_value(pairs):
             possible = law[law > 0]
             mean = possible @ np.log(possible)
             surprise += np.log(law[token]), mean, possible @ (np.log(possible) - mean) ** 2
-    return min(chi_square([[(places[cell], places.total() / 8) for cell in range(8)]]).p, z_test(*surprise).p)
+            share = law[2::3].sum()
+            undraftable += token % 3 == 2, share, share * (1 - share)
+    uniform = chi_square([[(places[cell], places.total() / 8) for cell in range(8)]])
+    return min(uniform.p, z_test(*surprise).p, z_test(*undraftable).p)
 
 
 @pytest.mark.parametrize(
@@ -178,6 +182,7 @@ def test_cell(packed, name, lane, count):
 
 
 @pytest.mark.slow
-def test_the_table_finds_a_correction_that_is_drawn_from_p(packed, monkeypatch):
+@pytest.mark.parametrize("name", ["top_k", "tool call in free text"])
+def test_the_table_finds_a_correction_that_is_drawn_from_p(packed, monkeypatch, name):
     monkeypatch.setattr(block_verification.Branch, "correction", lambda self, u64: pick(self.tickets, u64))
-    assert p_value(tokens_with_laws(packed, "top_k", generate(packed, "top_k", "ratio", MANY, True))) < ALPHA
+    assert p_value(tokens_with_laws(packed, name, generate(packed, name, "ratio", MANY, True))) < ALPHA
