@@ -9,7 +9,7 @@ from typing import Any
 import vllm
 from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
 
-from dspark_vllm import metrics_relay, versions
+from dspark_vllm import METHOD, metrics_relay, versions
 from dspark_vllm.pair import find_pair
 
 # vLLM gives handlers and a level to its own logger only.
@@ -26,6 +26,12 @@ class RemoteConfig(SpeculatorConfig):
         """Runs in the front end, before the model loads and before the other processes start."""
         versions.check(vllm.__version__)
         super().configure(spec)
+        if spec.target_parallel_config.pipeline_parallel_size > 1:
+            spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
+            logging.getLogger(__name__).warning(
+                "dspark_remote is not known to work with pipeline parallelism: on a CPU, vLLM 0.35 hangs after an "
+                "assertion in its first stage; prefer --tensor-parallel-size"
+            )
         drafter = find_pair(spec).drafter
         spec.num_speculative_tokens = drafter.depth
         # vLLM reads the layers to tap from the draft model's configuration, and counts the embedding as layer 0.

@@ -239,12 +239,11 @@ def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, t
         assert server.count("dspark:draft_audits_total", "passed") > 0
 
 
-@pytest.mark.parametrize("kind", ["tensor", "pipeline"])
-def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path, kind):
+def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path):
     target = shutil.copytree(pair.target, tmp_path / "target")
     like_llama = hf_config("GraniteForCausalLM", head_dim=32, attention_multiplier=32**-0.5)
     (target / "config.json").write_text(json.dumps(like_llama))
-    with with_plugin(TinyPair(target, pair.drafter), f"--{kind}-parallel-size", 2, method="probabilistic") as server:
+    with with_plugin(TinyPair(target, pair.drafter), "--tensor-parallel-size", 2, method="probabilistic") as server:
         check_greedy(pair, PROMPTS[::3], server.complete(PROMPTS[::3]))
         # Ranks with different q would go on with different texts, and the rows would be those of neither.
         body = server.body(PROMPTS[0], 16, temperature=1.0, logprobs=0)

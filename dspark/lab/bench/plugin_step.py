@@ -90,11 +90,10 @@ def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Ite
 
 
 def measure(requests: int, hidden_size: int, layers: int, steps: int) -> dict[str, float]:
-    """Median CPU milliseconds of a step, by vLLM's `draft_sample_method`. The two take turns."""
+    """Median CPU milliseconds of a step, by vLLM's `draft_sample_method`. Each runs alone, as in a server."""
     torch.set_num_threads(1)
-    pairs = zip(*(_step_times(requests, hidden_size, layers, rows) for rows in (False, True)), strict=True)
-    timed = zip(*islice(pairs, WARM_STEPS, WARM_STEPS + steps), strict=True)
-    greedy, probabilistic = (1000 * statistics.median(times) for times in timed)
+    runs = (_step_times(requests, hidden_size, layers, rows) for rows in (False, True))
+    greedy, probabilistic = (1000 * statistics.median(islice(run, WARM_STEPS, WARM_STEPS + steps)) for run in runs)
     sizes = {"requests": requests, "tap_bytes": 2 * layers * hidden_size}
     return {**sizes, "greedy_ms": greedy, "probabilistic_ms": probabilistic}
 
