@@ -105,8 +105,8 @@ def load_pair(target: str, speculative_config: str) -> Pair:
     resolved = speculative.resolve(speculative.parse(speculative_config), target, source.config)
     if resolved is None:
         raise UserError("--speculative-config: num_speculative_tokens is 0: there is no drafter to measure")
-    resolved.config.check_plain("`bench acceptance`, unlike `bench spec`,")
     checkpoint = DrafterCheckpoint(resolved.directory)
+    checkpoint.config.check_plain("`bench acceptance`, unlike `bench spec`,")
     return Pair(
         load_target(source, device="cpu", dtype=torch.float32),
         source.tokenizer(),
