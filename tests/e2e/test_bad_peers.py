@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import importlib.util
 import logging
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -137,6 +139,25 @@ def test_a_peer_that_breaks_off_anywhere_harms_no_other(
             rig, pool, good, lambda: [str(relay.cut) for relay in relays if relay.cuts <= (relay.cut.act != "stall")]
         )
     assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
+FLOOD = """
+import time
+from dspark_proto.transports.zmq import ZmqClient, ZmqServer
+
+server = ZmqServer()
+client = ZmqClient(server.endpoint)
+assert all(client.send([bytes(100)], 60_000) for _ in range(600))
+time.sleep(0.3)
+client.close()
+time.sleep(3.5)
+assert server.poll(60_000)
+"""
+
+
+def test_a_peer_that_fills_the_queue_of_a_busy_worker_and_leaves_does_not_abort_it() -> None:
+    ended = subprocess.run([sys.executable, "-c", FLOOD], capture_output=True, text=True, timeout=LIMIT_S)
+    assert ended.returncode == 0, ended.stderr
 
 
 WORKERS = {"stranger": "issuer", "elsewhere": "IP address mismatch", "expired": "expired", "future": "not yet valid"}

@@ -45,7 +45,7 @@ from dspark_spark.drafting.draft_link import DraftLink
 
 if "--patient" not in sys.argv:
     dialer.UNREACHABLE_S, dialer._ATTEMPT_S = 2, 0.4
-    zmq._HEARTBEAT_MS, zmq._HEARTBEAT_TIMEOUT_MS, zmq._CONNECT_MS = 200, 600, 400
+    zmq._UNREACHABLE_S, zmq._CONNECT_MS = 2, 400
 parameters = replace(Layout("sparse", 32, 1000).parameters(1, 2), heartbeat_ms=1000)
 link = DraftLink(sys.argv[1], parameters, 200, open_client(sys.argv[1]))
 was_up = False

@@ -46,8 +46,10 @@ _EVENTS: Final = int(zmq.EVENTS)
 _READABLE: Final = int(zmq.POLLIN)
 """Plain numbers: combining the library's own flags takes longer than the calls that they are for."""
 
-_HEARTBEAT_MS: Final = 1000
-_HEARTBEAT_TIMEOUT_MS: Final = 5000
+_UNREACHABLE_S: Final = 5
+"""TCP itself ends a connection to a host that is silent for so long. ZeroMQ's heartbeats stay off: libzmq 4.3 aborts
+the process when one falls due on a connection that broke while its queue was full."""
+
 _HANDSHAKE_MS: Final = 5000
 _RECONNECT_MS: Final = 50
 _RECONNECT_MAX_MS: Final = 1000
@@ -88,8 +90,11 @@ class _Link:
             (zmq.RCVHWM, QUEUE_MESSAGES),
             (zmq.MAXMSGSIZE, FRAME_BYTES_MAX),
             (zmq.HANDSHAKE_IVL, _HANDSHAKE_MS),
-            (zmq.HEARTBEAT_IVL, _HEARTBEAT_MS),
-            (zmq.HEARTBEAT_TIMEOUT, _HEARTBEAT_TIMEOUT_MS),
+            (zmq.TCP_KEEPALIVE, 1),
+            (zmq.TCP_KEEPALIVE_IDLE, 1),
+            (zmq.TCP_KEEPALIVE_INTVL, 1),
+            (zmq.TCP_KEEPALIVE_CNT, _UNREACHABLE_S),
+            (zmq.TCP_MAXRT, 1000 * _UNREACHABLE_S),
         ):
             self._socket.setsockopt(option, value)
 

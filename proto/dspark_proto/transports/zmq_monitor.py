@@ -30,7 +30,9 @@ class ConnectMonitor:
             zmq.EVENT_CLOSED: NOBODY_LISTENS,
             zmq.EVENT_HANDSHAKE_FAILED_AUTH: _NOT_LISTED,
             zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: failed,
-            zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: failed,
+            # Stands for EVENT_HANDSHAKE_FAILED_PROTOCOL: when libzmq reports that one for a frame that CURVE refuses,
+            # it stops reading the connection instead of ending it.
+            zmq.EVENT_DISCONNECTED: failed,
             zmq.EVENT_HANDSHAKE_SUCCEEDED: None,
         }
         self._trouble: str | None = None
@@ -45,6 +47,8 @@ class ConnectMonitor:
         """What the last attempt came to; None while there is a connection, or nothing is known."""
         while self.socket.poll(0):
             event = int.from_bytes(self.socket.recv_multipart()[0][:2], sys.byteorder)
+            if event == zmq.EVENT_DISCONNECTED and self._greeted_s is None:  # not within a handshake
+                continue
             # The library gives up a silent port with the same event as a wrong key.
             timed_out = self._is_silent and event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
             if not timed_out:
