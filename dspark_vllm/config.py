@@ -28,10 +28,6 @@ class RemoteConfig(SpeculatorConfig):
         super().configure(spec)
         if spec.target_parallel_config.pipeline_parallel_size > 1:
             spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
-            logging.getLogger(__name__).warning(
-                "dspark_remote is not known to work with pipeline parallelism: on a CPU, vLLM 0.35 hangs after an "
-                "assertion in its first stage; prefer --tensor-parallel-size"
-            )
         drafter = find_pair(spec).drafter
         spec.num_speculative_tokens = drafter.depth
         # vLLM reads the layers to tap from the draft model's configuration, and counts the embedding as layer 0.

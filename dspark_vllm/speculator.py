@@ -14,7 +14,7 @@ from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 
 from dspark_spark.drafting.connect import connect, tap_positions
 from dspark_spark.engine.metrics import Metrics
-from dspark_vllm import metrics_relay
+from dspark_vllm import metrics_relay, versions
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import field_names, parse
 from dspark_vllm.pair import find_pair
@@ -28,6 +28,9 @@ FIRST_WORKER_S = 5.0
 class RemoteSpeculator(BaseSpeculator):
     def __init__(self, vllm_config: Any, device: torch.device, req_states: Any) -> None:
         """Runs before the model loads, so that a wrong option costs no minutes."""
+        versions.check_pipeline(
+            vllm_config.parallel_config.pipeline_parallel_size, vllm_config.scheduler_config.async_scheduling
+        )
         spec, group = vllm_config.speculative_config, get_tp_group()
         self._slots, depth = vllm_config.scheduler_config.max_num_seqs, spec.num_speculative_tokens
         self._engine = vllm_config.parallel_config.data_parallel_index

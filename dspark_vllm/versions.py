@@ -25,3 +25,12 @@ def check(version: str) -> None:
             "dspark_remote was tested with vLLM %s only, and this is %s: if it fails or no draft is accepted, "
             "install vLLM %s", TESTED_NAME, version, TESTED_NAME,
         )
+
+
+def check_pipeline(stages: int, async_scheduling: bool) -> None:
+    """vLLM's synchronous scheduler sends drafts into a pipeline before the token that they follow has come out."""
+    if stages > 1 and not async_scheduling:
+        raise UserError(
+            f"dspark_remote with --pipeline-parallel-size {stages} needs asynchronous scheduling, or vLLM hangs: "
+            "pass --async-scheduling (vLLM ignores it on a CPU), or use --tensor-parallel-size instead"
+        )

@@ -152,6 +152,18 @@ def check_killed_worker(pair, server):
     assert server.count("dspark:target_only_steps_total", "worker_down") > 0
 
 
+def check_ranks(pair, server):
+    check_greedy(pair, PROMPTS[::3], server.complete(PROMPTS[::3]))
+    # Ranks with different q would go on with different texts, and the rows would be those of neither.
+    body = server.body(PROMPTS[0], 16, temperature=1.0, logprobs=0)
+    (choice,) = server.http.post("/v1/completions", json=body).json()["choices"]
+    wanted = logits_of(pair, PROMPTS[0] + choice["token_ids"])[-17:-1].log_softmax(-1)
+    assert choice["logprobs"]["token_logprobs"] == pytest.approx(
+        wanted[range(16), choice["token_ids"]].tolist(), abs=1e-2
+    )
+    check_killed_worker(pair, server)
+
+
 def check_law(pair, server, requests):
     """Under the target's law, a token's place in the cumulative distribution of its row is uniform."""
     prompt, rng = PROMPTS[0], np.random.default_rng(0)
@@ -239,20 +251,25 @@ def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, t
         assert server.count("dspark:draft_audits_total", "passed") > 0
 
 
+def test_stages_without_asynchronous_scheduling_are_refused_at_start(pair, capfd):
+    start = with_plugin(pair, "--pipeline-parallel-size", 2, "--no-async-scheduling")
+    with pytest.raises(AssertionError, match="vLLM has ended"), start:
+        pass
+    assert "needs asynchronous scheduling" in "".join(capfd.readouterr())
+
+
+def test_two_pipeline_stages_serve_with_asynchronous_scheduling(pair, monkeypatch):
+    monkeypatch.setenv("DSPARK_RIG_ASYNC", "1")
+    with with_plugin(pair, "--pipeline-parallel-size", 2, method="probabilistic") as server:
+        check_ranks(pair, server)
+
+
 def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path):
     target = shutil.copytree(pair.target, tmp_path / "target")
     like_llama = hf_config("GraniteForCausalLM", head_dim=32, attention_multiplier=32**-0.5)
     (target / "config.json").write_text(json.dumps(like_llama))
     with with_plugin(TinyPair(target, pair.drafter), "--tensor-parallel-size", 2, method="probabilistic") as server:
-        check_greedy(pair, PROMPTS[::3], server.complete(PROMPTS[::3]))
-        # Ranks with different q would go on with different texts, and the rows would be those of neither.
-        body = server.body(PROMPTS[0], 16, temperature=1.0, logprobs=0)
-        (choice,) = server.http.post("/v1/completions", json=body).json()["choices"]
-        wanted = logits_of(pair, PROMPTS[0] + choice["token_ids"])[-17:-1].log_softmax(-1)
-        assert choice["logprobs"]["token_logprobs"] == pytest.approx(
-            wanted[range(16), choice["token_ids"]].tolist(), abs=1e-2
-        )
-        check_killed_worker(pair, server)
+        check_ranks(pair, server)
 
 
 def test_an_export_is_accepted_as_often_from_our_worker_as_from_vllms_own_drafter(tmp_path):

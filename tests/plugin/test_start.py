@@ -77,6 +77,13 @@ def test_other_versions_of_vllm_are_named(caplog):
         versions.check("0.34.0")
 
 
+def test_only_a_pipeline_needs_asynchronous_scheduling():
+    versions.check_pipeline(1, async_scheduling=False)
+    versions.check_pipeline(2, async_scheduling=True)
+    with pytest.raises(UserError, match=r"--pipeline-parallel-size 2 .* --async-scheduling"):
+        versions.check_pipeline(2, async_scheduling=False)
+
+
 def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_hook():
     code = "import sys, dspark_vllm; sys.modules['vllm'] = None; dspark_vllm.register(); print('numpy' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
