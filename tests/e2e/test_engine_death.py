@@ -15,9 +15,9 @@ PROGRAM = """
 from dspark.app import cli
 from dspark.app import roles
 
-def broken(spark, *others, serve=roles.serve_endpoint):
+def broken(spark, *others, serve=roles.serve_endpoint, **named):
     spark.engine.core.model.forward = lambda *batch, **rows: 1 / 0
-    serve(spark, *others)
+    serve(spark, *others, **named)
 
 roles.serve_endpoint = broken
 cli.main()

@@ -18,10 +18,10 @@ import time
 from dspark.app import cli
 from dspark.app import roles
 
-def slowly(spark, *others, serve=roles.serve_endpoint):
+def slowly(spark, *others, serve=roles.serve_endpoint, **named):
     turn = spark.engine.turn
     spark.engine.turn = lambda: (time.sleep(0.2), turn())
-    serve(spark, *others)
+    serve(spark, *others, **named)
 
 roles.serve_endpoint = slowly
 cli.main()
