@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -56,12 +56,21 @@ def locate(where: str, role: _Role = _TARGET) -> Path:
         return _download(repository, tag, role)
 
 
-def _cached(repository: str, tag: str, role: _Role) -> Path | None:
-    import huggingface_hub
+def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
+    """By the cache's documented layout: importing the client's own look-up takes most of a second of every start."""
+    from huggingface_hub import constants
 
-    try:
-        folder = Path(huggingface_hub.snapshot_download(repository, allow_patterns=[], local_files_only=True))
-    except (OSError, ValueError):
+    root = Path(constants.HF_HUB_CACHE) / f"models--{repository.replace('/', '--')}"
+    commit = revision or "main"
+    with suppress(OSError, ValueError):  # a commit has no file in refs
+        commit = (root / "refs" / commit).read_text("ascii").strip()
+    folder = root / "snapshots" / commit
+    return folder if folder.is_dir() else None
+
+
+def _cached(repository: str, tag: str, role: _Role) -> Path | None:
+    folder = cached_snapshot(repository)
+    if folder is None:
         return None
     if tag:
         files = _tagged([str(file.relative_to(folder)) for file in folder.rglob("*.gguf")], tag)

@@ -131,12 +131,11 @@ def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
 
 def _snapshot(repository: str, revision: str | None) -> Path:
     """The cached snapshot with all files but the weights. No request is made if they are there."""
+    folder = hub.cached_snapshot(repository, revision)
+    if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
+        return folder
     from huggingface_hub import snapshot_download
 
-    with suppress(OSError, ValueError):
-        folder = Path(snapshot_download(repository, revision=revision, allow_patterns=[], local_files_only=True))
-        if all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
-            return folder
     with hub.explained(repository):
         # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
         wanted = [*hub.DESCRIPTIONS, *CONFIGS, *VOCABULARIES]
