@@ -111,20 +111,27 @@ class RankGroup:
             self.heartbeats.end(f"{self.heartbeats.name(self.rank)} failed: {type(error).__name__}: {error}")
             raise
 
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """Around all that another rank does. Rank 0 does not wait for the others when it stops, so its stop can find
+        them anywhere, also in the middle of a plan: it ends the block, and is no error.
+        """
+        try:
+            with self.together():
+                yield
+        except GroupBrokenError:
+            if self.heartbeats.reason != STOPPED:
+                raise
+
     def plans(self, decoder: Decoder[Plan]) -> Iterator[Plan]:
-        """On another rank: the plans of rank 0, until it stops."""
+        """The plans of rank 0, within `following`."""
         (leader,) = self._work
         with selectors.DefaultSelector() as selector:
             selector.register(leader.socket, selectors.EVENT_READ)
             while (has_come := selector.select(_IDLE_S)) or not self.leaving or self.heartbeats.draining:
-                try:
-                    if has_come:
-                        self._next_step()
-                        yield self._over(leader, partial(leader.receive, limit=_LONGEST_PLAN), decoder)
-                except GroupBrokenError:
-                    if self.heartbeats.reason == STOPPED:
-                        return
-                    raise
+                if has_come:
+                    self._next_step()
+                    yield self._over(leader, partial(leader.receive, limit=_LONGEST_PLAN), decoder)
 
     def agree(self, values: NDArray[np.int64], what: str) -> None:
         """End the group unless all ranks have rank 0's values."""

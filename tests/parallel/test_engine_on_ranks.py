@@ -9,11 +9,12 @@ import pytest
 from dspark.errors import GroupBrokenError
 from dspark.models.serving import load_for_serving
 from dspark.models.source import open_target
+from dspark.parallel.heartbeats import STOPPED
 from dspark.sampling.grammar import TokenAutomaton
 from dspark_spark.engine.engine import EngineSettings
 from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
-from tests.parallel.threads import leading
+from tests.parallel.threads import last_to_finish, leading
 from tests.rig import build_rig, load_parts
 
 ODD_THEN_EVEN = TokenAutomaton([dict.fromkeys(range(1, 250, 2), 1), dict.fromkeys(range(0, 250, 2), 0)], 288)
@@ -95,6 +96,13 @@ def test_logprobs_prefix_cache_and_preemption(tiny_pair, parts, sampler):
     ids, scores = story(parts)
     with on_ranks(tiny_pair, parts, sampler=sampler) as split:
         assert story(split) == (ids, pytest.approx(scores, abs=1e-4))
+
+
+def test_a_rank_that_still_computes_when_rank_0_stops_has_not_failed(tiny_pair, parts, monkeypatch):
+    monkeypatch.setattr(Rank, "forward", last_to_finish(Rank.forward, lambda rank: rank.group))
+    with on_ranks(tiny_pair, parts) as split:
+        heartbeats = split.model._rank.group.heartbeats
+    assert heartbeats.reason == STOPPED
 
 
 def test_the_turn_fails_when_a_rank_comes_to_another_verdict(tiny_pair, parts, monkeypatch):

@@ -1,6 +1,7 @@
 """A leader and its peers draft what one worker drafts."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -11,11 +12,12 @@ from dspark.models.shares import Share
 from dspark.models.source import open_target
 from dspark.models.stored_drafter import StoredDrafter
 from dspark.models.stored_tensor import from_floats
+from dspark.parallel.heartbeats import STOPPED
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
 from dspark_workers.chain import DraftPolicy, MarkovChain
 from dspark_workers.sharded import ShardedDrafter
-from tests.parallel.threads import groups_of, needs_native, on_all, own_library
+from tests.parallel.threads import groups_of, last_to_finish, leading, needs_native, on_all, own_library
 
 POLICIES = [DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1, 1, Lane.MATCH)]
 POLICIES += [DraftPolicy(1, 8, Lane.RATIO), DraftPolicy(1, 0, Lane.RATIO)]
@@ -77,3 +79,11 @@ def test_same_tokens_and_rows(tmp_path, size, dtype, head, within):
     assert tokens == wanted_tokens
     for got, expected in zip(numbers, wanted, strict=True):
         np.testing.assert_allclose(got, expected, atol=within)
+
+
+def test_a_peer_that_still_computes_when_its_leader_stops_has_not_failed(tiny_pair, monkeypatch):
+    config = StoredDrafter(tiny_pair.drafter).config
+    monkeypatch.setattr(ShardedDrafter, "_run", last_to_finish(ShardedDrafter._run, lambda drafter: drafter._group))
+    with leading(2, lambda group: ShardedDrafter(group, Mock(), config).follow()) as group:
+        ShardedDrafter(group, Mock(), config).new_contexts(1, 8)
+    assert group.heartbeats.reason == STOPPED

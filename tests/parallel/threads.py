@@ -1,6 +1,7 @@
 """Ranks as threads of the test, over real sockets and shared memory."""
 
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -49,6 +50,22 @@ def leading(size, follow):
         leader.close()
         for follower in followers:
             follower.result()
+
+
+def last_to_finish(work, group_of):
+    """The method `work`, in which the other ranks are still busy when rank 0 stops."""
+
+    def slow(self, *arguments):
+        result, group = work(self, *arguments), group_of(self)
+        if group.rank:
+            busy.set()
+            group.heartbeats.ended.wait(120)
+            group.check()
+        assert busy.wait(120)
+        return result
+
+    busy = threading.Event()
+    return slow
 
 
 def own_library(folder):

@@ -95,9 +95,11 @@ def _load(settings: WorkerSettings, source: TargetOutline, checkpoint: StoredDra
 
 def follow(settings: WorkerSettings) -> None:
     """Be a peer of a sharded worker until its leader stops. Raises GroupBrokenError."""
-    network, _ = _load(settings, *open_pair(settings))
-    assert isinstance(network, ShardedDrafter)
-    network.follow()
+    assert settings.group is not None
+    with settings.group.following():  # the leader may be stopped while this rank loads
+        network, _ = _load(settings, *open_pair(settings))
+        assert isinstance(network, ShardedDrafter)
+        network.follow()
 
 
 def build(settings: WorkerSettings) -> Worker:

@@ -69,7 +69,7 @@ class ShardedDrafter:
 
     def follow(self) -> None:
         """Run the leader's plans until it stops. Raises GroupBrokenError."""
-        with self._group.together():
+        with self._group.following():
             for plan in self._group.plans(Decoder(_AnyPlan)):
                 self._run(plan)
 

@@ -38,10 +38,10 @@ def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, po
 
 def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader) -> None:
     """On another rank: load, then run rank 0's plans until it stops. Raises GroupBrokenError."""
-    first = next(group.plans(Decoder(Load)), None)
-    if first is None:
-        return
-    with group.together():
+    with group.following():
+        first = next(group.plans(Decoder(Load)), None)
+        if first is None:
+            return
         rank, _ = _load(group, config, sampler, load, first.max_positions)
         for plan in group.plans(Decoder(Plan)):
             if isinstance(plan, Forward):
