@@ -47,6 +47,8 @@ PROFILED_ROWS, SWEEPS = 16, 3
 """Further rows are taken to cost what the last ones did, until steps say otherwise; sizes are timed this often."""
 REDRAWN_AFTER = 8
 """Observations before a curve is made again: making one takes a percent of a small model's step."""
+LONGEST_UNPLANNED = 16
+"""Turns for which a plan without drafts stands: planning for many requests takes 3 % of a small model's step."""
 TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
 """Weight of a new measurement in the running means: of all times, and of one size relative to the others."""
 
@@ -135,20 +137,30 @@ def _profile_points(most_rows: int) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class TurnTimes:
-    """A turn without prefill: rows of its pass, tokens that came of them, and seconds. draft_s: None without drafts."""
+    """A turn's decode rows, the tokens that came of them, and seconds. draft_s: None without drafts.
+
+    prefill: prompts shared the pass, so `verify_s` and `sample_s` say nothing about these rows.
+    """
 
     rows: int
     tokens: int
     verify_s: float
     sample_s: float
     draft_s: float | None
+    prefill: bool = False
 
 
 @dataclass(slots=True)
 class LoadKind:
-    """What is known of one kind of load: of about so many requests, in these lanes. row_times: sampling, per row."""
+    """What is known of one kind of load: of about so many requests, in these lanes.
+
+    planned: whether its last plan had any drafts. unplanned: turns for which an empty plan still stands.
+    row_times: sampling, per row.
+    """
 
     account: DraftAccount
+    planned: bool = True
+    unplanned: int = 0
     draft_times: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
     row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
 
@@ -175,21 +187,32 @@ class DepthPlanner:
             logger.info("drafting is tried again")
             for history in (*map(self._lane, lanes), *self._requests.values()):
                 history.fade(TRIAL_KEEP)
-        return not account.resting
+        self._kind.unplanned = max(0, self._kind.unplanned - 1)
+        return not (account.resting or self._kind.unplanned)
+
+    def will_draft(self, decoding: int, lanes: frozenset[Lane]) -> bool:
+        """Whether such a load is likely to ask for drafts."""
+        kind = self._kinds.get((decoding.bit_length(), lanes))
+        return kind is None or (kind.planned and not kind.account.resting)
 
     def plan(self, limits: Mapping[int, tuple[Lane, int]], rows: int) -> dict[int, int]:
         """Depth by slot.
 
         Args:
             limits: every decoding request: its lane, and how many drafts it could take (0 when it cannot draft).
-            rows: rows of the step without drafts, those of the decoding requests included.
+            rows: decode rows of the step without drafts. A prompt in the same pass does not count: it would make
+                drafts look cheap, and they save none of its time.
         """
-        if self._kind.account.resting or not any(limit for _, limit in limits.values()):
+        if self._kind.account.resting or self._kind.unplanned or not any(limit for _, limit in limits.values()):
             return dict.fromkeys(limits, 0)
         self._fade(limits)
         rates = [self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()]
         load = Load(len(limits), rows)
         budget = best_budget([survivals(r) for r in rates], load, self.curve)
+        self._kind.planned = budget > 0
+        if not budget:
+            self._kind.unplanned = min(self._decoding // 2, LONGEST_UNPLANNED)
+            return dict.fromkeys(limits, 0)
         depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
         # Greedy drafts cost the worker little, and their confidences tell good rounds from bad ones: so more are asked
         # for than pay on average, and the early stop spends rows only on those that will hold.
@@ -216,20 +239,25 @@ class DepthPlanner:
     def timed(self, turn: TurnTimes) -> None:
         """Learn from the turn's times, and book what its drafts have gained."""
         times, kind = self._step_times(), self._kind
-        times.observe(turn.rows, turn.verify_s)
-        kind.row_times.append(turn.sample_s / turn.rows)
+        if not turn.prefill:
+            times.observe(turn.rows, turn.verify_s)
+            kind.row_times.append(turn.sample_s / turn.rows)
         if turn.draft_s is None or kind.account.resting:
             return
-        if kind.account.warm:
+        if kind.account.warm and not turn.prefill:
             kind.draft_times.append(turn.draft_s)
-        alone_s = float(times.curve.seconds(self._decoding)) + self._decoding * median(kind.row_times)
-        kind.account.book(turn.tokens / self._decoding - (turn.draft_s + turn.verify_s + turn.sample_s) / alone_s)
+        alone_s = self._target_s(self._decoding)
+        target_s = self._target_s(turn.rows) if turn.prefill else turn.verify_s + turn.sample_s
+        kind.account.book(turn.tokens / self._decoding - (turn.draft_s + target_s) / alone_s)
         if kind.account.resting:
             logger.info(
                 "drafting rests for %d request(s), the target is quicker alone: its step takes %.1f ms, a round with "
                 "one draft each %.1f, of which drafting %.1f, and too few drafts are accepted to make up for that",
                 self._decoding, 1e3 * alone_s, 1e3 * self.curve.seconds(2 * self._decoding), 1e3 * self._draft_s,
             )
+
+    def _target_s(self, rows: int) -> float:
+        return float(self._step_times().curve.seconds(rows)) + rows * median(self._kind.row_times)
 
     @property
     def _draft_s(self) -> float:

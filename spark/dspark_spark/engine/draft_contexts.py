@@ -42,15 +42,10 @@ class DraftContexts:
                 salt=salt,
             )
 
-    def extend(self, sequence: Sequence, taps: Taps) -> None:
-        """Keep the taps of the next committed positions. They go to the worker with the next STEP."""
+    def extend(self, sequence: Sequence, taps: Taps, *, send: bool = False) -> None:
+        """Keep the taps of the next committed positions. They go to the worker with the next STEP, or now."""
         if sequence.lease is not None:
-            self.client.context(sequence.lease, taps)
-
-    def prefill(self, sequence: Sequence, taps: Taps) -> None:
-        """Keep the taps of a prompt's chunk and send them at once."""
-        if sequence.lease is not None:
-            self.client.context(sequence.lease, taps, send=True)
+            self.client.context(sequence.lease, taps, send=send)
 
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:

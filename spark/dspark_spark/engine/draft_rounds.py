@@ -27,7 +27,7 @@ class DraftRounds:
         self._client, self._link = client, client.link if client else None
         self._deepest, self._groups, self._planner = depth, groups, planner
 
-    def start(self, decoding: list[Sequence], prefilling: list[tuple[Sequence, int]], tally: Tally) -> list[GroupRound]:
+    def start(self, decoding: list[Sequence], tally: Tally) -> list[GroupRound]:
         """Start a round for requests that have none under way; returns the rounds to verify in this turn."""
         lanes = [s.lane for s in decoding if self._depth_limit(s)]
         if lanes and self._planner is not None and not self._planner.begin(len(decoding), frozenset(lanes)):
@@ -36,10 +36,15 @@ class DraftRounds:
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
         for members in next_groups(idle, len(busy), groups):
-            self.under_way.append(self._ask(Batch([(s, None) for s in members], prefilling), tally))
+            self.under_way.append(self._ask(Batch([(s, None) for s in members], []), tally))
         count = 1 if groups == 2 else len(self.under_way)
         due, self.under_way = self.under_way[:count], self.under_way[count:]
         return due
+
+    def expected(self, running: list[Sequence]) -> bool:
+        """Whether these requests are likely to get drafts once they all decode."""
+        lanes = frozenset(s.lane for s in running if s.lease is not None)
+        return self._planner is None or self._planner.will_draft(len(running), lanes)
 
     def leave(self, sequence: Sequence, tally: Tally) -> None:
         """The request has ended: drop its drafts that are under way. Call it before its lease is released."""
@@ -79,7 +84,7 @@ class DraftRounds:
         if self._planner is None:
             return {}
         limits = {s.slot: (s.lane, self._depth_limit(s)) for s, _ in batch.decoding}
-        return self._planner.plan(limits, batch.decode_rows() + sum(chunk for _, chunk in batch.prefilling))
+        return self._planner.plan(limits, batch.decode_rows())
 
     def _depth_limit(self, sequence: Sequence) -> int:
         """Drafts that drafter, worker and the request's budgets allow."""

@@ -35,7 +35,7 @@ def cut_proposals(curve: StepCurve, batch: Batch, proposals: dict[int, Proposal]
     """
     chosen = {slot: proposals[slot].confidences for slot in _one_per_seed(batch, proposals)}
     whole = sum(len(proposal.tokens) for slot, proposal in proposals.items() if slot not in chosen)
-    rows = batch.decode_rows() + sum(chunk for _, chunk in batch.prefilling) + whole
+    rows = batch.decode_rows() + whole
     depths = worth_verifying(curve, chosen, Load(len(batch.decoding), rows))
     return {slot: proposal.cut(depths.get(slot, len(proposal.tokens))) for slot, proposal in proposals.items()}
 

@@ -180,7 +180,7 @@ class Engine:
         self.stopwatch.lap = "send"
         running = self.scheduler.sequences()
         prefilling = self._prefill.chunks(running)
-        due = self.rounds.start([sequence for sequence in running if sequence.decoding], prefilling, self._tally)
+        due = self.rounds.start([sequence for sequence in running if sequence.decoding], self._tally)
         self.turn = Turn(Batch([], prefilling), due, asked=any(round_.asked for round_ in due))
         return Stage.WAIT
 
@@ -235,10 +235,12 @@ class Engine:
         turn = self.turn
         assert turn.result is not None
         row = turn.batch.decode_rows()
+        # Taking a prompt in costs the worker time, often on the target's cores: it is sent ahead only to be used.
+        ahead = bool(turn.batch.prefilling) and self.rounds.expected(self.scheduler.sequences())
         for sequence, chunk in turn.batch.prefilling:
             if self.contexts is not None:
-                keep = self.contexts.extend if sequence.catching_up else self.contexts.prefill
-                keep(sequence, turn.result.taps[row : row + chunk])
+                taps = turn.result.taps[row : row + chunk]
+                self.contexts.extend(sequence, taps, send=ahead and not sequence.catching_up)
             sequence.computed += chunk
             row += chunk
         for outcome in turn.outcomes:
@@ -258,10 +260,11 @@ class Engine:
         usual = turn.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
-        if self.planner is not None and turn.outcomes and not batch.prefilling:
+        if self.planner is not None and turn.outcomes and batch.decoding:
             drafting_s = sum(laps.get(name, 0.0) for name in DRAFTING_LAPS) if turn.asked else None
-            tokens = sum(outcome.accepted + 1 for outcome in turn.outcomes)
-            self.planner.timed(TurnTimes(batch.decode_rows(), tokens, laps["verify"], laps["sample"], drafting_s))
+            tokens = len(batch.decoding) + sum(outcome.accepted for outcome in turn.outcomes)
+            seconds = laps["verify"], laps["sample"], drafting_s
+            self.planner.timed(TurnTimes(batch.decode_rows(), tokens, *seconds, prefill=bool(batch.prefilling)))
         self._report(laps)
         return Stage.ADMIT
 

@@ -33,8 +33,8 @@ from dspark_spark.engine.sequence import Sequence
 class GroupRound:
     """One group's step under way, from its STEP to its verification.
 
-    batch: the group's requests, and the prefill that was due when its drafts were asked for. asked: what was asked for,
-    by slot; reasons: why nothing was, for the other slots. replies: where drafts come, None when nobody was asked.
+    batch: the group's requests. asked: what was asked for, by slot; reasons: why nothing was, for the other slots.
+    replies: where drafts come, None when nobody was asked.
     tokens: expected to be committed by this step. curve: step times as they were known then, when depths are adaptive.
     """
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -165,7 +166,7 @@ def dear(rows: int) -> float:
     return 0.010 + 0.004 * rows
 
 
-def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, requests=1):
+def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, requests=1, prefill_s=0.0):
     """Depths of so many turns on a machine whose steps are `dear`, and their speed against the target alone."""
     depths, tokens, seconds = [], 0, 0.0
     for _ in range(count):
@@ -174,7 +175,8 @@ def turns(made, count, *, accepted=DEPTH, draft_s=0.001, lane=Lane.RATIO, reques
         for slot, depth in planned.items():
             made.judged(slot, lane, depth, min(depth, accepted))
         rows, got = requests + sum(planned.values()), sum(1 + min(depth, accepted) for depth in planned.values())
-        made.timed(TurnTimes(rows, got, dear(rows), 0.0, draft_s if rows > requests else None))
+        asked_s = draft_s if rows > requests else None
+        made.timed(TurnTimes(rows, got, dear(rows) + prefill_s, 0.0, asked_s, prefill_s > 0))
         depths.append(planned[0])
         tokens, seconds = tokens + got, seconds + dear(rows) + draft_s * (rows > requests)
     return depths, tokens / seconds * dear(requests) / requests
@@ -190,6 +192,19 @@ def test_a_slow_drafter_is_not_asked_and_is_tried_again_when_it_is_quick() -> No
     made = planner(dear)
     assert turns(made, 20, draft_s=0.2)[0][-10:] == [0] * 10
     assert turns(made, 1500)[0][-100:] == [DEPTH] * 100
+
+
+def test_turns_with_a_prompt_are_booked_without_its_time() -> None:
+    assert turns(planner(dear), 30, prefill_s=1.0)[0][-1] == DEPTH
+    assert turns(planner(dear), 30, prefill_s=1.0, draft_s=0.2)[0][-1] == 0
+
+
+def test_an_empty_plan_for_many_requests_stands_for_a_while() -> None:
+    made, planned = planner(steep, 16), []
+    for turn in range(20):
+        planned += [turn] * made.begin(16, frozenset({Lane.RATIO}))
+        made.plan(dict.fromkeys(range(16), (Lane.RATIO, DEPTH)), 16)
+    assert planned == [0, 8, 16]
 
 
 def test_one_stall_does_not_stop_drafting() -> None:
@@ -303,6 +318,27 @@ def test_where_rows_are_dear_nothing_is_drafted(parts: Parts, monkeypatch: pytes
     assert reader.last.stats.drafted == 0
     assert rig.labelled("target_only_steps_total") == {"adaptive_depth": 38, "budget": 1}
     rig.check_idle()
+
+
+def test_a_prompt_in_the_same_pass_does_not_make_drafts_look_cheap(parts, monkeypatch) -> None:
+    rig = adaptive(parts, steep, monkeypatch)
+    first = rig.ask(PROMPT, max_tokens=30)
+    rig.turns(3)
+    rig.finish(first, rig.ask(range(100), max_tokens=4))
+    assert first.last.stats.drafted == 0
+
+
+def test_prompts_are_held_back_while_nothing_is_drafted_and_draft_as_well_later(parts, monkeypatch) -> None:
+    rig = adaptive(parts, flat, monkeypatch)
+    monkeypatch.setattr(rig.link, "feed", Mock(wraps=rig.link.feed))
+    sent_ahead = rig.answer(range(60), max_tokens=30)
+    assert rig.link.feed.called
+    rig.link.feed.reset_mock()
+    rig.engine.core.planner._kind.account._rest_left = 1
+    held_back = rig.answer(range(60), max_tokens=30)
+    assert not rig.link.feed.called
+    assert held_back.ids == sent_ahead.ids
+    assert held_back.last.stats.accepted == sent_ahead.last.stats.accepted > 0
 
 
 def test_depth_falls_with_acceptance_in_the_middle_of_a_request(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:

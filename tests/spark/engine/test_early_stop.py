@@ -116,7 +116,7 @@ def test_proposals_are_cut_to_their_first_drafts() -> None:
     assert made[0].tokens == [0, 1, 2, 3]
 
 
-def test_prefill_rows_are_load(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefill_rows_are_no_load(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[tuple[int, int]] = []
 
     def note(_curve: StepCurve, confidences: Mapping[int, Sequence[float]], load: Load) -> dict[int, int]:
@@ -125,7 +125,7 @@ def test_prefill_rows_are_load(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr("dspark_spark.engine.early_stop.worth_verifying", note)
     cut_proposals(curve(), batch_of(1, 2, prefilling=17), {0: proposal(0.5, 0.5)})
-    assert seen == [(2, 2 + 17)]
+    assert seen == [(2, 2)]
     cut_proposals(curve(), batch_of(1, 1, 1), {0: proposal(0.5), 1: proposal(0.5, 0.5), 2: proposal(0.5)})
     assert seen[1] == (3, 3 + 2 + 1)
 
