@@ -24,8 +24,7 @@ def tokenizer_hash(tokenizer: ChatTokenizer | bytes) -> bytes:
     if isinstance(tokenizer, bytes):
         return tokenizer
     digest = hashlib.sha256()
-    for token in range(tokenizer.vocab_size):
-        piece = tokenizer.decode_bytes([token])
+    for piece in tokenizer.pieces:
         digest.update(struct.pack("<I", len(piece)) + piece)
     return digest.digest()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
 
 import gguf
@@ -32,7 +33,10 @@ class StoredTensor:
 
 def as_floats(tensor: StoredTensor) -> np.ndarray:
     """All of it in fp32: for norms, and for a few rows at a time."""
-    return gguf.dequantize(tensor.data, gguf.GGMLQuantizationType(tensor.kind)).astype(np.float32)
+    # Joined rows: gguf works on 16 at a time, and a norm can come as a thousand rows of one number.
+    joined = math.gcd(math.prod(tensor.data.shape[:-1]), 32) * tensor.data.shape[-1]
+    values = gguf.dequantize(tensor.data.reshape(-1, joined), gguf.GGMLQuantizationType(tensor.kind))
+    return values.astype(np.float32).reshape(*tensor.data.shape[:-1], -1)
 
 
 def from_floats(values: np.ndarray) -> StoredTensor:

@@ -8,7 +8,6 @@ tokens.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +56,7 @@ class ChatTokenizer:
         has_spaces = model.token_to_id(gguf_vocabulary.SPACE) is not None
         self._sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
         vocabulary = {token: text for text, token in tokenizer.get_vocab().items()}
-        self._pieces = [self._piece(token, vocabulary.get(token)) for token in range(self.vocab_size)]
+        self.pieces = [self._piece(token, vocabulary.get(token)) for token in range(self.vocab_size)]
         self.max_token_bytes = self._longest_token()
         self.has_chat_template = bool(template)
         self._template = ChatTemplate(template, special_tokens) if template else None
@@ -69,14 +68,14 @@ class ChatTokenizer:
             return b""
         if self._sentencepiece:
             return _BYTE_PIECES.get(text) or text.replace(gguf_vocabulary.SPACE, " ").encode()
-        if token not in self._added:
-            with suppress(UnicodeEncodeError):  # not every character stands for a byte
-                return text.translate(_BYTES).encode("latin-1")
-        return text.encode()
+        try:
+            return text.encode() if token in self._added else text.translate(_BYTES).encode("latin-1")
+        except UnicodeEncodeError:  # not every character stands for a byte
+            return text.encode()
 
     def _longest_token(self) -> int:
         """The most bytes of text that one token can stand for."""
-        longest = max([*map(len, self._pieces), *(len(added.content.encode()) for added in self._added.values())])
+        longest = max([*map(len, self.pieces), *(len(added.content.encode()) for added in self._added.values())])
         return longest * (1 if self._tokenizer.normalizer is None else _NORMALIZED_BYTES)
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
@@ -85,7 +84,7 @@ class ChatTokenizer:
 
     def decode_bytes(self, ids: Sequence[int]) -> bytes:
         """The raw bytes of `ids`; special tokens give none, nor do the ids that pad the model's vocabulary."""
-        return b"".join(self._pieces[i] for i in ids if i < self.vocab_size)
+        return b"".join(self.pieces[i] for i in ids if i < self.vocab_size)
 
     def decode(self, ids: Sequence[int]) -> str:
         return self.decode_bytes(ids).decode("utf-8", errors="replace")

@@ -20,16 +20,15 @@ Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in plac
 from __future__ import annotations
 
 import logging
-import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import median
 
-from dspark.models.segments import Segment, Target
 from dspark.sampling.admission import FixedBudget, Load, StepCurve, admit, best_budget, expected_tokens, survivals
 from dspark_proto import Lane
 from dspark_spark.engine.rest import DraftAccount
+from dspark_spark.engine.step_times import StepTimes
 
 logger = logging.getLogger(__name__)
 
@@ -43,14 +42,8 @@ TRIAL_KEEP = 0.1
 """What is left of older observations when a trial begins."""
 RECENT = 5
 """Measurements of drafting and of sampling that count; the median of them."""
-PROFILED_ROWS, SWEEPS = 16, 3
-"""Further rows are taken to cost what the last ones did, until steps say otherwise; sizes are timed this often."""
-REDRAWN_AFTER = 8
-"""Observations before a curve is made again: making one takes a percent of a small model's step."""
 LONGEST_UNPLANNED = 16
 """Turns for which a plan without drafts stands: planning for many requests takes 3 % of a small model's step."""
-TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
-"""Weight of a new measurement in the running means: of all times, and of one size relative to the others."""
 
 
 @dataclass
@@ -79,60 +72,6 @@ class AcceptanceHistory:
         """Estimated acceptance of each position, given that it is reached; `prior` counts as `weight` observations."""
         counted = zip(self._taken, self._reached, prior, strict=True)
         return [(taken + weight * guess) / (reached + weight) for taken, reached, guess in counted]
-
-
-class StepTimes:
-    """Seconds of a step by its rows: the shape is profiled once, what steps really take keeps it up to date.
-
-    A long context makes steps of every size slower, and only a few sizes occur at a time: so an observation moves the
-    whole curve at once, and the place of its own size on the curve slowly.
-    """
-
-    def __init__(self, most_rows: int, measure: Callable[[int], float]) -> None:
-        self._most_rows = most_rows
-        points = _profile_points(min(most_rows, PROFILED_ROWS))
-        # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
-        sweeps = [{rows: measure(rows) for rows in points} for _ in range(SWEEPS)]
-        seconds = {rows: min(sweep[rows] for sweep in sweeps) for rows in points}
-        if most_rows > PROFILED_ROWS:
-            half = PROFILED_ROWS // 2
-            row_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
-            seconds[most_rows] = seconds[PROFILED_ROWS] + row_s * (most_rows - PROFILED_ROWS)
-        self._profile = self._curve = StepCurve(seconds)
-        self._scale, self._news = 0.0, 0
-        self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
-
-    @property
-    def curve(self) -> StepCurve:
-        if self._news >= REDRAWN_AFTER:
-            self._curve = StepCurve({n: self._profiled(n) * self._scale * share for n, share in self._shape.items()})
-            self._news = 0
-        return self._curve
-
-    def observe(self, rows: int, seconds: float) -> None:
-        """A step of `rows` rows took `seconds`; larger steps than the profile's are left out."""
-        if not 0 < rows <= self._most_rows or seconds <= 0:
-            return
-        place = self._shape.get(rows, 1.0)
-        ratio = seconds / self._profiled(rows)
-        self._news += 1 if self._scale else REDRAWN_AFTER
-        self._scale = self._scale or ratio  # the profile ran on an empty context: its scale is a guess
-        ratio = min(ratio, 2 * place * self._scale)  # a stall is no news about steps
-        self._scale += TIME_WEIGHT * (ratio / place - self._scale)
-        self._shape[rows] = place + SHAPE_WEIGHT * (ratio / self._scale - place)
-
-    def _profiled(self, rows: int) -> float:
-        return float(self._profile.seconds(rows))
-
-
-def _profile_points(most_rows: int) -> list[int]:
-    """1, 2, 3, 4, 6, 8, 12, 16, 24 .. and the largest."""
-    points = {most_rows}
-    base = 1
-    while base <= most_rows:
-        points |= {base, *([base + base // 2] if base + base // 2 <= most_rows else [])}
-        base *= 2
-    return sorted(points)
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +207,10 @@ class DepthPlanner:
         """Profile steps before the first request comes, in the thread that runs the model."""
         self._step_times()
 
+    def refine(self) -> bool:
+        """Use an idle moment for one more pass of the profile; False when that is complete."""
+        return self._step_times().refine()
+
     def _step_times(self) -> StepTimes:
         if self._times is None:
             self._times = StepTimes(self._most_rows, self._measure)
@@ -289,15 +232,3 @@ class DepthPlanner:
 
     def _request(self, slot: int) -> AcceptanceHistory:
         return self._requests.setdefault(slot, AcceptanceHistory(self._depth))
-
-
-def forward_timer(model: Target) -> Callable[[int], float]:
-    """Measures one forward pass over at most PROFILED_ROWS rows, in a cache of its own."""
-    cache = model.new_cache(1, PROFILED_ROWS)
-
-    def seconds(rows: int) -> float:
-        started = time.perf_counter()
-        model.forward(cache, [Segment(0, 0, (0,) * rows)], logit_rows=list(range(rows)))
-        return time.perf_counter() - started
-
-    return seconds

@@ -32,7 +32,7 @@ from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.depth import DepthPlanner, TurnTimes, forward_timer
+from dspark_spark.engine.depth import DepthPlanner, TurnTimes
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.early_stop import cut_proposals, within_grammar
@@ -43,6 +43,7 @@ from dspark_spark.engine.prefix_cache import PrefixCache
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
+from dspark_spark.engine.step_times import forward_timer
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.tally import Tally
 from dspark_spark.engine.text import EngineTokenizer

@@ -94,7 +94,8 @@ class EngineRunner:
             while not self._stop.is_set():
                 if self.failure is not None:
                     raise self.failure
-                self.turn()
+                if not self.turn():
+                    self._profile_while_idle()
         except Exception as error:
             self.failure = error
             end = Delta(finish_reason=FINISH_ERROR, error=f"the engine failed: {error}")
@@ -102,6 +103,14 @@ class EngineRunner:
                 raise
         finally:
             self._shut_down(end)
+
+    def _profile_while_idle(self) -> None:
+        """A request that arrives meanwhile waits for one pass at most."""
+        planner = self.core.planner
+        while planner is not None and not (len(self._inbox) or self._stop.is_set()) and planner.refine():
+            if self.link is not None:
+                self.link.pump()
+            self._publish()
 
     def _shut_down(self, end: Delta) -> None:
         """Leave no client waiting, whatever ended the loop."""

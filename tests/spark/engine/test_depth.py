@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
@@ -19,11 +20,9 @@ from dspark_spark.engine.depth import (
     PRIOR_WEIGHT,
     AcceptanceHistory,
     DepthPlanner,
-    StepTimes,
     TurnTimes,
-    _profile_points,
-    forward_timer,
 )
+from dspark_spark.engine.step_times import StepTimes, _profile_points, forward_timer
 from tests.conftest import TinyPair
 from tests.rig import Parts, Rig, build_rig, load_parts
 
@@ -119,6 +118,23 @@ def test_times_follow_what_steps_took() -> None:
     for rows, seconds in ((13, 1.0), (0, 1.0), (5, 0.0)):  # larger than the profile, and no measurements
         times.observe(rows, seconds)
     assert times.curve is before
+
+
+def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(parts, monkeypatch) -> None:
+    passes, complete = [], threading.Event()
+
+    def measure(rows):
+        passes.append(rows)
+        if len(passes) == 24:
+            complete.set()
+        return rows * (3.0 if len(passes) <= 8 else 1.0)
+
+    engine = adaptive(parts, measure, monkeypatch).engine
+    assert (engine.core.planner.curve.seconds(2), len(passes)) == (6.0, 8)
+    engine.start()
+    assert complete.wait(120)
+    engine.stop()
+    assert (engine.core.planner.curve.seconds(2), len(passes)) == (2.0, 24)
 
 
 def test_the_timer_runs_the_model_on_a_cache_of_its_own(tiny_pair: TinyPair) -> None:
