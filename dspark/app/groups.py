@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark import __version__, logs
-from dspark.app import binding, roles
+from dspark.app import binding, ports, roles
 from dspark.app.placement import Place
 from dspark.app.settings import Machine
 from dspark.errors import GroupBrokenError, UserError
@@ -130,13 +130,23 @@ def serve(
     from dspark_spark.http.stand_in import StandIn
 
     stand_in = StandIn(endpoint.sockets, restarts=place.owns_group and place.options.restart_group)
+    if not place.owns_group:  # its supervisor may be starting it again, with clients that want to know when to retry
+        ports.allow_restart(endpoint.sockets)
+        stand_in.start("its ranks are joining and loading the model")
     failures: list[float] = []
+    has_served = False
+
+    def serve_clients(spark: Spark, own: roles.Endpoint) -> None:
+        nonlocal has_served
+        has_served = True
+        run(spark, own)
+
     while True:
         try:
-            _serve_epoch(_spark_process(place, machine, secret_file), endpoint, load, run, stand_in)
+            _serve_epoch(_spark_process(place, machine, secret_file), endpoint, load, serve_clients, stand_in)
             return
         except GroupBrokenError as error:
-            if not stand_in.is_serving:  # the group has never served: what ended it would end the next one too
+            if not (has_served and stand_in.is_serving):  # what ended a first start would end the next one too
                 raise
             now = time.monotonic()
             failures = [at for at in failures if now - at < RESTARTS_WITHIN_S] + [now]

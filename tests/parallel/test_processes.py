@@ -119,6 +119,18 @@ def test_nodes_that_are_all_told_to_stop_finish_their_stream(start):
     assert [rank.ended(120) for rank in ranks] == [0, 0]
 
 
+def test_a_node_that_waits_for_the_others_tells_clients_when_to_retry(start):
+    port, patient = free_port(), httpx.HTTPTransport(retries=9)
+    group = ("--nnodes", 2, "--master-addr", "127.0.0.1", "--master-port", free_port())
+    leader = start("serve", *ALONE, "--port", port, *group)
+    with httpx.Client(base_url=f"http://127.0.0.1:{port}", transport=patient, timeout=120) as client:
+        responses = [client.get("/ready"), client.get("/health"), client.post("/v1/completions", json=ASK)]
+    assert {(one.status_code, one.headers["retry-after"]) for one in responses} == {(503, "1")}
+    assert "joining" in responses[-1].json()["error"]["message"]
+    leader.signal(signal.SIGTERM)
+    assert leader.ended(120) is not None
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["shm", "tcp", "gloo"])
 def test_a_stopped_rank_ends_streams_with_an_error_and_all_nodes_with_75(start, backend):
