@@ -23,6 +23,7 @@ from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, To
 
 CPU_SECONDS = 2.0
 _STACK_BYTES = 1 << 20
+_WALKED_TOKENS = 8
 
 
 class Vocabulary:
@@ -86,6 +87,23 @@ def _end(child: subprocess.Popen[str]) -> None:
         child.kill()
 
 
+def _walk(first: LLMatcher) -> None:
+    """Begin two texts, with the lowest and the highest ids. Raises ValueError if both exceed the parser's limits.
+
+    Reaching a limit takes tenths of a second, which the engine would spend for each choice of each request.
+    """
+    first.compute_bitmask()
+    for choose in (lambda bits: bits & -bits, lambda bits: bits):
+        matcher = first.deep_copy()
+        for _ in range(_WALKED_TOKENS):
+            allowed = int.from_bytes(matcher.compute_bitmask(), "little")
+            if matcher.is_stopped() or not matcher.consume_token(choose(allowed).bit_length() - 1):
+                break
+        if "too many" not in matcher.get_error().lower():
+            return
+    raise ValueError(f"its texts exceed the parser's limits; simplify it: {matcher.get_error()}")
+
+
 def _answer_all() -> None:
     pieces, eos = json.loads(sys.stdin.readline())
     tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, pieces)), eos)))
@@ -94,7 +112,7 @@ def _answer_all() -> None:
         signal.setitimer(signal.ITIMER_PROF, seconds)
         try:
             definition = grammar_from(kind, source)
-            new_matcher(tokenizer, definition).compute_bitmask()
+            _walk(new_matcher(tokenizer, definition))
             answer = [definition, None]
         except ValueError as error:
             answer = [None, str(error)]

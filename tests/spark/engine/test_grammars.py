@@ -132,6 +132,8 @@ def test_a_complete_text_can_only_end(spec, text):
         ("json_schema", '{"type": "integer", "minimum": 2, "maximum": 1}', "Unsatisfiable"),
         ("json_schema", '{"$ref": "#"}', "no text matches"),
         ("lark", "start: r0\n" + "".join(f'r{i}: "a" r{i + 1}\n' for i in range(10_000)), "nested too deeply"),
+        ("lark", 'start: /[ab]/ x\nx: " c" x', "exceed the parser's limits"),
+        ("regex", "[ab](c d){3000000}", "exceed the parser's limits"),
         ("grammar", "root ::= missing", "missing"),
     ],
     ids=lambda value: value[:20],
