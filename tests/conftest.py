@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -14,6 +15,12 @@ from dspark.app.launch import LocalWorker
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
 
 torch.set_num_threads(1)
+
+
+def pytest_collection_finish() -> None:
+    """Modules and test items live to the end: every full collection would walk them, and stop the servers' threads."""
+    gc.collect()
+    gc.freeze()
 
 
 @dataclass(frozen=True)
@@ -36,6 +43,14 @@ class TinyPair:
 def tiny_pair(tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
     root = tmp_path_factory.mktemp("tiny")
     target = write_target(root / "target", scale=0.04)
+    return TinyPair(target, write_drafter(root / "drafter", target))
+
+
+@pytest.fixture(scope="session")
+def packed_pair(tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
+    """A pair that the compiled pass runs, as it does users' models: its processes start without importing torch."""
+    root = tmp_path_factory.mktemp("packed")
+    target = write_target(root / "target", scale=0.04, head_dim=32, max_position_embeddings=2048)
     return TinyPair(target, write_drafter(root / "drafter", target))
 
 

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import RunningEndpoint, TinyPair
+from tests.conftest import RunningEndpoint, TinyPair, worker_arguments
+from tests.e2e.test_secure_links import child
 from tests.stand_in_peer import stand_in
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -125,14 +126,18 @@ def run_worker(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) 
 
 
 def run_spark(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
-    workers = tmp / "workers.txt"
-    workers.write_text("tcp://127.0.0.1:9\n", "utf-8")
-    named = {"workers_file": workers} if "--workers-file" in line else {"worker": "tcp://127.0.0.1:9"}
-    command = replaced(
-        line, **named, target=pair.target, port=0, threads=1, max_context=128, speculative_config=pair.speculative()
-    )
-    process, ready = until_ready(command, "ready: ")
-    end(process)
+    with child("worker", "--listen", "tcp://127.0.0.1:0", *worker_arguments(pair, dtype="auto")) as worker:
+        address, workers = worker.wait_for("worker ready (.*)"), tmp / "workers.txt"
+        workers.write_text(f"{address}\n", "utf-8")
+        named = {"workers_file": workers} if "--workers-file" in line else {"worker": address}
+        command = replaced(
+            line, **named, target=pair.target, port=0, threads=1, max_context=128, speculative_config=pair.speculative()
+        )
+        process, ready = until_ready(command, "ready: ")
+        try:
+            worker.wait_for("verifier .* (joined)")
+        finally:
+            end(process)
     assert "http://127.0.0.1:" in ready
 
 
@@ -213,11 +218,13 @@ def run_sim(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> 
 
 
 def run_conformance(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
-    small = {"run": ["--transport", "inproc", "--case", "LIV"], "selftest": ["--case", "PFX"]}
+    small = {"run": ["--transport", "inproc", "--case", "LIV"], "selftest": ["--case", "DSP2-PFX-001"]}
     command = [*replaced(line), *small.get(line.split()[2], [])]
     result = subprocess.run(command, capture_output=True, text=True, timeout=300, cwd=ROOT)
     expected = {"list": "DSP2-", "show": "hunts:", "run": '"must_failed": 0', "selftest": '"mutants_killed"'}
     assert expected[line.split()[2]] in result.stdout
+    if "selftest" in line:
+        assert json.loads(result.stdout)["mutants_killed"] > 0
 
 
 RUNNERS: dict[str, Callable[[str, TinyPair, RunningEndpoint, Path], None]] = {
@@ -252,9 +259,9 @@ def test_every_documented_command_has_a_runner() -> None:
 
 
 @pytest.mark.parametrize("line", documented())
-def test_documented_command(line: str, tiny_pair: TinyPair, tiny_endpoint: RunningEndpoint, tmp_path: Path) -> None:
+def test_documented_command(line: str, packed_pair: TinyPair, tiny_endpoint: RunningEndpoint, tmp_path: Path) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")
-    RUNNERS[command_of(line)](line, tiny_pair, tiny_endpoint, tmp_path)
+    RUNNERS[command_of(line)](line, packed_pair, tiny_endpoint, tmp_path)
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))

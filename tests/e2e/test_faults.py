@@ -358,7 +358,7 @@ class Serve:
 
 def serve(pair: TinyPair, speculative: str, workers: int = 1) -> Serve:
     command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--target", str(pair.target)]
-    command += ["--speculative-config", speculative, "--dtype", "fp32", "--threads", "1", "--max-context", "256"]
+    command += ["--speculative-config", speculative, "--threads", "1", "--max-context", "256"]
     command += ["--workers", str(workers), "--fixed-depth"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert process.stdout is not None
@@ -378,8 +378,8 @@ def end(running: Serve) -> None:
     running.process.wait(10)
 
 
-def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(tiny_pair: TinyPair) -> None:
-    running = serve(tiny_pair, tiny_pair.speculative(), workers=2)
+def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(packed_pair: TinyPair) -> None:
+    running = serve(packed_pair, packed_pair.speculative(), workers=2)
     try:
         workers = running.workers()
         assert len(workers) == 2
@@ -404,8 +404,8 @@ def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(tiny_pair
         end(running)
 
 
-def test_a_killed_serve_does_not_leave_its_worker_behind(tiny_pair: TinyPair) -> None:
-    running = serve(tiny_pair, tiny_pair.speculative())
+def test_a_killed_serve_does_not_leave_its_worker_behind(packed_pair: TinyPair) -> None:
+    running = serve(packed_pair, packed_pair.speculative())
     try:
         (worker,) = running.workers()
         assert not gone(worker)
@@ -416,8 +416,8 @@ def test_a_killed_serve_does_not_leave_its_worker_behind(tiny_pair: TinyPair) ->
         end(running)
 
 
-def test_zero_speculative_tokens_start_no_worker_and_read_no_drafter(tiny_pair: TinyPair) -> None:
-    running = serve(tiny_pair, '{"method": "dspark", "model": "/nonexistent", "num_speculative_tokens": 0}')
+def test_zero_speculative_tokens_start_no_worker_and_read_no_drafter(packed_pair: TinyPair) -> None:
+    running = serve(packed_pair, '{"method": "dspark", "model": "/nonexistent", "num_speculative_tokens": 0}')
     try:
         assert running.workers() == []
         assert any("speculation is off" in line for line in running.lines)

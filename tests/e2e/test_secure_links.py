@@ -74,9 +74,9 @@ def served(
     """The endpoint's URL, once the verifier listens, and the verifier."""
     with ExitStack() as stack:
         listen = ["--listen", f"{scheme}://127.0.0.1:0"]
-        drafter = stack.enter_context(child("worker", *listen, *worker_arguments(pair), *worker))
+        drafter = stack.enter_context(child("worker", *listen, *worker_arguments(pair, dtype="auto"), *worker))
         address = drafter.wait_for(f"{READY_PREFIX}(.*)")
-        options = ["--target", str(pair.target), "--dtype", "fp32", "--threads", "1", "--slots", "4"]
+        options = ["--target", str(pair.target), "--threads", "1", "--slots", "4"]
         options += ["--max-context", "256", "--port", "0", "--speculative-config", speculative, "--fixed-depth"]
         verifier = stack.enter_context(child("spark", "--worker", address, *options, *spark))
         yield verifier.wait_for(r"ready: (http\S+)"), verifier
@@ -106,16 +106,16 @@ def secret(directory: Path, name: str, text: str) -> str:
     return str(path)
 
 
-def test_curve_and_dense_rows_from_the_command_line(tiny_pair: TinyPair, tmp_path: Path) -> None:
+def test_curve_and_dense_rows_from_the_command_line(packed_pair: TinyPair, tmp_path: Path) -> None:
     keys = make_keys(tmp_path).curve
     worker = ["--curve-secret-key", str(keys / "worker"), "--curve-clients", str(keys / "allowed")]
     spark = ["--curve-secret-key", str(keys / "spark"), "--curve-server-key", str(keys / "worker.pub")]
-    with served(tiny_pair, "tcp", worker, spark, tiny_pair.speculative(draft_support="dense")) as (url, _):
+    with served(packed_pair, "tcp", worker, spark, packed_pair.speculative(draft_support="dense")) as (url, _):
         ask(url)
         assert accepted(url) > 0
 
 
-def test_tls_and_a_secret_from_the_command_line(tiny_pair: TinyPair, tmp_path: Path) -> None:
+def test_tls_and_a_secret_from_the_command_line(packed_pair: TinyPair, tmp_path: Path) -> None:
     keys = make_keys(tmp_path).tls
     if keys is None:
         pytest.skip("no openssl program here to make certificates")
@@ -124,15 +124,15 @@ def test_tls_and_a_secret_from_the_command_line(tiny_pair: TinyPair, tmp_path: P
         [*same, "--tls-certificate", str(keys / f"{name}.pem"), "--tls-key", str(keys / f"{name}.key")]
         for name in ("worker", "spark")
     )
-    with served(tiny_pair, "tls+tcp", worker, spark, tiny_pair.speculative()) as (url, _):
+    with served(packed_pair, "tls+tcp", worker, spark, packed_pair.speculative()) as (url, _):
         ask(url)
         assert accepted(url) > 0
 
 
-def test_a_wrong_secret_serves_the_target_alone(tiny_pair: TinyPair, tmp_path: Path) -> None:
+def test_a_wrong_secret_serves_the_target_alone(packed_pair: TinyPair, tmp_path: Path) -> None:
     right = [SECRET, secret(tmp_path, "right", "sixteen bytes or more")]
     wrong = [SECRET, secret(tmp_path, "wrong", "sixteen other bytes!!")]
-    with served(tiny_pair, "plain+tcp", right, wrong, tiny_pair.speculative()) as (url, verifier):
+    with served(packed_pair, "plain+tcp", right, wrong, packed_pair.speculative()) as (url, verifier):
         ask(url)
         assert accepted(url) == 0
         assert verifier.wait_for("does not answer yet.*(auth_failed)") == "auth_failed"

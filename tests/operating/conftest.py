@@ -40,15 +40,15 @@ def spark_arguments(pair, address):
 
 
 @pytest.fixture(scope="module")
-def deployment(tiny_pair, tmp_path_factory):
+def deployment(packed_pair, tmp_path_factory):
     """A worker and a verifier that log JSON; the verifier asks for a key."""
     key_file = tmp_path_factory.mktemp("api") / "keys"
     key_file.write_text(API_KEY)
     listening = ["--listen", "tcp://127.0.0.1:0", "--http-port", "0", "--log-format", "json"]
-    with child("worker", *worker_arguments(tiny_pair, dtype="auto"), *listening) as worker:
+    with child("worker", *worker_arguments(packed_pair, dtype="auto"), *listening) as worker:
         address = worker.wait_for(r'worker ready ([^"]+)')
         options = ["--log-format", "json", "--access-log", "--draft-deadline-ms", "60000"]
-        with child(*spark_arguments(tiny_pair, address), *options, "--api-key-file", str(key_file)) as spark:
+        with child(*spark_arguments(packed_pair, address), *options, "--api-key-file", str(key_file)) as spark:
             url = spark.wait_for(r"ready: (http\S+)")
             spark.wait_for('"event": "(joined)"')
             with httpx.Client(base_url=url, headers={"authorization": f"Bearer {API_KEY}"}, timeout=60) as client:

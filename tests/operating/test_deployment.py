@@ -45,10 +45,10 @@ def test_worker_trace_and_answer_count_the_same_rounds(deployment, answer):
     assert deployment.spark.wait_for(r"(http\.access)")
 
 
-def test_version_status_and_check_name_the_same_worker(deployment, tiny_pair):
+def test_version_status_and_check_name_the_same_worker(deployment, packed_pair):
     own = httpx.get(f"{deployment.worker_url}/version").json()
     facts = pool_table.fetch(deployment.url)
-    models = ["--target", tiny_pair.target, "--drafter", tiny_pair.drafter]
+    models = ["--target", packed_pair.target, "--drafter", packed_pair.drafter]
     code, checked = dspark("check", deployment.address, "--json", "--timeout", 60, *models)
     assert (code, checked["epoch"], facts["workers"][0]["epoch"]) == (0, own["epoch"], own["epoch"])
     assert own["verifiers"][0]["host"] == "127.0.0.1"
@@ -71,8 +71,8 @@ def test_only_the_pages_static_files_need_no_key(deployment):
 
 
 @pytest.mark.slow
-def test_no_ui_leaves_the_trace(deployment, tiny_pair):
-    with child(*spark_arguments(tiny_pair, deployment.address), "--no-ui") as spark:
+def test_no_ui_leaves_the_trace(deployment, packed_pair):
+    with child(*spark_arguments(packed_pair, deployment.address), "--no-ui") as spark:
         url = spark.wait_for(r"ready: (http\S+)")
         assert [httpx.get(url + path).status_code for path in ("/", "/ui/state", "/trace")] == [404, 404, 200]
 

@@ -35,12 +35,12 @@ def gguf(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture
-def options(tiny_pair: TinyPair, tmp_path: Path, gguf: Path) -> PeersOptions:
+def options(packed_pair: TinyPair, tmp_path: Path, gguf: Path) -> PeersOptions:
     return PeersOptions(
         str(stand_in(tmp_path)),
-        str(tiny_pair.target),
+        str(packed_pair.target),
         [gguf],
-        tiny_pair.speculative(3),
+        packed_pair.speculative(3),
         ("hello there", "and you", "what"),
         peer_threads=1,
         turns=2,
@@ -153,7 +153,7 @@ def test_models_that_a_side_refuses(options: PeersOptions, tmp_path: Path) -> No
         peers_benchmark.run(replace(options, target=str(text)), lambda line: None)
 
 
-def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, tiny_pair: TinyPair, gguf: Path) -> None:
+def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, packed_pair: TinyPair, gguf: Path) -> None:
     with pytest.raises(UserError, match=r"--llama-server .*no program there"):
         program_path(str(tmp_path / "llama-server"))
     broken = tmp_path / "broken"
@@ -162,8 +162,8 @@ def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, tiny_pair: 
     with pytest.raises(UserError, match=r"tiny.gguf cannot be started: "):
         LlamaServer(program_path(str(broken)), gguf, 1, ROOM).start()
     with pytest.raises(UserError, match="--peer-model"):
-        peer_files(str(tiny_pair.target), [])
-    assert peer_files(str(tiny_pair.target), [gguf]) == [gguf]
+        peer_files(str(packed_pair.target), [])
+    assert peer_files(str(packed_pair.target), [gguf]) == [gguf]
     with pytest.raises(UserError, match="the same name"):
         peer_files(str(gguf), [gguf])
     with pytest.raises(UserError, match="--case 2_t0: use one of 16_t0, 1_t0"):

@@ -7,19 +7,13 @@ import sys
 import pytest
 
 from dspark.lab.bench import features, load
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
-from tests.conftest import TinyPair
 
 
 @pytest.fixture(scope="module")
-def bench(tmp_path_factory):
-    root = tmp_path_factory.mktemp("pair")
-    target = write_target(root / "target", scale=0.04, head_dim=32, max_position_embeddings=2048)
-    pair = TinyPair(target, write_drafter(root / "drafter", target))
-
+def bench(packed_pair):
     def run(words):
         command = [sys.executable, "-m", "dspark.cli", "bench", *words.split(), "--json", "--threads", "1"]
-        command += ["--target", str(target), "--speculative-config", pair.speculative()]
+        command += ["--target", str(packed_pair.target), "--speculative-config", packed_pair.speculative()]
         done = subprocess.run(command, capture_output=True, text=True, timeout=600)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
