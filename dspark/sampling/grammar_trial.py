@@ -93,11 +93,12 @@ def _walk(first: LLMatcher) -> None:
     Reaching a limit takes tenths of a second, which the engine would spend for each choice of each request.
     """
     first.compute_bitmask()
-    for choose in (lambda bits: bits & -bits, lambda bits: bits):
+    for lowest in (True, False):
         matcher = first.deep_copy()
         for _ in range(_WALKED_TOKENS):
             allowed = int.from_bytes(matcher.compute_bitmask(), "little")
-            if matcher.is_stopped() or not matcher.consume_token(choose(allowed).bit_length() - 1):
+            token = (allowed & -allowed if lowest else allowed).bit_length() - 1
+            if matcher.is_stopped() or not matcher.consume_token(token):
                 break
         if "too many" not in matcher.get_error().lower():
             return

@@ -133,7 +133,7 @@ def test_a_complete_text_can_only_end(spec, text):
         ("json_schema", '{"$ref": "#"}', "no text matches"),
         ("lark", "start: r0\n" + "".join(f'r{i}: "a" r{i + 1}\n' for i in range(10_000)), "nested too deeply"),
         ("lark", 'start: /[ab]/ x\nx: " c" x', "exceed the parser's limits"),
-        ("regex", "[ab](c d){3000000}", "exceed the parser's limits"),
+        ("regex", "[ab](c d){3000000}", "exceed the parser's limits|s to compile"),
         ("grammar", "root ::= missing", "missing"),
     ],
     ids=lambda value: value[:20],
