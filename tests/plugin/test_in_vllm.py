@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shutil
 import signal
 import subprocess
@@ -231,6 +232,19 @@ class TestOneRank:
         before = server.count(f"dspark:{ACCEPTED}")
         server.complete(PROMPTS[:2])
         assert server.count(f"dspark:{ACCEPTED}") > before
+
+
+def test_a_grammar_holds_with_drafts_and_with_fillers(pair):
+    letters = {"structured_outputs": {"regex": "[a-zA-Z0-9 ]{200}"}}
+    tokenizer = open_target(str(pair.target)).tokenizer()
+    allowed = torch.tensor([i for i, piece in enumerate(tokenizer.pieces) if re.fullmatch(b"[a-zA-Z0-9 ]", piece)])
+    with with_plugin(pair) as server:
+        drafted = server.complete(PROMPTS[:4], 24, **letters)
+        os.kill(server.worker.pid, signal.SIGKILL)
+        assert server.complete(PROMPTS[:4], 24, **letters) == drafted
+        assert server.count("dspark:target_only_steps_total", "worker_down") > 0
+    for prompt, answer in zip(PROMPTS[:4], drafted, strict=True):
+        assert answer == allowed[logits_of(pair, prompt + answer)[-25:-1, allowed].argmax(-1)].tolist()
 
 
 def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, tmp_path, monkeypatch):
