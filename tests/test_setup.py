@@ -15,7 +15,7 @@ case "$*" in
     *--no-index*) [ -n "$ON_DISK" ];;
     *--index-url*) [ -z "$OFFLINE" ];;
 esac"""
-DISK, INDEX, USUAL = "--no-index torch==", "--index-url file:///cpu torch>=", "install torch>="
+DISK, INDEX, USUAL = "--no-index torch==", "--index-url file:///cpu torch>=", "install --no-compile torch>="
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def test_behind_a_mirror_the_usual_index_serves_after_a_warning(make):
     assert result.returncode == 0
     assert "TORCH_INDEX" in result.stderr
     assert "3 GB" in result.stderr
-    assert "install torch==2.13.0\n" in result.stdout
+    assert "install --no-compile torch==2.13.0\n" in result.stdout
 
 
 def test_test_tools_come_with_the_tests_only(make):

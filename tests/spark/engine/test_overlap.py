@@ -365,7 +365,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     """Step times that were measured since then would tell how many drafts of the other group survived."""
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
-    monkeypatch.setattr("dspark_spark.engine.depth.REDRAWN_AFTER", 1)
+    monkeypatch.setattr("dspark_spark.engine.step_times.REDRAWN_AFTER", 1)
     planner = rig.engine.core.planner
     assert planner is not None
     known: list[object] = []  # curves at STEPs, in order
