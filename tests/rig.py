@@ -1,13 +1,12 @@
 """A whole speculative path in one thread: engine, link, wire frames, worker, with faults planted on the wire.
 
-`Wire` is the link's transport; its other end is a real `Worker`, which runs whenever a frame arrives. Nothing sleeps
-unless a test freezes the worker. Tests drive `engine.turn()` themselves.
+`Wire` is the link's transport; its other end is a real `Worker`, which runs whenever a frame arrives. Both ends go by
+`CLOCK`, so heartbeats and deadlines fall into the same turn on every machine. Tests drive `engine.turn()` themselves.
 """
 
 from __future__ import annotations
 
 import secrets
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -37,6 +36,26 @@ from dspark_workers.worker import Worker
 
 LENGTH = 256
 TYPE_BYTE = 6  # of a frame's prefix
+POLL_S = 0.0005
+
+
+class Clock:
+    """Time that passes only when a wire is polled, or a test says so."""
+
+    def __init__(self) -> None:
+        self._ns = 10**12
+
+    def now_ns(self) -> int:
+        return self._ns
+
+    def now_s(self) -> float:
+        return self._ns / 1e9
+
+    def advance(self, seconds: float) -> None:
+        self._ns += round(seconds * 1e9)
+
+
+CLOCK = Clock()
 
 
 def type_of(frame: Buffer) -> MessageType:
@@ -118,8 +137,7 @@ class Wire:
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         self._turn()
-        if not self._arrived and timeout_ms:
-            time.sleep(timeout_ms / 1000)
+        CLOCK.advance(POLL_S if self._arrived else max(POLL_S, timeout_ms / 1000))
         arrived, self._arrived = self._arrived, []
         return [memoryview(frame) for frame in arrived]
 
@@ -144,9 +162,9 @@ class Wire:
         if self.frozen or not self.connected:
             return
         frames, self._stuck = self._stuck, []
-        self.worker.receive([PeerFrame(self.peer, memoryview(f)) for f in frames], time.monotonic_ns())
+        self.worker.receive([PeerFrame(self.peer, memoryview(f)) for f in frames], CLOCK.now_ns())
         self.worker.draft_pending()
-        self.worker.expire(time.monotonic_ns())
+        self.worker.expire(CLOCK.now_ns())
         for peer, replies in self.worker.outbox():
             self.post.setdefault(peer, []).extend(bytes(reply) for reply in replies)
         self._arrived += [out for reply in self.post.pop(self.peer, []) for out in self.down(reply)]
@@ -311,7 +329,7 @@ def build_pool_rig(
     deadline_ms: int = 2000,
     settings: EngineSettings | None = None,
     wires: Sequence[Wire] = (),
-    now_ns: Callable[[], int] = time.monotonic_ns,
+    now_ns: Callable[[], int] = CLOCK.now_ns,
     **hello: object,
 ) -> PoolRig:
     """`workers`: worker processes, or how many; or `wires` to workers that other rigs use too."""
@@ -355,7 +373,7 @@ def build_rig(
     wire = Wire(worker or parts.worker(step_deadline_ms=600_000))
     values = {"step_deadline_ms": deadline_ms, "max_slots": settings.slots, "max_in_flight": max(2, settings.slots)}
     parameters = parts.parameters(**(values | hello))
-    link = DraftLink("memory", parameters, link_deadline_ms or deadline_ms, client=wire)
+    link = DraftLink("memory", parameters, link_deadline_ms or deadline_ms, wire, CLOCK.now_ns)
     drafter = replace(parts.drafter, draft_temperature=draft_temperature)
     core = Engine(parts.model, parts.tokenizer, settings, drafter, link)
     engine = EngineRunner(core, Metrics(drafter.depth))

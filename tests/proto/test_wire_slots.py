@@ -282,6 +282,7 @@ def test_heartbeat_pings_and_load(pair: Pair) -> None:
     assert pair.settle() == [PongReceived(1, 250)]
     pair.up(pair.verifier.ping(1001 * MS))
     assert pair.settle() == [PongReceived(2, 250)]
+    assert pair.verifier.ping_nonce == 2
     assert pair.down(encode_frame(Ping(200, 9))) == []
     (pong,) = pair.verifier.frames_to_send()
     assert decode_frame(pong).message == Pong(100, 9, 0, 0)

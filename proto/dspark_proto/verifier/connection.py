@@ -115,6 +115,11 @@ class VerifierConnection:
         """The memory that replies land in; None before the first ACCEPT."""
         return self._leases.staging
 
+    @property
+    def ping_nonce(self) -> int:
+        """The nonce of the latest PING, heartbeats included; it counts up from 0."""
+        return self._liveness.ping_nonce
+
     # What the owner asks for
 
     def hello(self, now_ns: int, version: WireVersion | None = None) -> memoryview:

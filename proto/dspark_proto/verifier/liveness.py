@@ -26,7 +26,7 @@ class Liveness:
         self.heard_ns = 0
         self.unanswered_ns: int | None = None
         self._last_ping_ns = 0
-        self._ping_nonce = 0
+        self.ping_nonce = 0
 
     def start(self, now_ns: int) -> None:
         """The first PING is due one heartbeat from now."""
@@ -47,11 +47,11 @@ class Liveness:
 
     def ping(self, now_ns: int) -> Ping:
         """The next PING, which is taken to leave now."""
-        self._ping_nonce += 1
+        self.ping_nonce += 1
         self._last_ping_ns = now_ns
         if self.unanswered_ns is None:
             self.unanswered_ns = now_ns
-        return Ping(self._shared.parameters.epoch, self._ping_nonce)
+        return Ping(self._shared.parameters.epoch, self.ping_nonce)
 
     def silence_ends_ns(self) -> int:
         """When the drafter counts as silent; never while no PING waits for its answer."""

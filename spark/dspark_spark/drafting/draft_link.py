@@ -94,8 +94,8 @@ class DraftLink:
         self._handshake = Handshake(channel, set() if quarantine is None else quarantine, names)
         self.journal = channel.journal
         self._credit = ContextCredit(channel)
-        self._liveness = Liveness(channel)
         self._slots = SlotTable(channel, self._handshake, self._credit)
+        self._liveness = Liveness(channel, self._slots)
         self._rounds = Rounds(channel, self._slots, self._liveness, deadline_ms)
         self._events: Dispatcher = Dispatcher(
             channel, self._handshake, self._credit, self._slots, self._rounds, self._liveness

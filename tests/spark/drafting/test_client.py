@@ -13,7 +13,7 @@ from dspark_proto import Lane, prefix_digest
 from dspark_spark.drafting.client import Ask, DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
-from tests.rig import Wire, check_link_idle
+from tests.rig import CLOCK, Wire, check_link_idle
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -23,7 +23,7 @@ TAPS = (np.random.default_rng(0).standard_normal((400, 128), np.float32).view(np
 
 def connect(parts, positions=1024, window=None):
     wire = Wire(parts.worker(length=window or 256, step_deadline_ms=600_000))
-    link = DraftLink("memory", parts.parameters(step_deadline_ms=60_000), 60_000, client=wire)
+    link = DraftLink("memory", parts.parameters(step_deadline_ms=60_000), 60_000, wire, CLOCK.now_ns)
     link.pump()
     link.pump()
     return DraftClient(parts.drafter, link, TapStore(positions, 128, positions), window=window), wire

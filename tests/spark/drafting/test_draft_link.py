@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
@@ -16,7 +15,7 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.link import handshake
 from dspark_spark.engine.engine import EngineSettings
-from tests.rig import Parts, Reader, Rig, build_rig, type_of
+from tests.rig import CLOCK, Parts, Reader, Rig, build_rig, type_of
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -73,9 +72,9 @@ def start(rig: Rig, steps: int = 3, **params: Any) -> Reader:
 def test_a_worker_that_comes_late_is_found_and_seeded(rig: Rig, undisturbed: list[int]) -> None:
     rig.wire.connected = False
     reader = rig.ask(PROMPT, max_tokens=TOKENS)
-    started = time.monotonic()
+    started = CLOCK.now_s()
     rig.turns(6)
-    assert time.monotonic() - started < 6
+    assert CLOCK.now_s() - started < 0.02
     assert not rig.link.up
     rig.wire.connected = True
     rig.finish(reader)
@@ -134,9 +133,9 @@ def test_a_silent_worker_is_noticed_before_a_long_deadline(parts: Parts, undistu
     rig = build_rig(parts, deadline_ms=60_000, heartbeat_ms=10)
     reader = start(rig)
     rig.wire.frozen = True
-    started = time.monotonic()
+    started = CLOCK.now_s()
     rig.engine.turn()
-    assert 0.02 < time.monotonic() - started < 6
+    assert 0.02 < CLOCK.now_s() - started < 0.06
     assert not rig.link.up
     rig.wire.connected = False
     rig.finish(reader)
@@ -149,9 +148,9 @@ def test_a_late_round_costs_one_deadline_and_is_not_believed_later(parts: Parts,
     reader = start(rig)
     held: list[bytes] = []
     rig.wire.down = lambda frame: held.append(frame) or []  # type: ignore[func-returns-value]
-    started = time.monotonic()
+    started = CLOCK.now_s()
     rig.engine.turn()
-    assert 0.05 < time.monotonic() - started < 4
+    assert 0.05 < CLOCK.now_s() - started < 0.08
     assert rig.link.up  # a late slot is not a lost worker
     rig.wire.down = lambda frame: [frame]
     for frame in held:
@@ -175,9 +174,9 @@ def test_a_worker_that_stays_late_is_asked_less_and_less(
     rig = build_rig(parts, deadline_ms=30, heartbeat_ms=60_000)
     reader = start(rig)
     rig.wire.frozen = True  # and it never wakes
-    started = time.monotonic()
+    started = CLOCK.now_s()
     rig.finish(reader)
-    assert time.monotonic() - started < 9
+    assert CLOCK.now_s() - started < 0.15
     assert reader.ids == undisturbed
     assert rig.labelled("proposal_discards_total") == {"late": 2}  # twice, then a pause
     assert rig.labelled("target_only_steps_total")["no_lease"] > 10
@@ -201,9 +200,9 @@ def test_the_links_own_deadline_bounds_the_wait(parts: Parts, undisturbed: list[
     rig = build_rig(parts, deadline_ms=60_000, link_deadline_ms=50, heartbeat_ms=60_000)
     reader = start(rig)
     rig.wire.frozen = True
-    started = time.monotonic()
+    started = CLOCK.now_s()
     rig.engine.turn()
-    assert 0.04 < time.monotonic() - started < 4
+    assert 0.04 < CLOCK.now_s() - started < 0.07
     assert rig.link.discards == {}  # taken over into the metrics
     assert rig.labelled("proposal_discards_total") == {"step_deadline": 1}
     assert not rig.link.up
@@ -425,8 +424,8 @@ def test_credit_that_was_lost_with_a_frame_comes_back_with_a_new_start(parts: Pa
     rig = build_rig(parts, worker=parts.worker(context_credit_rows=32), heartbeat_ms=20)
     hook = rig.wire.up = pick(MessageType.CONTEXT, drop, nth=1)
     reader = rig.ask([3 + i % 90 for i in range(60)], max_tokens=200)
-    until = time.monotonic() + 20
-    while not rig.link.reconnects and time.monotonic() < until:
+    until = CLOCK.now_s() + 20
+    while not rig.link.reconnects and CLOCK.now_s() < until:
         rig.engine.turn()
     assert (hook.hits, rig.link.reconnects) == (1, 1)
     rig.finish(reader)
@@ -467,12 +466,13 @@ def test_a_request_that_needs_no_credit_does_not_end_the_wait_of_one_that_does(p
     rig = build_rig(parts, worker=parts.worker(context_credit_rows=32), heartbeat_ms=20)
     hook = rig.wire.up = pick(MessageType.CONTEXT, drop, nth=1)
     long = rig.ask([3 + i % 90 for i in range(60)], max_tokens=180)
-    until = time.monotonic() + 20
-    while not hook.hits and time.monotonic() < until:
+    until = CLOCK.now_s() + 20
+    while not hook.hits and CLOCK.now_s() < until:
         rig.engine.turn()
     short = rig.ask(PROMPT[:4], max_tokens=200)
-    while not rig.link.reconnects and time.monotonic() < until and not short.finish:
+    while not rig.link.reconnects and CLOCK.now_s() < until and not short.finish:
         rig.engine.turn()
+        CLOCK.advance(0.005)
     assert rig.link.reconnects == 1
     assert any(d.from_draft[0] for d in short.deltas)
     rig.finish(long, short)
@@ -544,7 +544,7 @@ def test_a_draining_worker_gets_its_slots_back_and_its_successor_is_found(
     rig.turns(1)
     assert rig.wire.sent.count(MessageType.HELLO) == hellos  # not asked while it leaves
     rig.wire.replace_worker(rig.parts.worker(step_deadline_ms=600_000))
-    assert rig.link._handshake.next_hello_ns > time.monotonic_ns()
+    assert rig.link._handshake.next_hello_ns > CLOCK.now_ns()
     rig.link._handshake.next_hello_ns = 0  # its deadline has passed
     rig.finish(reader)
     assert reader.ids == undisturbed

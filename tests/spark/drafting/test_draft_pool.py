@@ -4,7 +4,6 @@ drafted for by another one soon, under keys that no draw has used.
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
@@ -15,7 +14,7 @@ from dspark_spark.drafting.draft_pool import SEED_ROWS
 from dspark_spark.drafting.leases import DraftRequest
 from dspark_spark.engine.engine import EngineSettings
 from tests.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
-from tests.rig import LENGTH, Parts, Wire, build_pool_rig, build_rig, type_of
+from tests.rig import CLOCK, LENGTH, Parts, Wire, build_pool_rig, build_rig, type_of
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -65,8 +64,9 @@ def test_what_other_verifiers_hold_counts(parts: Parts) -> None:
     links = [rig.link_of(0), rig.link_of(1)]
 
     def ping() -> list[float]:
+        CLOCK.advance(0.1)
         for link in links:
-            link._channel.tell(link._connection.ping, time.monotonic_ns())
+            link._liveness.probe(CLOCK.now_ns())
         rig.turns(1)
         return [link.others_load for link in links]
 
@@ -77,6 +77,29 @@ def test_what_other_verifiers_hold_counts(parts: Parts) -> None:
     rig.wires[0].worker._leases.free = [0, 1, 2, 3]
     rig.finish(*readers)
     rig.check_idle()
+
+
+@pytest.mark.parametrize("others", [0, 1])
+@pytest.mark.parametrize("change", ["ended", "began"])
+def test_pongs_are_read_against_what_we_held_at_their_pings(parts: Parts, change: str, others: int) -> None:
+    """Requests of ours end or begin while two PONGs are under way."""
+    rig = build_pool_rig(parts, 1)
+    del rig.wire.worker._leases.free[:others]
+    readers = start(rig, 2, max_tokens=30)
+    pongs: list[bytes] = []
+    rig.wire.down = lambda frame: (pongs.append(frame) or []) if type_of(frame) is MessageType.PONG else [frame]
+    for _ in range(2):
+        CLOCK.advance(1)
+        rig.pool.pump()
+    if change == "ended":
+        rig.finish(*readers)
+    else:
+        start(rig, 1, steps=1)
+    assert len(pongs) >= 2
+    for pong in pongs:
+        rig.wire.deliver(pong)
+        rig.pool.pump()
+        assert rig.link_of(0).others_load == others / 4
 
 
 def test_two_groups_share_two_workers(parts: Parts, undisturbed: list[list[int]]) -> None:
@@ -161,9 +184,9 @@ def test_killed_in_the_middle_of_a_round_is_noticed_before_the_deadline(
         return []
 
     rig.wires[0].up = die
-    started = time.monotonic()
+    started = CLOCK.now_s()
     rig.turns(1)
-    assert time.monotonic() - started < 30
+    assert CLOCK.now_s() - started < 0.2
     assert rig.labelled("proposal_discards_total") == {"send_failed": 2}
     check_text(rig, readers, undisturbed)
     assert rig.labelled("lease_takeovers_total") == {"worker_down": 2}
@@ -230,7 +253,7 @@ def test_a_worker_that_takes_no_context_loses_the_lease_in_the_end(
     reader = rig.ask([(11 * i) % 256 for i in range(60)], max_tokens=60)
     rig.turns(6)
     assert rig.leases() == [1, 0]
-    time.sleep(0.2)
+    CLOCK.advance(0.2)
     rig.turns(1)
     assert rig.leases() == [0, 1]
     rig.finish(reader)
@@ -250,7 +273,7 @@ def test_groups_that_are_late_together_are_late_once_each(parts: Parts) -> None:
     ]
     assert [rig.pool.refusal(r.lease, []) for r in requests] == [""] * 4
     rounds = [rig.pool.step(requests[0::2]), rig.pool.step(requests[1::2])]
-    time.sleep(0.03)
+    CLOCK.advance(0.03)
     rig.link_of(0).listen()
     assert [len(round_.waiting) for round_ in rounds] == [0, 0]
     assert rig.link_of(0).late_rounds == 2
@@ -310,7 +333,7 @@ def test_a_rested_worker_gets_a_request_and_is_healthy_again(
     end()
     assert rig.link_of(0).late_rounds == 2
     rig.finish(*readers)
-    time.sleep(0.65)
+    CLOCK.advance(0.65)
     rig.turns(1)
     assert rig.states() == ["up", "up"]
     more = [rig.ask(prompt, max_tokens=TOKENS) for prompt in prompts(2)]
@@ -451,7 +474,7 @@ def test_a_liar_that_is_restarted_again_and_again_is_asked_ever_more_rarely(
         link.up = True
         link.invalid(lease, "planted")
         link.invalid(lease, "planted")  # another row of the same round: the same lie
-        pauses.append(round((link._handshake.next_hello_ns - time.monotonic_ns()) / 1e9))
+        pauses.append(round((link._handshake.next_hello_ns - CLOCK.now_ns()) / 1e9))
     assert pauses == [1, 2, 4, 8, 16, 32, 60, 60, 60]
 
 

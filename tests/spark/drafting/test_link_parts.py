@@ -25,8 +25,9 @@ class Bench:
         self.channel = Channel("worker", connection, self, lambda: self, lambda: self.now, self.downs.append)
         self.handshake = Handshake(self.channel, set())
         self.handshake.accepted()
-        self.credit, self.liveness = ContextCredit(self.channel), Liveness(self.channel)
+        self.credit = ContextCredit(self.channel)
         self.slots = SlotTable(self.channel, self.handshake, self.credit)
+        self.liveness = Liveness(self.channel, self.slots)
         self.rounds = Rounds(self.channel, self.slots, self.liveness, deadline_ms=1000)
 
     def send(self, frames):

@@ -62,6 +62,7 @@ class Dispatcher:
         for event in self._channel.connection.expire(self._channel.now_ns()):
             self._on(event)
         self._flush()
+        self._liveness.note_ping()
 
     def down(self, cause: str) -> None:
         """Discard what was awaited; the next handshake starts over. Harmless when the link is down already."""
@@ -109,9 +110,7 @@ class Dispatcher:
             case SlotFailed():
                 self._slots.lose(event.slot)
             case PongReceived():
-                # What we hold ourselves is known better than a PONG that may be a second old.
-                own = len(self._slots.by_wire) / max(1, self._slots.capacity)
-                self._liveness.others_load = max(0.0, event.load_permille / 1000 - own)
+                self._liveness.take_pong(event.nonce, event.load_permille)
             case CreditGranted():
                 self._credit.granted(event.rows)
             case PeerSilent():

@@ -6,18 +6,23 @@ A worker that was killed is noticed when such a PING cannot be sent, long before
 from __future__ import annotations
 
 import math
+from collections import deque
 
 from dspark_proto.limits import NANOSECONDS_PER_MS
 from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.link.slot_table import SlotTable
 
 PROBE_MS = 50
+PINGS_KEPT = 64
 
 
 class Liveness:
     """The figures by which a pool compares workers."""
 
-    def __init__(self, channel: Channel) -> None:
+    def __init__(self, channel: Channel, slots: SlotTable) -> None:
         self._channel = channel
+        self._slots = slots
+        self._pings = deque([(0, 0.0)], PINGS_KEPT)  # nonce, and our own share of the worker when it left
         self.others_load = 0.0  # share of the worker that other verifiers held at its last PONG, 0 to 1
         self.failures = 0  # exceptions that nobody foresaw, since the worker answered a round
         self.late_rounds = 0  # in a row, over all leases, since this worker process answered one
@@ -32,6 +37,20 @@ class Liveness:
         if now - self.probed_ns >= PROBE_MS * NANOSECONDS_PER_MS:
             self.probed_ns = now
             self._channel.tell(self._channel.connection.ping, now)
+            self.note_ping()
+
+    def note_ping(self) -> None:
+        """If a PING has just left, remember what we hold: the worker counts that, whatever opens or closes later."""
+        nonce = self._channel.connection.ping_nonce
+        if nonce != self._pings[-1][0]:
+            self._pings.append((nonce, len(self._slots.by_wire) / max(1, self._slots.capacity)))
+
+    def take_pong(self, nonce: int, load_permille: int) -> None:
+        """Others hold what the worker reports, less what we held at that PING."""
+        for sent, own in reversed(self._pings):
+            if sent == nonce:
+                self.others_load = max(0.0, load_permille / 1000 - own)
+                return
 
     def wait_ms(self, until: int, now: int) -> int:
         """How long to sleep in the socket: to the deadline, but not past the connection's own timers (heartbeats)."""
