@@ -27,7 +27,7 @@ VARIABLE = "DSPARK_NATIVE"
 FOLDER = Path(__file__).resolve().parent
 
 # INTERFACE of rows.c.
-INTERFACE = 3
+INTERFACE = 4
 
 _POINTER, _SIZE, _REAL = ctypes.c_void_p, ctypes.c_int64, ctypes.c_double
 _SIGNATURES = {
@@ -40,6 +40,7 @@ _SIGNATURES = {
     "dspark_dense_row": (_POINTER, *(_SIZE,) * 3, *(_POINTER,) * 2),
     "dspark_write_dense_row": (*(_POINTER,) * 2, *(_SIZE,) * 2, _POINTER, _SIZE),
     "dspark_draw": (_POINTER, _SIZE, _SIZE),
+    "dspark_repeat_draws": (*(_POINTER,) * 3, _SIZE, *(_POINTER,) * 2),
     "dspark_exponentials": (_POINTER, _SIZE),
     "dspark_target_row": (_POINTER, _SIZE, _REAL, *(_POINTER,) * 2),
     "dspark_block_shares": (_POINTER, _SIZE, *(_POINTER,) * 2, *(_SIZE,) * 2, _POINTER),

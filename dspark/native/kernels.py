@@ -14,7 +14,9 @@ It raises nothing of its own.
 
 from __future__ import annotations
 
-from ctypes import addressof, c_char
+from collections.abc import Sequence
+from ctypes import addressof, c_char, c_int32
+from struct import pack
 from typing import Any
 
 import numpy as np
@@ -30,6 +32,8 @@ Uint64s = NDArray[np.uint64]
 # GROUP of rows.c, which refuses when this one is too small.
 _GROUP = 32
 _LONGEST = 2**31 - 1
+_LONGEST_JOINED = 8192
+_PHILOX_INPUTS = 6
 _LARGEST_MASS = 2**29
 _LARGEST_WEIGHT = 2**60
 
@@ -176,6 +180,26 @@ def draw(counts: Int64s, uniform: int) -> int | None:
     counts = _plain(counts)
     place = int(library.dspark_draw(_at(counts), counts.size, uniform))
     return None if place < 0 else place
+
+
+def repeat_draws(ids: Sequence[Int32s], counts: Sequence[Int64s], inputs: Sequence[int]) -> list[int] | None:
+    """The token that each row draws at consecutive positions. ``inputs``: Philox's six words for the first row.
+
+    Short rows are joined, which costs less than a call for each; it declines long ones.
+    """
+    library, entries = native.choice().library, [row.size for row in counts]
+    total = sum(entries)
+    if library is None or len(inputs) != _PHILOX_INPUTS or total > _LONGEST_JOINED:
+        return None
+    all_ids, all_counts = b"".join([row.tobytes() for row in ids]), b"".join([row.tobytes() for row in counts])
+    if (len(all_ids), len(all_counts)) != (4 * total, 8 * total):
+        return None
+    depth = len(entries)
+    tokens = (c_int32 * depth)()
+    refused = library.dspark_repeat_draws(
+        all_ids, all_counts, pack(f"{depth}I", *entries), depth, pack("6I", *inputs), tokens
+    )
+    return None if refused else tokens[:]
 
 
 def _plain(array: Array) -> Array:

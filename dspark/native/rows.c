@@ -23,7 +23,7 @@
 #include "rows.h"
 
 /* Raised with every change of a signature: a library that was built before such a change is not used. */
-#define INTERFACE 3
+#define INTERFACE 4
 
 enum {
     GROUP = 32,      /* values whose largest stands for them in the first pass of top-k */
@@ -468,6 +468,42 @@ VECTOR EXPORT int64_t dspark_draw(const int64_t *counts, int64_t length, int64_t
         reached += inside;
     }
     return REFUSED;
+}
+
+/* Word 0 of Philox4x32-10; `block` of dspark/sampling/philox.py. */
+static uint32_t philox_word(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3, uint32_t k0, uint32_t k1)
+{
+    for (int round = 0; round < 10; round++) {
+        const uint64_t low = (uint64_t)0xD2511F53u * c0, high = (uint64_t)0xCD9E8D57u * c2;
+        c0 = (uint32_t)(high >> 32) ^ c1 ^ k0;
+        c1 = (uint32_t)high;
+        c2 = (uint32_t)(low >> 32) ^ c3 ^ k1;
+        c3 = (uint32_t)low;
+        k0 += 0x9E3779B9u;
+        k1 += 0xBB67AE85u;
+    }
+    return c0;
+}
+
+/* Repeat the draws of `depth` rows at consecutive positions.
+ *
+ * ids, counts: the rows behind each other. entries [depth]. inputs [6]: Philox's for the first row, of which word 1 is
+ * the position. Out: tokens [depth]. Returns 0, or -1 when counts fall short or a position outgrows its word. */
+EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, const uint32_t *entries, int64_t depth,
+                                   const uint32_t *inputs, int32_t *tokens)
+{
+    if (inputs[1] + depth - 1 > UINT32_MAX)
+        return REFUSED;
+    for (uint32_t row = 0; row < depth; row++) {
+        const uint32_t word = philox_word(inputs[0], inputs[1] + row, inputs[2], inputs[3], inputs[4], inputs[5]);
+        const int64_t place = dspark_draw(counts, entries[row], word >> 8);
+        if (place < 0)
+            return REFUSED;
+        tokens[row] = ids[place];
+        ids += entries[row];
+        counts += entries[row];
+    }
+    return 0;
 }
 
 /* --- a whole sparse row --------------------------------------------------------------------------------- */

@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from dspark.native import kernels
 from dspark.sampling.dyadic import MASS, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
@@ -100,6 +101,10 @@ def audit_rows(
     passed = 0
     # Asked for all rows first: where the plan stands afterwards is a matter of depth, not of what was found.
     wanted = [plan.wants_next() for _ in tokens]
+    if any(wanted) and any(len(row) > 1 for row in rows):
+        inputs = keys.inputs(Domain.PROPOSAL, anchor_position + 1)
+        if kernels.repeat_draws([row.ids for row in rows], [row.counts for row in rows], inputs) == list(tokens):
+            return AuditReport(sum(wanted))
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
         if not wanted[index]:
             continue

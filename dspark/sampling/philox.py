@@ -118,10 +118,14 @@ class Keys:
 
     def words(self, domain: Domain, position: int, draw: int = 0) -> tuple[int, int, int, int]:
         """The four output words for one use; ``position`` is that of the token being predicted."""
+        return block(*self.inputs(domain, position, draw))
+
+    def inputs(self, domain: Domain, position: int, draw: int = 0) -> tuple[int, int, int, int, int, int]:
+        """Counter and key words of one use."""
         _require("domain", domain, 1, 255)
         _require("position", position, 0, (1 << 32) - 1)
         _require("draw", draw, 0, (1 << 24) - 1)
-        return block(
+        return (
             (domain << 24) | draw,
             position,
             self.round,

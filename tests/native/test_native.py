@@ -11,10 +11,12 @@ import torch
 from dspark import native
 from dspark.native import kernels
 from dspark.sampling.apportionment import allocate_rows, softmax64, top_indices_rows
+from dspark.sampling.audit import AuditPlan, audit_rows
 from dspark.sampling.block_verification import Branch
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
 from dspark.sampling.dyadic import MASS, Row, RowError, draw, pack_rows, sparse_rows, validate_reply
 from dspark.sampling.exponential import exponentiate
+from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import LogitsError, SamplingPolicy, process, target_row
 from dspark.sampling.tickets import STANDARD, TOTAL, TicketError, one_hot_tickets, target_tickets
 
@@ -503,3 +505,27 @@ def test_writing_refuses_ids_beyond_the_vocabulary() -> None:
     assert not kernels.write_dense_row(np.array([-1], np.int32), counts, 6, q)
     q.setflags(write=False)
     assert not kernels.write_dense_row(np.array([5], np.int32), counts, 6, q)
+
+
+# --- audit ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_repeated_draws_are_numpys_and_a_wrong_token_is_found_alike(seed: int) -> None:
+    rng = np.random.default_rng(seed)
+    keys = Keys(int(rng.integers(-(2**63), 2**63)), *(int(rng.integers(2**bits)) for bits in (24, 32, 8)))
+    rows = sparse_rows(rng.normal(size=(5, 900)).astype(np.float32), None, [1, 0, 0.05, 3, 1], 1 + 30 * seed)
+    anchor = 2**32 - 6 if seed % 2 else seed
+    tokens = [draw(row, keys.draw24(Domain.PROPOSAL, anchor + 1 + i)) for i, row in enumerate(rows)]
+    ids, counts = [row.ids for row in rows], [row.counts for row in rows]
+    assert kernels.repeat_draws(ids, counts, keys.inputs(Domain.PROPOSAL, anchor + 1)) == tokens
+    assert kernels.repeat_draws(ids, counts, keys.inputs(Domain.PROPOSAL, 2**32 - 4)) is None
+    assert kernels.repeat_draws(ids[1:], counts, keys.inputs(Domain.PROPOSAL, 0)) is None
+
+    def audit(rate: float) -> object:
+        return audit_rows(rows, tokens, anchor, keys, AuditPlan(rate, seed))
+
+    assert same_both_ways(audit, 0.5).failure is None
+    tokens[seed % 5] += 1
+    assert same_both_ways(audit, 1).failure.position == anchor + 1 + seed % 5
+    same_both_ways(audit, 0.5)

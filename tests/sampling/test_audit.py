@@ -67,7 +67,7 @@ def test_the_expected_token_is_the_oracles(seed: int, token: int) -> None:
 
 
 def test_one_entry_rows_pass_under_every_key_without_a_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Keys, "words", None)
+    monkeypatch.setattr(Keys, "inputs", None)
     assert audit([greedy_row(t) for t in range(DEPTH)], list(range(DEPTH))) == AuditReport(DEPTH)
 
 
