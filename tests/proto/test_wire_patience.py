@@ -6,7 +6,9 @@ import importlib
 import os
 import random
 import select
+import time
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -186,12 +188,24 @@ def ends(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
 
 
 def looks_of(end: Any, monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """Timeouts of the looks that ``end`` makes from now on."""
+    """Timeouts of the looks that ``end`` makes from now on; its time passes in them alone."""
     seen: list[float] = []
+    world = World()
+    world.now = time.monotonic()
+
+    def clock() -> float:
+        return world.now
 
     def counted(look: Callable[[float], Any]) -> Callable[[float], Any]:
-        return lambda timeout_ms: seen.append(timeout_ms) or look(timeout_ms)
+        def counted_look(timeout_ms: float) -> Any:
+            seen.append(timeout_ms)
+            world.now += LOOK_S + timeout_ms / 1000
+            return look(0)
 
+        return counted_look
+
+    monkeypatch.setattr(end._for_frames, "_clock", clock)
+    monkeypatch.setattr(f"{type(end).__module__}.time", SimpleNamespace(monotonic=clock))
     if hasattr(end, "_link"):
         monkeypatch.setattr(end._link, "look", counted(end._link.look))
     else:
@@ -268,6 +282,7 @@ def test_waits_for_the_rest_of_a_frame_are_counted_apart(monkeypatch: pytest.Mon
             return [(server._listener.fileno(), select.POLLIN)] if ready and ready.pop() else []
 
     monkeypatch.setattr(server, "_waiting", Waiting())
+    monkeypatch.setattr(tcp, "time", SimpleNamespace(monotonic=lambda: 0.0 if ready else 1.0))
     assert server.poll(5) == []
     assert told["_for_frames"] == [True]
     assert told["_for_the_rest"][:11] == [True] * 11

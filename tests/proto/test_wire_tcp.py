@@ -9,6 +9,7 @@ import ssl
 import struct
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 import pytest
 from transport_ends import context_frame, copies, ping, receive_down, send_up, wait_until
@@ -22,13 +23,14 @@ from tests.link_keys import Keys, make_keys
 
 LIMITS = LinkLimits(
     frame_bytes_max=2**20, connections_max=3, receive_bytes_max=2**20 + 4 * START_BYTES, queue_bytes_max=2**18,
-    first_frame_ms=300, idle_ms=1500,
 )
+IMPATIENT = replace(LIMITS, first_frame_ms=300, idle_ms=1500)
+impatient = pytest.mark.parametrize("server", [IMPATIENT], indirect=True, ids=["impatient"])
 
 
 @pytest.fixture
-def server() -> Iterator[TcpServer]:
-    opened = TcpServer(limits=LIMITS)
+def server(request: pytest.FixtureRequest) -> Iterator[TcpServer]:
+    opened = TcpServer(limits=getattr(request, "param", LIMITS))
     yield opened
     opened.close()
 
@@ -117,6 +119,7 @@ def test_receive_memory_of_all_connections_is_bounded(server: TcpServer) -> None
     assert server._receive_bytes == 0
 
 
+@impatient
 @pytest.mark.parametrize("dribble", [b"", ping(1)[:30]])
 def test_a_connection_that_sends_no_whole_frame_in_time_is_closed(server: TcpServer, dribble: bytes) -> None:
     with raw(server) as loris:
@@ -125,13 +128,24 @@ def test_a_connection_that_sends_no_whole_frame_in_time_is_closed(server: TcpSer
     assert server.counters.overdue == 1
 
 
+@impatient
+def test_a_frame_that_came_while_the_server_was_busy_is_in_time(server: TcpServer) -> None:
+    with raw(server) as peer:
+        wait_until(lambda: not server.poll(0) and server._peers)
+        peer.sendall(ping(1))
+        time.sleep(0.6)
+        assert [frame for _, frame in copies(server.poll(0))] == [ping(1)]
+    assert server.counters.overdue == 0
+
+
+@impatient
 def test_a_known_peer_may_be_silent_for_longer_but_not_for_ever(server: TcpServer) -> None:
     with raw(server) as peer:
+        began = time.monotonic()
         peer.sendall(ping(1))
         frames_of(server, 1)
-        began = time.monotonic()
         turned_until_closed(server, peer)
-        assert time.monotonic() - began >= LIMITS.idle_ms / 1000 - 0.2
+        assert time.monotonic() - began >= IMPATIENT.idle_ms / 1000
     assert server.counters.overdue == 1
 
 
@@ -325,7 +339,7 @@ def test_frames_that_share_a_tls_record_all_arrive(keys: Keys) -> None:
 
 
 def test_a_plain_stranger_gets_nothing_from_a_tls_worker(keys: Keys) -> None:
-    server = TcpServer("tls+tcp://127.0.0.1:0", keys.tls_of("worker"), LIMITS)
+    server = TcpServer("tls+tcp://127.0.0.1:0", keys.tls_of("worker"), IMPATIENT)
     with raw(server) as stranger:
         stranger.sendall(ping(1))
         assert turned_until_closed(server, stranger) == []

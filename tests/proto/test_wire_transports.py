@@ -412,9 +412,10 @@ def start_worker(kind: Kind, keys: Keys, port: int) -> multiprocessing.Process:
 
 
 class Driver:
-    """A minimal Spark loop over one connection."""
+    """A minimal Spark loop over one connection. Its clock gains `tick_ns` a turn."""
 
     def __init__(self, client: ClientTransport) -> None:
+        self.now_ns = self.tick_ns = 0
         self.client = client
         self.pending: list[object] = []
         self.verifier = VerifierConnection(parameters(1, heartbeat_ms=300, step_deadline_ms=600))
@@ -428,14 +429,15 @@ class Driver:
                 if isinstance(event, kinds):
                     return event
             self.pending += [
-                event for frame in self.client.poll(10) for event in self.verifier.receive(frame, time.monotonic_ns())
+                event for frame in self.client.poll(10) for event in self.verifier.receive(frame, self.now_ns)
             ]
-            self.pending += self.verifier.expire(time.monotonic_ns())
+            self.now_ns += self.tick_ns
+            self.pending += self.verifier.expire(self.now_ns)
             self.client.send(self.verifier.frames_to_send())
         raise AssertionError(f"none of {kinds} in {seconds} s")
 
     def connect(self) -> None:
-        wait_until(lambda: self.client.send([self.verifier.hello(time.monotonic_ns())], 100))
+        wait_until(lambda: self.client.send([self.verifier.hello(self.now_ns)], 100))
         self.until(Accepted)
         self.client.send([self.verifier.open(0, 5, seed=1, support=SupportPolicy.K32, lane=Lane.RATIO)])
 
@@ -445,7 +447,7 @@ class Driver:
             5, 0, self.verifier.generation(0), round_, 42, first + 1, prefix_digest([42] * (first + 1)), 5,
             Lane.RATIO, tap_first=first, tap_rows=1, taps=taps(1),
         )
-        self.client.send([self.verifier.step([item], time.monotonic_ns())])
+        self.client.send([self.verifier.step([item], self.now_ns)])
         return self.until(ProposalReady, StepTimedOut)
 
 
@@ -464,8 +466,10 @@ def test_sigkill_in_mid_stream_and_recovery_after_restart(kind: Kind, keys: Keys
     assert worker.pid is not None
     os.kill(worker.pid, signal.SIGKILL)
     worker.join(10)
+    driver.tick_ns = 50_000_000
     assert isinstance(driver.round(4), StepTimedOut)
     assert isinstance(driver.until(PeerSilent), PeerSilent)
+    driver.tick_ns = 0
     worker = start_worker(kind, keys, port)
     driver.connect()
     again = driver.round(1)

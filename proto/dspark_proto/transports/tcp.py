@@ -219,8 +219,8 @@ class TcpServer:
         patience = self._for_frames
         while True:
             now = time.monotonic()
-            self._sweep(now)
             arrived = self._turn(max(0.0, min((until - now) * 1000, _SWEEP_MS)), patience)
+            self._sweep(now)  # after reading: a frame that came while our owner was busy is in time
             if arrived or time.monotonic() >= until:
                 return arrived
             patience = self._for_the_rest

@@ -119,7 +119,9 @@ class Generation:
             async with asyncio.timeout(timeout_s):
                 choice, item = await self._arrivals.get()
         except TimeoutError:
-            return None
+            if self._arrivals.empty():
+                return None
+            choice, item = self._arrivals.get_nowait()  # a busy loop runs the timer before it wakes the getter
         if isinstance(item, Exception):
             raise self._as_api_error(item)
         if item.finish_reason == FINISH_ERROR:

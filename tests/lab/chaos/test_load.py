@@ -106,8 +106,8 @@ def straw() -> Iterator[Any]:
     thread.join(10)
 
 
-def client(straw: Any) -> Client:
-    return Client(f"http://127.0.0.1:{straw.server_port}", "m", DEADLINE_S)
+def client(straw: Any, timeout_s: float = 30) -> Client:
+    return Client(f"http://127.0.0.1:{straw.server_port}", "m", timeout_s)
 
 
 def verdict(*answers: Answer) -> Verdict:
@@ -156,7 +156,7 @@ def test_a_hanging_request_is_hung_and_does_not_hold_up_the_end(straw: Any) -> N
 def test_silence_past_the_deadline_is_a_failed_request(straw: Any) -> None:
     straw.mode = "hang"
     answer = Answer(CASE, False, 0.0)
-    client(straw).ask(CASE, answer)
+    client(straw, DEADLINE_S).ask(CASE, answer)
     assert answer.error is not None
     assert "Timeout" in answer.error
 

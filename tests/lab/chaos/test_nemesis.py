@@ -101,7 +101,7 @@ def test_faults_on_one_link_wait_for_each_other_and_those_on_two_do_not() -> Non
     assert inside.acquire(timeout=10)
     assert len(nemesis.injected) == 2
     assert {record.planned.number for record in nemesis.injected} & {2} == {2}
-    threading.Timer(0.05, gate.set).start()
+    threading.Thread(target=lambda: nemesis._over.wait(20) and gate.set()).start()
     nemesis.finish()
     # The third found the run over when its link was free: it was not begun.
     assert len(nemesis.injected) == 2

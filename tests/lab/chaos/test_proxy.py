@@ -107,6 +107,7 @@ def test_rules_are_switched_on_and_off_and_counted(proxy: ProxyHandle, client: C
     proxy.clear()
     proxy.switch_on("drop", 1.0)
     client.send([ping(3)])
+    wait_until(lambda: proxy.counts()["harmed"].get("drop"), 20)
     assert echoed(client, 1, patience=5) == []
     proxy.clear()
     client.send([ping(4)])

@@ -143,7 +143,8 @@ def test_what_cannot_be_applied_is_reported(told: Told, tmp_path: Path) -> None:
 
 def test_it_looks_by_itself_until_it_is_stopped(told: Told, tmp_path: Path) -> None:
     told.watch.start()
-    (tmp_path / "workers").write_text("tcp://c:3\n")
+    (tmp_path / "next").write_text("tcp://c:3\n")
+    (tmp_path / "next").replace(tmp_path / "workers")
     assert told.event.wait(20)
     told.watch.stop()
     told.watch.stop()

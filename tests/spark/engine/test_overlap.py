@@ -441,6 +441,14 @@ def test_a_proposal_that_was_discarded_is_not_counted_twice() -> None:
 def test_the_engine_measures_its_turns(parts: Parts) -> None:
     """The rig's worker answers inside `step`, so nothing is waited for, and the choice stays with one group."""
     rig = grouped(parts, None)
+    core, step, now_ns = rig.engine.core, rig.engine.core.step, 0
+
+    def only_the_pass_takes_time(events, _real_ns):
+        nonlocal now_ns
+        now_ns += 1_000_000 * (core.stopwatch.lap == "verify")
+        return step(events, now_ns)
+
+    core.step = only_the_pass_takes_time
     readers = [rig.ask(PROMPT[i:], max_tokens=60) for i in range(4)]
     rig.finish(*readers)
     (trials,) = [t for n, t in rig.engine.groups._trials.items() if n == 3]

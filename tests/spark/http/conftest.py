@@ -99,9 +99,9 @@ class ScriptedEngine:
                 if finished:
                     return
         finally:
-            self.running -= 1
             if not finished:
                 self.aborted.append(request.request_id)
+            self.running -= 1  # last, since tests wait for it
 
     async def _play(self, step: Step, stream: TextStream) -> Delta | None:
         if isinstance(step, float):
@@ -152,7 +152,7 @@ class Endpoint:
         return 0.0
 
 
-def wait_until(condition: Callable[[], bool], seconds: float = 5.0) -> bool:
+def wait_until(condition: Callable[[], bool], seconds: float = 15.0) -> bool:
     """Poll a condition; its last value."""
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:

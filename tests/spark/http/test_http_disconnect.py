@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import socket
+import threading
 from collections.abc import Callable
+from http.client import HTTPResponse
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -22,7 +24,7 @@ def open_request(url: str, body: object) -> socket.socket:
         f"POST /v1/completions HTTP/1.1\r\nHost: {parts.netloc}\r\n"
         f"Content-Type: application/json\r\nContent-Length: {len(data)}\r\n\r\n"
     )
-    connection = socket.create_connection((parts.hostname, parts.port), timeout=5)
+    connection = socket.create_connection((parts.hostname, parts.port), timeout=30)
     connection.sendall(head.encode() + data)
     return connection
 
@@ -37,7 +39,7 @@ def test_leaving_cancels(
     connection = open_request(endpoint.url, {"prompt": "x", "stream": stream})
     assert eventually(lambda: endpoint.engine.running == 1)
     connection.close()
-    assert eventually(lambda: endpoint.engine.running == 0, 1.0)
+    assert eventually(lambda: endpoint.engine.running == 0)
     assert endpoint.engine.aborted == [endpoint.engine.requests[0].request_id]
     after = endpoint.sample('dspark:request_success_total{finished_reason="abort"}')
     assert after == before + 1
@@ -48,7 +50,7 @@ def test_leaving_cancels_every_choice(endpoint: Any, eventually: Callable[..., b
     connection = open_request(endpoint.url, {"prompt": ["x", "y", "z"]})
     assert eventually(lambda: endpoint.engine.running == 3)
     connection.close()
-    assert eventually(lambda: endpoint.engine.running == 0, 1.0)
+    assert eventually(lambda: endpoint.engine.running == 0)
 
 
 def test_leaving_a_stream_through_a_client(endpoint: Any, eventually: Callable[..., bool]) -> None:
@@ -56,16 +58,21 @@ def test_leaving_a_stream_through_a_client(endpoint: Any, eventually: Callable[.
     body = {"prompt": "x", "stream": True}
     with httpx.stream("POST", f"{endpoint.url}/v1/completions", json=body) as response:
         assert next(response.iter_text()).startswith("data: ")
-    assert eventually(lambda: endpoint.engine.running == 0, 1.0)
+    assert eventually(lambda: endpoint.engine.running == 0)
 
 
 def test_other_requests_go_on(endpoint: Any, eventually: Callable[..., bool]) -> None:
-    endpoint.engine.scripts = {"stay": [b"a", 0.3, b"b", (EOS,)], "go": [30.0]}
+    gone = threading.Event()
+    endpoint.engine.scripts = {"stay": [b"a", gone, b"b", (EOS,)], "go": [30.0]}
     leaving = open_request(endpoint.url, {"prompt": "go"})
     staying = open_request(endpoint.url, {"prompt": "stay"})
     assert eventually(lambda: endpoint.engine.running == 2)
     leaving.close()
-    assert b'"text":"ab"' in staying.recv(65536)
+    assert eventually(lambda: endpoint.engine.running == 1)
+    gone.set()
+    with HTTPResponse(staying) as response:
+        response.begin()
+        assert b'"text":"ab"' in response.read()
     staying.close()
     assert len(endpoint.engine.aborted) == 1
 

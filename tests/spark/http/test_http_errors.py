@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -417,6 +418,15 @@ def test_busy_engine(endpoint: Any, stream: bool) -> None:
     assert response.headers["retry-after"] == "1"
 
 
+def test_a_stream_is_refused_with_its_status_also_when_the_event_loop_stalls(endpoint: Any, monkeypatch) -> None:
+    async def refuse_late(*_):
+        time.sleep(0.1)
+        raise EngineBusyError("full")
+
+    monkeypatch.setattr(endpoint.engine, "_play", refuse_late)
+    assert error_of(endpoint.chat(stream=True), 503)["code"] == "engine_busy"
+
+
 def test_refused_requests_are_not_counted_as_ended(endpoint: Any) -> None:
     before = endpoint.sample("dspark:e2e_request_latency_seconds_count")
     endpoint.engine.script = [EngineBusyError("full")]
@@ -428,7 +438,7 @@ def test_refused_requests_are_not_counted_as_ended(endpoint: Any) -> None:
 def test_refusing_one_choice_ends_the_others(endpoint: Any, eventually: Any, stream: bool) -> None:
     endpoint.engine.scripts = {"one": [EngineBusyError("full")], "two": [30.0]}
     assert endpoint.complete(prompt=["one", "two"], stream=stream).status_code == 503
-    assert eventually(lambda: endpoint.engine.running == 0, 1.0)
+    assert eventually(lambda: endpoint.engine.running == 0)
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -180,4 +180,4 @@ def test_failure_of_one_choice_ends_the_others(endpoint: Any, eventually: Callab
     endpoint.engine.scripts = {"bad": [0.1, RuntimeError("x")], "good": [b"a", 30.0]}
     text = endpoint.complete(prompt=["good", "bad"], stream=True).text
     assert '"code":"engine_error"' in text
-    assert eventually(lambda: len(endpoint.engine.aborted) == 2, 1.0)
+    assert eventually(lambda: len(endpoint.engine.aborted) == 2)
