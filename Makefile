@@ -48,8 +48,10 @@ coverage: setup
 	DSPARK_NATIVE=0 $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
 	$(BIN)/coverage report
 
-# What continuous integration runs.
-ci: check test coverage
+# What continuous integration runs. Checks and coverage take one core each.
+ci: setup
+	$(MAKE) -j $(JOBS) check coverage
+	$(MAKE) test
 
 bench: setup
 	$(BIN)/dspark bench spec
