@@ -89,7 +89,7 @@ def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterat
     from dspark_spark.http import EndpointSettings, build_app, make_server
 
     machine = roles.Machine(str(pair.target), "cpu", "fp32", 1, 4, 256)
-    spark = roles.build_spark(machine, speculative, worker, 2000)
+    spark = roles.build_spark(machine, speculative, worker, 60_000)
     bridge = EngineBridge(spark.engine, spark.model_name, spark.facts)
     listening = threading.Event()
     port: list[int] = []

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 
 @contextmanager
-def ignored() -> Iterator[None]:
-    """Ctrl-C has no effect for the block's duration, which must end soon by itself."""
+def ignored(for_good: Callable[[], bool] = lambda: False) -> Iterator[None]:
+    """Ctrl-C has no effect for the block's duration, which must end soon by itself, nor afterwards if `for_good`."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -18,7 +18,8 @@ def ignored() -> Iterator[None]:
     try:
         yield
     finally:
-        signal.signal(signal.SIGINT, before)
+        if not for_good():
+            signal.signal(signal.SIGINT, before)
 
 
 def ignore() -> None:

@@ -158,5 +158,5 @@ class LocalWorker:
             with self._spawning:
                 if self._stopping.is_set():
                     return
-                self.restarts += 1
                 self._spawn()
+                self.restarts += 1

@@ -299,11 +299,18 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
     from dspark_spark.http import serve
     from dspark_spark.http.connection import ConnectionLimits
 
+    signalled = False
+
+    def on_signal() -> None:
+        nonlocal signalled
+        signalled = True
+        endpoint.on_signal()
+
     port = ports.number(endpoint.sockets)
     ports.allow_restart(endpoint.sockets)
     try:
-        # The server has a rule of its own for signals, which holds from its start to its end.
-        with interrupts.ignored():
+        # The server has a rule of its own for signals. After one of them, only the clean-up follows.
+        with interrupts.ignored(for_good=lambda: signalled):
             serve(
                 app,
                 endpoint.http.host,
@@ -311,7 +318,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
                 sockets=endpoint.sockets,
                 on_listening=lambda port: announce(endpoint.http.host, port, model),
                 is_alive=is_alive,
-                on_signal=endpoint.on_signal,
+                on_signal=on_signal,
                 limits=ConnectionLimits(endpoint.http.client_timeout),
             )
     except OSError as error:

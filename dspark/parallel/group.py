@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import selectors
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -37,7 +38,7 @@ Result = TypeVar("Result")
 _FITS_SOCKET = 16 << 10
 """Bytes that both ends can send before either reads."""
 _LONGEST_PLAN = 1 << 31
-_IDLE_S, _REASON_S = 1.0, 0.5
+_IDLE_S, _REASON_S, _LATE_REASON_S = 1.0, 0.5, 5.0
 
 
 class RankGroup:
@@ -188,10 +189,11 @@ class RankGroup:
         return self.heartbeats.reason is not None
 
     def _on_torch(self, collective: Callable[[Any], Result], values: object) -> Result:
+        began = time.monotonic()
         try:
             return collective(values)
         except RuntimeError as error:
-            self.heartbeats.ended.wait(_REASON_S)
+            self._await_reason(timed_out=time.monotonic() - began >= self._step_deadline_s)
             self._break(self.rank, f"lost the others in {self.backend}: {error}")
 
     def _gather_over_tcp(self, parts: NDArray[Any]) -> None:
@@ -245,9 +247,13 @@ class RankGroup:
         except OutOfStepError as error:
             self._break(connection.peer, f"diverged in step {self.step}: {error}")
         except OSError as error:
-            self.heartbeats.ended.wait(_REASON_S)  # the control connection may know better who is at fault
+            self._await_reason(timed_out=isinstance(error, TimeoutError))
             late = f"did not answer within {self.heartbeats.silence_s:g} s"
             self._break(connection.peer, late if isinstance(error, TimeoutError) else f"is lost: {error}")
+
+    def _await_reason(self, *, timed_out: bool) -> None:
+        """The control connection may know better who is at fault; a rank that has ended or died always shows there."""
+        self.heartbeats.ended.wait(_REASON_S if timed_out else _LATE_REASON_S)
 
     def _break(self, rank: int, what: str) -> NoReturn:
         self.heartbeats.end(f"{self.heartbeats.name(rank)} {what}")

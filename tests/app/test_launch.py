@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 
 from dspark.app import launch, roles
 from dspark.app.launch import LocalWorker, WorkerStartError
+from dspark.lab.chaos.processes import process_state
 from tests.conftest import TinyPair
 
 PYTHON = sys.executable
@@ -33,14 +35,14 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], N
         file = tmp_path / "worker.py"
         file.write_text(text)
         runner = tmp_path / "python"
-        runner.write_text(f'#!/bin/sh\nexec {PYTHON} {file} "$@"\n')
+        runner.write_text(f'#!/bin/sh\nexec {PYTHON} -u {file} "$@"\n')
         runner.chmod(0o755)
         monkeypatch.setattr(sys, "executable", str(runner))
 
     return install
 
 
-READY = "import time\nprint('loading')\nprint('worker ready tcp://x', flush=True)\ntime.sleep(60)\n"
+READY = "import time\nprint('loading')\nprint(end='worker ready tcp://x\\n')\ntime.sleep(60)\n"
 
 
 def supervised(*, restart: bool, log: list[str] | None = None) -> LocalWorker:
@@ -49,10 +51,7 @@ def supervised(*, restart: bool, log: list[str] | None = None) -> LocalWorker:
 
 
 def alive(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text("utf-8").rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
+    return process_state(pid) not in ("", "Z")
 
 
 def test_it_is_told_where_to_listen_and_whose_child_it_is(script: Callable[[str], None]) -> None:
@@ -119,15 +118,18 @@ def test_it_comes_back_on_the_same_port_until_it_is_stopped(
 def test_stop_during_the_pause_before_a_restart_leaves_no_child(
     script: Callable[[str], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(launch, "RESTART_FIRST_S", 0.2)
+    monkeypatch.setattr(launch, "RESTART_FIRST_S", 600)
+    monkeypatch.setattr(launch, "RESTART_MAX_S", 600)
     script(READY)
-    worker = supervised(restart=True)
+    log, others = [], set(threading.enumerate())
+    worker = supervised(restart=True, log=log)
     worker.start()
+    (supervisor,) = [one for one in set(threading.enumerate()) - others if one.name == "worker-supervisor"]
     worker.wait_ready(20)
     os.kill(worker.pid, signal.SIGKILL)
-    wait_until(lambda: not alive(worker.pid))
+    wait_until(lambda: any("starting it again" in line for line in log))
     worker.stop()
-    time.sleep(0.6)
+    wait_until(lambda: not supervisor.is_alive())
     assert worker.restarts == 0
     assert not alive(worker.pid)
 
@@ -148,11 +150,17 @@ def test_a_worker_that_ignores_sigterm_is_killed(
 def test_several_workers_are_told_apart_and_end_at_the_same_time(
     script: Callable[[str], None], monkeypatch: pytest.MonkeyPatch, tiny_pair: TinyPair
 ) -> None:
-    """Each would need a second to drain; asked one after the other, the last would be killed for being late."""
-    monkeypatch.setattr(launch, "STOP_TIMEOUT_S", 60.0)
-    slow = "import signal, sys, time\nasked = []\n"
-    slow += "def end(*_):\n    print('asked', time.monotonic(), flush=True)\n    time.sleep(1)\n"
-    slow += "    print('ended', time.monotonic(), flush=True)\n    sys.exit(0)\n"
+    """None ends before all were asked; asked one after the other, the first would be killed for being late."""
+    monkeypatch.setattr(launch, "STOP_TIMEOUT_S", 30.0)
+    slow = """
+import glob, os, signal, sys, time
+def end(*_):
+    open(f"{__file__}.{os.getpid()}", "w").close()
+    while len(glob.glob(f"{__file__}.*")) < 3:
+        time.sleep(0.01)
+    print("drained")
+    sys.exit(0)
+"""
     script(slow + "signal.signal(signal.SIGTERM, end)\n" + READY)
     log: list[str] = []
     machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
@@ -162,10 +170,8 @@ def test_several_workers_are_told_apart_and_end_at_the_same_time(
         assert len({worker.endpoint for worker in workers}) == 3
         pids = [worker.pid for worker in workers]
     assert not any(alive(pid) for pid in pids)
-    wait_until(lambda: sum(" ended " in line for line in log) == 3)
-    said = {kind: [float(x.split()[-1]) for x in log if f" {kind} " in x] for kind in ("asked", "ended")}
-    assert max(said["asked"]) < min(said["ended"])
-    assert {line.partition("]")[0] for line in log if " asked " in line} == {"[worker 1", "[worker 2", "[worker 3"}
+    wait_until(lambda: sum("drained" in line for line in log) == 3)
+    assert {line.partition("]")[0] for line in log if "drained" in line} == {"[worker 1", "[worker 2", "[worker 3"}
     assert sum(worker.restarts for worker in workers) == 0
 
 

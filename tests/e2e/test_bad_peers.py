@@ -33,6 +33,7 @@ from tests.cutting_relay import Cut, CuttingRelay
 from tests.link_keys import Keys, make_keys
 from tests.rig import LENGTH, Parts, Rig, Wire, load_parts
 
+PATIENT_MS = 60_000
 LIMIT_S = 120.0
 PROMPT = [3, 14, 15, 92, 65, 35]
 ACTS = ("close", "reset", "stall", "garbage")
@@ -93,8 +94,9 @@ def serving(worker: Worker, scheme: str, security: Security) -> Iterator[str]:
         raise failures[0]
 
 
-def member(parts: Parts, address: str, security: Security, label: str = "") -> Member:
-    return Member(address, parts.parameters(step_deadline_ms=200), 200, partial(open_client, address, security), label)
+def member(parts: Parts, address: str, security: Security, deadline_ms: int = 200) -> Member:
+    parameters = parts.parameters(step_deadline_ms=deadline_ms)
+    return Member(address, parameters, deadline_ms, partial(open_client, address, security))
 
 
 def rig_of(parts: Parts, members: Sequence[Member]) -> tuple[Rig, DraftPool]:
@@ -124,7 +126,8 @@ def test_a_peer_that_breaks_off_anywhere_harms_no_other(
         pytest.skip("ucxx is not installed: pip install 'dspark[ucx]'")
     security = kind.verifier(keys)
     with ExitStack() as stack:
-        good = stack.enter_context(serving(parts.worker(slots=8), kind.scheme, kind.worker(keys)))
+        worker = parts.worker(slots=8, step_deadline_ms=PATIENT_MS)
+        good = stack.enter_context(serving(worker, kind.scheme, kind.worker(keys)))
         victim = stack.enter_context(serving(parts.worker(slots=8), kind.scheme, kind.worker(keys)))
         port = int(victim.rpartition(":")[2])
         cuts = [Cut(act, after) for act in ACTS for after in STEPS]
@@ -133,7 +136,7 @@ def test_a_peer_that_breaks_off_anywhere_harms_no_other(
         for relay in relays:
             stack.callback(relay.close)
         bad = [member(parts, f"{kind.scheme}://127.0.0.1:{relay.port}", security) for relay in relays]
-        rig, pool = rig_of(parts, [member(parts, good, security), *bad])
+        rig, pool = rig_of(parts, [member(parts, good, security, PATIENT_MS), *bad])
         stack.callback(pool.close)
         check_service(
             rig, pool, good, lambda: [str(relay.cut) for relay in relays if relay.cuts <= (relay.cut.act != "stall")]
@@ -170,8 +173,8 @@ def test_a_certificate_that_is_not_accepted_costs_that_link_alone(
     """Of workers, and of verifiers of a good worker; the link says what is wrong with it."""
     own = keys.tls_of("spark")
     with ExitStack() as stack:
-        good = stack.enter_context(serving(parts.worker(), "tls+tcp", keys.tls_of("worker")))
-        members, reasons = [member(parts, good, own)], dict[str, str]()
+        good = stack.enter_context(serving(parts.worker(step_deadline_ms=PATIENT_MS), "tls+tcp", keys.tls_of("worker")))
+        members, reasons = [member(parts, good, own, PATIENT_MS)], dict[str, str]()
         for name, reason in WORKERS.items():
             address = stack.enter_context(serving(parts.worker(), "tls+tcp", keys.tls_of(name)))
             members.append(member(parts, address, own))

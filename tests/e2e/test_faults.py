@@ -27,6 +27,7 @@ from openai import OpenAI
 
 from dspark.app import roles
 from dspark.app.launch import LocalWorker, stop_all
+from dspark.lab.chaos.processes import process_state
 from dspark.lab.proof.tiny_pair import write_drafter
 from dspark_spark.build import Spark
 from dspark_spark.engine.runner import EngineRunner
@@ -110,14 +111,6 @@ def total(url: str, name: str) -> float:
     return sum(v for n, v in metrics(url).items() if n.partition("{")[0] == f"dspark:{name}")
 
 
-def process_state(pid: int) -> str:
-    """Linux's letter for a process: T stopped, Z ended; '' when there is none."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text("utf-8").rpartition(")")[2].split()[0]
-    except FileNotFoundError:
-        return ""
-
-
 def gone(pid: int) -> bool:
     return process_state(pid) in ("", "Z")
 
@@ -161,8 +154,17 @@ def test_a_killed_worker_is_survived_and_its_successor_used_in_one_stream(
     pace.seconds = 0.02
     stream = Stream(url).start()
     wait_until(lambda: sum(stream.from_draft) > 5)
-    victim = worker.pid
-    os.kill(victim, signal.SIGKILL)
+    victim, link = worker.pid, endpoint.spark.engine.link
+
+    def step_and_die(requests):
+        del link.step
+        os.kill(victim, signal.SIGSTOP)  # so that it dies with this round unanswered
+        wait_until(lambda: process_state(victim) == "T")
+        round_ = link.step(requests)
+        os.kill(victim, signal.SIGKILL)
+        return round_
+
+    link.step = step_and_die
     wait_until(lambda: gone(victim), 10)
     wait_until(lambda: metrics(url)["dspark:worker_up"] == 0, 10)
     pace.seconds = 0.3  # the new process needs seconds to load: the stream must still run then
@@ -294,6 +296,7 @@ def test_a_rolling_swap_by_file_edit_and_a_killed_worker_are_noticed_by_no_strea
     wait_until(lambda: metrics(url)['dspark:pool_workers{state="up"}'] == 2)
     undisturbed = [stream.result() for stream in pool.streams()]
     watch = pool.endpoint.spark.watch  # type: ignore[attr-defined]
+    watch._period_s = 0.05
     watch.start()
 
     pool.pace.seconds = 0.05

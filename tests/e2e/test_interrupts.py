@@ -22,6 +22,7 @@ def slowly(spark, *others, serve=roles.serve_endpoint, **named):
     turn = spark.engine.turn
     spark.engine.turn = lambda: (time.sleep(0.2), turn())
     serve(spark, *others, **named)
+    time.sleep(0.2)  # so that a Ctrl-C strikes between two steps of the clean-up
 
 roles.serve_endpoint = slowly
 cli.main()
@@ -53,6 +54,7 @@ def test_pressed_three_times_during_a_stream_it_ends_with_one_line(tiny_pair: Ti
     options += ["--fixed-depth"]  # which depth is best is another thing to log
     options += ["--log-level", "warning"]  # so is a worker that joins
     options += ["--dtype", "fp32"]  # and so is that the tiny target cannot be packed
+    options += ["--draft-deadline-ms", "60000"]  # and a late round
     command = [sys.executable, "-c", PROGRAM, "serve", *options, "--speculative-config", tiny_pair.speculative()]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:

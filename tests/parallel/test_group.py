@@ -13,6 +13,7 @@ from msgspec.msgpack import Decoder
 from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import rendezvous, shared_memory
 from dspark.parallel.group import RankGroup
+from dspark.parallel.heartbeats import STOPPED
 from tests.parallel.threads import groups_of, needs_native, on_all
 
 OWN = [pytest.param("shm", marks=needs_native), "tcp"]
@@ -103,6 +104,22 @@ def test_a_rank_that_is_told_to_leave_stays_while_rank_0_drains(monkeypatch):
         time.sleep(0.1)
         with leader.together("last round"):
             assert plans.result() == "last round"
+
+
+@pytest.mark.parametrize("backend", ["tcp", "gloo"])
+def test_a_closed_connection_waits_for_the_reason_that_is_on_its_way(backend):
+    with groups_of(2, backend) as (leader, follower):
+        end = follower.heartbeats.end
+        follower.heartbeats.end = lambda reason: (time.sleep(0.8 * (reason == STOPPED)), end(reason))
+        leader.heartbeats.end(STOPPED)
+
+        def closed(_values):
+            raise RuntimeError("connection closed by peer")
+
+        if follower._torch is not None:
+            follower._torch.sum = closed
+        with pytest.raises(GroupBrokenError, match=STOPPED):
+            follower.sum_tensor(torch.zeros(4))
 
 
 @pytest.fixture
