@@ -443,6 +443,17 @@ def test_a_vanished_verifiers_slots_go_to_its_successor(parts: Parts) -> None:
     assert set(drafts(old.step(0))) == {0}
 
 
+def test_a_vanished_verifiers_slots_are_no_load(parts: Parts) -> None:
+    worker = parts.worker(slots=4)
+    old, new = spark_of(parts, worker, b"old"), spark_of(parts, worker, b"new")
+    old.open(0)
+    old.open(1)
+    new.open(0)
+    assert new.tell(new.connection.ping(new.now))[-1] == PongReceived(1, 750)
+    new.now = STALE_NS + 1
+    assert new.tell(new.connection.ping(new.now))[-1] == PongReceived(2, 250)
+
+
 # -- malformed frames ------------------------------------------------------------------------------------------
 
 

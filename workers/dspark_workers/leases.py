@@ -61,6 +61,14 @@ class Leases:
         self.copy = copy
         self.free = list(range(state.slots))
 
+    def load_permille(self, now_ns: int) -> int:
+        """Share of the slots that a new request cannot get. A verifier that reconnected has left stale ones behind."""
+        taken = self._state.slots - len(self.free)
+        for peer in self._peers.values():
+            if peer.leases and now_ns - peer.heard_ns >= STALE_NS:
+                taken -= sum(lease.state_slot is not None for lease in peer.leases.values())
+        return 1000 * taken // self._state.slots
+
     def state_slot(self, peer: Peer, slot: int) -> int | None:
         """The state slot behind a slot of the wire, if there is one."""
         lease = peer.leases.get(slot)

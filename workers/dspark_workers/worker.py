@@ -102,7 +102,7 @@ class Worker:
                 self.peers[arrival.peer] = peer
             peer.heard_ns = now_ns
             # All verifiers' slots count: each of them compares workers by it, and sees only its own leases.
-            peer.connection.load_permille = 1000 * (self._state.slots - len(self._leases.free)) // self._state.slots
+            peer.connection.load_permille = self._leases.load_permille(now_ns)
             for event in peer.connection.receive(arrival.frame, now_ns):
                 self._on(event, peer, now_ns)
             self._send(peer, peer.connection.frames_to_send())
