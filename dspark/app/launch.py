@@ -36,6 +36,21 @@ def free_port() -> int:
         return port
 
 
+class ReservedPort:
+    """A loopback port that Linux hands to nobody else until `close`; a server with SO_REUSEADDR may listen on it."""
+
+    def __init__(self) -> None:
+        self._socket = socket.socket()
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self._socket.bind(("127.0.0.1", 0))
+        self.number: int = self._socket.getsockname()[1]
+        if sys.platform != "linux":  # other systems would refuse the server too
+            self.close()
+
+    def close(self) -> None:
+        self._socket.close()
+
+
 def stop_all(workers: Sequence[LocalWorker]) -> None:
     """Ask all to end, then wait for each: they drain at the same time."""
     for worker in workers:
@@ -69,7 +84,8 @@ class LocalWorker:
         self._ready = threading.Event()
         self._was_ready = False
         self._tail: list[str] = []
-        self.endpoint = f"{scheme}://127.0.0.1:{free_port()}"
+        self._port = ReservedPort()
+        self.endpoint = f"{scheme}://127.0.0.1:{self._port.number}"
         self.restarts = 0
 
     @property
@@ -118,6 +134,7 @@ class LocalWorker:
         with self._spawning:
             asked = self._stopping.is_set()
             self._stopping.set()
+        self._port.close()
         if not asked and self._process is not None and self._process.poll() is None:
             self._process.terminate()
 

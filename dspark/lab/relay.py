@@ -199,6 +199,8 @@ class DelayedLink:
         assert self._process.stdin is not None
         self._process.stdin.write(f"{round_trip_ms}\n")
         self._process.stdin.flush()
+        assert self._process.stdout is not None
+        self._process.stdout.readline()  # or the next bytes could overtake the command
 
     def close(self) -> None:
         """End the relay by closing its standard input."""
@@ -230,6 +232,7 @@ def main(address: str) -> None:
         *lines, pending = (pending + data).split(b"\n")
         if lines:
             relay.delay_ms = float(lines[-1])
+            print(relay.delay_ms, flush=True)
     relay.close()
 
 

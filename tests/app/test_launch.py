@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import sys
 import threading
 import time
@@ -80,6 +81,16 @@ def test_a_worker_that_cannot_start_says_why_at_once(script: Callable[[str], Non
     assert time.monotonic() - started < 30
     assert worker.restarts == 0
     worker.stop()
+
+
+def test_its_port_is_reserved_while_it_does_not_listen() -> None:
+    worker = supervised(restart=True)
+    address = ("127.0.0.1", int(worker.endpoint.rpartition(":")[2]))
+    with socket.socket() as other:
+        with pytest.raises(OSError, match="in use"):
+            other.bind(address)
+        worker.stop()
+        other.bind(address)
 
 
 def test_a_worker_that_says_nothing_is_given_up(script: Callable[[str], None]) -> None:

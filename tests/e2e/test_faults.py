@@ -305,7 +305,9 @@ def test_a_rolling_swap_by_file_edit_and_a_killed_worker_are_noticed_by_no_strea
     assert sum(shares) == 4
     leaving = pool.version()[b]["leases"]
     assert min(shares) > 0  # equal shares are for a worker that is equally quick: under load one may be slower
-    pool.file.write_text(f"{a}\n{v2} v2  # the new checkpoint\n")
+    edited = pool.file.with_suffix(".next")
+    edited.write_text(f"{a}\n{v2} v2  # the new checkpoint\n")
+    edited.replace(pool.file)
     wait_until(lambda: set(pool.version()) == {a, v2} and pool.version()[v2]["state"] == "up")
     assert all(stream.thread.is_alive() for stream in streams)
     wait_until(lambda: sum(one["leases"] for one in pool.version().values()) == 4)

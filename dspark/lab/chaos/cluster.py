@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dspark.app.launch import READY_PREFIX, free_port
+from dspark.app.launch import READY_PREFIX, ReservedPort
 from dspark.errors import UserError
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
@@ -118,7 +118,9 @@ def running(
 
 
 def _start_link(pair: Pair, number: int, slots: int, seed: int, report: Path, stack: ExitStack) -> Link:
-    address = f"tcp://127.0.0.1:{free_port()}"
+    port = ReservedPort()
+    stack.callback(port.close)
+    address = f"tcp://127.0.0.1:{port.number}"
     worker = Child(
         f"worker {number}", _worker_command(pair, address, slots), READY_PREFIX, report / f"worker{number}.log"
     )

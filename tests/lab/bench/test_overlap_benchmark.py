@@ -10,11 +10,12 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
 from dspark.app import roles
-from dspark.app.launch import LocalWorker
+from dspark.app.launch import LocalWorker, ReservedPort
 from dspark.lab.bench import overlap
 from dspark.lab.bench.overlap import ARRANGEMENTS, Answers, Cell, OverlapOptions
 from dspark.lab.relay import CHUNK_BYTES, READY_PREFIX, DelayedLink, Relay
@@ -71,7 +72,6 @@ def test_bytes_pass_unchanged_and_late(far: FarEnd) -> None:
         assert link.endpoint.startswith("tcp://127.0.0.1:")
         assert exchange(end, payload)[0] == payload
         link.delay(80.0)
-        time.sleep(0.3)  # until it has been read
         received, seconds = exchange(end, b"late")
         assert received == b"late"
         assert seconds >= 0.080
@@ -136,9 +136,8 @@ def _read(end: socket.socket, size: int) -> bytes:
 
 
 def test_a_far_end_that_is_not_there_is_a_closed_connection() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
-    with DelayedLink(f"tcp://127.0.0.1:{port}") as link, connect(link.endpoint) as end:
+    port = ReservedPort()
+    with closing(port), DelayedLink(f"tcp://127.0.0.1:{port.number}") as link, connect(link.endpoint) as end:
         assert end.recv(1) == b""
         with connect(link.endpoint) as again:  # the relay lives on
             assert again.recv(1) == b""

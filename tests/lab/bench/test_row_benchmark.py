@@ -19,7 +19,7 @@ VOCAB, SUPPORTS = 300, (2, 8)
 
 @pytest.fixture(scope="module")
 def result() -> dict[str, object]:
-    return row_benchmark.run(3, vocabularies=(VOCAB,), supports=SUPPORTS)
+    return row_benchmark.run(11, vocabularies=(VOCAB,), supports=SUPPORTS)
 
 
 def test_every_kernel_has_its_keys(result: dict[str, object]) -> None:
@@ -41,7 +41,7 @@ def test_every_kernel_has_its_keys(result: dict[str, object]) -> None:
 def test_the_result_says_how_it_was_measured(result: dict[str, object]) -> None:
     assert result["native"] is (native.choice().library is not None)
     assert result["path"] == str(native.choice())
-    assert result["rounds"] == 3
+    assert result["rounds"] == 11
     assert result["vocabularies"] == [VOCAB]
     with native.using(native.Choice(None, "a test")):
         assert row_benchmark.run(1, (VOCAB,), SUPPORTS[:1])["native"] is False
