@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar
 
-from dspark.models import drafter_config
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters import drafter_config
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark_proto import Compatibility, Dtype
 from dspark_proto.limits import POSITION_MAX
 from dspark_proto.prefix import MAJOR

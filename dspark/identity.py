@@ -11,11 +11,11 @@ import struct
 from pathlib import Path
 
 from dspark.foreign_drafter import ForeignDrafter
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.files.source import file_digest
 from dspark.models.outline import TargetOutline
-from dspark.models.source import file_digest
-from dspark.models.stored_drafter import StoredDrafter
-from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_proto import Compatibility, Dtype
 
 

@@ -21,17 +21,18 @@ from typing import Literal
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from dspark.foreign_drafter import ForeignDrafter, read_drafter
-from dspark.models import drafter_config, hub
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters import drafter_config
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.files import hub
+from dspark.models.files.stored_tensor import as_floats
 from dspark.models.outline import open_outline
-from dspark.models.stored_tensor import as_floats
 from dspark_proto import SupportPolicy
 
-SHIPPED_DRAFTER = Path(__file__).parent / "checkpoints" / "smollm2-135m-instruct"
-DEFAULT_DRAFTER = SHIPPED_DRAFTER.with_name("smollm2-360m-instruct")
+EMBEDDED_DRAFTER = Path(__file__).parent / "checkpoints" / "smollm2-135m-instruct"
+DEFAULT_DRAFTER = EMBEDDED_DRAFTER.with_name("smollm2-360m-instruct")
 SHIPPED = {
-    "3b87f8e27335e67fc08f159cabfd2d18f205d6c5b225a6f978153552bf01d559": SHIPPED_DRAFTER,
+    "3b87f8e27335e67fc08f159cabfd2d18f205d6c5b225a6f978153552bf01d559": EMBEDDED_DRAFTER,
     "63e40617963ad8b07a0bf9125bb2e52a362cfea38a508106af0371e21ec836fd": DEFAULT_DRAFTER,
 }
 """The drafters that ship, by the `model_mark` of their target."""

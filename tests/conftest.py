@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from dspark.app.launch import LocalWorker
+from dspark.app.local_worker import LocalWorker
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
 
 torch.set_num_threads(1)

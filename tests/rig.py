@@ -16,11 +16,11 @@ from torch import Tensor
 
 from dspark import speculative
 from dspark.identity import compatibility
-from dspark.models.drafter import DrafterCheckpoint, DrafterNetwork
-from dspark.models.source import open_target
-from dspark.models.tokenizer import ChatTokenizer
-from dspark.models.torch_loading import load_embedding, load_target
-from dspark.models.torch_target import TorchTarget
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
+from dspark.models.on_torch.loading import load_embedding, load_target
+from dspark.models.on_torch.target import TorchTarget
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.speculative import ResolvedDrafter
 from dspark_proto import Buffer, Compatibility, HelloParameters, MessageType
 from dspark_proto.placement import Place
@@ -30,8 +30,8 @@ from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.worker import Worker
 
 LENGTH = 256

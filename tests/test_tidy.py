@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-FOLDERS = ("dspark", "proto", "workers", "spark", "dspark_vllm")
+FOLDERS = ("dspark", "proto", "workers", "spark")
 SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]
 LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
@@ -29,15 +29,16 @@ ROOMS = {
     "dspark_spark.ranks": {
         "dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark.parallel", "dspark_spark.engine",
     },
-    "dspark_spark.engine": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting"},
-    "dspark_spark.http": {"dspark", "dspark_spark.engine"},
-    "dspark_spark.ui": {"dspark.models", "dspark_spark.engine"},
+    "dspark_spark.monitoring": {"dspark", "dspark_spark.drafting"},
+    "dspark_spark.engine": {"dspark_spark.monitoring", "dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting"},
+    "dspark_spark.http": {"dspark", "dspark_spark.engine", "dspark_spark.monitoring"},
+    "dspark_spark.ui": {"dspark.models", "dspark_spark.engine", "dspark_spark.monitoring"},
     "dspark_vllm": {
-        "dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting", "dspark_spark.engine",
+        "dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark_spark.drafting", "dspark_spark.monitoring", "dspark_spark.engine",
     },
     "dspark_spark": {
         "dspark_proto", "dspark", "dspark.models", "dspark_spark.drafting", "dspark_spark.engine",
-        "dspark.parallel", "dspark_spark.ranks",
+        "dspark.parallel", "dspark_spark.ranks", "dspark_spark.monitoring",
     },
 }
 """What each room may import besides itself. `dspark.app` composes all of them, and `dspark.lab` may import anything."""

@@ -19,7 +19,9 @@ EARLIER_NAME = "smollm2-135m-instruct"
 
 def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[str], bool]) -> tuple[Machine, Http]:
     """is_given: whether the command line or a file names a parameter."""
-    from dspark.models import drafter_config, hub, step_library
+    from dspark.models.drafters import drafter_config
+    from dspark.models.files import hub
+    from dspark.models.packed import step_library
     from dspark.speculative import DEFAULT_DRAFTER, parse
 
     if is_given("target") or is_given("model"):

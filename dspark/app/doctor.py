@@ -85,19 +85,20 @@ def _check_packages(report: Report) -> None:
 def _check_torch(report: Report) -> None:
     import torch
 
-    from dspark.models import panels, step_library
-    from dspark.models.linear import packed_fp32_works
-    from dspark.models.packed_weights import best_instructions
+    from dspark.models.on_torch import fp32_products
+    from dspark.models.on_torch.linear import packed_fp32_works
+    from dspark.models.packed import step_library
+    from dspark.models.packed.weights import best_instructions
 
     cuda = torch.cuda.is_available()
     report.facts |= {
         "torch": torch.__version__,
         "cuda_devices": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if cuda else [],
         "target_pass": best_instructions() if step_library.library() else "torch",
-        "decode_kernels": "native" if panels.works() else "torch",
+        "decode_kernels": "native" if fp32_products.works() else "torch",
         "packed_fp32_products": packed_fp32_works(),
     }
-    if not panels.works():
+    if not fp32_products.works():
         report.findings.append(
             "the native decode kernels are not in use: verifying several rows costs more, and greedy near-ties can "
             "differ with speculation; install again with a C compiler, and without DSPARK_NATIVE=0"

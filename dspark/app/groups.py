@@ -35,7 +35,7 @@ def _process(
     place: Place, machine: Machine, secret_file: Path | None, command: list[str], facts: dict[str, str]
 ) -> RankProcess:
     from dspark.app.rank_process import RankProcess
-    from dspark.models import step_library
+    from dspark.models.packed import step_library
     from dspark_proto.transports import TransportError
     from dspark_proto.transports.security import read_secret
 
@@ -69,8 +69,8 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     if place.size == 1:
         roles.run_worker(settings)
         return
+    from dspark.models.files.source import file_digest
     from dspark.models.shares import check_ranks
-    from dspark.models.source import file_digest
     from dspark_workers.server import follow, open_pair
 
     source, checkpoint = open_pair(settings)
@@ -88,8 +88,8 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
 
 
 def _spark_process(place: Place, machine: Machine, secret_file: Path | None) -> RankProcess:
+    from dspark.models.files.source import open_target
     from dspark.models.shares import check_ranks
-    from dspark.models.source import open_target
 
     source = open_target(machine.target, machine.digest_whole_files)
     check_ranks(source.config, place.size)

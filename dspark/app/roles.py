@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from dspark import __version__, certificates, logs
 from dspark.api_keys import read_api_keys
-from dspark.app import binding, cores, interrupts, launch, ports
+from dspark.app import binding, cores, interrupts, local_worker, ports
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 
@@ -94,7 +94,7 @@ def check_device(device: str) -> None:
 
 def sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
     """What requests get that leave sampling parameters out, said in one line. Raises UserError for a wrong value."""
-    from dspark.models.generation_config import generation_config as recommended
+    from dspark.models.files.generation_config import generation_config as recommended
     from dspark_spark.http import defaults
 
     option = "--override-generation-config"
@@ -116,16 +116,16 @@ def sampling_defaults(target: str, generation_config: str, override: str) -> Sam
 def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
     """The drafter that a --speculative-config names, checked against the target; None when it is off."""
     from dspark import speculative as speculation
-    from dspark.models.source import open_target
+    from dspark.models.files.source import open_target
 
     config = speculation.parse(speculative)
     return speculation.resolve(config, target, open_target(target).config) if config.enabled else None
 
 
 @contextmanager
-def local_worker(
+def one_local_worker(
     machine: Machine, speculative: str, *, restart: bool, log: Callable[[str], None] = say, copy: bool = True
-) -> Iterator[launch.LocalWorker | None]:
+) -> Iterator[local_worker.LocalWorker | None]:
     """A worker process for the block's duration; None when speculation is off."""
     with local_workers(machine, speculative, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
         yield workers[0] if workers else None
@@ -140,7 +140,7 @@ def local_workers(
     *,
     restart: bool,
     log: Callable[[str], None] = say,
-) -> Iterator[list[launch.LocalWorker]]:
+) -> Iterator[list[local_worker.LocalWorker]]:
     """`count` worker processes for the block's duration; none when speculation is off or has no drafter."""
     from dspark.speculative import NoDrafterError
 
@@ -160,7 +160,7 @@ def local_workers(
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     # ZeroMQ's own threads would have to be woken four times a round, on cores that are busy.
-    workers = [launch.LocalWorker(arguments, restart=restart, log=log, name=name, scheme="plain+tcp") for name in names]
+    workers = [local_worker.LocalWorker(arguments, restart=restart, log=log, name=name, scheme="plain+tcp") for name in names]
     log("starting the drafter worker" + (" in its own process" if count == 1 else f"s, {count} processes"))
     try:
         for worker in workers:
@@ -168,7 +168,7 @@ def local_workers(
         yield workers
     finally:
         with interrupts.ignored():
-            launch.stop_all(workers)
+            local_worker.stop_all(workers)
 
 
 def link_security(link: Link) -> Security:
@@ -229,7 +229,7 @@ def run_worker(settings: WorkerSettings) -> None:
     """Serve drafts until SIGTERM."""
     from dspark_workers.server import serve
 
-    serve(settings, lambda endpoint: say(f"{launch.READY_PREFIX}{endpoint}"))
+    serve(settings, lambda endpoint: say(f"{local_worker.READY_PREFIX}{endpoint}"))
 
 
 def load_spark(machine: Machine, decoding: Decoding, link: Link | None = None, **others: object) -> Spark:

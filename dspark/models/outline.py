@@ -16,14 +16,14 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol
 
-from dspark.models import safetensors_file
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, read_json
-from dspark.models.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
-from dspark.models.source import EMBEDDED, open_target
-from dspark.models.stored_tensor import StoredTensor
-from dspark.models.tokenizer import ChatTokenizer
-from dspark.models.tokenizer_files import stored_tokenizer
-from dspark.models.weight_files import SINGLE
+from dspark.models.files import safetensors_file
+from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
+from dspark.models.files.source import EMBEDDED, open_target
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.weight_files import SINGLE
+from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.models.text.tokenizer_files import stored_tokenizer
 
 IDENTITY = "dspark-outline.json"
 _EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"

@@ -8,19 +8,20 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
-from dspark.models import native_support, packed_drafter, quantize
 from dspark.models.config import ModelConfigError
+from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.files.source import TargetSource
 from dspark.models.outline import TargetOutline
-from dspark.models.packed_drafter import PackedDrafter
-from dspark.models.packed_target import PackedTarget
+from dspark.models.packed import drafter as packed_drafter
+from dspark.models.packed import native_support, quantize
+from dspark.models.packed.drafter import PackedDrafter
+from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Target
 from dspark.models.shapes import check_drafter
 from dspark.models.shares import Share
-from dspark.models.source import TargetSource
-from dspark.models.stored_drafter import StoredDrafter
 
 if TYPE_CHECKING:
-    from dspark.models.drafter import DrafterNetwork
+    from dspark.models.on_torch.drafter import DrafterNetwork
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +69,7 @@ def load_for_serving(
         )
     if packed:
         logger.warning("this target runs on torch in fp32, more slowly and in 4 bytes a weight, because %s", obstacle)
-    from dspark.models.torch_target import TorchTarget
+    from dspark.models.on_torch.target import TorchTarget
 
     name = "fp32" if packed else dtype
     return TorchTarget.load(
@@ -84,8 +85,8 @@ def load_drafter(
     config, stored = checkpoint.config, checkpoint.with_embedding(source)
     if dtype in (PACKED, PACKED16) and packed_drafter.is_supported(config, max_positions):
         return PackedDrafter(config, stored, max_positions=max_positions, share=share)
-    from dspark.models.drafter import DrafterNetwork
-    from dspark.models.torch_loading import DTYPES, as_tensor
+    from dspark.models.on_torch.drafter import DrafterNetwork
+    from dspark.models.on_torch.loading import DTYPES, as_tensor
 
     tensors = ((name, as_tensor(tensor)) for name, tensor in stored.items())
     if share is not None:

@@ -8,7 +8,7 @@ from typing import Protocol
 import numpy as np
 
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 
 EMBED = "embed_tokens.weight"
 """The target's embedding among the tensors of a drafter."""

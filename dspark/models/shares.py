@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.drafter_config import DrafterConfig
-from dspark.models.step_library import BLOCK
-from dspark.models.stored_tensor import StoredTensor, as_floats, from_floats
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
+from dspark.models.packed.step_library import BLOCK
 
 if TYPE_CHECKING:
     from torch import Tensor

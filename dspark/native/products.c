@@ -8,7 +8,7 @@
  * Invariants:
  * - Every output is one chain of fused multiply-adds over k in ascending order, whatever the number of rows, their
  *   place in the batch and the number of threads: a row's result does not depend on who else is in the batch.
- * - No allocation; sizes are checked by the caller (dspark/models/panels.py). `scratch` holds rows * k floats.
+ * - No allocation; sizes are checked by the caller (dspark/models/on_torch/fp32_products.py). `scratch` holds rows * k floats.
  * - n is padded to whole panels with zero columns, which are computed and never stored.
  *
  * OpenMP's team is the one of the process: the symbols are resolved

@@ -25,9 +25,9 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from dspark.errors import UserError
-from dspark.models.packed_target import PackedTarget
-from dspark.models.target import TargetModel
-from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.packed.target import PackedTarget
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.training.writing_targets import PackedWriting, TorchWriting
 
 _MARK = "\u2603mark\u2603"

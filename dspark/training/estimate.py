@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import torch
 
 from dspark.models.config import DecoderConfig
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.shapes import drafter_shapes, target_shapes
 from dspark.training.trainer import STEP_BLOCKS
 

@@ -15,11 +15,11 @@ from gguf import GGMLQuantizationType as Kind
 from safetensors.torch import save_file
 from torch import Tensor
 
-from dspark.models.drafter_config import DrafterConfig
-from dspark.models.quantize import rows_in
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.files.stored_tensor import from_floats
+from dspark.models.packed.quantize import rows_in
+from dspark.models.packed.step_library import BLOCK
 from dspark.models.shapes import EMBED, check_drafter, drafter_shapes
-from dspark.models.step_library import BLOCK
-from dspark.models.stored_tensor import from_floats
 
 
 def write_checkpoint(

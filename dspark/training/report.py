@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.errors import UserError
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 
 _PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>DSpark drafter: training report</title>
 <style>body{{font:16px/1.5 system-ui;max-width:60rem;margin:2rem auto;padding:0 1rem}}img{{max-width:100%}}

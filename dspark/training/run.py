@@ -19,16 +19,17 @@ from rich.console import Console
 from torch import Tensor
 
 from dspark.errors import UserError
-from dspark.models import hub, quantize
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.drafter import DrafterCheckpoint
-from dspark.models.drafter_config import DrafterConfig
-from dspark.models.native_support import obstacle
-from dspark.models.packed_target import PackedTarget
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.stored_drafter import StoredDrafter, target_head
+from dspark.models.files import hub
+from dspark.models.files.source import TargetSource, open_target
+from dspark.models.on_torch.drafter import DrafterCheckpoint
+from dspark.models.on_torch.loading import as_tensor, load_target
+from dspark.models.packed import quantize
+from dspark.models.packed.native_support import obstacle
+from dspark.models.packed.target import PackedTarget
 from dspark.models.shapes import EMBED, target_shapes
-from dspark.models.source import TargetSource, open_target
-from dspark.models.stored_drafter import StoredDrafter, target_head
-from dspark.models.torch_loading import as_tensor, load_target
 from dspark.speculative import shipped_drafter
 from dspark.training import portable, transfer
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, read_progress

@@ -23,9 +23,9 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.errors import UserError
-from dspark.models.drafter import DrafterNetwork
-from dspark.models.drafter_config import DrafterConfig
-from dspark.models.packed_blocks import PackedBlockAttention
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.on_torch.drafter import DrafterNetwork
+from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.shapes import EMBED, drafter_shapes
 from dspark.training.corpus import SAVE_EVERY_S
 from dspark.training.dataset import Batch, Conversation, Corpus, make_batch

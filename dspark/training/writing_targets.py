@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models.packed_target import PackedTarget
+from dspark.models.on_torch.decoder import LockstepAttention, RaggedAttention, TargetModel
+from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
-from dspark.models.target import LockstepAttention, RaggedAttention, TargetModel
 
 
 class Rows(NamedTuple):

@@ -8,14 +8,14 @@ from functools import partial
 from importlib import metadata
 from pathlib import Path
 
-from dspark.models import decode_library
 from dspark.models.config import ModelConfigError
-from dspark.models.packed_weights import best_instructions
+from dspark.models.files.source import TargetSource, open_target
+from dspark.models.on_torch import decode_library
+from dspark.models.packed.weights import best_instructions
 from dspark.models.segments import Target
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
 from dspark.models.shares import Share
-from dspark.models.source import TargetSource, open_target
-from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
 from dspark.speculative import ResolvedDrafter, SpeculativeConfig, resolve
 from dspark_proto.transports import Security
@@ -26,8 +26,8 @@ from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.member_maker import MemberMaker
 from dspark_spark.drafting.workers_file import WorkersWatch
 from dspark_spark.engine.engine import Engine, EngineSettings
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
 from dspark_spark.ranks import group_target
 
 

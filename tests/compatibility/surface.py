@@ -6,8 +6,8 @@ import re
 import dspark_proto
 import dspark_proto.transports
 from dspark.identity import compatibility, tokenizer_hash
-from dspark.models.drafter import DrafterCheckpoint
-from dspark.models.source import open_target
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark_spark.http import schema
 
 TRAINING = {

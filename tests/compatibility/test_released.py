@@ -13,7 +13,7 @@ import zmq
 from safetensors.torch import load_file
 
 from dspark.api_keys import read_key_digests
-from dspark.app.launch import LocalWorker
+from dspark.app.local_worker import LocalWorker
 from dspark.training.run import TrainOptions, train
 from dspark.training.trainer import read_state
 from dspark_proto.capture import OwnDrafter, read_frames, replay

@@ -7,8 +7,8 @@ from dataclasses import asdict, replace
 import pytest
 
 from dspark.identity import compatibility
-from dspark.models import drafter_config
-from dspark.models.source import open_target
+from dspark.models.drafters import drafter_config
+from dspark.models.files.source import open_target
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark_proto import HelloParameters, ProposalReady, VerifierConnection, decode_frame

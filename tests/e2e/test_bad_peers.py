@@ -24,8 +24,8 @@ from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.engine.engine import Engine, EngineSettings
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.server import turn
 from dspark_workers.worker import Worker
 from tests.conftest import TinyPair

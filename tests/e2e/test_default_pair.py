@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from dspark.app import cli, roles
 from dspark.app.default_pair import EARLIER_NAME, TARGET, choose
 from dspark.app.settings import Http, Machine
-from dspark.speculative import DEFAULT_DRAFTER, SHIPPED_DRAFTER
+from dspark.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.test_embedded import serving
 
 
@@ -21,7 +21,7 @@ from tests.e2e.test_embedded import serving
         (["--dtype", "fp32"], TARGET, "none"),
         (["mine"], "mine", "none"),
         (["--config", "options.yaml"], "filed", "none"),
-        (["--speculative-config", json.dumps({"method": "dspark", "model": str(SHIPPED_DRAFTER)})], "embedded", "none"),
+        (["--speculative-config", json.dumps({"method": "dspark", "model": str(EMBEDDED_DRAFTER)})], "embedded", "none"),
         (["--speculative-config", json.dumps({"method": "dspark", "model": str(DEFAULT_DRAFTER)})], TARGET, "int8"),
     ],
 )
@@ -36,7 +36,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
     (tmp_path / "options.yaml").write_text("target: filed")
     monkeypatch.setattr("dspark.app.settings.Logs.start", lambda *_: None)
     monkeypatch.setattr(roles, "open_endpoint", lambda http: roles.Endpoint(http, []))
-    monkeypatch.setattr("dspark.models.hub._cached", lambda *_: tmp_path)
+    monkeypatch.setattr("dspark.models.files.hub._cached", lambda *_: tmp_path)
     monkeypatch.setattr(roles, "prepare", prepare)
     CliRunner().invoke(cli.app, ["serve", *words])
     assert seen == [(target, quantization)]
@@ -48,8 +48,8 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
 
     said = []
     monkeypatch.setattr(roles, "say", said.append)
-    monkeypatch.setattr("dspark.models.hub._cached", lambda *_: None)
-    monkeypatch.setattr("dspark.models.hub._download", unreachable)
+    monkeypatch.setattr("dspark.models.files.hub._cached", lambda *_: None)
+    monkeypatch.setattr("dspark.models.files.hub._download", unreachable)
     assert choose(Machine(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (Machine("embedded"), Http())
     assert f"hf download {TARGET}" in said[0]
 

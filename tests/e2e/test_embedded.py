@@ -19,9 +19,9 @@ from openai import OpenAI
 
 from dspark.app.cores import choose_dtype
 from dspark.lab.bench.held_out import PROMPTS
+from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
-from dspark.models.source import open_target
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 MODEL = "smollm2-135m-instruct"

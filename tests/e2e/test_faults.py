@@ -26,7 +26,7 @@ import zmq
 from openai import OpenAI
 
 from dspark.app import roles
-from dspark.app.launch import LocalWorker, stop_all
+from dspark.app.local_worker import LocalWorker, stop_all
 from dspark.lab.chaos.processes import process_state
 from dspark.lab.proof.tiny_pair import write_drafter
 from dspark_spark.build import Spark

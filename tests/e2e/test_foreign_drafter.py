@@ -127,7 +127,7 @@ def test_a_file_saved_on_windows_reads_the_same(facts, tmp_path):
 
 
 def test_serve_says_that_it_cannot_start_such_a_drafter(tiny_pair, facts):
-    starting = roles.local_worker(machine(tiny_pair), naming(facts), restart=False)
+    starting = roles.one_local_worker(machine(tiny_pair), naming(facts), restart=False)
     with pytest.raises(UserError, match="dspark spark --worker"), starting:
         pass
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from openai import OpenAI
 
-from dspark.app.launch import READY_PREFIX
+from dspark.app.local_worker import READY_PREFIX
 from tests.conftest import TinyPair, worker_arguments
 from tests.link_keys import make_keys
 

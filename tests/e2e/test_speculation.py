@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.app.launch import LocalWorker
+from dspark.app.local_worker import LocalWorker
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import load_target
 from dspark.models.segments import Segment
-from dspark.models.source import open_target
-from dspark.models.torch_loading import load_target
 from dspark.sampling.block_verification import Branch
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL, pick

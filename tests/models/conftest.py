@@ -11,10 +11,10 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
 from dspark.lab.proof.tiny_pair import write_target
-from dspark.models.source import GgufSource, TargetSource, open_target
-from dspark.models.target import TargetModel
-from dspark.models.tokenizer import ChatTokenizer
-from dspark.models.torch_loading import load_target
+from dspark.models.files.source import GgufSource, TargetSource, open_target
+from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.on_torch.loading import load_target
+from dspark.models.text.tokenizer import ChatTokenizer
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ import torch
 from gguf import GGMLQuantizationType as Kind
 from torch import Tensor
 
-from dspark.models.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import StoredTensor
 
 KINDS = {torch.float32: Kind.F32, torch.float16: Kind.F16, torch.bfloat16: Kind.BF16}
 

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, processors
 from transformers import AutoTokenizer
 
-from dspark.models.chat_template import ChatTemplateError
-from dspark.models.tokenizer import ChatTokenizer, from_directory
+from dspark.models.text.chat_template import ChatTemplateError
+from dspark.models.text.tokenizer import ChatTokenizer, from_directory
 from tests.models.conversations import CONVERSATIONS, SPECIAL, TEMPLATES, VISIBLE, write_tokenizer
 
 Messages = list[dict[str, str]]

@@ -7,12 +7,12 @@ import torch
 from torch import Tensor
 
 from dspark.lab.proof.tiny_pair import hf_config
-from dspark.models import decode_attention
-from dspark.models.decode_attention import MOST_ROWS, attend, fits
-from dspark.models.decode_library import library
 from dspark.models.families import from_hf
+from dspark.models.on_torch import decode_attention
+from dspark.models.on_torch.decode_attention import MOST_ROWS, attend, fits
+from dspark.models.on_torch.decode_library import library
+from dspark.models.on_torch.decoder import KVCache, RaggedAttention
 from dspark.models.segments import Segment
-from dspark.models.target import KVCache, RaggedAttention
 
 pytestmark = pytest.mark.skipif(library() is None, reason="the native library was not compiled")
 

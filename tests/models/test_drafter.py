@@ -12,8 +12,8 @@ from torch.nn import functional as F
 
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.config import ModelConfigError
-from dspark.models.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.families import from_hf
+from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.shapes import EMBED, check_drafter, drafter_shapes
 from dspark.training.export import write_checkpoint
 from dspark_workers.slots import DraftSlots

@@ -10,7 +10,7 @@ import pytest
 
 from dspark.lab.proof.tiny_pair import drafter_config, hf_config
 from dspark.models.config import ModelConfigError
-from dspark.models.drafter_config import DrafterConfig, from_json, read
+from dspark.models.drafters.drafter_config import DrafterConfig, from_json, read
 from dspark.models.families import from_hf
 
 TARGET = from_hf(hf_config())

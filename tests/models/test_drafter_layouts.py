@@ -10,13 +10,13 @@ from safetensors.torch import save_file
 from dspark.errors import UserError
 from dspark.identity import compatibility
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_weights, write_target
-from dspark.models.drafter_config import from_json
-from dspark.models.packed_drafter import PackedDrafter
+from dspark.models.drafters.drafter_config import from_json
+from dspark.models.drafters.stored_drafter import StoredDrafter, target_embedding, target_head
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import as_tensor
+from dspark.models.packed.drafter import PackedDrafter
 from dspark.models.serving import load_drafter
 from dspark.models.shapes import EMBED, HEAD
-from dspark.models.source import open_target
-from dspark.models.stored_drafter import StoredDrafter, target_embedding, target_head
-from dspark.models.torch_loading import as_tensor
 from dspark.training import portable
 from dspark_proto import Lane
 from dspark_workers.chain import DraftPolicy, MarkovChain

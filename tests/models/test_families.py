@@ -9,17 +9,17 @@ import torch
 import transformers
 
 from dspark.lab.proof.tiny_pair import hf_config
-from dspark.models import step_library
 from dspark.models.config import ModelConfigError
 from dspark.models.families import FAMILIES, from_hf
-from dspark.models.native_support import obstacle
-from dspark.models.packed_target import PackedTarget
+from dspark.models.files.source import open_target
+from dspark.models.files.stored_tensor import as_floats
+from dspark.models.on_torch.decoder import LockstepAttention
+from dspark.models.on_torch.loading import load_target
+from dspark.models.packed import step_library
+from dspark.models.packed.native_support import obstacle
+from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
-from dspark.models.source import open_target
-from dspark.models.stored_tensor import as_floats
-from dspark.models.target import LockstepAttention
-from dspark.models.torch_loading import load_target
 from tests.models.gguf_files import convert
 
 TOKENS = [(37 * n * n + 11) % 288 for n in range(48)]

@@ -6,10 +6,10 @@ import gguf
 import pytest
 from tokenizers import pre_tokenizers
 
-from dspark.models import gguf_vocabulary
 from dspark.models.config import ModelConfigError
-from dspark.models.gguf_source import GgufFile, GgufTokenizer
-from dspark.models.tokenizer import from_directory, from_gguf
+from dspark.models.files.gguf_source import GgufFile, GgufTokenizer
+from dspark.models.text import gguf_vocabulary
+from dspark.models.text.tokenizer import from_directory, from_gguf
 from tests.models.gguf_files import finish
 
 SCORES = {"▁": -9, "a": -9, "b": -9, "c": -9, "ab": -2, "bc": -1, "▁b": -3, "<": -9, "s": -9, ">": -9, "<s": -4}

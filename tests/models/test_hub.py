@@ -11,9 +11,9 @@ import pytest
 
 from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
-from dspark.models.generation_config import generation_config
-from dspark.models.hub import locate_drafter
-from dspark.models.source import open_target
+from dspark.models.files.generation_config import generation_config
+from dspark.models.files.hub import locate_drafter
+from dspark.models.files.source import open_target
 
 COMMIT = "c" * 40
 

@@ -8,10 +8,10 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from dspark.models import linear, panels
-from dspark.models.linear import Linear, packed_fp32_works
+from dspark.models.on_torch import fp32_products, linear
+from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.on_torch.linear import Linear, packed_fp32_works
 from dspark.models.segments import Segment
-from dspark.models.target import TargetModel
 from tests.models.conftest import Pair
 
 needs_packed = pytest.mark.skipif(not packed_fp32_works(), reason="this CPU has no blocked fp32 product")
@@ -23,7 +23,7 @@ def sample(*shape: int, seed: int = 0) -> torch.Tensor:
 
 @pytest.fixture
 def without_native(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(panels, "works", lambda: False)
+    monkeypatch.setattr(fp32_products, "works", lambda: False)
 
 
 @pytest.fixture
@@ -127,10 +127,10 @@ def test_the_probe_says_no_to_an_operator_that_fails_or_lies(
 def test_the_choice_among_products(monkeypatch: pytest.MonkeyPatch) -> None:
     """Native first, then oneDNN's layout, and neither for bf16."""
     chosen = []
-    monkeypatch.setattr(panels, "PanelWeight", lambda w: chosen.append("native"))
+    monkeypatch.setattr(fp32_products, "PanelWeight", lambda w: chosen.append("native"))
     monkeypatch.setattr(linear, "_blocked", lambda w: chosen.append("onednn"))
     for native, blocked in [(True, True), (False, True), (False, False)]:
-        monkeypatch.setattr(panels, "works", lambda native=native: native)
+        monkeypatch.setattr(fp32_products, "works", lambda native=native: native)
         monkeypatch.setattr(linear, "packed_fp32_works", lambda blocked=blocked: blocked)
         Linear(sample(4, 8))
         Linear(sample(4, 8).bfloat16())

@@ -14,10 +14,10 @@ from typer.testing import CliRunner
 from dspark.app.cli import app
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError, TargetSizes
+from dspark.models.drafters.stored_drafter import target_embedding, target_head
+from dspark.models.files.source import open_target
+from dspark.models.files.weight_files import INDEX
 from dspark.models.outline import open_outline
-from dspark.models.source import open_target
-from dspark.models.stored_drafter import target_embedding, target_head
-from dspark.models.weight_files import INDEX
 from dspark_workers.server import WorkerSettings, build
 
 SIZES = {"hidden_size": 64, "vocab_size": 288, "num_hidden_layers": 4}

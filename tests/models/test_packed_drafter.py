@@ -7,10 +7,11 @@ import pytest
 import torch
 
 from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
-from dspark.models import packed_drafter, step_library
-from dspark.models.drafter import DrafterNetwork
 from dspark.models.families import from_hf
-from dspark.models.packed_drafter import PackedDrafter
+from dspark.models.on_torch.drafter import DrafterNetwork
+from dspark.models.packed import drafter as packed_drafter
+from dspark.models.packed import step_library
+from dspark.models.packed.drafter import PackedDrafter
 from dspark.models.shapes import EMBED
 from tests.models.stored import from_tensor
 

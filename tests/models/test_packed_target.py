@@ -14,16 +14,16 @@ from gguf import GGMLQuantizationType
 
 from dspark.lab.bench import step
 from dspark.lab.proof.tiny_pair import write_target
-from dspark.models import step_library
 from dspark.models.config import ModelConfigError
-from dspark.models.gguf_source import GgufFile
-from dspark.models.packed_target import PackedTarget
+from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.source import GgufSource, TargetSource, open_target
+from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.on_torch.loading import load_target
+from dspark.models.on_torch.target import TorchTarget
+from dspark.models.packed import step_library
+from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
-from dspark.models.source import GgufSource, TargetSource, open_target
-from dspark.models.target import TargetModel
-from dspark.models.torch_loading import load_target
-from dspark.models.torch_target import TorchTarget
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 CASES: dict[str, dict[str, object]] = {

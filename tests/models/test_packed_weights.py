@@ -6,10 +6,10 @@ import gguf
 import numpy as np
 import pytest
 
-from dspark.models import step_library
 from dspark.models.config import ModelConfigError
-from dspark.models.packed_weights import Panels, best_instructions
-from dspark.models.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.packed import step_library
+from dspark.models.packed.weights import Panels, best_instructions
 
 Kind = gguf.GGMLQuantizationType
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
@@ -120,5 +120,5 @@ def test_instructions_that_compute_something_else_are_not_taken(monkeypatch: pyt
     def wrong(instructions: str) -> np.ndarray:
         return np.full(3, 100) * (1 if instructions == "plain" else 1.01)
 
-    monkeypatch.setattr("dspark.models.packed_weights._known_products", wrong)
+    monkeypatch.setattr("dspark.models.packed.weights._known_products", wrong)
     assert best_instructions.__wrapped__() == "plain"

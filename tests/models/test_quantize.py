@@ -10,14 +10,14 @@ import pytest
 import torch
 
 from dspark.lab.proof.tiny_pair import write_target
-from dspark.models import quantize, step_library
 from dspark.models.config import ModelConfigError
-from dspark.models.packed_target import PackedTarget
-from dspark.models.quantize import rows_in
+from dspark.models.files.source import GgufSource, TargetSource, open_target
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.packed import quantize, step_library
+from dspark.models.packed.quantize import rows_in
+from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
-from dspark.models.source import GgufSource, TargetSource, open_target
-from dspark.models.stored_tensor import StoredTensor, as_floats
 from dspark_spark.build import SparkSettings, build
 from dspark_spark.engine.engine import EngineSettings
 from dspark_spark.http import fingerprint
@@ -53,7 +53,7 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
     source: TargetSource, how: str, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # So few values at once that every matrix is quantised in several pieces, the last one shorter.
-    monkeypatch.setattr("dspark.models.quantize._AT_ONCE", 64 * 7)
+    monkeypatch.setattr("dspark.models.packed.quantize._AT_ONCE", 64 * 7)
     model, used = load_for_serving(source, device="cpu", dtype=PACKED16, quantization=how)
     assert used == PACKED16
     assert isinstance(model, PackedTarget)

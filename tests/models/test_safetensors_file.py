@@ -10,9 +10,9 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from dspark.models import safetensors_file
 from dspark.models.config import ModelConfigError
-from dspark.models.stored_tensor import as_floats
+from dspark.models.files import safetensors_file
+from dspark.models.files.stored_tensor import as_floats
 
 TENSORS = {
     "half": torch.randn(3, 64).to(torch.float16),

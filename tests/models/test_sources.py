@@ -16,9 +16,9 @@ from safetensors.torch import load_file, save_file
 from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights, write_target
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families import from_hf
+from dspark.models.files.source import DirectorySource, GgufSource, file_digest, open_target
+from dspark.models.on_torch.loading import load_embedding, load_target
 from dspark.models.segments import Segment
-from dspark.models.source import DirectorySource, GgufSource, file_digest, open_target
-from dspark.models.torch_loading import load_embedding, load_target
 from tests.models.gguf_files import finish, interleave
 
 

@@ -13,10 +13,10 @@ from safetensors.torch import load_file, save_file
 from dspark.identity import compatibility, token_map_hash, tokenizer_hash
 from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, write_drafter, write_target
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.drafter import DrafterCheckpoint
 from dspark.models.families import from_hf
-from dspark.models.source import GgufSource, open_target
-from dspark.speculative import SHIPPED_DRAFTER, SpeculativeConfig, parse, resolve
+from dspark.models.files.source import GgufSource, open_target
+from dspark.models.on_torch.drafter import DrafterCheckpoint
+from dspark.speculative import EMBEDDED_DRAFTER, SpeculativeConfig, parse, resolve
 from tests.conftest import TinyPair
 
 TARGET = from_hf(hf_config())
@@ -110,7 +110,7 @@ def test_the_shipped_drafter_is_found_by_weights_and_not_by_name(embedded: GgufS
     save_file({name: norm}, str(write_target(tmp_path) / "model.safetensors"))
     (tmp_path / "renamed.gguf").symlink_to(embedded.path)
     for target in (tmp_path, tmp_path / "renamed.gguf"):
-        assert resolve(config, str(target), embedded.config).directory == SHIPPED_DRAFTER
+        assert resolve(config, str(target), embedded.config).directory == EMBEDDED_DRAFTER
     save_file({name: norm * 1.01}, str(tmp_path / "model.safetensors"))
     with pytest.raises(ModelConfigError, match="no drafter ships"):
         resolve(config, str(tmp_path), embedded.config)
@@ -119,9 +119,9 @@ def test_the_shipped_drafter_is_found_by_weights_and_not_by_name(embedded: GgufS
 def test_the_embedded_target_has_a_drafter(embedded: GgufSource) -> None:
     resolved = resolve(parse('{"method": "dspark"}'), "embedded", embedded.config)
     assert resolved is not None
-    assert resolved.directory == SHIPPED_DRAFTER
+    assert resolved.directory == EMBEDDED_DRAFTER
     assert resolved.depth == resolved.config.block_size
-    checkpoint = DrafterCheckpoint(SHIPPED_DRAFTER)
+    checkpoint = DrafterCheckpoint(EMBEDDED_DRAFTER)
     assert checkpoint.tensors["lm_head.weight"].shape == (resolved.config.draft_vocab_size, 576)
 
 

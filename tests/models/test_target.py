@@ -11,9 +11,9 @@ from torch import Tensor
 from dspark.lab.proof.tiny_pair import hf_config, target_weights
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
+from dspark.models.on_torch.decoder import KVCache, LockstepAttention, RaggedAttention, TargetModel
+from dspark.models.on_torch.loading import load_target
 from dspark.models.segments import Segment
-from dspark.models.target import KVCache, LockstepAttention, RaggedAttention, TargetModel
-from dspark.models.torch_loading import load_target
 from tests.models.conftest import Pair
 
 LENGTH = 64

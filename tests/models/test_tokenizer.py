@@ -18,9 +18,9 @@ from transformers import AutoTokenizer
 
 from dspark.lab.proof.tiny_pair import byte_tokenizer, write_target
 from dspark.models.config import ModelConfigError
-from dspark.models.gguf_source import GgufTokenizer
-from dspark.models.source import GgufSource, open_target
-from dspark.models.tokenizer import ChatTemplateError, ChatTokenizer, from_directory, from_gguf
+from dspark.models.files.gguf_source import GgufTokenizer
+from dspark.models.files.source import GgufSource, open_target
+from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer, from_directory, from_gguf
 
 STRINGS = [
     "",

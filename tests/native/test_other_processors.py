@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.models.step_library import INSTRUCTIONS, usable_instructions
+from dspark.models.packed.step_library import INSTRUCTIONS, usable_instructions
 from tests.native.compiler import NATIVE
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from dspark.app.worker_check import check
 from dspark.refusals import ModelNames
 from dspark_proto.transports import Security, open_client, open_server, zmq, zmq_monitor
 from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.engine.metrics import Metrics
+from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.server import turn
 from tests.e2e.test_faults import wait_until
 from tests.link_keys import Keys

@@ -7,8 +7,8 @@ from unittest.mock import patch
 import pytest
 
 from dspark.errors import GroupBrokenError
+from dspark.models.files.source import open_target
 from dspark.models.serving import load_for_serving
-from dspark.models.source import open_target
 from dspark.parallel.heartbeats import STOPPED
 from dspark.sampling.grammar import TokenAutomaton
 from dspark_spark.engine.engine import EngineSettings

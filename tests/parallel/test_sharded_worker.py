@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from dspark.lab.proof.tiny_pair import drafter_weights, write_drafter, write_target
+from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.files.source import open_target
+from dspark.models.files.stored_tensor import from_floats
 from dspark.models.serving import load_drafter
 from dspark.models.shares import Share
-from dspark.models.source import open_target
-from dspark.models.stored_drafter import StoredDrafter
-from dspark.models.stored_tensor import from_floats
 from dspark.parallel.heartbeats import STOPPED
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane

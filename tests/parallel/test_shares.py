@@ -10,11 +10,11 @@ import torch
 from dspark.lab.proof.tiny_pair import hf_config
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
+from dspark.models.files.stored_tensor import from_floats
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
 from dspark.models.shapes import target_shapes
 from dspark.models.shares import Share, check_ranks
-from dspark.models.stored_tensor import from_floats
 from tests.parallel.threads import groups_of, needs_native, on_all, own_library
 
 TINY = from_hf(hf_config(hidden_size=128, head_dim=32))

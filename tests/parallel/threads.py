@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.models import step_library
+from dspark.models.packed import step_library
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
 

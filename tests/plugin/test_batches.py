@@ -17,7 +17,7 @@ from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.proposals import read_tokens
 from dspark_spark.drafting.tap_store import TapStore
-from dspark_spark.engine.metrics import Metrics
+from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm import metrics_relay
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import Options

@@ -16,13 +16,13 @@ import pytest
 import torch
 from prometheus_client.parser import text_string_to_metric_families
 
-from dspark.app.launch import LocalWorker, free_port
+from dspark.app.local_worker import LocalWorker, free_port
 from dspark.lab.proof.chi_square import chi_square
 from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import load_target
 from dspark.models.segments import Segment
-from dspark.models.source import open_target
-from dspark.models.torch_loading import load_target
-from dspark.speculative import SHIPPED_DRAFTER
+from dspark.speculative import EMBEDDED_DRAFTER
 from dspark.training import portable
 from tests.conftest import TinyPair, worker_arguments
 
@@ -289,7 +289,7 @@ def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path):
 def test_an_export_is_accepted_as_often_from_our_worker_as_from_vllms_own_drafter(tmp_path):
     name, export = "HuggingFaceTB/SmolLM2-135M-Instruct", tmp_path / "export"
     source = open_target(name)
-    portable.export(SHIPPED_DRAFTER, source, export)
+    portable.export(EMBEDDED_DRAFTER, source, export)
     questions = ["Why is the sky blue?", "Write a Python function that adds two numbers.", "How do I make tea?"]
     prompts = [source.tokenizer().encode_chat([{"role": "user", "content": text}]) for text in questions]
     results = []

@@ -7,10 +7,10 @@ from dataclasses import replace
 import pytest
 
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
-from dspark.models import step_library
+from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.files.source import open_target
+from dspark.models.packed import step_library
 from dspark.models.serving import load_drafter, load_for_serving
-from dspark.models.source import open_target
-from dspark.models.stored_drafter import StoredDrafter
 from dspark_spark.drafting.link import handshake
 from tests.conftest import TinyPair
 from tests.rig import Parts, Rig, build_rig, load_parts

@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
-from dspark.models.drafter_config import DrafterConfig
-from dspark.models.source import TargetSource, open_target
-from dspark.models.target import TargetModel
-from dspark.models.tokenizer import ChatTokenizer
-from dspark.models.torch_loading import load_target
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.files.source import TargetSource, open_target
+from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.on_torch.loading import load_target
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter
 from dspark.training.dataset import Corpus
 from dspark.training.trainer import Trainer, TrainSettings, initial_weights

@@ -12,12 +12,12 @@ from safetensors.torch import load_file
 
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import write_target
-from dspark.models import step_library
-from dspark.models.packed_target import PackedTarget
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import load_target
+from dspark.models.packed import step_library
+from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
-from dspark.models.source import open_target
-from dspark.models.tokenizer import ChatTokenizer
-from dspark.models.torch_loading import load_target
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.training.corpus import (
     OPENERS,
     CorpusProgress,

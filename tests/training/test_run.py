@@ -16,9 +16,9 @@ import torch
 
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
-from dspark.models.drafter import DrafterCheckpoint
-from dspark.models.source import open_target
-from dspark.models.torch_loading import load_embedding
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.drafter import DrafterCheckpoint
+from dspark.models.on_torch.loading import load_embedding
 from dspark.speculative import parse, resolve
 from dspark.training import run
 from dspark.training.corpus import CorpusProgress, CorpusWriter, read_progress

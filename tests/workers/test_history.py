@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
-from dspark.models.drafter import DrafterNetwork
 from dspark.models.families import from_hf
+from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.models.shapes import EMBED
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane

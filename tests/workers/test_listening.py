@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from dspark.app.roles import announce
-from dspark.models import step_library
+from dspark.models.packed import step_library
 from dspark_proto.transports import Security
 from dspark_workers.server import WorkerSettings, _listen
 
@@ -61,9 +61,9 @@ def test_a_worker_on_native_passes_does_without_torch() -> None:
     """Importing it takes longer than all the rest of a start, and 200 MB."""
     script = (
         "import sys\n"
-        "from dspark.speculative import SHIPPED_DRAFTER\n"
+        "from dspark.speculative import EMBEDDED_DRAFTER\n"
         "from dspark_workers.server import WorkerSettings, build\n"
-        "build(WorkerSettings('tcp://127.0.0.1:0', 'embedded', SHIPPED_DRAFTER, dtype='packed'))\n"
+        "build(WorkerSettings('tcp://127.0.0.1:0', 'embedded', EMBEDDED_DRAFTER, dtype='packed'))\n"
         "print('torch' in sys.modules)"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)

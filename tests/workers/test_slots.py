@@ -7,9 +7,9 @@ import torch
 from torch.nn import functional as F
 
 from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
-from dspark.models.drafter import DrafterNetwork
 from dspark.models.families import from_hf
-from dspark.models.packed_blocks import PackedBlockAttention
+from dspark.models.on_torch.drafter import DrafterNetwork
+from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.shapes import EMBED
 from dspark.training.dataset import Batch
 from dspark_workers.slots import ContextFullError, DraftSlots

@@ -6,7 +6,7 @@ whoever holds the row and the key can repeat it. Where only ids are wanted (ever
 stays here and a one-entry row of the drafted token is sent: a true statement about it, whatever law it came from.
 
 Each position's confidence comes from the head and the logits, and from nothing that its own draw decides: the
-verifier may stop a round at it (`dspark.sampling.admission`).
+verifier may stop a round at it (`dspark.sampling.stopping_rules`).
 
 Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`): a large
 one in a cold text, a small one in a sampled text, which repeats itself less. Where the draft vocabulary lacks that

@@ -11,7 +11,7 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 
 
 class Contexts(Protocol):

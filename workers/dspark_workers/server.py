@@ -19,11 +19,11 @@ from pathlib import Path
 from dspark import certificates, logs
 from dspark.errors import UserError
 from dspark.identity import compatibility
-from dspark.models.hub import locate_drafter
+from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.files.hub import locate_drafter
 from dspark.models.outline import TargetOutline, open_outline
 from dspark.models.serving import load_drafter
 from dspark.models.shares import Share
-from dspark.models.stored_drafter import StoredDrafter
 from dspark.parallel.group import RankGroup
 from dspark.refusals import ModelNames
 from dspark.speculative import shipped_drafter

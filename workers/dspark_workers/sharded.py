@@ -13,7 +13,7 @@ import numpy as np
 from msgspec import Struct
 from msgspec.msgpack import Decoder
 
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.parallel.group import RankGroup
 from dspark.sampling.draft_shards import merge_best
 from dspark.sampling.target_shards import Shards

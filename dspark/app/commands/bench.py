@@ -70,7 +70,7 @@ def bench_spec(
     from dspark.lab.bench import speculation as benchmark
 
     log = (lambda text: print(text, file=sys.stderr, flush=True)) if as_json else roles.say
-    with roles.local_worker(machine, speculative, restart=False, log=log, copy=copy) as worker:
+    with roles.one_local_worker(machine, speculative, restart=False, log=log, copy=copy) as worker:
         if worker is None:
             raise typer.BadParameter("without a drafter there is nothing to compare")
         decoding = Decoding(speculative, 5000, adaptive_depth=adaptive_depth)
@@ -93,8 +93,8 @@ def bench_step(
     """Passes of the target from packed weights, by their rows, against a plain reading of the weights."""
     machine = roles.prepare_machine(target, "cpu", dtype, threads, 1, 16, quantization)
     from dspark.lab.bench import step
+    from dspark.models.files.source import open_target
     from dspark.models.serving import load_for_serving
-    from dspark.models.source import open_target
 
     model, _ = load_for_serving(
         open_target(target), device="cpu", dtype=machine.dtype, quantization=quantization,
@@ -149,7 +149,7 @@ def bench_overlap(
     def log(text: str) -> None:
         print(text, file=sys.stderr, flush=True)
 
-    with roles.local_worker(machine, speculative, restart=False, log=log) as worker:
+    with roles.one_local_worker(machine, speculative, restart=False, log=log) as worker:
         if worker is None:
             raise typer.BadParameter("without a drafter there is nothing to overlap")
         worker.wait_ready()

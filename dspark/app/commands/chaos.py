@@ -47,9 +47,9 @@ def chaos(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of tables.")] = False,
 ) -> None:
     """Kill and disturb real processes under load; exit code 0 if each fault took effect and no answer suffered."""
-    from dspark.app import roles
+    from dspark.app import cores
 
-    roles.prepare_machine("", "cpu", "fp32", 1, 1, 16)
+    cores.prepare(cores.choose(threads=1))
     from dspark.lab.chaos import report as reports
     from dspark.lab.chaos import run as runs
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app import roles
+from dspark.app import cores
 from dspark.app.options import Json, Target
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def conformance_run(
         tuple(case or ()), tuple(transport or ()), known_failures, strict, as_json, report, tuple(exclude or ())
     )
     if (own or own_worker or own_verifier) and "torch" not in sys.modules:
-        roles.prepare_machine("", "cpu", "fp32", 1, 1, 16)
+        cores.prepare(cores.choose(threads=1))
     if own:
         code = runs.run_own(lambda: [*_own_workers(), *_own_verifiers()], options, typer.echo)
         raise typer.Exit(code)
@@ -109,7 +109,7 @@ def conformance_facts(
     if taps and draft_identity is None:
         raise typer.BadParameter("--taps needs --draft-identity: a checkpoint names its own taps")
     from dspark.lab.conformance import identities
-    from dspark.models.source import open_target
+    from dspark.models.files.source import open_target
 
     source = open_target(target, digest_whole_files)
     if draft_identity is None:

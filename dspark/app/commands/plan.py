@@ -91,7 +91,7 @@ def bench_plan(
     if simulated:
         result = benchmark.simulated()
     else:
-        with roles.local_worker(machine, speculative, restart=False, log=lambda line: None) as worker:
+        with roles.one_local_worker(machine, speculative, restart=False, log=lambda line: None) as worker:
             drafter = roles.resolve_drafter(target, speculative) if worker else None
             if worker is None or drafter is None:
                 raise typer.BadParameter("without a drafter there is nothing to plan")

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app import roles
+from dspark.app import cores
 from dspark.app.options import (
     Json,
 )
@@ -30,7 +30,7 @@ def prove(
     as_json: Json = False,
 ) -> None:
     """Prove that speculation changes no distribution: exact laws, deliberate mistakes, tests of the real path."""
-    roles.prepare_machine("", "cpu", "fp32", 1, 1, 16)
+    cores.prepare(cores.choose(threads=1))
     from dspark.lab.proof import prove as proof
     from dspark.lab.proof import report as reports
 

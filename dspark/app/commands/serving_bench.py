@@ -38,7 +38,7 @@ def bench_features(
     machine = roles.prepare(Machine(target, threads=threads, max_context=context, quantization=quantization))
     from dspark.lab.bench import features
 
-    with roles.local_worker(machine, speculative, restart=False, log=_log) as worker:
+    with roles.one_local_worker(machine, speculative, restart=False, log=_log) as worker:
         if worker is None:
             raise typer.BadParameter("without a drafter there is nothing to compare")
         decoding = Decoding(speculative, 5000, adaptive_depth=adaptive_depth)

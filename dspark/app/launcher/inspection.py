@@ -25,11 +25,12 @@ from dspark.app import cores
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM
 from dspark.app.launcher.probes import clear_key
 from dspark.errors import UserError
-from dspark.models import drafter_config, hub
+from dspark.models.drafters import drafter_config
+from dspark.models.files import hub
+from dspark.models.files.source import file_digest, open_target
+from dspark.models.files.weight_files import weight_files
 from dspark.models.outline import open_outline
 from dspark.models.shares import check_ranks
-from dspark.models.source import file_digest, open_target
-from dspark.models.weight_files import weight_files
 from dspark_proto.transports.security import read_private, read_secret
 
 Facts = dict[str, Any]

@@ -26,13 +26,13 @@ from torch import Tensor
 from dspark import speculative
 from dspark.errors import UserError
 from dspark.lab.bench.held_out import PROMPT_SETS
-from dspark.models.drafter import DrafterCheckpoint, DrafterNetwork
-from dspark.models.packed_blocks import PackedBlockAttention
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.decoder import KVCache, TargetModel
+from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
+from dspark.models.on_torch.loading import load_embedding, load_target
+from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.segments import Segment
-from dspark.models.source import open_target
-from dspark.models.target import KVCache, TargetModel
-from dspark.models.tokenizer import ChatTokenizer
-from dspark.models.torch_loading import load_embedding, load_target
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import sparse_row
 from dspark.sampling.philox import Keys

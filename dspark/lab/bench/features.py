@@ -17,13 +17,14 @@ from statistics import median
 from typing import Any
 
 from dspark.errors import UserError
+from dspark.finish_reasons import FINISH_ERROR
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.bench.speculation import await_link
 from dspark.lab.chaos.processes import rss_kib
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.build import Spark
-from dspark_spark.engine.api import FINISH_ERROR, Delta, GenerateRequest, GrammarSpec, SamplingParams
+from dspark_spark.engine.api import Delta, GenerateRequest, GrammarSpec, SamplingParams
 
 _FIELDS = {
     "title": {"type": "string", "maxLength": 40},

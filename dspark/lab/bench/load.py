@@ -18,7 +18,7 @@ import numpy as np
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.peer_servers import DsparkServer, Room
 from dspark.lab.bench.streamed_completions import Answer, RequestFailed, ask
-from dspark.models.source import open_target
+from dspark.models.files.source import open_target
 
 NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
 FEWEST_REQUESTS = 8

@@ -13,8 +13,8 @@ from statistics import median
 
 from dspark import logs
 from dspark_spark.drafting.leases import WorkerStatus
-from dspark_spark.engine.metrics import Metrics, RoundRecord
-from dspark_spark.engine.round_trace import RoundTrace
+from dspark_spark.monitoring.metrics import Metrics, RoundRecord
+from dspark_spark.monitoring.round_trace import RoundTrace
 
 ROUNDS, TURNS = 1000, 9
 

@@ -20,10 +20,11 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.relay import DelayedLink
 from dspark_spark.build import Spark
-from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, GenerateRequest, SamplingParams
+from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 
 LINK_TIMEOUT_S = 30.0
 ARRANGEMENTS: dict[str, int | None] = {"1_group": 1, "2_groups": 2, "auto": None}

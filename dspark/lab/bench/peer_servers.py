@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.app import cores
-from dspark.app.launch import free_port
+from dspark.app.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, RequestFailed, ask_together, call
 from dspark.lab.chaos.processes import Child, cpu_seconds, family, rss_kib

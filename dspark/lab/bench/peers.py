@@ -68,8 +68,8 @@ def chosen_cases(names: Sequence[str]) -> Sequence[Case]:
 
 def peer_files(target: str, others: Sequence[Path]) -> list[Path]:
     """The GGUF files that the peer is tried with: the target's own, where it is one, and others. Raises UserError."""
-    from dspark.models.gguf_source import embedded_gguf
-    from dspark.models.source import EMBEDDED
+    from dspark.models.files.gguf_source import embedded_gguf
+    from dspark.models.files.source import EMBEDDED
 
     own = embedded_gguf() if target == EMBEDDED else Path(target)
     files = [*([] if own.is_dir() and others else [own]), *others]

@@ -17,9 +17,9 @@ from pathlib import Path
 import numpy as np
 
 from dspark.errors import UserError
+from dspark.models.files.source import open_target
 from dspark.models.segments import Segment, Target
 from dspark.models.serving import load_for_serving
-from dspark.models.source import open_target
 
 OWN_TEXT = Path(__file__).with_name("perplexity.txt")
 """Written for this purpose by a language model, so that no target has it by heart."""

@@ -20,14 +20,14 @@ import numpy as np
 import torch
 
 from dspark.lab.fake_vllm import input_batch, request_data
-from dspark.models import drafter_config
+from dspark.models.drafters import drafter_config
 from dspark.sampling.dyadic import MASS, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
-from dspark.speculative import SHIPPED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter
+from dspark.speculative import EMBEDDED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.leases import DraftRequest, DraftRound, DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
-from dspark_spark.engine.metrics import Metrics
+from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.proposer import Proposer
 
@@ -67,9 +67,9 @@ def _reply(request: DraftRequest) -> Any:
 
 
 def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Iterator[float]:
-    config = replace(drafter_config.read(SHIPPED_DRAFTER), vocab_size=VOCAB)
+    config = replace(drafter_config.read(EMBEDDED_DRAFTER), vocab_size=VOCAB)
     link, positions = _InstantLink(), requests * (WINDOW + 2 * BLOCK)
-    drafter = ResolvedDrafter(SHIPPED_DRAFTER, config, DEPTH, None, USUAL_SUPPORT)
+    drafter = ResolvedDrafter(EMBEDDED_DRAFTER, config, DEPTH, None, USUAL_SUPPORT)
     store = TapStore(positions, layers * hidden_size, positions)
     client = DraftClient(drafter, cast(DraftSource, link), store, window=WINDOW)
     logits = torch.full((requests, DEPTH, VOCAB), -math.inf) if rows else None

@@ -39,11 +39,11 @@ def tiny_pair(directory: Path) -> Pair:
 
 def embedded_pair(directory: Path) -> Pair:
     """What ships; the second version has the same weights in another file."""
-    from dspark.speculative import SHIPPED_DRAFTER
+    from dspark.speculative import EMBEDDED_DRAFTER
 
     return Pair(
         "embedded",
-        (SHIPPED_DRAFTER, _as_another_version(SHIPPED_DRAFTER, directory / "drafter-2")),
+        (EMBEDDED_DRAFTER, _as_another_version(EMBEDDED_DRAFTER, directory / "drafter-2")),
         max_tokens=48,
         context=320,
         draft_deadline_ms=1000,

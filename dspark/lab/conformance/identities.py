@@ -10,7 +10,7 @@ import numpy as np
 from dspark import identity, speculative
 from dspark.errors import UserError
 from dspark.foreign_drafter import ForeignDrafter, read_drafter
-from dspark.models.source import TargetSource
+from dspark.models.files.source import TargetSource
 from dspark_proto import Compatibility, Dtype, LocalProtocolError
 from dspark_proto.conformance import Facts, facts_to_json
 

@@ -84,9 +84,9 @@ class _Tiny:
 def _tiny() -> _Tiny:
     from dspark.identity import compatibility
     from dspark.lab.proof.tiny_pair import write_drafter, write_target
-    from dspark.models.drafter import DrafterCheckpoint
-    from dspark.models.source import open_target
-    from dspark.models.torch_loading import load_embedding
+    from dspark.models.files.source import open_target
+    from dspark.models.on_torch.drafter import DrafterCheckpoint
+    from dspark.models.on_torch.loading import load_embedding
 
     with tempfile.TemporaryDirectory(prefix="dspark-conformance-") as folder:
         root = Path(folder)

@@ -23,7 +23,8 @@ import numpy as np
 from dspark.lab import oracle
 from dspark.lab.oracle import Prefix, SequenceLaw
 from dspark.lab.proof.toys import SMALL, Case, Step, Toy, production, proposals, verdict_law
-from dspark.sampling.admission import (
+from dspark.sampling.dyadic import Row
+from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,
     Load,
@@ -35,7 +36,6 @@ from dspark.sampling.admission import (
     best_budget,
     survivals,
 )
-from dspark.sampling.dyadic import Row
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import Verdict
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-from dspark.app import launch, roles
+from dspark.app import local_worker, roles
 from dspark.app.settings import Machine
 from dspark.lab.proof.observer import Observer
 
@@ -61,11 +61,11 @@ def tiny_pair() -> Iterator[Pair]:
 
 
 @contextmanager
-def worker_process(pair: Pair) -> Iterator[launch.LocalWorker]:
+def worker_process(pair: Pair) -> Iterator[local_worker.LocalWorker]:
     """A drafter worker that is started again when it dies."""
     options = {"target": pair.target, "drafter": pair.drafter, "dtype": "fp32", "threads": 1, "slots": SLOTS}
     arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
-    worker = launch.LocalWorker(arguments, restart=True, log=lambda line: None)
+    worker = local_worker.LocalWorker(arguments, restart=True, log=lambda line: None)
     worker.start()
     try:
         worker.wait_ready()
@@ -80,7 +80,7 @@ class Served:
 
     pair: Pair
     spark: Spark
-    worker: launch.LocalWorker
+    worker: local_worker.LocalWorker
     port: int
     observer: Observer
     _clients: threading.local = field(default_factory=threading.local)
@@ -119,7 +119,8 @@ class Served:
             return list(pool.map(lambda seed: self._in_lane(lane, seed, length, top_k), seeds))
 
     def _in_lane(self, lane: str, seed: int, length: int, top_k: int) -> tuple[int, ...]:
-        from dspark_spark.engine.api import FINISH_LENGTH, Delta, GenerateRequest, SamplingParams
+        from dspark.finish_reasons import FINISH_LENGTH
+        from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 
         deltas: queue.Queue[Delta] = queue.Queue()
         params = SamplingParams(temperature=1.0, top_k=top_k, seed=seed, max_tokens=length, ignore_eos=True)
@@ -200,7 +201,7 @@ class Served:
 
 @contextmanager
 def serve(
-    pair: Pair, worker: launch.LocalWorker, observer: Observer, *, deadline_ms: int, **speculative: object
+    pair: Pair, worker: local_worker.LocalWorker, observer: Observer, *, deadline_ms: int, **speculative: object
 ) -> Iterator[Served]:
     """Engine and endpoint of this process, with the observer between engine and verification.
 

@@ -46,9 +46,9 @@ def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: 
     """Joint law of the first ``length`` tokens behind a prompt."""
     import torch
 
+    from dspark.models.files.source import open_target
+    from dspark.models.on_torch.loading import load_target
     from dspark.models.segments import Segment
-    from dspark.models.source import open_target
-    from dspark.models.torch_loading import load_target
 
     model = load_target(open_target(str(target)), device="cpu", dtype=torch.float32)
     cache = model.new_cache(1, len(prompt) + length + 1)

@@ -39,9 +39,9 @@ from dspark.lab.proof.shard_steps import sharded_law
 from dspark.lab.proof.subject import Subject
 from dspark.lab.proof.toys import MEDIUM, SMALL, Step, Toy, joint_law, proposals, round_law, verdict_law
 from dspark.lab.proof.worker_steps import FAULTY_DENSE, FAULTY_SPARSE, SOUND_DENSE, SOUND_SPARSE
-from dspark.sampling.admission import EarlyStop, FixedBudget, FixedDepth, StoppingRule
 from dspark.sampling.dyadic import RowError, RowFault
 from dspark.sampling.processors import SamplingPolicy
+from dspark.sampling.stopping_rules import EarlyStop, FixedBudget, FixedDepth, StoppingRule
 from dspark.sampling.tickets import STANDARD
 
 PLAIN = Toy("draft misses a token", MEDIUM)

@@ -16,12 +16,12 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.families import from_hf
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from dspark.models.shapes import drafter_shapes
-from dspark.models.source import open_target
-from dspark.models.torch_loading import load_target
 from dspark.training.export import write_checkpoint
 
 CHAT_TEMPLATE = (

@@ -10,7 +10,7 @@ import numpy as np
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.segments import ForwardResult, Segment
 from dspark.speculative import ResolvedDrafter
 

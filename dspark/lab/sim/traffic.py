@@ -6,12 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
+from dspark.finish_reasons import FINISH_ABORT, FINISH_LENGTH
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.oracle import Committed, Consumed, Oracle
 from dspark.lab.sim.trace import Trace
 from dspark_proto import Lane
-from dspark_spark.engine.api import FINISH_ABORT, FINISH_LENGTH, Delta, GenerateRequest, SamplingParams
+from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.engine.events import Cancel, Event, Submit
 from dspark_spark.engine.sequence import NO_SLOT, Sequence
 

@@ -15,9 +15,9 @@ from pathlib import Path
 from dspark.errors import UserError
 from dspark.foreign_drafter import ForeignDrafter, read_drafter
 from dspark.identity import compatibility
-from dspark.models.drafter_config import DrafterConfig
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.outline import TargetOutline
-from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.speculative import ResolvedDrafter
 from dspark_proto import HelloParameters, WireVersion
 from dspark_proto.auth import Authentication

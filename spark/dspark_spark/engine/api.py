@@ -17,11 +17,6 @@ from dspark.sampling.grammar import GrammarSpec as GrammarSpec
 from dspark.sampling.grammar import with_json_layout as with_json_layout
 from dspark.sampling.logprobs import TokenLogprob as TokenLogprob
 
-FINISH_STOP = "stop"
-FINISH_LENGTH = "length"
-FINISH_ABORT = "abort"
-FINISH_ERROR = "error"
-
 
 @dataclass(frozen=True, slots=True)
 class SamplingParams:

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.depth import DepthPlanner
-from dspark_spark.engine.group_choice import GroupChoice
-from dspark_spark.engine.request_groups import GroupRound, next_groups
+from dspark_spark.engine.pacing.depth import DepthPlanner
+from dspark_spark.engine.pacing.group_choice import GroupChoice
+from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.engine.tally import Tally
+from dspark_spark.monitoring.tally import Tally
 
 
 class DraftRounds:

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 from dspark.errors import UserError
+from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark.models.segments import Target
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
@@ -30,24 +31,24 @@ from dspark.sampling.tickets import ResidualIdentityError
 from dspark.speculative import ResolvedDrafter
 from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta
+from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.depth import DepthPlanner, TurnTimes
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
-from dspark_spark.engine.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.events import Abandon, Cancel, Event, Stage, StepOutput, Submit, Veto
-from dspark_spark.engine.group_choice import GroupChoice
+from dspark_spark.engine.pacing.depth import DepthPlanner, TurnTimes
+from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
+from dspark_spark.engine.pacing.group_choice import GroupChoice
+from dspark_spark.engine.pacing.step_times import forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
 from dspark_spark.engine.prefix_cache import PrefixCache
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
-from dspark_spark.engine.step_times import forward_timer
 from dspark_spark.engine.stopwatch import Stopwatch
-from dspark_spark.engine.tally import Tally
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.engine.turn import Outcome, Turn
+from dspark_spark.monitoring.tally import Tally
 
 DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 

@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeAlias
 
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.engine.api import Delta, GenerateRequest
-from dspark_spark.engine.metrics import RoundRecord
+from dspark_spark.monitoring.metrics import RoundRecord
 
 Sink: TypeAlias = Callable[[Delta], None]
 """Where a request's deltas go. The engine only names it in its output: the caller of `step` calls it."""

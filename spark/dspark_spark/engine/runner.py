@@ -12,13 +12,14 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from dspark.errors import GroupBrokenError
-from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, GenerateRequest
+from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
+from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Sink, Stage, StepOutput, Submit
-from dspark_spark.engine.metrics import Metrics, RoundRecord
 from dspark_spark.engine.request_queue import RequestQueue
-from dspark_spark.engine.round_trace import RoundTrace
-from dspark_spark.engine.tally import LinkReporter
+from dspark_spark.monitoring.metrics import Metrics, RoundRecord
+from dspark_spark.monitoring.round_trace import RoundTrace
+from dspark_spark.monitoring.tally import LinkReporter
 
 IDLE_WAIT_S = 0.05
 

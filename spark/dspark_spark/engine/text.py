@@ -14,7 +14,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from dspark_spark.engine.api import FINISH_LENGTH, FINISH_STOP, SamplingParams
+from dspark.finish_reasons import FINISH_LENGTH, FINISH_STOP
+from dspark_spark.engine.api import SamplingParams
 
 
 class ByteTokenizer(Protocol):

@@ -17,7 +17,7 @@ from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import judge, sample
 from dspark_spark.engine.batch import Batch, width
-from dspark_spark.engine.request_groups import GroupRound
+from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits
 

@@ -16,7 +16,6 @@ from starlette.routing import Route
 
 from dspark.api_keys import KeyFile
 from dspark_spark.engine.api import AsyncEngine
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.errors import (
     ApiError,
@@ -33,6 +32,7 @@ from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import find_dialect
+from dspark_spark.monitoring.metrics import Metrics
 
 
 def build_app(

@@ -16,11 +16,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from dspark_spark.engine.api import AsyncEngine, SamplingParams
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.http import refusals
 from dspark_spark.http.admission import checked_model, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
-from dspark_spark.http.budget import capped_headers, engine_requests, sampling_params
 from dspark_spark.http.conversation import Conversation, chat_conversation
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.errors import bad_request, json_response
@@ -31,6 +29,7 @@ from dspark_spark.http.prompts import Ids, completion_prompts
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, sampling_params
 from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, frames
@@ -40,6 +39,7 @@ from dspark_spark.http.tools.dialect import ToolDialect
 from dspark_spark.http.tools.formats import CallFormat
 from dspark_spark.http.tools.grammar import call_grammar
 from dspark_spark.http.tools.offer import ToolOffer
+from dspark_spark.monitoring.metrics import Metrics
 
 COMPLETION_DEFAULT_TOKENS = 16
 """OpenAI's default budget of /v1/completions."""

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import time
 
-from dspark_spark.engine.api import FINISH_ABORT, FINISH_ERROR, Delta, EngineBusyError
-from dspark_spark.engine.metrics import Metrics
+from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
+from dspark_spark.engine.api import Delta, EngineBusyError
+from dspark_spark.monitoring.metrics import Metrics
 
 
 class RequestMeter:

@@ -15,7 +15,6 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from dspark_spark.engine.api import AsyncEngine
-from dspark_spark.engine.metrics import CONTENT_TYPE, Metrics
 from dspark_spark.http.admission import checked_model, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.conversation import chat_conversation
@@ -25,6 +24,7 @@ from dspark_spark.http.schema import DetokenizeRequest, TokenizeRequest
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
+from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
 
 
 class ModelCard(msgspec.Struct, kw_only=True):

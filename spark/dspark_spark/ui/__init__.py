@@ -14,9 +14,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.engine.api import AsyncEngine
-from dspark_spark.engine.round_trace import RoundTrace
+from dspark_spark.monitoring.round_trace import RoundTrace
 
 FILES = {
     "/": ("page.html", "text/html"),

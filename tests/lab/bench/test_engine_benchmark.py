@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 
 from dspark.app import roles
-from dspark.app.launch import LocalWorker
+from dspark.app.local_worker import LocalWorker
 from dspark.lab.bench import speculation
 from dspark.lab.bench.held_out import PROMPTS
 from dspark.lab.bench.speculation import BenchOptions

@@ -15,7 +15,7 @@ from contextlib import closing
 import pytest
 
 from dspark.app import roles
-from dspark.app.launch import LocalWorker, ReservedPort
+from dspark.app.local_worker import LocalWorker, ReservedPort
 from dspark.lab.bench import overlap
 from dspark.lab.bench.overlap import ARRANGEMENTS, Answers, Cell, OverlapOptions
 from dspark.lab.relay import CHUNK_BYTES, READY_PREFIX, DelayedLink, Relay

@@ -16,7 +16,7 @@ from typer.testing import CliRunner
 
 from dspark.app import roles
 from dspark.app.commands import chaos as command
-from dspark.app.launch import READY_PREFIX
+from dspark.app.local_worker import READY_PREFIX
 from dspark.lab.chaos import cluster as clusters
 from dspark.lab.chaos import run as runs
 from dspark.lab.chaos.endpoint_view import Metrics

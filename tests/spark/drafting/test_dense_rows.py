@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from dspark.models.source import open_target
+from dspark.models.files.source import open_target
 from dspark.speculative import SpeculativeConfig, parse, resolve
 from dspark_proto import ProposalReady
 from dspark_spark.build import SparkSettings, _drafts

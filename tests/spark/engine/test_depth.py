@@ -13,7 +13,7 @@ import pytest
 
 from dspark.models.segments import Segment
 from dspark_proto import Lane
-from dspark_spark.engine.depth import (
+from dspark_spark.engine.pacing.depth import (
     KEEP,
     LANE_WEIGHT,
     PRIOR_RATE,
@@ -22,7 +22,7 @@ from dspark_spark.engine.depth import (
     DepthPlanner,
     TurnTimes,
 )
-from dspark_spark.engine.step_times import StepTimes, _profile_points, forward_timer
+from dspark_spark.engine.pacing.step_times import StepTimes, _profile_points, forward_timer
 from tests.conftest import TinyPair
 from tests.rig import Parts, Rig, build_rig, load_parts
 
@@ -284,7 +284,7 @@ def test_where_no_acceptance_would_pay_nothing_is_tried() -> None:
 
 
 def test_the_log_says_why_drafting_rests(caplog: pytest.LogCaptureFixture) -> None:
-    with caplog.at_level("INFO", "dspark_spark.engine.depth"):
+    with caplog.at_level("INFO", "dspark_spark.engine.pacing.depth"):
         turns(planner(dear), 200, accepted=0, draft_s=0.007)
     assert len(caplog.records) == 1
     assert "the target is quicker alone: its step takes 14.0 ms, a round with one draft each 25.0" in caplog.text

@@ -10,14 +10,14 @@ from typing import Any, cast
 
 import pytest
 
-from dspark.sampling.admission import Load, StepCurve
 from dspark.sampling.dyadic import greedy_row
+from dspark.sampling.stopping_rules import Load, StepCurve
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.depth import DepthPlanner
-from dspark_spark.engine.early_stop import cut_proposals, worth_verifying
+from dspark_spark.engine.pacing.depth import DepthPlanner
+from dspark_spark.engine.pacing.early_stop import cut_proposals, worth_verifying
 from dspark_spark.engine.sequence import Sequence as Request
 from dspark_workers.chain import Proposal as Drafted
 from tests.conftest import TinyPair
@@ -123,7 +123,7 @@ def test_prefill_rows_are_no_load(monkeypatch: pytest.MonkeyPatch) -> None:
         seen.append((load.requests, load.rows))
         return dict.fromkeys(confidences, 1)
 
-    monkeypatch.setattr("dspark_spark.engine.early_stop.worth_verifying", note)
+    monkeypatch.setattr("dspark_spark.engine.pacing.early_stop.worth_verifying", note)
     cut_proposals(curve(), batch_of(1, 2, prefilling=17), {0: proposal(0.5, 0.5)})
     assert seen == [(2, 2)]
     cut_proposals(curve(), batch_of(1, 1, 1), {0: proposal(0.5), 1: proposal(0.5, 0.5), 2: proposal(0.5)})

@@ -19,8 +19,8 @@ from dspark.sampling.philox import Domain, Keys
 from dspark_proto import MessageType
 from dspark_spark.engine.api import EngineBusyError, GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
 from tests.conftest import TinyPair
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
 

@@ -15,7 +15,7 @@ from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import judge, sample
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
-from dspark_spark.engine.early_stop import within_grammar
+from dspark_spark.engine.pacing.early_stop import within_grammar
 from dspark_spark.engine.sequence import new_sequence
 
 VOCAB, EOS, OTHER_EOS = 300, 256, 257

@@ -7,7 +7,7 @@ from itertools import pairwise
 
 import pytest
 
-from dspark_spark.engine.group_choice import (
+from dspark_spark.engine.pacing.group_choice import (
     FEWEST,
     FIRST_PAUSE,
     LONGEST_PAUSE,

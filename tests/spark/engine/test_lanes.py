@@ -16,8 +16,8 @@ from dspark_spark.drafting import reply_reader
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.lanes import LANES, choose_lane
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.chain import Proposal
 from tests.conftest import TinyPair
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of

@@ -12,8 +12,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.engine.async_engine import EngineBridge
-from dspark_spark.engine.metrics import CONTENT_TYPE, Metrics, RoundRecord
-from dspark_spark.engine.tally import LinkReporter
+from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics, RoundRecord
+from dspark_spark.monitoring.tally import LinkReporter
 
 
 def samples(metrics: Metrics) -> dict[str, float]:

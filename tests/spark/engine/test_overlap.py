@@ -12,10 +12,10 @@ import pytest
 from dspark_proto import MessageType, ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftRound
 from dspark_spark.engine.batch import Batch
-from dspark_spark.engine.depth import DepthPlanner
 from dspark_spark.engine.events import Stage
-from dspark_spark.engine.group_choice import WINDOW
-from dspark_spark.engine.request_groups import GroupRound, next_groups
+from dspark_spark.engine.pacing.depth import DepthPlanner
+from dspark_spark.engine.pacing.group_choice import WINDOW
+from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.sequence import Sequence as Request
 from tests.conftest import TinyPair
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
@@ -365,7 +365,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     """Step times that were measured since then would tell how many drafts of the other group survived."""
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
-    monkeypatch.setattr("dspark_spark.engine.step_times.REDRAWN_AFTER", 1)
+    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.REDRAWN_AFTER", 1)
     planner = rig.engine.core.planner
     assert planner is not None
     known: list[object] = []  # curves at STEPs, in order

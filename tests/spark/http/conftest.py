@@ -21,9 +21,9 @@ import pytest
 
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.engine.api import Delta, GenerateRequest, SpeculationStats
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.engine.text import TextStream
 from dspark_spark.http import EndpointSettings, build_app, make_server
+from dspark_spark.monitoring.metrics import Metrics
 
 BOS, EOS = 256, 257
 

@@ -11,7 +11,7 @@ import pytest
 
 from dspark.app import roles
 from dspark.errors import UserError
-from dspark.models.generation_config import generation_config
+from dspark.models.files.generation_config import generation_config
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.defaults import SamplingDefaults, read_defaults
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.http.refusals import CHAT, COMPLETION, RESPONSE
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.schema import ChatRequest, CompletionRequest
+from dspark_spark.monitoring.metrics import Metrics
 
 PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "http.md").read_text(encoding="utf-8")
 

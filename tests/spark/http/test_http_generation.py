@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
-from dspark_spark.engine.metrics import Metrics
 from dspark_spark.http.generation import metered_deltas
+from dspark_spark.monitoring.metrics import Metrics
 
 REQUEST = GenerateRequest("r", (1, 2, 3), SamplingParams())
 

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark.models.tokenizer import ChatTokenizer
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.engine.api import GrammarError, SamplingParams
 from dspark_spark.engine.text import TextStream

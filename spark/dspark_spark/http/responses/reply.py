@@ -6,7 +6,8 @@ import itertools
 import uuid
 from collections.abc import Sequence
 
-from dspark_spark.engine.api import FINISH_LENGTH, Delta, SamplingParams
+from dspark.finish_reasons import FINISH_LENGTH
+from dspark_spark.engine.api import Delta, SamplingParams
 from dspark_spark.http.chunks import TokenEntry
 from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState

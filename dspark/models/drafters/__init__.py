@@ -1,0 +1,1 @@
+"""DSpark checkpoints: their config in each trainer's layout, and their tensors."""

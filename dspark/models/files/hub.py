@@ -1,0 +1,146 @@
+"""Models by their name on the Hugging Face hub: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF file of a repository.
+
+The standard client downloads into the cache that other tools share, and obeys its `HF_*` variables. A model that is
+complete in the cache is used without a request, so it neither needs a network nor changes between two starts.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.drafters import drafter_config
+from dspark.models.families import from_hf
+from dspark.models.files.weight_files import INDEX, SINGLE, listed_weights
+
+NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
+DESCRIPTIONS = [
+    "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
+    "chat_template.jinja", "additional_chat_templates/default.jinja", INDEX,
+]
+
+
+class _Role(NamedTuple):
+    """option: how errors call it. needed: files beside the weights. check: raises for a config.json of no use."""
+
+    option: str
+    needed: tuple[str, ...]
+    check: Callable[[dict[str, Any]], object]
+
+
+_TARGET = _Role("--target", ("config.json", "tokenizer.json"), from_hf)
+_DRAFTER = _Role("the drafter", ("config.json",), drafter_config.from_json)
+
+
+def locate_drafter(where: str | Path) -> Path:
+    """The directory of a drafter. `run/checkpoint` of a training that has not ended is no name on the hub."""
+    path = Path(where).expanduser()
+    return path if path.parent.is_dir() else locate(str(where), _DRAFTER)
+
+
+def locate(where: str, role: _Role = _TARGET) -> Path:
+    """The file or directory that a model's name stands for; what exists on disk wins. Raises ModelConfigError."""
+    path = Path(where).expanduser()
+    if path.exists() or not NAME.fullmatch(where):
+        return path
+    repository, _, tag = where.partition(":")
+    found = _cached(repository, tag, role)
+    if found is not None:
+        return found
+    with explained(repository, tag, role):
+        return _download(repository, tag, role)
+
+
+def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
+    """By the cache's documented layout: importing the client's own look-up takes most of a second of every start."""
+    from huggingface_hub import constants
+
+    root = Path(constants.HF_HUB_CACHE) / f"models--{repository.replace('/', '--')}"
+    commit = revision or "main"
+    with suppress(OSError, ValueError):  # a commit has no file in refs
+        commit = (root / "refs" / commit).read_text("ascii").strip()
+    folder = root / "snapshots" / commit
+    return folder if folder.is_dir() else None
+
+
+def _cached(repository: str, tag: str, role: _Role) -> Path | None:
+    folder = cached_snapshot(repository)
+    if folder is None:
+        return None
+    if tag:
+        files = _tagged([str(file.relative_to(folder)) for file in folder.rglob("*.gguf")], tag)
+        return folder / files[0] if len(files) == 1 else None
+    # Weights are fetched last, so a download that was interrupted lacks some of them.
+    needed = [*role.needed, *listed_weights(folder)]
+    return folder if all((folder / name).is_file() for name in needed) else None
+
+
+def _download(repository: str, tag: str, role: _Role) -> Path:
+    import huggingface_hub
+
+    def fetch(names: Sequence[str]) -> Path:
+        return Path(huggingface_hub.snapshot_download(repository, allow_patterns=list(names)))
+
+    def fetch_weights(names: Sequence[str]) -> Path:
+        size = sum(sizes.get(name, 0) for name in names)
+        print(f"downloading {repository}" + (f" ({size / 1e6:,.0f} MB)" if size else ""), file=sys.stderr, flush=True)
+        return fetch(names)
+
+    listing = huggingface_hub.model_info(repository, files_metadata=True, timeout=30).siblings or []
+    sizes = {file.rfilename: file.size or 0 for file in listing}
+    if tag or not ("config.json" in sizes and {SINGLE, INDEX} & set(sizes)):
+        name = _one_gguf(repository, list(sizes), tag, role)
+        return fetch_weights([name]) / name
+    folder = fetch(DESCRIPTIONS)
+    role.check(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
+    return fetch_weights(listed_weights(folder))
+
+
+def _tagged(names: Sequence[str], tag: str) -> list[str]:
+    """GGUF files whose name ends with the tag, without the image encoders that lie beside some models."""
+    ending = re.compile(rf"(^|[-./_]){re.escape(tag.removesuffix('.gguf'))}\.gguf$", re.IGNORECASE)
+    return [name for name in names if ending.search(name) and "mmproj" not in name]
+
+
+def _one_gguf(repository: str, names: Sequence[str], tag: str, role: _Role) -> str:
+    matching = _tagged(names, tag)
+    if len(matching) == 1:
+        return matching[0]
+    offered = matching or [name for name in names if name.endswith(".gguf")]
+    if not offered:
+        lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
+        raise ModelConfigError(f"{role.option} {repository}: the repository has {lacking}")
+    raise ModelConfigError(
+        f"{role.option} {repository}: name one file or its ending, as in {repository}:{Path(offered[0]).stem}; "
+        f"it has {', '.join(offered)}"
+    )
+
+
+@contextmanager
+def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator[None]:
+    """The client's errors as one line with the next command."""
+    from huggingface_hub.errors import GatedRepoError, RepositoryNotFoundError
+
+    start = f"{role.option} {repository}: it is not on this disk ({Path(repository).absolute()}), and"
+    try:
+        yield
+    except ModelConfigError:
+        raise
+    except GatedRepoError:
+        raise ModelConfigError(f"{start} it is gated: accept its terms on the hub, then run `hf auth login`") from None
+    except RepositoryNotFoundError:
+        raise ModelConfigError(
+            f"{start} the hub has no such model: check the name; for a private one run `hf auth login`"
+        ) from None
+    except Exception as error:  # the client lets through those of its HTTP library, which changes with its releases
+        reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        only, result = (f" --include '*{tag}*'", "DIR/FILE.gguf") if tag else ("", "DIR")
+        raise ModelConfigError(
+            f"{start} the download failed ({reason}): where the hub can be reached, run "
+            f"`hf download {repository}{only} --local-dir DIR`, then give {role.option} {result}"
+        ) from None

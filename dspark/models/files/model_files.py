@@ -1,0 +1,142 @@
+"""A model's files, in a directory or on the hub. Of the hub's, only those are downloaded that somebody reads."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.files import hub, safetensors_file
+from dspark.models.files.source import END_BYTES, ends_digest, file_digest
+from dspark.models.files.weight_files import INDEX, SINGLE, listed_weights
+
+logger = logging.getLogger(__name__)
+
+CONFIGS = ("config.json", "params.json")
+VOCABULARIES = ("tokenizer.json", "tekken.json", "tokenizer.model*", "*.model", "*.tiktoken", "vocab.json", "vocab.txt")
+_WEIGHTS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
+
+
+@dataclass
+class ModelFiles:
+    """With a `repository`, `directory` is its snapshot in the cache, which is named after the commit."""
+
+    directory: Path
+    repository: str | None = None
+
+    def first_of(self, patterns: Sequence[str]) -> Path:
+        """Raises ModelConfigError."""
+        found = _matching(self.directory, patterns)
+        if not found:
+            raise ModelConfigError(f"{self.directory} has none of {', '.join(patterns)}: fetch the model's file")
+        return found[0]
+
+    def weights(self) -> list[str]:
+        """Names of the weight files, whether they are on this disk or not."""
+        if (self.directory / INDEX).is_file():
+            return listed_weights(self.directory)
+        if self.repository is None:
+            self.first_of(_WEIGHTS)
+        elif (self.directory / SINGLE).is_file():
+            return [SINGLE]
+        here = [file.name for file in _matching(self.directory, _WEIGHTS)]
+        try:
+            return here if self.repository is None else self._weights_on_hub(self.repository)
+        except ModelConfigError:  # offline: without an index, nothing says whether the snapshot lacks a file
+            if here:
+                return here
+            raise
+
+    def _weights_on_hub(self, repository: str) -> list[str]:
+        import huggingface_hub
+
+        with hub.explained(repository):
+            names = sorted(huggingface_hub.list_repo_files(repository, revision=self.directory.name))
+        kinds = ([name for name in names if "/" not in name and Path(name).match(kind)] for kind in (SINGLE, *_WEIGHTS))
+        return next(filter(None, kinds), [SINGLE])
+
+    def tensors(self) -> dict[str, str]:
+        """The file of each tensor. Only safetensors are read."""
+        files = [name for name in self.weights() if name.endswith(".safetensors")]
+        if (self.directory / INDEX).is_file() and files != [SINGLE]:
+            return dict(read_json(self.directory / INDEX)["weight_map"])
+        return {tensor: name for name in files for tensor in safetensors_file.names(self.path(name))}
+
+    def path(self, name: str) -> Path:
+        """The file, downloaded if need be. Raises ModelConfigError."""
+        file = self.directory / name
+        if file.is_file():
+            return file
+        if self.repository is None:
+            raise ModelConfigError(
+                f"{file} is missing: fetch it, or give a worker what `dspark outline` makes of the whole model"
+            )
+        import huggingface_hub
+
+        logger.info("downloading %s of %s", name, self.repository)
+        with hub.explained(self.repository):
+            return Path(huggingface_hub.hf_hub_download(self.repository, name, revision=self.directory.name))
+
+    def digest(self, whole: bool) -> str:
+        """`file_digest` of the weights. That of shards on the hub is remembered, so the next start needs no network."""
+        names = self.weights()
+        if whole or self.repository is None or len(names) == 1 or all((self.directory / n).is_file() for n in names):
+            return file_digest([self.path(name) for name in names], whole)
+        from huggingface_hub import constants
+
+        note = Path(constants.HF_ASSETS_CACHE, "dspark", "identities", self.directory.name)
+        if note.is_file() and (known := note.read_text()):
+            return known
+        with hub.explained(self.repository):
+            digest = ends_digest(self._ends(self.repository, name) for name in names)
+        with suppress(OSError):  # a cache may be read-only
+            note.parent.mkdir(parents=True, exist_ok=True)
+            note.write_text(digest)
+        return digest
+
+    def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
+        """Size, beginning and end of a file on the hub, by two range requests."""
+        from huggingface_hub import get_session, hf_hub_url
+        from huggingface_hub.utils import build_hf_headers, hf_raise_for_status  # type: ignore[attr-defined]
+
+        url = hf_hub_url(repository, name, revision=self.directory.name)
+
+        def read(start: int) -> tuple[int, bytes]:
+            headers = {**build_hf_headers(), "Range": f"bytes={start}-{start + END_BYTES - 1}"}
+            with get_session().stream("GET", url, headers=headers, follow_redirects=True, timeout=30) as reply:
+                hf_raise_for_status(reply)
+                if "Content-Range" not in reply.headers:
+                    raise OSError("the server does not send parts of files")
+                return int(reply.headers["Content-Range"].rpartition("/")[2]), reply.read()
+
+        size, first = read(0)
+        return size, first, read(max(0, size - END_BYTES))[1]
+
+
+def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
+    """The files of the first pattern that has any."""
+    return next(filter(None, (sorted(directory.glob(pattern)) for pattern in patterns)), [])
+
+
+def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
+    """Of a directory or of ORG/NAME; None for anything else, such as a GGUF. Raises ModelConfigError."""
+    path = Path(where).expanduser()
+    is_name = not path.exists() and hub.NAME.fullmatch(where) and ":" not in where
+    files = ModelFiles(_snapshot(where, revision), where) if is_name else ModelFiles(path)
+    return files if _matching(files.directory, CONFIGS) else None
+
+
+def _snapshot(repository: str, revision: str | None) -> Path:
+    """The cached snapshot with all files but the weights. No request is made if they are there."""
+    folder = hub.cached_snapshot(repository, revision)
+    if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
+        return folder
+    from huggingface_hub import snapshot_download
+
+    with hub.explained(repository):
+        # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
+        wanted = [*hub.DESCRIPTIONS, *CONFIGS, *VOCABULARIES]
+        return Path(snapshot_download(repository, revision=revision, allow_patterns=wanted))

@@ -1,0 +1,195 @@
+"""Where a target comes from: the embedded model, a GGUF file or a Hugging Face directory, on disk or on the hub.
+
+`open_target("embedded" | path)` returns a `TargetSource`: configuration, tokenizer, identities and weights, read
+lazily, so that a worker can read the embedding alone and `--help` reads nothing.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Protocol
+
+import xxhash
+from safetensors import safe_open
+
+from dspark.models import families
+from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, read_json
+from dspark.models.families.family import Family
+from dspark.models.files import hub, safetensors_file, tensor_names
+from dspark.models.files.gguf_source import GgufFile, embedded_gguf
+from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
+from dspark.models.files.weight_files import weight_files
+from dspark.models.text import tokenizer as tokenizers
+from dspark.models.text.tokenizer import ChatTokenizer
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+EMBEDDED = "embedded"
+END_BYTES = 1 << 20
+
+
+class TargetSource(Protocol):
+    """A target on disk."""
+
+    name: str
+    digest_whole_files: bool
+
+    @property
+    def config(self) -> DecoderConfig: ...
+
+    def tokenizer(self) -> ChatTokenizer: ...
+
+    def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]: ...
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        """The weights as the files have them, without a copy."""
+        ...
+
+    def close(self) -> None:
+        """Let go of what was read of the files; it is read again when it is wanted."""
+        ...
+
+    def identity(self) -> str:
+        """A digest of the weights file(s): verifier and worker must name the same target."""
+        ...
+
+
+@dataclass
+class GgufSource:
+    """A GGUF file."""
+
+    name: str
+    path: Path
+    digest_whole_files: bool = False
+
+    @cached_property
+    def _file(self) -> GgufFile:
+        return GgufFile(self.path)
+
+    @cached_property
+    def config(self) -> DecoderConfig:
+        return self._file.config()
+
+    def tokenizer(self) -> ChatTokenizer:
+        return tokenizers.from_gguf(self._file.tokenizer())
+
+    def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+        return self._file.weights(only)
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        return self._file.stored(only)
+
+    def close(self) -> None:
+        self.__dict__.pop("_file", None)  # a vocabulary alone is a quarter of a million objects
+
+    def identity(self) -> str:
+        return file_digest([self.path], self.digest_whole_files)
+
+
+@dataclass
+class DirectorySource:
+    """A Hugging Face directory with config.json and safetensors files."""
+
+    name: str
+    path: Path
+    digest_whole_files: bool = False
+
+    @cached_property
+    def config(self) -> DecoderConfig:
+        config = self._family.read(read_json(self.path / "config.json"))
+        generation = self.path / "generation_config.json"
+        if not generation.is_file():
+            return config
+        # Chat models often end a turn with a token that only this file names.
+        return replace(config, eos_ids=merged_ids(config.eos_ids, read_json(generation).get("eos_token_id")))
+
+    def tokenizer(self) -> ChatTokenizer:
+        return tokenizers.from_directory(self.path, self.config.eos_ids)
+
+    @cached_property
+    def _family(self) -> Family:
+        return families.of_directory(read_json(self.path / "config.json"))
+
+    def _parts(self, file: Path, only: frozenset[str] | None) -> Iterator[tuple[str, str, slice, float]]:
+        """Of each tensor of the network: its name, the file's tensor and rows that hold it, and what to add to them."""
+        for stored in safetensors_file.names(file):
+            for name, rows in tensor_names.parts(stored, self.config, self._family.renamed).items():
+                if only is None or name in only:
+                    yield name, stored, rows, self._family.norm_offset if name.endswith("norm.weight") else 0
+
+    def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+        for file in weight_files(self.path):
+            with safe_open(str(file), framework="pt") as opened:
+                for name, stored, rows, offset in self._parts(file, only):
+                    tensor = opened.get_tensor(stored)
+                    tensor = tensor[rows] if tensor.ndim == 2 else tensor
+                    yield name, tensor.float() + offset if offset else tensor
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        for file in weight_files(self.path):
+            parts = list(self._parts(file, only))
+            tensors = dict(safetensors_file.stored(file, frozenset(stored for _, stored, _, _ in parts)))
+            for name, stored, rows, offset in parts:
+                tensor = tensors[stored].rows(rows)
+                yield name, from_floats(as_floats(tensor).reshape(tensor.shape) + offset) if offset else tensor
+
+    def close(self) -> None:
+        """Nothing is kept."""
+
+    def identity(self) -> str:
+        return file_digest(weight_files(self.path), self.digest_whole_files)
+
+
+def file_digest(paths: list[Path], whole: bool = False) -> str:
+    """The identity of weights in HELLO. Peers of every release can compute that of the ends, so it is the default."""
+    return _whole_digest(paths) if whole else ends_digest(map(_ends, paths))
+
+
+def _whole_digest(paths: list[Path]) -> str:
+    """XXH3 keeps up with any disk. The prefix tells the reader of a mismatch which side has the option."""
+    digest = xxhash.xxh3_128()
+    for path in paths:
+        with path.open("rb") as file:
+            while piece := file.read(1 << 20):
+                digest.update(piece)
+    return f"digest-whole-files:{digest.hexdigest()}"
+
+
+def ends_digest(files: Iterable[tuple[int, bytes, bytes]]) -> str:
+    """SHA-256 over the size and the first and last MiB of each file."""
+    digest = hashlib.sha256()
+    for size, first, last in files:
+        digest.update(size.to_bytes(8, "little") + first + last)
+    return digest.hexdigest()
+
+
+def _ends(path: Path) -> tuple[int, bytes, bytes]:
+    size = path.stat().st_size
+    with path.open("rb") as file:
+        first = file.read(END_BYTES)
+        file.seek(max(0, size - END_BYTES))
+        return size, first, file.read(END_BYTES)
+
+
+def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:
+    """`embedded` (SmolLM2-135M-Instruct from its wheel), a .gguf file, a model directory, or ORG/NAME.
+
+    Raises ModelConfigError that says what was looked for and where.
+    """
+    if where == EMBEDDED:
+        return GgufSource("smollm2-135m-instruct", embedded_gguf(), digest_whole_files)
+    path = hub.locate(where)
+    hub_name = where if path != Path(where).expanduser() else None
+    if path.suffix == ".gguf" and path.is_file():
+        return GgufSource(hub_name or path.stem.lower(), path, digest_whole_files)
+    if (path / "config.json").is_file():
+        return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
+    raise ModelConfigError(
+        f"--target {where!r}: neither 'embedded', nor a .gguf file, nor a directory with a config.json, "
+        "nor the ORG/NAME of a model on the hub"
+    )

@@ -1,0 +1,1 @@
+"""Networks on torch's operators: the reference, and what runs on GPUs."""

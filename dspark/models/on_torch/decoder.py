@@ -1,0 +1,271 @@
+"""The target network: one compact decoder for every family, on torch.
+
+A forward pass takes *segments*: for each request the slot that owns its KV rows, the position of its first new token
+and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
+products; attention runs per segment, so a request's arithmetic does not depend on who else is in the batch beyond the
+product's own blocking. Taps (outputs of chosen layers, which the drafter conditions on) are captured in the same pass.
+
+KV rows past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
+before any query can see them (causal masks stop at the segment's own rows). That is the whole rollback.
+
+Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.models.config import DecoderConfig
+from dspark.models.on_torch import decode_attention
+from dspark.models.on_torch.linear import Linear
+from dspark.models.on_torch.rotation import RopeTable, rotate
+from dspark.models.segments import Segment
+from dspark.models.shapes import check_target
+from dspark.models.shares import Share
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkResult:
+    """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d]."""
+
+    logits: Tensor
+    taps: Tensor | None
+    hidden: Tensor
+
+
+class KVCache:
+    """Keys and values of every slot, allocated once: [layers, slots, kv_heads, length, head_dim] each."""
+
+    def __init__(
+        self, config: DecoderConfig, slots: int, length: int, device: torch.device, dtype: torch.dtype
+    ) -> None:
+        shape = (config.layers, slots, config.kv_heads, length, config.head_dim)
+        self.keys = torch.zeros(shape, device=device, dtype=dtype)
+        self.values = torch.zeros(shape, device=device, dtype=dtype)
+        self.slots, self.length = slots, length
+        self.windows = [config.window(layer) for layer in range(config.layers)]
+
+
+class Attention(Protocol):
+    """Stores new k and v, then attends. q [rows, heads, hd]; k, v [rows, kv_heads, hd] -> [rows, heads * hd]."""
+
+    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor: ...
+
+
+class RaggedAttention:
+    """Attention of segments of different lengths over their own slots."""
+
+    def __init__(self, cache: KVCache, segments: Sequence[Segment]) -> None:
+        self._cache = cache
+        self._segments = segments
+        self._plans = {window: [self._plan(segment, window) for segment in segments] for window in set(cache.windows)}
+
+    def _plan(self, segment: Segment, window: int) -> tuple[bool, Tensor | None]:
+        """Whether the native kernel attends; else the mask [n, start + n], or None where every row sees everything."""
+        n, cache = len(segment.tokens), self._cache
+        slides = 0 < window < segment.start + n
+        native = not slides and decode_attention.fits(n, cache.keys[0, 0], cache.values[0, 0])
+        if native or (n == 1 and not slides):
+            return native, None
+        mask = torch.ones(n, segment.start + n, dtype=torch.bool, device=cache.keys.device).tril(segment.start)
+        return False, mask.triu(segment.start - window + 1) if slides else mask
+
+    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        outputs, row = [], 0
+        for segment, (native, mask) in zip(self._segments, self._plans[self._cache.windows[layer]], strict=True):
+            n = len(segment.tokens)
+            rows = slice(row, row + n)
+            keys, values = self._cache.keys[layer, segment.slot], self._cache.values[layer, segment.slot]
+            if native:
+                outputs.append(decode_attention.attend(q[rows], k[rows], v[rows], keys, values, segment.start))
+            else:
+                outputs.append(self._attend(keys, values, segment, mask, q[rows], k[rows], v[rows]))
+            row += n
+        return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
+
+    def _attend(
+        self, keys: Tensor, values: Tensor, segment: Segment, mask: Tensor | None, q: Tensor, k: Tensor, v: Tensor
+    ) -> Tensor:
+        n, end = len(segment.tokens), segment.start + len(segment.tokens)
+        keys[:, segment.start : end] = k.transpose(0, 1)
+        values[:, segment.start : end] = v.transpose(0, 1)
+        kv_heads, head_dim = keys.shape[0], keys.shape[2]
+        groups = q.shape[1] // kv_heads
+        # Query heads of one kv head become extra rows: one product per kv head instead of repeated keys.
+        q = q.reshape(n, kv_heads, groups, head_dim).permute(1, 2, 0, 3).reshape(1, kv_heads, groups * n, head_dim)
+        if mask is not None:
+            mask = mask.repeat(groups, 1)
+        out = F.scaled_dot_product_attention(q, keys[None, :, :end], values[None, :, :end], attn_mask=mask)
+        return out.reshape(kv_heads, groups, n, head_dim).permute(2, 0, 1, 3).reshape(n, -1)
+
+
+class LockstepAttention:
+    """One new token for every slot at once, at its own position: the training corpus is generated this way.
+
+    positions: int64 [slots]; `span` is the largest position + 1, so that unused cache rows cost nothing.
+    """
+
+    def __init__(self, cache: KVCache, positions: Tensor, span: int) -> None:
+        self._cache = cache
+        self._positions = positions
+        self._rows = torch.arange(cache.slots, device=positions.device)
+        self._span = span
+        age = (positions[:, None] - torch.arange(span, device=positions.device))[:, None, None, :]
+        # In the cache's dtype: a wider mask would promote the weights, and bf16 values could not be mixed with them.
+        mask = torch.zeros(cache.slots, 1, 1, span, device=positions.device, dtype=cache.keys.dtype)
+        self._masks = {
+            window: mask.masked_fill((age < 0) | (age >= (window or span)), float("-inf"))
+            for window in set(cache.windows)
+        }
+
+    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        keys, values = self._cache.keys[layer], self._cache.values[layer]
+        keys[self._rows, :, self._positions] = k
+        values[self._rows, :, self._positions] = v
+        slots, kv_heads, head_dim = k.shape
+        q = q.reshape(slots, kv_heads, -1, head_dim)
+        scores = torch.matmul(q, keys[:, :, : self._span].transpose(-1, -2)) * head_dim**-0.5
+        weights = torch.softmax(scores + self._masks[self._cache.windows[layer]], dim=-1)
+        return torch.matmul(weights, values[:, :, : self._span]).reshape(slots, -1)
+
+
+class _Layer:
+    """Weights of one decoder block."""
+
+    def __init__(self, prefix: str, weights: Mapping[str, Tensor], config: DecoderConfig) -> None:
+        def get(name: str) -> Tensor:
+            return weights[f"{prefix}{name}.weight"]
+
+        self.input_norm = get("input_layernorm")
+        self.post_norm = get("post_attention_layernorm")
+        self.qkv = Linear(
+            torch.cat([get("self_attn.q_proj"), get("self_attn.k_proj"), get("self_attn.v_proj")])
+        )
+        self.out = Linear(get("self_attn.o_proj"))
+        self.gate_up = Linear(torch.cat([get("mlp.gate_proj"), get("mlp.up_proj")]))
+        self.down = Linear(get("mlp.down_proj"))
+        self.q_norm = get("self_attn.q_norm") if config.qk_norm else None
+        self.k_norm = get("self_attn.k_norm") if config.qk_norm else None
+        biases = (weights[f"{prefix}self_attn.{part}_proj.bias"] for part in "qkv")
+        self.qkv_bias = torch.cat(list(biases)) if config.qkv_bias else None
+        self.attention_output_norm = get("attention_output_norm") if config.output_norms else None
+        self.mlp_output_norm = get("mlp_output_norm") if config.output_norms else None
+
+
+class TargetModel:
+    """A loaded target. Not thread-safe: the engine thread owns it.
+
+    weights: Hugging Face names of the Llama family (``model.layers.0.self_attn.q_proj.weight`` ...), any float dtype.
+    share: what part of a larger network config and weights are.
+    Raises ModelConfigError naming a tensor that is missing, has another shape, or has no place in this network.
+    """
+
+    def __init__(
+        self,
+        config: DecoderConfig,
+        weights: Mapping[str, Tensor],
+        *,
+        device: str = "cpu",
+        dtype: torch.dtype = torch.float32,
+        max_positions: int | None = None,
+        share: Share | None = None,
+    ) -> None:
+        self._share = share
+        self.config, self.device, self.dtype = config, torch.device(device), dtype
+        check_target(config, weights)
+        weights = {name: t.to(device=self.device, dtype=dtype) for name, t in weights.items()}
+        self.embed = weights["model.embed_tokens.weight"]
+        self.norm = weights["model.norm.weight"]
+        self._layers = [_Layer(f"model.layers.{i}.", weights, config) for i in range(config.layers)]
+        self.lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
+        length = min(config.max_context, max_positions or config.max_context)
+        self._rope = RopeTable(config.head_dim, config.rope_theta, length, self.device, dtype, config.rope_scaling)
+        theta = config.window_rope_theta
+        self._window_rope = RopeTable(config.head_dim, theta, length, self.device, dtype) if theta else None
+
+    def new_cache(self, slots: int, length: int) -> KVCache:
+        return KVCache(self.config, slots, length, self.device, self.dtype)
+
+    @torch.inference_mode()
+    def forward(
+        self,
+        cache: KVCache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> NetworkResult:
+        """Run all segments in one pass.
+
+        logit_rows: indices into the concatenated rows whose logits are wanted, in that order; None is every row.
+        """
+        tokens = [t for s in segments for t in s.tokens]
+        places = [s.start + i for s in segments for i in range(len(s.tokens))]
+        ids = torch.tensor(tokens, device=self.device)
+        positions = torch.tensor(places, device=self.device)
+        x, taps = self.run_layers(ids, positions, RaggedAttention(cache, segments), tap_layers)
+        if logit_rows is not None and list(logit_rows) != list(range(len(tokens))):
+            x = x[torch.tensor(list(logit_rows), device=self.device, dtype=torch.int64)]
+        hidden = F.rms_norm(x, (self.config.hidden_size,), self.norm, self.config.rms_eps)
+        return NetworkResult(self.lm_head(hidden), taps, hidden)
+
+    def run_layers(
+        self, ids: Tensor, positions: Tensor, attention: Attention, tap_layers: Sequence[int]
+    ) -> tuple[Tensor, Tensor | None]:
+        """Embedding and every block: the residual stream [rows, d] before the final norm, and the taps."""
+        angles = self._rope.at(positions)
+        window_angles = self._window_rope.at(positions) if self._window_rope else angles
+        x = self._embedded(ids)
+        if self.config.embedding_scale != 1:
+            x *= x.new_tensor(self.config.embedding_scale)  # rounded to the dtype first, as the model was trained
+        taps = []
+        for index, layer in enumerate(self._layers):
+            cos, sin = window_angles if self.config.window(index) else angles
+            x = self._block(index, layer, x, cos, sin, attention)
+            if index in tap_layers:
+                taps.append(x.to(torch.bfloat16))
+        return x, torch.cat(taps, dim=-1) if taps else None
+
+    def _block(
+        self, index: int, layer: _Layer, x: Tensor, cos: Tensor, sin: Tensor, attention: Attention
+    ) -> Tensor:
+        c = self.config
+        rows = x.shape[0]
+        h = F.rms_norm(x, (c.hidden_size,), layer.input_norm, c.rms_eps)
+        qkv = layer.qkv(h) if layer.qkv_bias is None else layer.qkv(h) + layer.qkv_bias
+        qkv = qkv.view(rows, c.heads + 2 * c.kv_heads, c.head_dim)
+        q, k, v = torch.split(qkv, [c.heads, c.kv_heads, c.kv_heads], dim=1)
+        if layer.q_norm is not None and layer.k_norm is not None:
+            q = F.rms_norm(q, (c.head_dim,), layer.q_norm, c.rms_eps)
+            k = F.rms_norm(k, (c.head_dim,), layer.k_norm, c.rms_eps)
+            qk = torch.cat([q, k], dim=1)
+        else:
+            qk = qkv[:, : c.heads + c.kv_heads]
+        if index not in c.unrotated_layers:
+            qk = rotate(qk, cos, sin)
+        if c.query_scale != 1:
+            qk[:, : c.heads] *= c.query_scale
+        attended = layer.out(attention(index, qk[:, : c.heads], qk[:, c.heads :], v))
+        x = x + self._normed(self._summed(attended), layer.attention_output_norm)
+        h = F.rms_norm(x, (c.hidden_size,), layer.post_norm, c.rms_eps)
+        gate, up = torch.split(layer.gate_up(h), c.intermediate_size, dim=-1)
+        gate = F.gelu(gate, approximate="tanh") if c.gelu else F.silu(gate)
+        return x + self._normed(self._summed(layer.down(gate * up)), layer.mlp_output_norm)
+
+    def _embedded(self, ids: Tensor) -> Tensor:
+        if self._share is None or (held := self._share.embedded) is None:
+            return self.embed[ids]
+        nearest = ids.clamp(held.start, held.stop - 1)
+        return self._summed(self.embed[nearest - held.start].masked_fill_((nearest != ids)[:, None], 0))
+
+    def _summed(self, part: Tensor) -> Tensor:
+        return part if self._share is None else self._share.ranks.sum_tensor(part)
+
+    def _normed(self, x: Tensor, weight: Tensor | None) -> Tensor:
+        return x if weight is None else F.rms_norm(x, weight.shape, weight, self.config.rms_eps)

@@ -1,0 +1,200 @@
+"""The DSpark drafter network: taps to context rows, a parallel block, a Markov head sampled left to right.
+
+    context  H = hidden_norm(fc(taps))                                one row per committed position below the anchor
+    block    [anchor, mask, mask, ...] at positions n, n+1, ...       the anchor sits at its own true position
+    layer    q from the block; k, v from [H ; block]                  H gets no input norm; the block is bidirectional
+    heads    U = lm_head(norm(h)); row j drafts the token after it    the anchor row already drafts the first token
+    Markov   logits_j = U_j + W2 W1[prev]                             prev in target ids, starting with the anchor
+      gated  W1[prev] times sigmoid(G [h_j ; W1[prev]])
+      rnn    tanh(o) for W1[prev]; g, c, o = J [s ; W1[prev] ; h_j]   s starts at 0, and g blends it with tanh(c)
+    conf.    c_j = sigmoid(w . [h_j ; W1[prev]])                      sees x_<j only
+
+Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. The same code trains (weights are
+parameters, plain products) and serves (weights in the machine's fastest layout): the caller passes the `linear`
+factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into target ids.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.on_torch.drafter_contexts import TorchContexts
+from dspark.models.on_torch.linear import Linear
+from dspark.models.on_torch.loading import as_tensor
+from dspark.models.on_torch.rotation import RopeTable, rotate
+from dspark.models.shapes import EMBED, MARKOV_MIXERS, check_drafter
+from dspark.models.shares import Share
+
+_Product = Callable[[Tensor], Tensor]
+
+
+class BlockAttention(Protocol):
+    """Attention of block rows over context and block. q [..., heads, hd], k and v [..., kv_heads, hd]."""
+
+    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor: ...
+
+
+class _DraftLayer:
+    """Weights of one draft layer; k and v are separate from q because context rows need them alone."""
+
+    def __init__(self, prefix: str, weights: Mapping[str, Tensor], linear: Callable[[Tensor], _Product]) -> None:
+        def get(name: str) -> Tensor:
+            return weights[f"{prefix}{name}.weight"]
+
+        self.input_norm = get("input_layernorm")
+        self.post_norm = get("post_attention_layernorm")
+        self.q = linear(get("self_attn.q_proj"))
+        self.k = linear(get("self_attn.k_proj"))
+        self.v = linear(get("self_attn.v_proj"))
+        self.out = linear(get("self_attn.o_proj"))
+        self.gate = linear(get("mlp.gate_proj"))
+        self.up = linear(get("mlp.up_proj"))
+        self.down = linear(get("mlp.down_proj"))
+        self.q_norm = get("self_attn.q_norm")
+        self.k_norm = get("self_attn.k_norm")
+
+
+class DrafterNetwork:
+    """The network without any state: contexts and caches belong to the caller.
+
+    weights: native names (``layers.0.self_attn.q_proj.weight``, ``fc.weight``, ``markov_head.markov_w1.weight`` ...)
+    plus ``embed_tokens.weight``, the target's. Raises ModelConfigError for a missing tensor or a wrong shape.
+    """
+
+    def __init__(
+        self,
+        config: DrafterConfig,
+        weights: Mapping[str, Tensor],
+        *,
+        linear: Callable[[Tensor], _Product] = Linear,
+        max_positions: int | None = None,
+        share: Share | None = None,
+    ) -> None:
+        self.config = config
+        self._summed: _Product = share.ranks.sum_tensor if share else lambda whole: whole
+        check_drafter(config, weights, embedding=True)
+        self.embed = weights[EMBED]
+        self.norm = weights["norm.weight"]
+        self.hidden_norm = weights["hidden_norm.weight"]
+        self._fc = linear(weights["fc.weight"])
+        self._layers = [_DraftLayer(f"layers.{i}.", weights, linear) for i in range(config.layers)]
+        self._lm_head = linear(weights["lm_head.weight"])
+        self.markov_w1 = weights["markov_head.markov_w1.weight"]
+        self._markov_w2 = linear(weights["markov_head.markov_w2.weight"])
+        self._confidence_weight = weights.get("confidence_head.proj.weight")
+        self._confidence_bias = weights.get("confidence_head.proj.bias")
+        mixer = MARKOV_MIXERS.get(config.markov_head)
+        self._mixer = [weights[f"{mixer}.{part}"] for part in ("weight", "bias") if mixer]
+        length = (max_positions or config.max_context) + config.block_rows
+        self._rope = RopeTable(
+            config.head_dim, config.rope_theta, length, self.embed.device, self.embed.dtype, config.rope_scaling
+        )
+
+    def context_rows(self, taps: Tensor) -> Tensor:
+        """taps [..., taps * d] -> H_ctx [..., d]."""
+        c = self.config
+        return F.rms_norm(self._fc(taps), (c.hidden_size,), self.hidden_norm, c.rms_eps)
+
+    def context_kv(self, layer: int, context: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
+        """Keys (normed, rotated) and values [..., kv_heads, hd] of context rows [..., d] at int64 positions [...]."""
+        weights = self._layers[layer]
+        return self._kv(weights, context, *self._rope.at(positions))
+
+    def _kv(self, layer: _DraftLayer, rows: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
+        c = self.config
+        shape = (*rows.shape[:-1], c.kv_heads, c.head_dim)
+        k = F.rms_norm(layer.k(rows).view(shape), (c.head_dim,), layer.k_norm, c.rms_eps)
+        return rotate(k, cos, sin), layer.v(rows).view(shape)
+
+    def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor:
+        """Block ids and positions, both int64 [...], to normed hidden rows [..., d]."""
+        c = self.config
+        cos, sin = self._rope.at(positions)
+        x = self.embed[ids]
+        for index, layer in enumerate(self._layers):
+            h = F.rms_norm(x, (c.hidden_size,), layer.input_norm, c.rms_eps)
+            q = layer.q(h).view(*h.shape[:-1], c.heads, c.head_dim)
+            q = rotate(F.rms_norm(q, (c.head_dim,), layer.q_norm, c.rms_eps), cos, sin)
+            k, v = self._kv(layer, h, cos, sin)
+            x = x + self._summed(layer.out(attention(index, q, k, v)))
+            h = F.rms_norm(x, (c.hidden_size,), layer.post_norm, c.rms_eps)
+            x = x + self._summed(layer.down(F.silu(layer.gate(h)) * layer.up(h)))
+        return F.rms_norm(x, (c.hidden_size,), self.norm, c.rms_eps)
+
+    def new_contexts(self, slots: int, length: int) -> TorchContexts:
+        """Room for the contexts of `slots` requests."""
+        return TorchContexts(self, slots, length)
+
+    @torch.inference_mode()
+    def step_logits(self, base: Tensor, previous: int) -> np.ndarray:
+        """Logits [draft vocab] of the draft after the token `previous`, from its row of base logits."""
+        bias = self.markov_bias(torch.tensor([previous], device=base.device))[0]
+        logits: np.ndarray = (base + bias).float().cpu().numpy()
+        return logits
+
+    @torch.inference_mode()
+    def steered_logits(self, base: Tensor, hidden: Tensor, previous: Sequence[int]) -> np.ndarray:
+        """`step_logits` of a gated or rnn head, from the block's hidden rows and previous tokens up to this draft."""
+        rows = self.markov_w1[torch.tensor(previous, device=base.device)]
+        if self.config.markov_head == "gated":
+            steered = rows[-1] * F.linear(torch.cat([hidden[-1], rows[-1]]), *self._mixer).sigmoid()
+        else:
+            # From the anchor each time, so that no state is kept: these products are tiny beside the one with W2.
+            state = torch.zeros_like(rows[0])
+            for row, h in zip(rows, hidden, strict=True):
+                gate, candidate, output = F.linear(torch.cat([state, row, h]), *self._mixer).chunk(3)
+                state = torch.lerp(candidate.tanh(), state, gate.sigmoid())
+            steered = output.tanh()
+        logits: np.ndarray = (base + self._markov_w2(steered[None])[0]).float().cpu().numpy()
+        return logits
+
+    @torch.inference_mode()
+    def confidence_logit(self, hidden: Tensor, previous: int) -> float | None:
+        """`confidence_logits` of one row."""
+        logit = self.confidence_logits(hidden[None], torch.tensor([previous], device=hidden.device))
+        return None if logit is None else float(logit)
+
+    def base_logits(self, hidden: Tensor) -> Tensor:
+        """hidden [..., d] -> U [..., draft vocab], before the Markov bias and before temperature."""
+        return self._lm_head(hidden)
+
+    def markov_bias(self, previous: Tensor) -> Tensor:
+        """Bias [..., draft vocab] for previous tokens (target ids, int64 [...])."""
+        return self._markov_w2(self.markov_w1[previous])
+
+    def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor | None:
+        """Logit of the confidence that the draft at this row is accepted [...]; None without a confidence head."""
+        if self._confidence_weight is None:
+            return None
+        features = hidden
+        if self.config.confidence_with_markov:
+            features = torch.cat([hidden, self.markov_w1[previous]], dim=-1)
+        return F.linear(features, self._confidence_weight, self._confidence_bias).squeeze(-1)
+
+
+class DrafterCheckpoint:
+    """A `StoredDrafter` as tensors of torch."""
+
+    def __init__(self, directory: Path) -> None:
+        stored = StoredDrafter(directory)
+        self.directory, self.config = directory, stored.config
+        self.tensors = {name: as_tensor(tensor) for name, tensor in stored.tensors().items()}
+        self.draft_ids = torch.from_numpy(stored.draft_ids)
+
+    def network(
+        self, embedding: Tensor, *, device: str = "cpu", dtype: torch.dtype = torch.float32,
+        max_positions: int | None = None,
+    ) -> DrafterNetwork:
+        """Build the network for serving; `embedding` is the target's, used unless the checkpoint brings its own."""
+        weights = {EMBED: embedding} | self.tensors
+        placed = {name: t.to(device=device, dtype=dtype) for name, t in weights.items()}
+        return DrafterNetwork(self.config, placed, max_positions=max_positions)

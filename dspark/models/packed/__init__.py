@@ -1,0 +1,1 @@
+"""Networks whose weights stay packed, computed by the compiled pass of `dspark/native/step`."""

@@ -1,0 +1,170 @@
+"""The drafter in native passes: context rows, the block and its base logits, and the Markov head's part of each draft.
+
+It takes the place of `drafter.DrafterNetwork` on CPUs. The matrices of the checkpoint become 8-bit codes while they are
+loaded; what is drafted is drawn from the rows that travel, so this moves acceptance a little and no text at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import accumulate
+
+import gguf
+import numpy as np
+
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.packed import network as packed_network
+from dspark.models.packed import step_library
+from dspark.models.packed.network import Names, PackedCache, PackedNetwork
+from dspark.models.packed.step_library import BLOCK, padded
+from dspark.models.packed.weights import Buffer
+from dspark.models.segments import Segment
+from dspark.models.shapes import EMBED, check_drafter
+from dspark.models.shares import Share
+
+_MARKOV_IN, _MARKOV_OUT = "markov_head.markov_w1.weight", "markov_head.markov_w2.weight"
+_CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
+_NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
+
+
+def is_supported(config: DrafterConfig, max_positions: int | None = None) -> bool:
+    """Whether the native passes have code for this drafter, and this machine has the library."""
+    positions = max_positions or config.max_context
+    return (
+        packed_network.is_supported(config)
+        and not (config.markov_rank % BLOCK or config.tap_width % BLOCK)
+        and config.markov_head == "vanilla"
+        and len(config.causal) in (0, config.layers)
+        and all(window >= positions for window in config.windows if window)
+    )
+
+
+class PackedDrafter:
+    """A loaded drafter. Not thread-safe. Arrays that methods return are valid until the next call.
+
+    stored: the checkpoint's tensors, and `EMBED`, the target's embedding.
+    """
+
+    def __init__(
+        self,
+        config: DrafterConfig,
+        stored: Mapping[str, StoredTensor],
+        *,
+        max_positions: int | None = None,
+        instructions: str | None = None,
+        share: Share | None = None,
+    ) -> None:
+        check_drafter(config, stored, embedding=True)
+        if share is not None:
+            config, stored = share.sizes(config), share.packed(stored)
+        self.config = config
+        packed = {name: _in_bytes(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
+        self._network = PackedNetwork(
+            config,
+            packed,
+            Names("layers.", EMBED, "norm.weight", "lm_head.weight"),
+            positions=(max_positions or config.max_context) + config.block_rows,
+            vocabulary=config.draft_vocab_size,
+            rope_scaling=config.rope_scaling,
+            whole_block=not config.causal,
+            narrow=_NARROW,
+            instructions=instructions,
+            share=share,
+        )
+        self._taps_to_hidden = self._network.panels.matrix("fc.weight")
+        self._hidden_norm = self._network.vector("hidden_norm.weight")
+        self._markov = _MarkovHead(self._network)
+        self._confidence = _confidence_parts(config, stored)
+        self._network.forget_file()
+
+    def new_contexts(self, slots: int, length: int) -> PackedContexts:
+        """Room for the keys and values of `slots` requests with contexts of `length` tokens."""
+        return PackedContexts(self, PackedCache(self.config, slots, length + self.config.block_rows))
+
+    def extend(self, cache: PackedCache, slot: int, first: int, taps: np.ndarray) -> None:
+        """Context rows at positions first, first + 1, ...: taps [rows, taps * d] in bf16, as uint16."""
+        self._network.extend(cache, slot, first, taps, self._taps_to_hidden, self._hidden_norm)
+
+    def blocks(
+        self, cache: PackedCache, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
+    ) -> list[tuple[np.ndarray, np.ndarray]]:
+        """Base logits [depth, draft vocabulary] and hidden rows [depth, d] of one block per place.
+
+        A place is a slot, where its context ends, and the anchor, which stands there.
+        """
+        size, first, mask = self.config.block_rows, self.config.first_row, self.config.mask_token_id
+        segments = [Segment(slot, end, [anchor] + [mask] * (size - 1)) for slot, end, anchor in places]
+        wanted = [index * size + first + row for index, depth in enumerate(depths) for row in range(depth)]
+        found = self._network.run(cache, segments, logit_rows=wanted)
+        parts = [slice(end - depth, end) for end, depth in zip(accumulate(depths), depths, strict=True)]
+        return [(found.logits[part], found.hidden[part]) for part in parts]
+
+    def step_logits(self, base: np.ndarray, previous: int) -> np.ndarray:
+        """Logits of the draft after the token `previous`: a row of base logits with the Markov head's bias."""
+        return self._markov.logits(base, previous)
+
+    def confidence_logit(self, hidden: np.ndarray, previous: int) -> float | None:
+        """Logit of the confidence that the draft at this hidden row is accepted; None without a confidence head."""
+        if self._confidence is None:
+            return None
+        weight, by_token = self._confidence
+        return float(hidden.dot(weight) + by_token[previous])
+
+
+class _MarkovHead:
+    """base + W2 . W1[previous] in one native call, in memory that stays."""
+
+    def __init__(self, network: PackedNetwork) -> None:
+        self._panels = network.panels
+        self._table, weight = self._panels.matrix(_MARKOV_IN), self._panels.matrix(_MARKOV_OUT, narrow=True)
+        self._row, self._scratch, out = Buffer(np.float32), Buffer(np.uint8), Buffer(np.float32)
+        self._row.take(weight.inputs)
+        self._logits = out.take(padded(weight.outputs))[: weight.outputs]
+        self._work = step_library.Product(weight, self._row.address, out.address, out.address, rows=1)
+
+    def logits(self, base: np.ndarray, previous: int) -> np.ndarray:
+        if not 0 <= previous < self._table.outputs:
+            raise ValueError("a token id is outside the vocabulary")
+        self._logits[:] = base
+        # On this thread alone: waking another takes longer than half the product.
+        while needed := self._panels.native.dspark_step_markov(self._panels.code, self._table, previous, self._work, 1):
+            self._scratch.lend(self._work, needed)
+        return self._logits
+
+
+def _confidence_parts(
+    config: DrafterConfig, stored: Mapping[str, StoredTensor]
+) -> tuple[np.ndarray, np.ndarray] | None:
+    """The confidence head's weights for a hidden row, and what it adds to that for each previous token."""
+    if not all(name in stored for name in _CONFIDENCE):
+        return None
+    weight, bias = (as_floats(stored[name]).reshape(-1) for name in _CONFIDENCE)
+    of_hidden, of_markov = np.split(weight, [config.hidden_size])
+    by_token = as_floats(stored[_MARKOV_IN]) @ of_markov if len(of_markov) else np.zeros(config.vocab_size, np.float32)
+    return of_hidden, by_token + bias[0]
+
+
+@dataclass(frozen=True, slots=True)
+class PackedContexts:
+    """The drafter with the memory of its contexts."""
+
+    drafter: PackedDrafter
+    cache: PackedCache
+
+    def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
+        """See `PackedDrafter.extend`."""
+        self.drafter.extend(self.cache, slot, first, taps)
+
+    def blocks(
+        self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
+    ) -> list[tuple[np.ndarray, np.ndarray]]:
+        """See `PackedDrafter.blocks`."""
+        return self.drafter.blocks(self.cache, places, depths)
+
+
+def _in_bytes(name: str, tensor: StoredTensor) -> StoredTensor:
+    """A matrix to be packed in 8 bits; the target's embedding as its file has it."""
+    is_matrix = len(tensor.shape) == 2 and name != EMBED
+    return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.Q8_0)) if is_matrix else tensor

@@ -1,0 +1,32 @@
+"""Which targets the native pass computes.
+
+The list names what it implements, not what it lacks: a new field of `DecoderConfig` sends its models to torch until the
+pass knows it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields
+
+from dspark.models.config import DecoderConfig
+from dspark.models.packed import network as packed_network
+
+_IMPLEMENTED = frozenset({
+    "vocab_size", "hidden_size", "layers", "heads", "kv_heads", "head_dim", "intermediate_size", "rms_eps",
+    "max_context", "tied_embeddings", "rope_theta", "rope_scaling", "qk_norm", "qkv_bias", "bos_id", "eos_ids",
+})
+
+
+def obstacle(config: DecoderConfig, max_positions: int | None) -> str | None:
+    """Why this target cannot run from packed weights; None where it can."""
+    if not packed_network.is_supported(config):
+        return "the native pass needs the compiled library and sizes that are multiples of 32"
+    used = {field.name for field in fields(config) if getattr(config, field.name) != field.default}
+    if lacking := sorted(used - _IMPLEMENTED - {"windows"}):
+        return f"the native pass does not compute its {', '.join(lacking)}"
+    # A window that holds every position changes nothing.
+    positions = min(config.max_context, max_positions or config.max_context)
+    window = min(filter(None, config.windows), default=positions)
+    if window < positions:
+        return f"the native pass has no sliding window (--max-context plus the depth would have to be under {window})"
+    return None

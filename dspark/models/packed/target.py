@@ -1,0 +1,92 @@
+"""A target whose weights stay packed: one native call is a whole pass, from token ids to logits and taps.
+
+It takes the place of `torch_target.TorchTarget` on CPUs, and needs no torch. Text with and without
+speculation, alone and in a batch, is the same: see `packed_network`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.packed.native_support import obstacle
+from dspark.models.packed.network import Names, PackedCache, PackedNetwork, PassResult
+from dspark.models.packed.step_library import PANEL_COLUMNS
+from dspark.models.segments import Segment
+from dspark.models.shapes import check_target
+from dspark.models.shares import Share
+
+_NARROW = frozenset({"out", "gate", "up", "down", "head"})
+"""Products whose activations may have 8 bits. Those of queries, keys and values are a seventh of the work and cause
+half of what the logits lose by it: they keep 16."""
+
+
+class PackedTarget:
+    """A loaded target. Not thread-safe: the engine thread owns it. Results are valid until the next pass.
+
+    stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
+    activations of 8 bits where that is quicker, which moves logits by some 3 percent (else by 0.1).
+    threads: of a pass; by default `step_library.threads()`. kv_in_bytes: keys and values of 8 bits.
+    share: the part that this rank keeps and computes; `config` and the logits are then those of the part.
+    """
+
+    cut_invariant = True
+
+    def __init__(
+        self,
+        config: DecoderConfig,
+        stored: Mapping[str, StoredTensor],
+        *,
+        max_positions: int | None = None,
+        instructions: str | None = None,
+        narrow: bool = True,
+        threads: int | None = None,
+        kv_in_bytes: bool = False,
+        share: Share | None = None,
+    ) -> None:
+        if reason := obstacle(config, max_positions):
+            raise ModelConfigError(reason)
+        check_target(config, stored)
+        if share is not None:
+            config, stored = share.sizes(config), share.packed(stored)
+        self.config, self._kv_in_bytes = config, kv_in_bytes
+        embedding = "model.embed_tokens.weight"
+        head = embedding if config.tied_embeddings else "lm_head.weight"
+        self._network = PackedNetwork(
+            config,
+            stored,
+            Names("model.layers.", embedding, "model.norm.weight", head),
+            positions=min(config.max_context, max_positions or config.max_context),
+            vocabulary=config.vocab_size,
+            rope_scaling=config.rope_scaling,
+            narrow=_NARROW if narrow else frozenset(),
+            instructions=instructions,
+            threads=threads,
+            share=share,
+        )
+        self._network.forget_file()
+
+    def new_cache(self, slots: int, length: int) -> PackedCache:
+        return PackedCache(self.config, slots, length, in_bytes=self._kv_in_bytes)
+
+    def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
+        cache.copy_rows(source, slot, count, PANEL_COLUMNS[self._network.panels.code])
+
+    def free_slot(self, cache: PackedCache, slot: int) -> None:
+        cache.free_slot(slot)
+
+    def read_weights(self) -> int:
+        """See `PackedNetwork.read_weights`."""
+        return self._network.read_weights()
+
+    def forward(
+        self,
+        cache: PackedCache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> PassResult:
+        """See `segments.Target.forward`."""
+        return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)

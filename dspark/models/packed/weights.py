@@ -1,0 +1,154 @@
+"""Weights in the order in which the compiled pass reads them, and as their file has them: no value changes.
+
+A `StoredTensor` is a matrix of a GGUF file or of a safetensors checkpoint, byte for byte. `Panels` puts them in groups
+of outputs (`dspark/native/step/panels.h`), which takes a fraction of a second, so nothing is kept on disk.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import mmap
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+
+import gguf
+import numpy as np
+
+from dspark.models.config import ModelConfigError
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.packed import step_library
+from dspark.models.packed.quantize import rows_in
+from dspark.models.packed.step_library import padded
+
+logger = logging.getLogger(__name__)
+
+_HUGE_PAGE = 1 << 21
+_LINE = 64
+
+
+def anonymous_memory(size: int) -> mmap.mmap:
+    """Zeros that take memory when they are written. Private: shared memory gets no huge pages."""
+    return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+
+def address_of(memory: mmap.mmap) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+class Buffer:
+    """Memory that native code reads or writes from call to call; it begins at a cache line, and grows when asked."""
+
+    def __init__(self, dtype: type) -> None:
+        self.array: np.ndarray = np.empty(0, dtype)
+        self.address = 0
+
+    def take(self, size: int) -> np.ndarray:
+        """The first `size` items. Read `address` after this."""
+        if size > len(self.array):
+            memory = anonymous_memory(size * self.array.itemsize)
+            self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
+        return self.array[:size]
+
+    def lend(self, work: step_library.Pass | step_library.Product, size: int) -> None:
+        """Become the scratch memory of `work`, with `size` bytes."""
+        self.take(size)
+        work.scratch, work.scratch_bytes = self.address, size
+
+
+class Panels:
+    """All matrices of a model in one piece of memory, in huge pages where the system has them.
+
+    instructions: one of `step_library.usable_instructions()`, by default the best; panels are as wide as its vectors.
+    """
+
+    def __init__(self, stored: Mapping[str, StoredTensor], instructions: str | None = None) -> None:
+        native = step_library.library()
+        assert native is not None
+        self.native, self._stored = native, dict(stored)
+        self.code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
+        self._offsets: dict[str, int] = {}
+        size = 0
+        for name, tensor in stored.items():
+            if len(tensor.shape) != 2:
+                continue
+            if not native.dspark_step_matrix_bytes(_packed_kind(tensor), *tensor.shape):
+                tensor = self._stored[name] = _to_be_expanded(name, tensor)
+            matrix_bytes = native.dspark_step_matrix_bytes(_packed_kind(tensor), *tensor.shape)
+            self._offsets[name] = size
+            size += matrix_bytes + -matrix_bytes % _LINE
+        self.size = size
+        self.memory = anonymous_memory(size + _HUGE_PAGE)
+        if hasattr(mmap, "MADV_HUGEPAGE"):
+            with suppress(OSError):  # a kernel without them
+                self.memory.madvise(mmap.MADV_HUGEPAGE)
+        self.base = address_of(self.memory)
+        self.base += -self.base % _HUGE_PAGE
+
+    def forget_file(self) -> None:
+        """Every matrix is packed: the file's own bytes are not needed any more."""
+        self._stored = {}
+
+    def matrix(self, name: str, heads: int = 0, narrow: bool = False) -> step_library.Matrix:
+        """Pack one matrix. heads: rotary heads, whose rows are put in pairs when they are not. narrow: see `step.h`."""
+        tensor = self._stored[name]
+        rows, inputs = tensor.shape
+        kind = _packed_kind(tensor)
+        data = tensor.data if kind == tensor.kind else rows_in(tensor, kind)
+        if heads and not tensor.paired:
+            data = data.reshape(heads, 2, rows // heads // 2, -1).transpose(0, 2, 1, 3).reshape(rows, -1)
+        data = np.ascontiguousarray(data)
+        matrix = step_library.Matrix(self.base + self._offsets[name], narrow=narrow, outputs=rows, inputs=inputs)
+        self.native.dspark_step_pack(self.code, matrix, kind, data.ctypes.data, data.shape[1], step_library.threads())
+        return matrix
+
+    def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
+        """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
+        x = np.ascontiguousarray(x, np.float32)
+        out, scratch = np.empty((len(x), padded(weight.outputs)), np.float32), Buffer(np.uint8)
+        work = step_library.Product(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
+        while needed := self.native.dspark_step_product(self.code, work, threads):
+            scratch.lend(work, needed)
+        return out[:, : weight.outputs]
+
+
+def _to_be_expanded(name: str, tensor: StoredTensor) -> StoredTensor:
+    """A matrix in a format without code of its own runs in fp32. Raises ModelConfigError where nobody can read it."""
+    try:
+        as_floats(replace(tensor, data=tensor.data[:1]))
+    except (NotImplementedError, ValueError):
+        raise ModelConfigError(f"{name} is stored in GGUF format {tensor.kind}, which is not supported") from None
+    _warn_once(gguf.GGMLQuantizationType(tensor.kind).name)
+    return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.F32))
+
+
+@cache
+def _warn_once(kind: str) -> None:
+    logger.warning("%s matrices expand to 4 bytes a weight: a Q4_K or Q8_0 file needs less time and memory", kind)
+
+
+def _packed_kind(tensor: StoredTensor) -> int:
+    return tensor.kind if tensor.packed_kind is None else tensor.packed_kind
+
+
+@cache
+def best_instructions() -> str:
+    """The best set of instructions whose products agree with the plain ones on this processor."""
+    plain, *others = step_library.usable_instructions()
+    wanted = _known_products(plain)
+    return next((name for name in reversed(others) if np.allclose(_known_products(name), wanted, atol=0.1)), plain)
+
+
+def _known_products(instructions: str) -> np.ndarray:
+    """Some products in each kind of arithmetic. The activations are whole bytes, so narrow products equal wide ones."""
+    values = np.sin(np.arange(32 * 64, dtype=np.float32)).reshape(32, 64)
+    x = np.arange(5 * 64).reshape(5, 64) * 37 % 255 - 127
+    x[:, ::32] = 127
+    products = []
+    for kind in (gguf.GGMLQuantizationType[name] for name in ("Q4_1", "Q8_0", "BF16")):
+        tensor = StoredTensor(int(kind), gguf.quantize(values, kind).view(np.uint8), values.shape)
+        panels = Panels({"known": tensor}, instructions)
+        products += [panels.product(panels.matrix("known", narrow=narrow), x) for narrow in (False, True)]
+    return np.stack(products)

@@ -1,0 +1,204 @@
+"""Text to target token ids and back, and conversations to token ids.
+
+Built over the `tokenizers` library from GGUF metadata or from a Hugging Face directory. Byte-exact decoding
+(`decode_bytes`) is what streaming needs, because one character can span tokens and one speculative step commits several
+tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
+
+from dspark.models.config import ModelConfigError
+from dspark.models.files.gguf_source import GgufTokenizer
+from dspark.models.text import gguf_vocabulary
+from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
+from dspark.models.text.control_text import ControlText, blank_covers, has_covers
+from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
+
+__all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]
+
+_BYTE_PIECES = {f"<0x{byte:02X}>": bytes([byte]) for byte in range(256)}
+# Unicode's composed forms (NFC, NFKC) take at most so many times fewer bytes than the text that they are made of.
+_NORMALIZED_BYTES = 4
+_PROBE = "Hello w\u00f6rld,\n  2024 \u4f60\u597d"
+
+
+def _byte_alphabet() -> dict[int, int]:
+    """For `str.translate`, the byte-level BPE alphabet: printable stand-in character -> byte (GPT-2's mapping).
+
+    Characters below 256 that stand for no byte become one that no byte can be.
+    """
+    printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
+    spare = [b for b in range(256) if b not in printable]
+    return dict.fromkeys(spare, 0xFFFF) | {b: b for b in printable} | {256 + n: b for n, b in enumerate(spare)}
+
+
+_BYTES = _byte_alphabet()
+
+
+class ChatTokenizer:
+    """A byte-level BPE or SentencePiece tokenizer with a chat template. Immutable; safe to share between threads."""
+
+    def __init__(
+        self, tokenizer: Tokenizer, template: str, *, special_tokens: Mapping[str, Any], eos_ids: Sequence[int]
+    ) -> None:
+        self._tokenizer = tokenizer
+        self._added = tokenizer.get_added_tokens_decoder()
+        self.special_texts = {i: added.content for i, added in self._added.items() if added.special}
+        self.vocab_size = tokenizer.get_vocab_size()
+        self.eos_ids = tuple(dict.fromkeys(eos_ids))
+        model = tokenizer.model
+        has_spaces = model.token_to_id(gguf_vocabulary.SPACE) is not None
+        self._sentencepiece = isinstance(model, models.BPE) and model.byte_fallback and has_spaces
+        vocabulary = {token: text for text, token in tokenizer.get_vocab().items()}
+        self.pieces = [self._piece(token, vocabulary.get(token)) for token in range(self.vocab_size)]
+        self.max_token_bytes = self._longest_token()
+        self.has_chat_template = bool(template)
+        self._template = ChatTemplate(template, special_tokens) if template else None
+        self._control = _control_text(self._added.values())
+        self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
+
+    def _piece(self, token: int, text: str | None) -> bytes:
+        if text is None or token in self.special_texts:
+            return b""
+        if self._sentencepiece:
+            return _BYTE_PIECES.get(text) or text.replace(gguf_vocabulary.SPACE, " ").encode()
+        try:
+            return text.encode() if token in self._added else text.translate(_BYTES).encode("latin-1")
+        except UnicodeEncodeError:  # not every character stands for a byte
+            return text.encode()
+
+    def _longest_token(self) -> int:
+        """The most bytes of text that one token can stand for."""
+        longest = max([*map(len, self.pieces), *(len(added.content.encode()) for added in self._added.values())])
+        return longest * (1 if self._tokenizer.normalizer is None else _NORMALIZED_BYTES)
+
+    def encode(self, text: str, add_special: bool = False) -> list[int]:
+        """Ids of the text, in which control tokens count as such."""
+        return _encode(self._tokenizer, text, add_special)
+
+    def decode_bytes(self, ids: Sequence[int]) -> bytes:
+        """The raw bytes of `ids`; special tokens give none, nor do the ids that pad the model's vocabulary."""
+        return b"".join(self.pieces[i] for i in ids if i < self.vocab_size)
+
+    def decode(self, ids: Sequence[int]) -> str:
+        return self.decode_bytes(ids).decode("utf-8", errors="replace")
+
+    def apply_chat_template(
+        self, messages: list[dict[str, Any]], *, add_generation_prompt: bool = True, **kwargs: Any
+    ) -> str:
+        """Render messages as the model was trained to see them. Raises ChatTemplateError.
+
+        For messages that others wrote, use `encode_chat`: in this text their control tokens look like the template's.
+        """
+        if self._template is None:
+            raise ChatTemplateError("this model has no chat template: use /v1/completions")
+        return self._template.render(messages, add_generation_prompt, **kwargs)
+
+    def encode_chat(
+        self,
+        messages: Sequence[Mapping[str, Any]],
+        *,
+        add_generation_prompt: bool = True,
+        add_special: bool = False,
+        **kwargs: Any,
+    ) -> list[int]:
+        """Ids of the conversation. Only the template writes control tokens: spelled out in a message they are text.
+
+        Raises ChatTemplateError.
+        """
+        covered = [self._control.cover_message(message) for message in messages]
+        more = {name: self._control.cover(value) for name, value in kwargs.items()}
+        try:
+            text = self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more)
+        except ChatTemplateError as error:
+            raise ChatTemplateError(self._control.uncover(str(error))) from None
+        if not has_covers(text):
+            return self.encode(text, add_special)
+        ids = self._encode_covered(text)
+        return self._with_special(ids) if add_special else ids
+
+    def _encode_covered(self, text: str) -> list[int]:
+        """Ids of a text with covered control tokens: the stretches between the others are encoded without any."""
+        found = self._tokenizer.encode_batch([blank_covers(text)], add_special_tokens=False)[0]
+        tokens = found.ids  # each access copies
+        ids: list[int] = []
+        start, first = 0, 0
+        for index, (token, (left, right)) in enumerate(zip(tokens, found.offsets, strict=True)):
+            if token in self._added:
+                ids += self._stretch(text[start:left], tokens[first:index], start == 0)
+                ids.append(token)
+                start, first = right, index + 1
+        return ids + self._stretch(text[start:], tokens[first:], start == 0)
+
+    def _stretch(self, text: str, ids: list[int], at_start: bool) -> list[int]:
+        return _encode(self._plain[at_start], self._control.uncover(text), False) if has_covers(text) else ids
+
+    def _with_special(self, ids: list[int]) -> list[int]:
+        """The ids between those that the tokenizer puts around a text."""
+        sample = self._tokenizer.encode("a", add_special_tokens=True)
+        inner = sample.special_tokens_mask.index(0)
+        return [*sample.ids[:inner], *ids, *sample.ids[inner + sample.special_tokens_mask.count(0) :]]
+
+
+def _encode(tokenizer: Tokenizer, text: str, add_special: bool) -> list[int]:
+    """Ids of one text, by the library's call for batches: unlike the one for a text, it lets go of Python's lock."""
+    ids: list[int] = tokenizer.encode_batch_fast([text], add_special_tokens=add_special)[0].ids
+    return ids
+
+
+def _control_text(added: Iterable[AddedToken]) -> ControlText:
+    bars = ("<|", "|>")
+    flagless = (t.content for t in added if t.content.startswith(bars[0]) and t.content.endswith(bars[1]))
+    return ControlText((t.content for t in added if t.special), flagless)
+
+
+def _without_added_tokens(tokenizer: Tokenizer, at_start: bool) -> Tokenizer:
+    """The same vocabulary and merges (shared, not copied), where no text is a control token."""
+    plain = Tokenizer(tokenizer.model)
+    if tokenizer.normalizer is not None:
+        plain.normalizer = tokenizer.normalizer
+    split = tokenizer.pre_tokenizer
+    if isinstance(split, pre_tokenizers.Metaspace) and split.prepend_scheme == "first" and not at_start:
+        # The space goes before the whole text only, not before each stretch of it.
+        split = pre_tokenizers.Metaspace(split.replacement, "never", split.split)
+    if split is not None:
+        plain.pre_tokenizer = split
+    return plain
+
+
+def from_gguf(meta: GgufTokenizer) -> ChatTokenizer:
+    """From GGUF metadata. Raises ModelConfigError for a kind of vocabulary that is not implemented."""
+    named = {"bos_token": meta.bos_id, "eos_token": meta.eos_id, **meta.other_tokens}
+    return ChatTokenizer(
+        gguf_vocabulary.build(meta),
+        meta.chat_template,
+        special_tokens={name: meta.tokens[token] for name, token in named.items() if token is not None},
+        eos_ids=gguf_vocabulary.end_ids(meta),
+    )
+
+
+def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
+    """A Hugging Face directory. `eos_ids` are those of the model's configuration; the tokenizer's own is added."""
+    tokenizer = stored_tokenizer(path)
+    config = tokenizer_config(path)
+    named = special_tokens(config)
+    own = tokenizer.token_to_id(named.get("eos_token", ""))
+    chat = ChatTokenizer(
+        tokenizer,
+        chat_template(path, config),
+        special_tokens=named,
+        eos_ids=eos_ids if own is None else (*eos_ids, own),
+    )
+    # SentencePiece puts a space before a text.
+    if chat.decode(chat.encode(_PROBE)).removeprefix(" ") != _PROBE:
+        raise ModelConfigError(
+            f"{path / 'tokenizer.json'} does not give text back byte for byte: "
+            "only byte-level BPE and SentencePiece BPE with byte_fallback are supported"
+        )
+    return chat

@@ -1,0 +1,1 @@
+"""How much the engine drafts: depths, early stops, rests, and groups of requests that take turns."""

@@ -1,0 +1,234 @@
+"""How deep to draft in the next round: most expected tokens per second.
+
+Everything that the plan looks at was fixed before the round's first draw: how often drafts of earlier rounds were
+accepted, how long earlier steps took, how many requests decode. So its choice is stale by construction, which together
+with fresh random numbers in every round keeps the ratio lane exact (see `dspark.sampling.stopping_rules`); the other
+lanes need nothing. What the worker says of the drafts themselves, confidences, decides only in `early_stop`, where a
+stopping rule sees them in the order in which they were made.
+
+Because times of this machine enter, the depths of two runs differ: a seeded text of the ratio lane is then no longer
+the same twice, its law is. Texts of the match and greedy lanes do not depend on depth.
+
+Acceptance estimates fade towards an optimistic prior, so that a depth that was given up is tried again. Whether to
+draft at all is not estimated but measured (`rest`).
+
+It never sees a token or a row of the round at hand.
+
+Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in place of confidences.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import median
+
+from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, expected_tokens, survivals
+from dspark_proto import Lane
+from dspark_spark.engine.pacing.rest import DraftAccount
+from dspark_spark.engine.pacing.step_times import StepTimes
+
+logger = logging.getLogger(__name__)
+
+KEEP = 0.98
+"""What is left of an observation after a turn: half is gone after 34."""
+PRIOR_RATE, PRIOR_WEIGHT = 0.8, 4.0
+"""Acceptance of a position that nothing is known of, and how many observations that guess is worth."""
+LANE_WEIGHT = 8.0
+"""How many observations of a request its lane's rate is worth."""
+TRIAL_KEEP = 0.1
+"""What is left of older observations when a trial begins."""
+RECENT = 5
+"""Measurements of drafting and of sampling that count; the median of them."""
+LONGEST_UNPLANNED = 16
+"""Turns for which a plan without drafts stands: planning for many requests takes 3 % of a small model's step."""
+
+
+@dataclass
+class AcceptanceHistory:
+    """How often draft i was accepted when all before it were; old observations fade. Lists of length depth."""
+
+    depth: int
+    _taken: list[float] = field(init=False)
+    _reached: list[float] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._taken, self._reached = [0.0] * self.depth, [0.0] * self.depth
+
+    def fade(self, keep: float = KEEP) -> None:
+        """One turn has passed, or more are to be forgotten."""
+        self._taken = [value * keep for value in self._taken]
+        self._reached = [value * keep for value in self._reached]
+
+    def record(self, verified: int, accepted: int) -> None:
+        """A round judged `verified` drafts and took the first `accepted`; those behind a rejected one say nothing."""
+        for position in range(min(accepted + 1, verified)):
+            self._reached[position] += 1
+            self._taken[position] += position < accepted
+
+    def rates(self, prior: Sequence[float], weight: float) -> list[float]:
+        """Estimated acceptance of each position, given that it is reached; `prior` counts as `weight` observations."""
+        counted = zip(self._taken, self._reached, prior, strict=True)
+        return [(taken + weight * guess) / (reached + weight) for taken, reached, guess in counted]
+
+
+@dataclass(frozen=True, slots=True)
+class TurnTimes:
+    """A turn's decode rows, the tokens that came of them, and seconds. draft_s: None without drafts.
+
+    prefill: prompts shared the pass, so `verify_s` and `sample_s` say nothing about these rows.
+    """
+
+    rows: int
+    tokens: int
+    verify_s: float
+    sample_s: float
+    draft_s: float | None
+    prefill: bool = False
+
+
+@dataclass(slots=True)
+class LoadKind:
+    """What is known of one kind of load: of about so many requests, in these lanes.
+
+    planned: whether its last plan had any drafts. unplanned: turns for which an empty plan still stands.
+    row_times: sampling, per row.
+    """
+
+    account: DraftAccount
+    planned: bool = True
+    unplanned: int = 0
+    draft_times: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
+    row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
+
+
+class DepthPlanner:
+    """Plans the depths of a turn. depth: the deepest proposal; measure: see `forward_timer`."""
+
+    def __init__(self, depth: int, most_rows: int, measure: Callable[[int], float]) -> None:
+        self._depth, self._most_rows, self._measure = depth, most_rows, measure
+        self._times: StepTimes | None = None
+        self._lanes: dict[Lane, AcceptanceHistory] = {}
+        self._requests: dict[int, AcceptanceHistory] = {}
+        self._kinds: dict[tuple[int, frozenset[Lane]], LoadKind] = {}
+        self._kind, self._decoding = LoadKind(DraftAccount(1)), 1
+
+    def begin(self, decoding: int, lanes: frozenset[Lane]) -> bool:
+        """A turn of so many requests begins, of which some can draft, in these lanes; whether they should."""
+        key = (decoding.bit_length(), lanes)
+        if key not in self._kinds:
+            self._kinds[key] = LoadKind(DraftAccount(decoding))
+        self._kind, self._decoding = self._kinds[key], decoding
+        account = self._kind.account
+        if account.resting and account.pass_turn():
+            logger.info("drafting is tried again")
+            for history in (*map(self._lane, lanes), *self._requests.values()):
+                history.fade(TRIAL_KEEP)
+        self._kind.unplanned = max(0, self._kind.unplanned - 1)
+        return not (account.resting or self._kind.unplanned)
+
+    def will_draft(self, decoding: int, lanes: frozenset[Lane]) -> bool:
+        """Whether such a load is likely to ask for drafts."""
+        kind = self._kinds.get((decoding.bit_length(), lanes))
+        return kind is None or (kind.planned and not kind.account.resting)
+
+    def plan(self, limits: Mapping[int, tuple[Lane, int]], rows: int) -> dict[int, int]:
+        """Depth by slot.
+
+        Args:
+            limits: every decoding request: its lane, and how many drafts it could take (0 when it cannot draft).
+            rows: decode rows of the step without drafts. A prompt in the same pass does not count: it would make
+                drafts look cheap, and they save none of its time.
+        """
+        if self._kind.account.resting or self._kind.unplanned or not any(limit for _, limit in limits.values()):
+            return dict.fromkeys(limits, 0)
+        self._fade(limits)
+        rates = [self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()]
+        load = Load(len(limits), rows)
+        budget = best_budget([survivals(r) for r in rates], load, self.curve)
+        self._kind.planned = budget > 0
+        if not budget:
+            self._kind.unplanned = min(self._decoding // 2, LONGEST_UNPLANNED)
+            return dict.fromkeys(limits, 0)
+        depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
+        # Greedy drafts cost the worker little, and their confidences tell good rounds from bad ones: so more are asked
+        # for than pay on average, and the early stop spends rows only on those that will hold.
+        return {slot: min(limit, 2 * paid) if lane is Lane.GREEDY else paid for (slot, (lane, limit)), paid in depths}
+
+    @property
+    def curve(self) -> StepCurve:
+        """Times of whole rounds by their rows, as they are known now: drafting, the pass and sampling."""
+        return self._step_times().curve.plus(self._draft_s, median(self._kind.row_times))
+
+    def expected_tokens(self, slot: int, lane: Lane, depth: int) -> float:
+        """Tokens that a round of this depth is expected to commit."""
+        return float(expected_tokens(survivals(self._rates(slot, lane)[:depth]))) if depth else 1.0
+
+    def judged(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
+        """The outcome of a request's round."""
+        for history in (self._lane(lane), self._request(slot)):
+            history.record(verified, accepted)
+
+    def forget(self, slot: int) -> None:
+        """The slot's request is over."""
+        self._requests.pop(slot, None)
+
+    def timed(self, turn: TurnTimes) -> None:
+        """Learn from the turn's times, and book what its drafts have gained."""
+        times, kind = self._step_times(), self._kind
+        if not turn.prefill:
+            times.observe(turn.rows, turn.verify_s)
+            kind.row_times.append(turn.sample_s / turn.rows)
+        if turn.draft_s is None or kind.account.resting:
+            return
+        if kind.account.warm and not turn.prefill:
+            kind.draft_times.append(turn.draft_s)
+        alone_s = self._target_s(self._decoding)
+        target_s = self._target_s(turn.rows) if turn.prefill else turn.verify_s + turn.sample_s
+        kind.account.book(turn.tokens / self._decoding - (turn.draft_s + target_s) / alone_s)
+        if kind.account.resting:
+            logger.info(
+                "drafting rests for %d request(s), the target is quicker alone: its step takes %.1f ms, a round with "
+                "one draft each %.1f, of which drafting %.1f, and too few drafts are accepted to make up for that",
+                self._decoding, 1e3 * alone_s, 1e3 * self.curve.seconds(2 * self._decoding), 1e3 * self._draft_s,
+            )
+
+    def _target_s(self, rows: int) -> float:
+        return float(self._step_times().curve.seconds(rows)) + rows * median(self._kind.row_times)
+
+    @property
+    def _draft_s(self) -> float:
+        """What drafting costs a turn; nothing as long as nobody knows."""
+        return median(self._kind.draft_times) if self._kind.draft_times else 0.0
+
+    def warm_up(self) -> None:
+        """Profile steps before the first request comes, in the thread that runs the model."""
+        self._step_times()
+
+    def refine(self) -> bool:
+        """Use an idle moment for one more pass of the profile; False when that is complete."""
+        return self._step_times().refine()
+
+    def _step_times(self) -> StepTimes:
+        if self._times is None:
+            self._times = StepTimes(self._most_rows, self._measure)
+        return self._times
+
+    def _fade(self, limits: Mapping[int, tuple[Lane, int]]) -> None:
+        """These requests and their lanes forget a little; a lane that nobody uses remembers."""
+        for lane in {lane for lane, _ in limits.values()}:
+            self._lane(lane).fade()
+        for slot in limits:
+            self._request(slot).fade()
+
+    def _rates(self, slot: int, lane: Lane) -> list[float]:
+        usual = self._lane(lane).rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
+        return self._request(slot).rates(usual, LANE_WEIGHT)
+
+    def _lane(self, lane: Lane) -> AcceptanceHistory:
+        return self._lanes.setdefault(lane, AcceptanceHistory(self._depth))
+
+    def _request(self, slot: int) -> AcceptanceHistory:
+        return self._requests.setdefault(slot, AcceptanceHistory(self._depth))

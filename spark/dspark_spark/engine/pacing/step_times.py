@@ -1,0 +1,106 @@
+"""How long a pass of the target takes on this machine, by its rows."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+from dspark.models.segments import Segment, Target
+from dspark.sampling.stopping_rules import StepCurve
+
+PROFILED_ROWS, SWEEPS = 16, 3
+"""Further rows are taken to cost what the last ones did, until steps say otherwise; sizes are timed this often."""
+REDRAWN_AFTER = 8
+"""Observations before a curve is made again: making one takes a percent of a small model's step."""
+START_S = 0.3
+"""After so much profiling a server starts, once each size has been timed. The other sweeps wait until it is idle."""
+TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
+"""Weight of a new measurement in the running means: of all times, and of one size relative to the others."""
+
+
+class StepTimes:
+    """Seconds of a step by its rows: the shape is profiled once, what steps really take keeps it up to date.
+
+    A long context makes steps of every size slower, and only a few sizes occur at a time: so an observation moves the
+    whole curve at once, and the place of its own size on the curve slowly.
+    """
+
+    def __init__(self, most_rows: int, measure: Callable[[int], float]) -> None:
+        self._most_rows, self._measure = most_rows, measure
+        points = _profile_points(min(most_rows, PROFILED_ROWS))
+        # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
+        self._untimed, self._quickest = points * SWEEPS, dict.fromkeys(points, math.inf)
+        spent_s = sum(self._time_next() for _ in points)
+        while self._untimed and spent_s < START_S:
+            spent_s += self._time_next()
+        self._draw_profile()
+
+    def refine(self) -> bool:
+        """Time one more pass, if the profile lacks any."""
+        if not self._untimed:
+            return False
+        self._time_next()
+        if not self._untimed:
+            self._draw_profile()
+        return True
+
+    def _time_next(self) -> float:
+        rows = self._untimed.pop()  # the largest first: the cold pass must not make the target alone look slow
+        seconds = self._measure(rows)
+        self._quickest[rows] = min(seconds, self._quickest[rows])
+        return seconds
+
+    def _draw_profile(self) -> None:
+        seconds, most_rows = dict(self._quickest), self._most_rows
+        if most_rows > PROFILED_ROWS:
+            half = PROFILED_ROWS // 2
+            row_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
+            seconds[most_rows] = seconds[PROFILED_ROWS] + row_s * (most_rows - PROFILED_ROWS)
+        self._profile = self._curve = StepCurve(seconds)
+        self._scale, self._news = 0.0, 0
+        self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
+
+    @property
+    def curve(self) -> StepCurve:
+        if self._news >= REDRAWN_AFTER:
+            self._curve = StepCurve({n: self._profiled(n) * self._scale * share for n, share in self._shape.items()})
+            self._news = 0
+        return self._curve
+
+    def observe(self, rows: int, seconds: float) -> None:
+        """A step of `rows` rows took `seconds`; larger steps than the profile's are left out."""
+        if not 0 < rows <= self._most_rows or seconds <= 0:
+            return
+        place = self._shape.get(rows, 1.0)
+        ratio = seconds / self._profiled(rows)
+        self._news += 1 if self._scale else REDRAWN_AFTER
+        self._scale = self._scale or ratio  # the profile ran on an empty context: its scale is a guess
+        ratio = min(ratio, 2 * place * self._scale)  # a stall is no news about steps
+        self._scale += TIME_WEIGHT * (ratio / place - self._scale)
+        self._shape[rows] = place + SHAPE_WEIGHT * (ratio / self._scale - place)
+
+    def _profiled(self, rows: int) -> float:
+        return float(self._profile.seconds(rows))
+
+
+def _profile_points(most_rows: int) -> list[int]:
+    """1, 2, 3, 4, 6, 8, 12, 16, 24 .. and the largest."""
+    points = {most_rows}
+    base = 1
+    while base <= most_rows:
+        points |= {base, *([base + base // 2] if base + base // 2 <= most_rows else [])}
+        base *= 2
+    return sorted(points)
+
+
+def forward_timer(model: Target) -> Callable[[int], float]:
+    """Measures one forward pass over at most PROFILED_ROWS rows, in a cache of its own."""
+    cache = model.new_cache(1, PROFILED_ROWS)
+
+    def seconds(rows: int) -> float:
+        started = time.perf_counter()
+        model.forward(cache, [Segment(0, 0, (0,) * rows)], logit_rows=list(range(rows)))
+        return time.perf_counter() - started
+
+    return seconds

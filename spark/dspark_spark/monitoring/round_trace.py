@@ -1,0 +1,90 @@
+"""The latest turns of the engine, as timelines for the page and as a trace file for Perfetto or Chrome.
+
+The engine's thread only keeps each turn's record; whoever asks lays out the spans.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from typing import Any
+
+from dspark import logs
+from dspark_spark.monitoring.metrics import RoundRecord
+
+logger = logging.getLogger(__name__)
+
+TURNS = 1024
+_TRACKS = {"rounds": 1, "verifier": 2, "link": 3, "drafter": 4}
+
+
+class RoundTrace:
+    """Holds counts and times, never tokens. `add` belongs to the engine's thread; the rest is safe from any."""
+
+    def __init__(self) -> None:
+        self._turns: deque[tuple[int, float, RoundRecord]] = deque(maxlen=TURNS)
+        self._count = 0
+
+    def add(self, record: RoundRecord, end_s: float) -> None:
+        """A turn has ended at this time of `time.perf_counter`."""
+        if not record.stage_seconds:
+            return
+        self._count += 1
+        self._turns.append((self._count, end_s, record))
+        if logger.isEnabledFor(logging.DEBUG):
+            times = {f"{stage}_ms": round(1e3 * seconds, 3) for stage, seconds in record.stage_seconds.items()}
+            fields = _counts(record) | times
+            text = ", ".join(f"{name} {value}" for name, value in fields.items())
+            logger.debug("round %d: %s", self._count, text, extra=logs.event("round", **fields))
+
+    def latest(self, count: int = TURNS) -> list[dict[str, Any]]:
+        """Oldest first. `spans` are (stage, start, duration) in microseconds."""
+        return [
+            {"number": number, "counts": _counts(record), "spans": _spans(record, end_s)}
+            for number, end_s, record in list(self._turns.copy())[-count:]
+        ]
+
+    def as_chrome_trace(self) -> dict[str, object]:
+        """In the Trace Event Format."""
+        events: list[dict[str, object]] = [{"ph": "M", "name": "process_name", "args": {"name": "dspark"}}]
+        events += [{"ph": "M", "name": "thread_name", "tid": n, "args": {"name": name}} for name, n in _TRACKS.items()]
+        for turn in self.latest():
+            spans, counts = turn["spans"], turn["counts"]
+            start, total = spans[0][1], sum(duration for *_, duration in spans)
+            events.append(_slice("round", "rounds", start, total) | {"args": {"number": turn["number"], **counts}})
+            events.append({"ph": "C", "name": "drafts", "ts": start, "args": {"accepted": counts["accepted"]}})
+            events += [_slice(stage, stage if stage in _TRACKS else "verifier", *times) for stage, *times in spans]
+        return {
+            "traceEvents": [{"pid": 1, **event} for event in events],
+            "displayTimeUnit": "ms",
+            "otherData": {"unix_seconds_at_zero": time.time() - time.perf_counter()},
+        }
+
+
+def _slice(name: str, track: str, start: int, duration: int) -> dict[str, object]:
+    return {"ph": "X", "name": name, "tid": _TRACKS[track], "ts": start, "dur": duration}
+
+
+def _counts(record: RoundRecord) -> dict[str, float]:
+    return {
+        "verified": record.verified_tokens,
+        "accepted": sum(record.accepted_per_position),
+        **{f"discarded_{cause}": count for cause, count in record.discards.items() if count},
+        **{f"target_only_{cause}": count for cause, count in record.target_only.items() if count},
+    }
+
+
+def _spans(record: RoundRecord, end_s: float) -> list[tuple[str, int, int]]:
+    """The two hosts share no clock, so the link's time is split evenly around the time that the drafter reports."""
+    laps = dict(record.stage_seconds)
+    at_s = end_s - sum(laps.values())
+    drafter_s = laps.pop("drafter", 0.0)
+    spans = []
+    for lap, lap_s in laps.items():
+        parts = [(lap, lap_s / 2), ("drafter", drafter_s), (lap, lap_s / 2)] if lap == "link" else [(lap, lap_s)]
+        for stage, seconds in parts:
+            start = round(at_s * 1e6)
+            at_s += seconds
+            spans.append((stage, start, round(at_s * 1e6) - start))
+    return spans

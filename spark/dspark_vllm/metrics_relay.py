@@ -1,0 +1,122 @@
+"""Brings the plugin's series from the process that drafts into the `/metrics` of vLLM's front end.
+
+vLLM has no channel for that. The front end makes a private directory, which its children find in their environment;
+each engine listens there on a Unix socket, and a scrape reads them all.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import os
+import shutil
+import socket
+import socketserver
+import tempfile
+import threading
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+from prometheus_client import REGISTRY, CollectorRegistry, Metric, generate_latest, start_http_server
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.registry import Collector
+
+from dspark.errors import UserError
+from dspark_spark.drafting.kept_contexts import KeptContexts
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_vllm.options import Options
+
+logger = logging.getLogger(__name__)
+
+DIRECTORY = "DSPARK_VLLM_METRICS"
+SCRAPE_S = 2.0
+_DRAFTING = (
+    "spec_decode", "proposal", "target_only", "draft", "round_stage", "worker", "pool", "lease", "request_respeculate",
+    "alarm", "generation_bumps", "wire",
+)
+"""How the names of series on drafting begin. vLLM counts requests and tokens itself."""
+
+
+class DraftingSeries(Collector):
+    """The series of one engine, with the label `engine` like vLLM's."""
+
+    def __init__(self, metrics: Metrics, contexts: KeptContexts, engine: int) -> None:
+        self._metrics, self._contexts, self.engine = metrics, contexts, engine
+
+    def collect(self) -> Iterator[Metric]:
+        memory = GaugeMetricFamily("dspark:tap_memory_bytes", "Host memory that holds taps", labels=["use"])
+        memory.add_metric(["running"], self._contexts.store.held_bytes)
+        memory.add_metric(["cached"], self._contexts.store.cached_bytes)
+        positions = CounterMetricFamily("dspark:tap_positions", "What became of stored taps", labels=["result"])
+        for result in ("restored", "missed", "dropped"):
+            positions.add_metric([result], self._contexts.positions[result])
+        shared = [one for one in self._metrics.collect() if one.name.removeprefix("dspark:").startswith(_DRAFTING)]
+        for family in (*shared, memory, positions):
+            family.samples = [s._replace(labels={**s.labels, "engine": str(self.engine)}) for s in family.samples]
+            yield family
+
+
+class RelayedSeries(Collector):
+    """The series of all engines that answer in a directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+
+    def collect(self) -> Iterable[Metric]:
+        families: dict[str, Metric] = {}
+        for path in sorted(self._directory.glob("*")):
+            for family in _scrape(path):
+                if families.setdefault(family.name, family) is not family:
+                    families[family.name].samples += family.samples
+        return families.values()
+
+
+def _scrape(path: Path) -> list[Metric]:
+    try:
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as stream:
+            connection.settimeout(SCRAPE_S)
+            connection.connect(str(path))
+            return list(text_string_to_metric_families(stream.read().decode()))
+    except (OSError, ValueError):  # an engine that is gone must not take vLLM's own series with it
+        return []
+
+
+def collect_here() -> None:
+    """Make this process the front end, unless a parent is."""
+    if DIRECTORY not in os.environ:
+        directory = os.environ[DIRECTORY] = tempfile.mkdtemp(prefix="dspark-")
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
+        REGISTRY.register(RelayedSeries(Path(directory)))
+
+
+@contextmanager
+def offered(series: DraftingSeries, options: Options) -> Iterator[None]:
+    """Answer the front end, and HTTP on `metrics_port` plus the engine's number. Raises UserError for that port."""
+    registry = CollectorRegistry()
+    registry.register(series)
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            self.request.sendall(generate_latest(registry))
+
+    with ExitStack() as stack:
+        if options.metrics_port is not None:
+            port = options.metrics_port + series.engine
+            try:
+                http, _ = start_http_server(port, options.metrics_host, registry)
+            except OSError as error:
+                raise UserError(f"speculator_options.metrics_port {port}: {error.strerror}: give another") from None
+            stack.callback(stack.enter_context(http).shutdown)
+        try:
+            path = Path(os.environ[DIRECTORY], str(series.engine))
+            path.unlink(missing_ok=True)
+            server = stack.enter_context(socketserver.UnixStreamServer(str(path), Handler))
+        except (KeyError, OSError) as error:
+            if options.metrics_port is None:
+                logger.warning("vLLM's /metrics will lack dspark's (%r): give speculator_options.metrics_port", error)
+        else:
+            threading.Thread(target=server.serve_forever, name="dspark-metrics", daemon=True).start()
+            stack.callback(server.shutdown)
+        yield

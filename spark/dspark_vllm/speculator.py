@@ -1,0 +1,115 @@
+"""vLLM's speculator interface. Each rank of the last pipeline stage has one; its first rank talks to the workers."""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from vllm.distributed import get_tp_group
+from vllm.v1.worker.gpu.spec_decode.draft_logits import DraftLogitsCache
+from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
+
+from dspark_spark.drafting.connect import connect, tap_positions
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_vllm import metrics_relay, versions
+from dspark_vllm.batch_drafter import BatchDrafter
+from dspark_vllm.options import field_names, parse
+from dspark_vllm.pair import find_pair
+from dspark_vllm.proposer import Proposer
+
+logger = logging.getLogger(__name__)
+
+FIRST_WORKER_S = 5.0
+
+
+class RemoteSpeculator(BaseSpeculator):
+    def __init__(self, vllm_config: Any, device: torch.device, req_states: Any) -> None:
+        """Runs before the model loads, so that a wrong option costs no minutes."""
+        versions.check_pipeline(
+            vllm_config.parallel_config.pipeline_parallel_size, vllm_config.scheduler_config.async_scheduling
+        )
+        spec, group = vllm_config.speculative_config, get_tp_group()
+        self._slots, depth = vllm_config.scheduler_config.max_num_seqs, spec.num_speculative_tokens
+        self._engine = vllm_config.parallel_config.data_parallel_index
+        self._running = req_states.req_id_to_index
+        self._opened = ExitStack()
+        self._pair = find_pair(spec) if group.rank_in_group == 0 else None
+        if self._pair is not None:
+            self._pair.options.check_files()
+            with field_names():
+                tap_positions(self._pair.options.tap_memory_gib, self._pair.drafter, self._slots)
+        logits = None
+        if spec.draft_sample_method == "probabilistic":
+            vocab = vllm_config.model_config.get_vocab_size()
+            self.draft_logits = DraftLogitsCache(
+                self._slots, depth, vocab, dtype=torch.float32, fill=-math.inf, device=device
+            )
+            logits = self.draft_logits.values
+        support = parse(spec.speculator_options).draft_support
+        self._proposer = Proposer(self._slots, depth, device, group.broadcast, logits, support)
+
+    def init_cudagraph_manager(self, cudagraph_mode: Any) -> None:
+        """Connect. This is vLLM's first call after loading, when the weights that HELLO names are on the disk."""
+        if self._pair is None or self._proposer.drafter is not None:
+            return
+        options, enter = self._pair.options, self._opened.enter_context
+        with field_names():
+            client = enter(connect(
+                self._pair.target,
+                self._pair.drafter,
+                options.workers_file or options.workers,
+                slots=self._slots,
+                security=options.security,
+                deadline_ms=options.draft_deadline_ms,
+                worker_context=options.worker_context,
+                tap_memory_gib=options.tap_memory_gib,
+                audit_rate=options.audit_rate,
+            ))
+        metrics = Metrics(client.drafter.depth)
+        enter(metrics_relay.offered(metrics_relay.DraftingSeries(metrics, client.contexts, self._engine), options))
+        self._proposer.drafter = BatchDrafter(client, metrics, self._running, rows=self.draft_logits is not None)
+        enter(self._proposer.drafter.heartbeats())
+        if not client.link.wait_up(FIRST_WORKER_S):
+            reason = client.link.last_error or "none has answered"
+            logger.warning("no dspark worker is up (%s): requests run without drafts until one is", reason)
+
+    def capture(self) -> None:
+        """No drafter runs on this device."""
+
+    def add_request(self, req_index: int, new_req_data: Any) -> None:
+        if self._proposer.drafter is not None:
+            self._proposer.drafter.add(req_index, new_req_data)
+
+    def on_requests_finished(self, finished_req_ids: set[str]) -> None:
+        if self._proposer.drafter is not None:
+            self._proposer.drafter.finish(finished_req_ids)
+
+    def propose(
+        self,
+        input_batch: Any,
+        attn_metadata: Any,
+        slot_mappings: Any,
+        last_hidden_states: torch.Tensor,
+        aux_hidden_states: list[torch.Tensor],
+        num_sampled: torch.Tensor,
+        num_rejected: torch.Tensor,
+        last_sampled: torch.Tensor,
+        next_prefill_tokens: torch.Tensor,
+        temperature: torch.Tensor,
+        *_: Any,
+        dummy_run: bool = False,
+        num_speculative_tokens: int | None = None,
+        **_named: Any,
+    ) -> torch.Tensor:
+        if dummy_run:
+            return self._proposer.fillers(input_batch.num_reqs)
+        return self._proposer.propose(
+            input_batch, aux_hidden_states, num_sampled, num_rejected, last_sampled, temperature, num_speculative_tokens
+        )
+
+    def shutdown(self) -> None:
+        self._opened.close()
+        super().shutdown()
