@@ -154,7 +154,12 @@ def run_train(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -
 
 def run_bench(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
     command = replaced(
-        line, target=pair.target, speculative_config=pair.speculative(), prompts=2, max_tokens=12, max_context=256,
+        line,
+        target=pair.target,
+        speculative_config=pair.speculative(),
+        prompts=2,
+        max_tokens=12,
+        max_context=256,
         threads=1,
     )
     result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True, cwd=ROOT)
@@ -162,9 +167,7 @@ def run_bench(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -
 
 
 def run_bench_rows(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
-    result = subprocess.run(
-        replaced(line, rounds=2), capture_output=True, text=True, timeout=300, check=True, cwd=ROOT
-    )
+    result = subprocess.run(replaced(line, rounds=2), capture_output=True, text=True, timeout=300, check=True, cwd=ROOT)
     assert "dense validate" in result.stdout
 
 
@@ -194,8 +197,16 @@ def run_bench_peers(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: P
     model, program = tmp / "tiny.gguf", stand_in(tmp)
     model.write_bytes(b"GGUF")
     command = replaced(
-        line, llama_server=program, model=pair.target, peer_model=model, speculative_config=pair.speculative(),
-        turns=1, max_tokens=8, max_context=128, case="1_t0", serve_args="--threads 1",
+        line,
+        llama_server=program,
+        model=pair.target,
+        peer_model=model,
+        speculative_config=pair.speculative(),
+        turns=1,
+        max_tokens=8,
+        max_context=128,
+        case="1_t0",
+        serve_args="--threads 1",
     )
     result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=True, cwd=ROOT)
     assert "resident memory, ratio" in result.stdout

@@ -71,8 +71,14 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
         raise UserError(f"--nnodes {nodes}: give every node the address of node 0 as --master-addr")
     local_rank, local_size = options.local_rank, size // nodes
     return Place(
-        options, node * local_size + local_rank, size, local_rank, local_size, (address or "127.0.0.1").strip("[]"),
-        options.master_port or (MASTER_PORT if nodes > 1 else 0), starts_others=local_rank == 0,
+        options,
+        node * local_size + local_rank,
+        size,
+        local_rank,
+        local_size,
+        (address or "127.0.0.1").strip("[]"),
+        options.master_port or (MASTER_PORT if nodes > 1 else 0),
+        starts_others=local_rank == 0,
     )
 
 

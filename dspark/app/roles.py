@@ -101,9 +101,9 @@ def sampling_defaults(target: str, generation_config: str, override: str) -> Sam
     try:
         typed = json.loads(override)
     except ValueError as error:
-        raise UserError(f"{option}: {error}: give a JSON object such as {{\"temperature\": 0.5}}") from None
+        raise UserError(f'{option}: {error}: give a JSON object such as {{"temperature": 0.5}}') from None
     if not isinstance(typed, dict):
-        raise UserError(f"{option}: give a JSON object such as {{\"temperature\": 0.5}}")
+        raise UserError(f'{option}: give a JSON object such as {{"temperature": 0.5}}')
     defaults.check_names(typed, option)
     defaults.read_defaults(typed, option)
     config = recommended(generation_config, target)
@@ -160,7 +160,9 @@ def local_workers(
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     # ZeroMQ's own threads would have to be woken four times a round, on cores that are busy.
-    workers = [local_worker.LocalWorker(arguments, restart=restart, log=log, name=name, scheme="plain+tcp") for name in names]
+    workers = [
+        local_worker.LocalWorker(arguments, restart=restart, log=log, name=name, scheme="plain+tcp") for name in names
+    ]
     log("starting the drafter worker" + (" in its own process" if count == 1 else f"s, {count} processes"))
     try:
         for worker in workers:
@@ -211,7 +213,12 @@ def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
 
 
 def worker_settings(
-    machine: Machine, drafting: Drafting, link: Link, http: WorkerHttp, drafter: Path | None, listen: str,
+    machine: Machine,
+    drafting: Drafting,
+    link: Link,
+    http: WorkerHttp,
+    drafter: Path | None,
+    listen: str,
     parent_pid: int | None,
 ) -> WorkerSettings:
     """Raises UserError for keys or a device that cannot be used."""
@@ -220,8 +227,16 @@ def worker_settings(
     from dspark_workers.server import WorkerSettings
 
     return binding.fill(
-        WorkerSettings, machine, drafting, link, http,
-        endpoint=listen, drafter=drafter, length=machine.max_context, security=security, parent_pid=parent_pid,
+        WorkerSettings,
+        machine,
+        drafting,
+        link,
+        http,
+        endpoint=listen,
+        drafter=drafter,
+        length=machine.max_context,
+        security=security,
+        parent_pid=parent_pid,
     )
 
 

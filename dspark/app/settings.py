@@ -27,7 +27,10 @@ class Machine:
 
     TITLE: ClassVar[str] = "Model and machine"
     TARGET_ONLY: ClassVar[tuple[str, ...]] = (
-        "quantization", "kv_cache_dtype", "enable_prefix_caching", "kv_cache_tokens",
+        "quantization",
+        "kv_cache_dtype",
+        "enable_prefix_caching",
+        "kv_cache_tokens",
     )
 
     target: options.Target = "embedded"
@@ -177,9 +180,9 @@ class Http:
     generation_config: Annotated[
         str, Option(help="Sampling defaults: 'auto' (the target's own), 'vllm' (none), or a folder with the file.")
     ] = "auto"
-    override_generation_config: Annotated[
-        str, Option(help="Sampling defaults that win: '{\"temperature\": 0.5}'.")
-    ] = "{}"
+    override_generation_config: Annotated[str, Option(help="Sampling defaults that win: '{\"temperature\": 0.5}'.")] = (
+        "{}"
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,9 +203,9 @@ class Link:
     ] = None
     tls_ca: Annotated[Path | None, Option(help="TLS: PEM file of the private CA; for tls+tcp://.")] = None
     tls_certificate: Annotated[Path | None, Option(help="TLS: PEM file of this end's certificate.")] = None
-    tls_key: Annotated[
-        Path | None, Option(help="TLS: PEM file of this end's private key, readable by you alone.")
-    ] = None
+    tls_key: Annotated[Path | None, Option(help="TLS: PEM file of this end's private key, readable by you alone.")] = (
+        None
+    )
     allow_v1: Annotated[
         bool, Option("--allow-v1", help="Also speak wire version 1: greedy requests only, tokens without rows.")
     ] = False
@@ -246,9 +249,9 @@ class Ranks:
     distributed_backend: Annotated[
         Backend, Option(help="'auto': nccl on GPUs; shm on one host, tcp between two ranks, else gloo.")
     ] = Backend.AUTO
-    tp_sampler: Annotated[
-        Sampler, Option(help="Split head and sampling by token ids, not at all, or by requests.")
-    ] = Sampler.VOCABULARY
+    tp_sampler: Annotated[Sampler, Option(help="Split head and sampling by token ids, not at all, or by requests.")] = (
+        Sampler.VOCABULARY
+    )
     join_deadline_s: Annotated[float, Option(min=1, max=86_400, help="Seconds for all ranks to meet.")] = 120.0
     load_deadline_s: Annotated[float, Option(min=1, max=86_400, help="Seconds to wait for a rank that loads.")] = 900.0
     step_deadline_s: Annotated[

@@ -74,11 +74,28 @@ def simulate(setup: Setup, seed: int = 1) -> tuple[float, float]:
     slots, pass_us = setup.sessions // setup.groups, 1000 * setup.pass_ms(setup.depth)
     way_us = int(500 * setup.rtt_ms)
     options = replace(
-        draw_options(seed, 0), groups=setup.groups, workers=setup.workers, slots=slots, request_groups=1, vocab=16,
-        depth=setup.depth, support=SupportPolicy.K16, max_in_flight=slots + 1, credit_rows=4096, heartbeat_ms=1000,
-        deadline_ms=1000, rank_deadline_ms=10_000, delay_us=(way_us, way_us), read_us=(0, 0),
-        forward_us=(int(0.9 * pass_us), int(1.1 * pass_us)), prompt_max=3, tokens_max=20_000, direct=False,
-        abort_permille=0, watched=False, prefill_chunk=256,
+        draw_options(seed, 0),
+        groups=setup.groups,
+        workers=setup.workers,
+        slots=slots,
+        request_groups=1,
+        vocab=16,
+        depth=setup.depth,
+        support=SupportPolicy.K16,
+        max_in_flight=slots + 1,
+        credit_rows=4096,
+        heartbeat_ms=1000,
+        deadline_ms=1000,
+        rank_deadline_ms=10_000,
+        delay_us=(way_us, way_us),
+        read_us=(0, 0),
+        forward_us=(int(0.9 * pass_us), int(1.1 * pass_us)),
+        prompt_max=3,
+        tokens_max=20_000,
+        direct=False,
+        abort_permille=0,
+        watched=False,
+        prefill_chunk=256,
     )
     fleet = Fleet(seed, 0, 0, only=(), options=options)
     for worker in fleet.workers:

@@ -57,15 +57,19 @@ def load_for_serving(
         if quantization != quantize.NONE:
             stored = quantize.quantized(stored, quantization)
         target = PackedTarget(
-            source.config, dict(stored), max_positions=max_positions, narrow=dtype == PACKED, threads=threads,
-            kv_in_bytes=kv_in_bytes, share=share,
+            source.config,
+            dict(stored),
+            max_positions=max_positions,
+            narrow=dtype == PACKED,
+            threads=threads,
+            kv_in_bytes=kv_in_bytes,
+            share=share,
         )
         source.close()
         return target, dtype
     if needs_packed:
         raise ModelConfigError(
-            f"{needs_packed}: this target cannot run from packed weights, because {obstacle}: "
-            "leave the option out"
+            f"{needs_packed}: this target cannot run from packed weights, because {obstacle}: leave the option out"
         )
     if packed:
         logger.warning("this target runs on torch in fp32, more slowly and in 4 bytes a weight, because %s", obstacle)
@@ -78,7 +82,12 @@ def load_for_serving(
 
 
 def load_drafter(
-    checkpoint: StoredDrafter, source: TargetOutline, *, device: str, dtype: str, max_positions: int | None = None,
+    checkpoint: StoredDrafter,
+    source: TargetOutline,
+    *,
+    device: str,
+    dtype: str,
+    max_positions: int | None = None,
     share: Share | None = None,
 ) -> DrafterNetwork | PackedDrafter:
     """The drafter of a worker, with the target's embedding. share: load only this rank's part."""

@@ -88,9 +88,7 @@ def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
     room = max(length // _GROUP, wanted * (_GROUP + 1))
     values, scratch = _plain(values), np.empty(3 * room, np.uint64)
     chosen, found = np.zeros((rows, wanted), np.int64), np.empty(rows, np.int64)
-    refused = library.dspark_top_rows(
-        _at(values), rows, length, wanted, _at(scratch), room, _at(chosen), _at(found)
-    )
+    refused = library.dspark_top_rows(_at(values), rows, length, wanted, _at(scratch), room, _at(chosen), _at(found))
     return None if refused else (chosen, found)
 
 
@@ -120,9 +118,7 @@ def allocate(weights: Array, mass: int) -> Int64s | None:
         return None
     weights, counts = _plain(weights), np.empty((rows, length), np.int64)
     keys, places = np.empty(length, np.uint64), np.empty(length, np.int32)
-    refused = library.dspark_allocate_rows(
-        _at(weights), rows, length, mass, _at(counts), _at(keys), _at(places)
-    )
+    refused = library.dspark_allocate_rows(_at(weights), rows, length, mass, _at(counts), _at(keys), _at(places))
     return None if refused else counts
 
 
@@ -136,9 +132,7 @@ def drop_zeros(counts: Int64s) -> tuple[Int32s, Int64s] | None:
     return places[:kept], counts[:kept]
 
 
-def sparse_reply(
-    tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab: int
-) -> tuple[Int32s, Int64s] | None:
+def sparse_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab: int) -> tuple[Int32s, Int64s] | None:
     """Copies of ids and counts [depth, support] of a reply without fault; shapes and types are already checked."""
     library = native.choice().library
     if library is None:

@@ -86,9 +86,7 @@ def _allocate_rows(weights: Float64s, mass: int) -> Int64s:
     leftovers = mass - counts.sum(axis=1)
     bad = (leftovers < 0) | (leftovers > np.count_nonzero(remainders, axis=1))
     if bad.any():
-        raise RowError(
-            RowFault.LEFTOVER, f"{leftovers[bad.argmax()]} of {mass} tickets left over; normalise in FP64"
-        )
+        raise RowError(RowFault.LEFTOVER, f"{leftovers[bad.argmax()]} of {mass} tickets left over; normalise in FP64")
     _raise_largest(counts, remainders, leftovers)
     return counts
 

@@ -240,9 +240,7 @@ def validate_reply(
     return [Row(ids[i, :n], counts[i, :n]) for i, n in enumerate(entries.tolist())]
 
 
-def _read_reply(
-    tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int
-) -> tuple[Int32s, Int64s]:
+def _read_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int) -> tuple[Int32s, Int64s]:
     """Copies of ids and counts [depth, support] of a reply without fault."""
     support = ids.shape[1]
     refuse_where((entries < 1) | (entries > support), RowFault.ENTRIES, "entries")
@@ -258,9 +256,7 @@ def _read_reply(
     return ids.copy(), counts
 
 
-def _check_arrays(
-    tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, depth: int, support: int
-) -> None:
+def _check_arrays(tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, depth: int, support: int) -> None:
     check_array("tokens", tokens, np.int32, (depth,))
     check_array("entries", entries, np.int32, (depth,))
     check_array("ids", ids, np.int32, (depth, support))

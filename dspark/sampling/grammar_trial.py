@@ -59,7 +59,10 @@ class GrammarTrial:
         if child is None or child.poll() is not None:
             # A session of its own: Ctrl-C in the server's terminal is not meant for it.
             child = self._child = subprocess.Popen(
-                [sys.executable, "-P", __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+                [sys.executable, "-P", __file__],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                text=True,
                 start_new_session=True,
             )
             self._end_child = weakref.finalize(self, _end, child)

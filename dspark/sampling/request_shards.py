@@ -63,9 +63,7 @@ def judge(group: Group, slots: Sequence[int], judge_one: Callable[[int], Verdict
     return [_outcome(gathered[owner, index], owner, reasons.get(index)) for index, owner in enumerate(owners)]
 
 
-def _judged(
-    judge_one: Callable[[int], Verdict], index: int, reasons: dict[int, Refusal]
-) -> tuple[int, int, int]:
+def _judged(judge_one: Callable[[int], Verdict], index: int, reasons: dict[int, Refusal]) -> tuple[int, int, int]:
     try:
         verdict = judge_one(index)
     except (LogitsError, TicketError, RowError, ResidualIdentityError) as refusal:

@@ -223,9 +223,7 @@ def expected_tokens(survivals: Iterable[Number]) -> Number:
     return 1 + sum(survivals)
 
 
-def best_budget(
-    survivals: Iterable[Sequence[Number]], load: Load, curve: StepCurve, draft_seconds: Number = 0
-) -> int:
+def best_budget(survivals: Iterable[Sequence[Number]], load: Load, curve: StepCurve, draft_seconds: Number = 0) -> int:
     """Number of drafts, over all requests, with the highest expected tokens per second; the smallest of equals.
 
     This searches everywhere, so it may only see what was fixed before the round: statistics of past rounds. It is then

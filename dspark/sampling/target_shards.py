@@ -150,9 +150,7 @@ def greedy_token(group: Group, shards: Shards, logits: Float32s, state: Edits | 
     return _from_owner(group, shards.of(owner).start + place, owner)
 
 
-def _edited(
-    group: Group, shards: Shards, logits: Float32s, state: Edits | None
-) -> tuple[Float32s, int, float]:
+def _edited(group: Group, shards: Shards, logits: Float32s, state: Edits | None) -> tuple[Float32s, int, float]:
     """This rank's logits after their edits, the first rank that holds the largest logit, and that logit.
 
     The row is checked before its edits too: a ban must not hide a failed forward pass. An edit looks at its own id
@@ -183,9 +181,7 @@ def _peak(group: Group, shards: Shards, logits: Float32s) -> tuple[int, float]:
     return int(peaks.argmax()), peak
 
 
-def _survivors(
-    group: Group, shards: Shards, logits: Float32s, scaled: Float64s, policy: SamplingPolicy
-) -> Indices:
+def _survivors(group: Group, shards: Shards, logits: Float32s, scaled: Float64s, policy: SamplingPolicy) -> Indices:
     """Places in this shard that min_p, then top_k, then top_p leave."""
     if policy.top_p < 1 and not (policy.min_p or policy.top_k):
         return _nucleus(group, scaled, policy.top_p, shards.vocab)

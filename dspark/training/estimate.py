@@ -50,8 +50,14 @@ def operations_per_second() -> float:
 
 
 def estimate(
-    target: DecoderConfig, drafter: DrafterConfig, *,
-    tokens: int, blocks: int, rows: int, target_bytes: int, rate: float,
+    target: DecoderConfig,
+    drafter: DrafterConfig,
+    *,
+    tokens: int,
+    blocks: int,
+    rows: int,
+    target_bytes: int,
+    rate: float,
 ) -> Estimate:
     """tokens, blocks: still to do. target_bytes: of the loaded target. rate: `operations_per_second`."""
     target_weights = sum(map(math.prod, target_shapes(target).values()))

@@ -23,8 +23,14 @@ from dspark.models.shapes import EMBED, check_drafter, drafter_shapes
 
 
 def write_checkpoint(
-    directory: Path, config: DrafterConfig, weights: Mapping[str, Tensor], draft_ids: Tensor, card: str, *,
-    own_embedding: bool = False, compact: bool = False,
+    directory: Path,
+    config: DrafterConfig,
+    weights: Mapping[str, Tensor],
+    draft_ids: Tensor,
+    card: str,
+    *,
+    own_embedding: bool = False,
+    compact: bool = False,
 ) -> int:
     """Write the checkpoint; returns the size of the weights file in bytes. `weights` may hold more than is written.
 

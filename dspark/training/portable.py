@@ -43,8 +43,12 @@ def export(checkpoint: Path, source: TargetOutline, output: Path) -> int:
     if share > 1:
         raise UserError(f"hidden_size {own.hidden_size}: other engines load no drafter that is wider than its target")
     config = replace(
-        own, hidden_size=own.tap_size, target_hidden_size=None, draft_vocab_size=own.vocab_size,
-        rms_eps=own.rms_eps * share, markov_rank=padded(own.markov_rank + 1) if reduced else own.markov_rank,
+        own,
+        hidden_size=own.tap_size,
+        target_hidden_size=None,
+        draft_vocab_size=own.vocab_size,
+        rms_eps=own.rms_eps * share,
+        markov_rank=padded(own.markov_rank + 1) if reduced else own.markov_rank,
         num_target_layers=source.config.layers,
     )
     weights = {name: as_tensor(tensor) for name, tensor in stored.with_embedding(source).items()}

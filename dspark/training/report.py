@@ -37,9 +37,7 @@ def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfi
         "positions": _positions(log[-1]),
         "calibration": _calibration(log[-1]),
     }
-    page = _PAGE.format(
-        table=_table(log[-1]), config=html.escape(json.dumps(config.to_json(), indent=1)), **figures
-    )
+    page = _PAGE.format(table=_table(log[-1]), config=html.escape(json.dumps(config.to_json(), indent=1)), **figures)
     path.write_text(page, "utf-8")
     return path
 

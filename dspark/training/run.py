@@ -207,7 +207,10 @@ def _initial_checkpoint(options: TrainOptions, source: TargetSource) -> DrafterC
 
 
 def _starting_point(
-    options: TrainOptions, source: TargetSource, config: DrafterConfig, corpus: Corpus,
+    options: TrainOptions,
+    source: TargetSource,
+    config: DrafterConfig,
+    corpus: Corpus,
     initial: DrafterCheckpoint | None,
 ) -> tuple[dict[str, Tensor], Tensor]:
     """Weights and draft vocabulary that the first step works on."""

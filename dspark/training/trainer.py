@@ -156,9 +156,7 @@ class Trainer:
     def _step(self) -> dict[str, Any]:
         for group in self._optimiser.param_groups:
             group["lr"] = self._learning_rate()
-        batch = make_batch(
-            self._next_sequences(), self.settings.anchors, self.config.block_size, self._generator
-        )
+        batch = make_batch(self._next_sequences(), self.settings.anchors, self.config.block_size, self._generator)
         losses = self.losses(batch, *self.forward(batch))
         self._optimiser.zero_grad(set_to_none=True)
         losses.loss.backward()  # type: ignore[no-untyped-call]

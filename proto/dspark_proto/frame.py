@@ -42,8 +42,24 @@ from .registry import ErrorCode, MessageType
 MESSAGES: Final[dict[MessageType, type[Message]]] = {
     kind.TYPE: kind
     for kind in (
-        Hello, Accept, Reject, Challenge, Open, Context, Step, Row, Completion, Commit, Reset, Cancel, Close,
-        Ping, Pong, Drain, ErrorMessage, Stats,
+        Hello,
+        Accept,
+        Reject,
+        Challenge,
+        Open,
+        Context,
+        Step,
+        Row,
+        Completion,
+        Commit,
+        Reset,
+        Cancel,
+        Close,
+        Ping,
+        Pong,
+        Drain,
+        ErrorMessage,
+        Stats,
     )
 }
 

@@ -69,22 +69,49 @@ SESSION, EPOCH, HASH, DIGEST, CODE, CAUSE = U64, U64, binary(32), binary(8), one
 CAPACITIES = uint(1024, 1), uint(32, 1), uint(256, 1), uint(1024, 2), uint(2**24, 1), MS, MS
 BODY = record(one_of("body"), one_of("dtype"), uint(4096), uint(2**26), uint(2**26), one_of("checksum"), DIGEST)
 BODIES = many(0, 32, BODY)
-ITEM = record(SESSION, uint(1023), uint(2**63 - 1), U32, TOKEN, POSITION, DIGEST, uint(32, 1), one_of("lane"), U32, U8,
-              TOKEN, POSITION, uint(4096))
+ITEM = record(
+    SESSION,
+    uint(1023),
+    uint(2**63 - 1),
+    U32,
+    TOKEN,
+    POSITION,
+    DIGEST,
+    uint(32, 1),
+    one_of("lane"),
+    U32,
+    U8,
+    TOKEN,
+    POSITION,
+    uint(4096),
+)
 COMPAT = {
-    "vocab_size": uint(2**31 - 1, 1), "token_map_hash": HASH, "draft_identity": text, "target_identity": text,
-    "tokenizer_hash": HASH, "tap_layers": many(1, 16, U16), "tap_dtype": uint(2, 1), "tap_width": uint(65536, 1),
-    "draft_layout": one_of("draft_layout"), "semantic_id": one_of("semantic"), "verifier_id": one_of("verifier"),
-    "rng_abi": one_of("rng"), "precision": one_of("precision"), "lanes": uint(7, 1), "wire_major": U16,
+    "vocab_size": uint(2**31 - 1, 1),
+    "token_map_hash": HASH,
+    "draft_identity": text,
+    "target_identity": text,
+    "tokenizer_hash": HASH,
+    "tap_layers": many(1, 16, U16),
+    "tap_dtype": uint(2, 1),
+    "tap_width": uint(65536, 1),
+    "draft_layout": one_of("draft_layout"),
+    "semantic_id": one_of("semantic"),
+    "verifier_id": one_of("verifier"),
+    "rng_abi": one_of("rng"),
+    "precision": one_of("precision"),
+    "lanes": uint(7, 1),
+    "wire_major": U16,
 }
 FIELDS = {
-    "HELLO": record(many(1, 8, U16), HASH, binary(1, 1024), EPOCH, U32, *CAPACITIES, uint(2**16 - 1, 1), U32, U64,
-                    binary(0, 64)),
+    "HELLO": record(
+        many(1, 8, U16), HASH, binary(1, 1024), EPOCH, U32, *CAPACITIES, uint(2**16 - 1, 1), U32, U64, binary(0, 64)
+    ),
     "ACCEPT": record(U16, HASH, EPOCH, EPOCH, U32, *CAPACITIES, one_of("checksum"), U32, U32, U64, binary(0, 32)),
     "REJECT": record(EPOCH, EPOCH, U32, CODE, text, text, text),
     "CHALLENGE": record(EPOCH, EPOCH, U32, HASH),
-    "OPEN": record(SESSION, U64, uint(100_000_000), one_of("support"), one_of("lane"), U8, POSITION, DIGEST, U32, U32,
-                   U32),
+    "OPEN": record(
+        SESSION, U64, uint(100_000_000), one_of("support"), one_of("lane"), U8, POSITION, DIGEST, U32, U32, U32
+    ),
     "CONTEXT": record(SESSION, POSITION, uint(4096, 1), BODIES),
     "STEP": record(many(1, 32, ITEM), BODIES),
     "ROW": record(SESSION, EPOCH, uint(31), uint(32, 1), uint(32, 1), uint(256), one_of("representation"), BODIES),

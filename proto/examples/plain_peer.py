@@ -334,9 +334,16 @@ def serve(endpoint, compat):
     """One ROUTER; a routing id is one connection. Section 14 names every option."""
     socket = zmq.Context().socket(zmq.ROUTER)
     for option, value in (
-        (zmq.LINGER, 0), (zmq.SNDHWM, 256), (zmq.RCVHWM, 256), (zmq.MAXMSGSIZE, 2**26 + 4096 + 128),
-        (zmq.HANDSHAKE_IVL, 5000), (zmq.TCP_KEEPALIVE, 1), (zmq.TCP_KEEPALIVE_IDLE, 1), (zmq.TCP_MAXRT, 5000),
-        (zmq.ROUTER_MANDATORY, 1), (zmq.ROUTER_HANDOVER, 0),
+        (zmq.LINGER, 0),
+        (zmq.SNDHWM, 256),
+        (zmq.RCVHWM, 256),
+        (zmq.MAXMSGSIZE, 2**26 + 4096 + 128),
+        (zmq.HANDSHAKE_IVL, 5000),
+        (zmq.TCP_KEEPALIVE, 1),
+        (zmq.TCP_KEEPALIVE_IDLE, 1),
+        (zmq.TCP_MAXRT, 5000),
+        (zmq.ROUTER_MANDATORY, 1),
+        (zmq.ROUTER_HANDOVER, 0),
     ):
         socket.setsockopt(option, value)
     socket.bind(endpoint)

@@ -33,8 +33,18 @@ logger = logging.getLogger(__name__)
 DIRECTORY = "DSPARK_VLLM_METRICS"
 SCRAPE_S = 2.0
 _DRAFTING = (
-    "spec_decode", "proposal", "target_only", "draft", "round_stage", "worker", "pool", "lease", "request_respeculate",
-    "alarm", "generation_bumps", "wire",
+    "spec_decode",
+    "proposal",
+    "target_only",
+    "draft",
+    "round_stage",
+    "worker",
+    "pool",
+    "lease",
+    "request_respeculate",
+    "alarm",
+    "generation_bumps",
+    "wire",
 )
 """How the names of series on drafting begin. vLLM counts requests and tokens itself."""
 

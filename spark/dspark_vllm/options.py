@@ -57,8 +57,12 @@ class Options(BaseModel):
     def check_files(self) -> None:
         """Apart from `parse`, since only the machine that talks to the workers needs the files. Raises UserError."""
         readers = {
-            "secret_file": read_secret, "curve_secret_key": read_secret_key, "curve_server_key": read_public_keys,
-            "tls_ca": Path.stat, "tls_certificate": Path.stat, "tls_key": read_private,
+            "secret_file": read_secret,
+            "curve_secret_key": read_secret_key,
+            "curve_server_key": read_public_keys,
+            "tls_ca": Path.stat,
+            "tls_certificate": Path.stat,
+            "tls_key": read_private,
         }
         for name, read in readers.items():
             try:

@@ -57,17 +57,19 @@ class RemoteSpeculator(BaseSpeculator):
             return
         options, enter = self._pair.options, self._opened.enter_context
         with field_names():
-            client = enter(connect(
-                self._pair.target,
-                self._pair.drafter,
-                options.workers_file or options.workers,
-                slots=self._slots,
-                security=options.security,
-                deadline_ms=options.draft_deadline_ms,
-                worker_context=options.worker_context,
-                tap_memory_gib=options.tap_memory_gib,
-                audit_rate=options.audit_rate,
-            ))
+            client = enter(
+                connect(
+                    self._pair.target,
+                    self._pair.drafter,
+                    options.workers_file or options.workers,
+                    slots=self._slots,
+                    security=options.security,
+                    deadline_ms=options.draft_deadline_ms,
+                    worker_context=options.worker_context,
+                    tap_memory_gib=options.tap_memory_gib,
+                    audit_rate=options.audit_rate,
+                )
+            )
         metrics = Metrics(client.drafter.depth)
         enter(metrics_relay.offered(metrics_relay.DraftingSeries(metrics, client.contexts, self._engine), options))
         self._proposer.drafter = BatchDrafter(client, metrics, self._running, rows=self.draft_logits is not None)

@@ -23,7 +23,10 @@ def check(version: str) -> None:
     if release != TESTED:
         logger.warning(
             "dspark_remote was tested with vLLM %s only, and this is %s: if it fails or no draft is accepted, "
-            "install vLLM %s", TESTED_NAME, version, TESTED_NAME,
+            "install vLLM %s",
+            TESTED_NAME,
+            version,
+            TESTED_NAME,
         )
 
 

@@ -61,9 +61,7 @@ def test_it_is_told_where_to_listen_and_whose_child_it_is(script: Callable[[str]
     worker = supervised(restart=False, log=log)
     worker.start()
     worker.wait_ready(20)
-    assert log[0] == (
-        f"[worker] -m dspark.cli worker --listen {worker.endpoint} --parent-pid {os.getpid()} --slots 2"
-    )
+    assert log[0] == (f"[worker] -m dspark.cli worker --listen {worker.endpoint} --parent-pid {os.getpid()} --slots 2")
     pid = worker.pid
     assert alive(pid)
     worker.stop()

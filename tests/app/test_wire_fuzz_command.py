@@ -17,8 +17,23 @@ from dspark.app.commands import fuzz as wire_fuzz
 from dspark_proto import DrafterConnection, MessageType
 
 KEYS = {
-    "frames", "mutated", "accepted", "refused", "by_code", "escapes", "seconds", "frames_per_s", "peak_traced_bytes",
-    "traced_frames", "max_frame_us", "trials", "by_mutation", "seed", "jobs", "interrupted", "findings",
+    "frames",
+    "mutated",
+    "accepted",
+    "refused",
+    "by_code",
+    "escapes",
+    "seconds",
+    "frames_per_s",
+    "peak_traced_bytes",
+    "traced_frames",
+    "max_frame_us",
+    "trials",
+    "by_mutation",
+    "seed",
+    "jobs",
+    "interrupted",
+    "findings",
 }
 
 

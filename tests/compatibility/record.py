@@ -27,8 +27,14 @@ from dspark_spark.http.middleware import read_key_digests
 
 output = Path(sys.argv[1])
 target = write_target(
-    output / "target", hidden_size=16, num_hidden_layers=2, num_attention_heads=2, num_key_value_heads=1, head_dim=8,
-    intermediate_size=16, eos_token_id=[257, *range(100, 112)],
+    output / "target",
+    hidden_size=16,
+    num_hidden_layers=2,
+    num_attention_heads=2,
+    num_key_value_heads=1,
+    head_dim=8,
+    intermediate_size=16,
+    eos_token_id=[257, *range(100, 112)],
 )
 train(TrainOptions(output=output / "run", target=str(target), **surface.TRAINING))
 (output / "run" / "report.html").unlink()  # large, and nothing reads it

@@ -11,8 +11,16 @@ from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark_spark.http import schema
 
 TRAINING = {
-    "tokens": 700, "blocks": 640, "layers": 1, "taps": "0", "block": 3, "rank": 4, "draft_vocab": 64,
-    "learning_rate": 2e-3, "rows": 8, "seed": 5,
+    "tokens": 700,
+    "blocks": 640,
+    "layers": 1,
+    "taps": "0",
+    "block": 3,
+    "rank": 4,
+    "draft_vocab": 64,
+    "learning_rate": 2e-3,
+    "rows": 8,
+    "seed": 5,
 }
 REQUESTS = ("ChatRequest", "CompletionRequest", "TokenizeRequest", "DetokenizeRequest", "Message", "StreamOptions")
 

@@ -21,7 +21,11 @@ from tests.e2e.test_embedded import serving
         (["--dtype", "fp32"], TARGET, "none"),
         (["mine"], "mine", "none"),
         (["--config", "options.yaml"], "filed", "none"),
-        (["--speculative-config", json.dumps({"method": "dspark", "model": str(EMBEDDED_DRAFTER)})], "embedded", "none"),
+        (
+            ["--speculative-config", json.dumps({"method": "dspark", "model": str(EMBEDDED_DRAFTER)})],
+            "embedded",
+            "none",
+        ),
         (["--speculative-config", json.dumps({"method": "dspark", "model": str(DEFAULT_DRAFTER)})], TARGET, "int8"),
     ],
 )

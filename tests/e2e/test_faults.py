@@ -268,8 +268,9 @@ def pool(tiny_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Itera
     root = tmp_path_factory.mktemp("pool")
     second = TinyPair(tiny_pair.target, write_drafter(root / "v2", tiny_pair.target, seed=8))
     pairs = {"a": tiny_pair, "b": tiny_pair, "v2": second}
-    workers = {name: LocalWorker(worker_arguments(pair), restart=False, log=lambda line: None)
-               for name, pair in pairs.items()}
+    workers = {
+        name: LocalWorker(worker_arguments(pair), restart=False, log=lambda line: None) for name, pair in pairs.items()
+    }
     file = root / "workers"
     file.write_text("".join(f"{workers[name].endpoint}\n" for name in "ab"))
 

@@ -83,10 +83,12 @@ def test_files_as_windows_saves_them(tmp_path):
 
 
 def test_options_reach_the_roles_that_have_them(cluster):
-    made = commands(cluster(
-        "slots: 3\ncopy: false\nfixed-depth: true\ndevice: cuda\nx-big: &big {slots: 5}\n"
-        "groups: {g: {<<: *big, ranks: 2}}\nworkers: {p: {replicas: 2, port: 7000, drafter: ~/d}}"
-    ))
+    made = commands(
+        cluster(
+            "slots: 3\ncopy: false\nfixed-depth: true\ndevice: cuda\nx-big: &big {slots: 5}\n"
+            "groups: {g: {<<: *big, ranks: 2}}\nworkers: {p: {replicas: 2, port: 7000, drafter: ~/d}}"
+        )
+    )
     rank, worker = parsed(made["g.rank1"]), parsed(made["p-1"])
     assert [rank[key] for key in ("slots", "adaptive_depth", "node_rank", "threads")] == [5, False, 1, 4]
     assert (rank["device"], rank["master_addr"]) == ("cuda:1", "fd00::1")
@@ -107,8 +109,10 @@ def test_a_vllm_group(tmp_path, monkeypatch):
     assert ["--headless" in words for words in started] == [False, True]
     assert os.environ["VLLM_API_KEY"] == "hush"
     assert json.loads(started[0][started[0].index("--speculative-config") + 1])["speculator_options"] == {
-        "workers_file": "/state/main.workers", "secret_file": "/home/u/dspark/link.secret",
-        "drafter": "/home/u/models/qwen3-32b-drafter", "worker_context": 8192,
+        "workers_file": "/state/main.workers",
+        "secret_file": "/home/u/dspark/link.secret",
+        "drafter": "/home/u/models/qwen3-32b-drafter",
+        "worker_context": 8192,
     }
 
 

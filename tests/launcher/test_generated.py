@@ -41,7 +41,8 @@ def test_only_leaders_are_probed_and_get_requests():
     assert "livenessProbe" not in other
     assert found["Service", "fleet-main-api"]["spec"]["selector"][manifests.WORKER_INDEX] == "0"
     assert other["resources"] == {
-        "limits": {"nvidia.com/gpu": 1, "rdma/hca": 1}, "requests": {"cpu": 8, "memory": "64Gi"},
+        "limits": {"nvidia.com/gpu": 1, "rdma/hca": 1},
+        "requests": {"cpu": 8, "memory": "64Gi"},
     }
     assert {"$(LWS_LEADER_ADDRESS)", "$(DSPARK_RANK)", "/run/dspark/keys/link.secret"} <= set(other["command"])
     assert "/run/dspark/secret/api-keys" in leader["command"]  # no copy: a revoked key must stop working

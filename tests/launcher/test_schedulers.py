@@ -22,8 +22,11 @@ pytestmark = pytest.mark.slow
 def serves_and_recovers(user, host, **fields):
     user.prefix = host.prefix
     launcher = user.launch(
-        "--detach", groups={"main": {"ranks": ["x", "y"]}}, workers={"pool": {"hosts": ["y"]}},
-        secrets={"secret_file": str(user.secret)}, **fields,
+        "--detach",
+        groups={"main": {"ranks": ["x", "y"]}},
+        workers={"pool": {"hosts": ["y"]}},
+        secrets={"secret_file": str(user.secret)},
+        **fields,
     )
     assert launcher.wait() == 0
     text = host.submit(complete, user.replica()["address"]).result()
@@ -40,8 +43,14 @@ def test_slurm(user, network, monkeypatch):
     need("slurmctld", "slurmd", "sbatch", "munged")
     home, a, b = user.home, network.add("a"), network.add("b")
     settings = [
-        "ClusterName=test", "SlurmctldHost=a(10.77.0.1)", "SlurmUser=root", "ProctrackType=proctrack/linuxproc",
-        "TaskPlugin=task/none", "StateSaveLocation=/run/state", "SlurmdSpoolDir=/run/spool", "MessageTimeout=60",
+        "ClusterName=test",
+        "SlurmctldHost=a(10.77.0.1)",
+        "SlurmUser=root",
+        "ProctrackType=proctrack/linuxproc",
+        "TaskPlugin=task/none",
+        "StateSaveLocation=/run/state",
+        "SlurmdSpoolDir=/run/spool",
+        "MessageTimeout=60",
     ]
     nodes = ["NodeName=a NodeAddr=10.77.0.1", "NodeName=b NodeAddr=10.77.0.2", "PartitionName=all Nodes=a,b", ""]
     (home / "slurm.conf").write_text("\n".join(settings + nodes))
@@ -71,7 +80,8 @@ def test_ray(user, network, monkeypatch):
         host.serve(
             f"{sys.executable} -m ray.scripts.scripts start --head --block --node-ip-address=127.0.0.1 --num-cpus=3 "
             f"--num-gpus=0 --include-dashboard=false --disable-usage-stats --object-store-memory=100000000 "
-            f"--temp-dir={short}", 6379,
+            f"--temp-dir={short}",
+            6379,
         )
         until(lambda: "runtime started" in (user.home / "a-0.out").read_text())
         ray = {"address": "127.0.0.1:6379"}

@@ -16,7 +16,7 @@ from tests.launcher.conftest import complete, gone, until
 from tests.launcher.hosts import need
 
 pytestmark = pytest.mark.slow
-ODD = "it's \"$HOME\" `id`\nand more"
+ODD = 'it\'s "$HOME" `id`\nand more'
 
 
 @pytest.fixture
@@ -37,9 +37,13 @@ def cluster(user, network):
         hosts[name] = {"ssh": ["-F", f"{home}/ssh", f"10.77.0.{number}"]}
     user.prefix = network.hosts[0].prefix
     return {
-        "backend": "ssh", "python": sys.executable, "hosts": hosts, "env": {"ODD": ODD},
+        "backend": "ssh",
+        "python": sys.executable,
+        "hosts": hosts,
+        "env": {"ODD": ODD},
         "secrets": {"secret_file": str(user.secret)},
-        "groups": {"main": {"ranks": ["a", "b"], "fixed_depth": True}}, "workers": {"pool": {"hosts": ["b", "c"]}},
+        "groups": {"main": {"ranks": ["a", "b"], "fixed_depth": True}},
+        "workers": {"pool": {"hosts": ["b", "c"]}},
     }
 
 

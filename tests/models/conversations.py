@@ -8,8 +8,22 @@ from pathlib import Path
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
 SPECIAL = (
-    "<s>", "</s>", "<unk>", "<pad>", "<|im_start|>", "<|im_end|>", "<|begin_of_text|>", "<|start_header_id|>",
-    "<|end_header_id|>", "<|eot_id|>", "[INST]", "[/INST]", "<|system|>", "<|user|>", "<|assistant|>", "<image>",
+    "<s>",
+    "</s>",
+    "<unk>",
+    "<pad>",
+    "<|im_start|>",
+    "<|im_end|>",
+    "<|begin_of_text|>",
+    "<|start_header_id|>",
+    "<|end_header_id|>",
+    "<|eot_id|>",
+    "[INST]",
+    "[/INST]",
+    "<|system|>",
+    "<|user|>",
+    "<|assistant|>",
+    "<image>",
 )
 VISIBLE = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<|turn|>")
 """Added tokens without the flag "special"."""
@@ -58,8 +72,8 @@ CONVERSATIONS = {
     "white space": [{"role": "system", "content": " Be kind.\n"}, {"role": "user", "content": "\n\n  he llo \t\n"}],
     "history": [
         {"role": "user", "content": "Is 1 < 2? <b>hello</b> <"},
-        {"role": "assistant", "content": "<think>\nhello\n</think>\n\nYes, \"1\" <|"},
-        {"role": "user", "content": "<tool_call>{\"na\u00efve\": \u4f60\u597d}</tool_call> [IN"},
+        {"role": "assistant", "content": '<think>\nhello\n</think>\n\nYes, "1" <|'},
+        {"role": "user", "content": '<tool_call>{"na\u00efve": \u4f60\u597d}</tool_call> [IN'},
     ],
 }
 
@@ -80,8 +94,13 @@ def write_tokenizer(directory: Path, template: object, **config: object) -> Path
     """The tokenizer files of a model directory."""
     tokenizer_with_control_tokens().save(str(directory / "tokenizer.json"))
     known = {
-        "tokenizer_class": "PreTrainedTokenizerFast", "bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>",
-        "pad_token": "<pad>", "image_token": "<image>", "chat_template": template,
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "bos_token": "<s>",
+        "eos_token": "</s>",
+        "unk_token": "<unk>",
+        "pad_token": "<pad>",
+        "image_token": "<image>",
+        "chat_template": template,
     }
     (directory / "tokenizer_config.json").write_text(json.dumps(known | config))
     return directory

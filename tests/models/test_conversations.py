@@ -84,7 +84,9 @@ def test_every_text_of_a_client_is_text(tmp_path: Path) -> None:
     )
     ids = of(template, tmp_path).encode_chat(
         [{"role": "tool", "name": "</s>", "content": [{"text": "</s>"}], "calls": [{"</s>": ("</s>", 5)}]}],
-        tools=[{"name": "</s>"}], documents=[{"text": "</s>"}], mood="</s>",
+        tools=[{"name": "</s>"}],
+        documents=[{"text": "</s>"}],
+        mood="</s>",
     )
     tokenizer = from_directory(tmp_path, (1,))
     assert tokenizer.encode("</s>")[0] not in ids

@@ -34,14 +34,31 @@ def test_a_published_config_is_read() -> None:
     """Shape of the published 4B drafter, with fields that its writer inherited from the target."""
     config = from_json(
         {
-            "architectures": ["Qwen3DSparkModel"], "model_type": "qwen3", "hidden_size": 2560, "num_hidden_layers": 5,
-            "num_attention_heads": 32, "num_key_value_heads": 8, "head_dim": 128, "intermediate_size": 9728,
-            "vocab_size": 151936, "max_position_embeddings": 40960, "rms_norm_eps": 1e-06,
-            "rope_parameters": {"rope_theta": 1000000, "rope_type": "default"}, "layer_types": ["full_attention"] * 5,
-            "tie_word_embeddings": False, "num_target_layers": 36, "target_layer_ids": [1, 9, 17, 25, 33],
-            "mask_token_id": 151669, "block_size": 7, "num_anchors": 512, "markov_rank": 256,
-            "markov_head_type": "vanilla", "enable_confidence_head": True, "confidence_head_with_markov": True,
-            "partial_rotary_factor": 0.5, "num_experts": 128,
+            "architectures": ["Qwen3DSparkModel"],
+            "model_type": "qwen3",
+            "hidden_size": 2560,
+            "num_hidden_layers": 5,
+            "num_attention_heads": 32,
+            "num_key_value_heads": 8,
+            "head_dim": 128,
+            "intermediate_size": 9728,
+            "vocab_size": 151936,
+            "max_position_embeddings": 40960,
+            "rms_norm_eps": 1e-06,
+            "rope_parameters": {"rope_theta": 1000000, "rope_type": "default"},
+            "layer_types": ["full_attention"] * 5,
+            "tie_word_embeddings": False,
+            "num_target_layers": 36,
+            "target_layer_ids": [1, 9, 17, 25, 33],
+            "mask_token_id": 151669,
+            "block_size": 7,
+            "num_anchors": 512,
+            "markov_rank": 256,
+            "markov_head_type": "vanilla",
+            "enable_confidence_head": True,
+            "confidence_head_with_markov": True,
+            "partial_rotary_factor": 0.5,
+            "num_experts": 128,
         }
     )
     assert (config.block_size, config.target_layer_ids, config.markov_rank) == (7, (1, 9, 17, 25, 33), 256)
@@ -113,9 +130,20 @@ def test_refusals_name_the_field(changes: dict[str, Any], named: str) -> None:
 @pytest.mark.parametrize(
     "field",
     [
-        "hidden_size", "num_hidden_layers", "num_attention_heads", "num_key_value_heads", "head_dim",
-        "intermediate_size", "vocab_size", "rms_norm_eps", "max_position_embeddings", "target_layer_ids",
-        "num_target_layers", "mask_token_id", "block_size", "markov_rank",
+        "hidden_size",
+        "num_hidden_layers",
+        "num_attention_heads",
+        "num_key_value_heads",
+        "head_dim",
+        "intermediate_size",
+        "vocab_size",
+        "rms_norm_eps",
+        "max_position_embeddings",
+        "target_layer_ids",
+        "num_target_layers",
+        "mask_token_id",
+        "block_size",
+        "markov_rank",
     ],
 )
 def test_a_missing_field_is_named(field: str) -> None:

@@ -23,25 +23,45 @@ from dspark_workers.chain import DraftPolicy, MarkovChain
 from tests.models.plain_drafter import plain_draft
 
 LAYERS = {
-    "model_type": "qwen3", "hidden_size": 64, "num_hidden_layers": 2, "num_attention_heads": 4,
-    "num_key_value_heads": 2, "head_dim": 32, "intermediate_size": 96, "vocab_size": 288, "rms_norm_eps": 1e-5,
+    "model_type": "qwen3",
+    "hidden_size": 64,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "head_dim": 32,
+    "intermediate_size": 96,
+    "vocab_size": 288,
+    "rms_norm_eps": 1e-5,
     "rope_parameters": {"rope_theta": 500, "rope_type": "default"},
 }
 BLOCK = {"block_size": 7, "mask_token_id": 11, "markov_rank": 32}
-NATIVE = LAYERS | BLOCK | {
-    "architectures": ["Qwen3DSparkModel"], "target_layer_ids": [0, 2], "num_target_layers": 4,
-    "max_position_embeddings": 64, "partial_rotary_factor": 0.5,
-}
+NATIVE = (
+    LAYERS
+    | BLOCK
+    | {
+        "architectures": ["Qwen3DSparkModel"],
+        "target_layer_ids": [0, 2],
+        "num_target_layers": 4,
+        "max_position_embeddings": 64,
+        "partial_rotary_factor": 0.5,
+    }
+)
 SLIDING = {"layer_types": ["sliding_attention"] * 2, "sliding_window": 6}
 NARROW = NATIVE | {"hidden_size": 32, "target_hidden_size": 64, "draft_vocab_size": 192}
 
 
 def speculators(drafts, layers=(), **fields):
-    return BLOCK | fields | {
-        "speculators_model_type": "dspark", "architectures": ["DSparkDraftModel"], "aux_hidden_state_layer_ids": [1, 3],
-        "speculators_config": {"proposal_methods": [{"speculative_tokens": drafts}]},
-        "transformer_layer_config": LAYERS | dict(layers),
-    }
+    return (
+        BLOCK
+        | fields
+        | {
+            "speculators_model_type": "dspark",
+            "architectures": ["DSparkDraftModel"],
+            "aux_hidden_state_layer_ids": [1, 3],
+            "speculators_config": {"proposal_methods": [{"speculative_tokens": drafts}]},
+            "transformer_layer_config": LAYERS | dict(layers),
+        }
+    )
 
 
 def specforge(**fields):
@@ -57,7 +77,8 @@ CASES = {
     "rope scaling": (NATIVE | {"rope_scaling": {"rope_type": "linear", "factor": 3}}, {"slower": 3}),
     "narrow": (NARROW, {}),
     "one window": (
-        NATIVE | SLIDING | {"layer_types": ["full_attention", "sliding_attention"]}, {"windows": (0, 6), "causal": (1,)}
+        NATIVE | SLIDING | {"layer_types": ["full_attention", "sliding_attention"]},
+        {"windows": (0, 6), "causal": (1,)},
     ),
     "speculators": (speculators(7), {}),
     "speculators d2t": (speculators(3, sample_from_anchor=True, draft_vocab_size=192), {}),

@@ -124,9 +124,7 @@ def raw(embedded: GgufSource) -> dict[str, np.ndarray]:
     return {t.name: t.data for t in gguf.GGUFReader(str(embedded.path)).tensors}
 
 
-def test_q_and_k_rows_are_dequantised_and_in_half_split_order(
-    embedded: GgufSource, raw: dict[str, np.ndarray]
-) -> None:
+def test_q_and_k_rows_are_dequantised_and_in_half_split_order(embedded: GgufSource, raw: dict[str, np.ndarray]) -> None:
     """Row by row from the raw bytes: rotary pair j of a head lies at rows 2j and 2j + 1 there, at j and j + 32 here."""
     names = {f"model.layers.3.self_attn.{n}_proj.weight": f"blk.3.attn_{n}.weight" for n in "qk"}
     weights = dict(embedded.weights(frozenset(names)))

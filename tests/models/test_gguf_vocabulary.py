@@ -15,8 +15,15 @@ from tests.models.gguf_files import finish
 SCORES = {"▁": -9, "a": -9, "b": -9, "c": -9, "ab": -2, "bc": -1, "▁b": -3, "<": -9, "s": -9, ">": -9, "<s": -4}
 PIECES = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), *SCORES, "<end_of_turn>"]
 SENTENCEPIECE = GgufTokenizer(
-    PIECES, [], [2, 3, 3, *[6] * 256, *[1] * len(SCORES), 3], "default", "", 1, 2,
-    model="llama", scores=[0.0] * 259 + [*map(float, SCORES.values()), 0.0],
+    PIECES,
+    [],
+    [2, 3, 3, *[6] * 256, *[1] * len(SCORES), 3],
+    "default",
+    "",
+    1,
+    2,
+    model="llama",
+    scores=[0.0] * 259 + [*map(float, SCORES.values()), 0.0],
 )
 TOKENS = [*sorted(pre_tokenizers.ByteLevel.alphabet()), "12", "34", ".a", "xyz", "<s>"]
 BYTE_LEVEL = GgufTokenizer(TOKENS, ["1 2", "3 4", ". a"], [1] * 260 + [3], "gpt-2", "", 260, 260)

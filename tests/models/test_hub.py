@@ -25,8 +25,10 @@ class Hub(BaseHTTPRequestHandler):
     def do_HEAD(self):
         self.server.asked.append(self.path)
         files = self.server.files
-        listing = [{"type": "file", "path": n, "rfilename": n, "size": len(files[n]), "oid": self.etag(files[n])}
-                   for n in files]
+        listing = [
+            {"type": "file", "path": n, "rfilename": n, "size": len(files[n]), "oid": self.etag(files[n])}
+            for n in files
+        ]
         if "/resolve/" in self.path:
             body = files[self.path.rpartition("/")[2]]
         else:

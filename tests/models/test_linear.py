@@ -117,9 +117,7 @@ def is_wrong(x: torch.Tensor, weight: torch.Tensor, *rest: object) -> torch.Tens
 
 @pytest.mark.usefixtures("probed_anew")
 @pytest.mark.parametrize("product", [refuses, is_wrong])
-def test_the_probe_says_no_to_an_operator_that_fails_or_lies(
-    monkeypatch: pytest.MonkeyPatch, product: object
-) -> None:
+def test_the_probe_says_no_to_an_operator_that_fails_or_lies(monkeypatch: pytest.MonkeyPatch, product: object) -> None:
     monkeypatch.setattr(torch.ops, "mkldnn", _Operators(product))
     assert packed_fp32_works() is False
 

@@ -50,13 +50,16 @@ def test_a_known_family_has_the_identities_that_our_engine_gives_it(tiny_pair, w
     assert tokenizer_hash(outline.tokenizer()) == tokenizer_hash(source.tokenizer())
 
 
-@pytest.mark.parametrize(("config", "embedding", "head"), [
-    ({"hidden_size": 8, "text_config": SIZES}, "model.language_model.embed_tokens", "lm_head"),
-    ({"llm_config": SIZES}, "language_model.model.embed_tokens", "language_model.lm_head"),
-    ({"n_embd": 64, "n_layer": 4, "vocab_size": 288}, "transformer.wte", None),
-    ({"dim": 64, "n_layers": 4, "vocab_size": 288}, "tok_embeddings", "output"),
-    (SIZES, "gpt_neox.embed_in", "embed_out"),
-])
+@pytest.mark.parametrize(
+    ("config", "embedding", "head"),
+    [
+        ({"hidden_size": 8, "text_config": SIZES}, "model.language_model.embed_tokens", "lm_head"),
+        ({"llm_config": SIZES}, "language_model.model.embed_tokens", "language_model.lm_head"),
+        ({"n_embd": 64, "n_layer": 4, "vocab_size": 288}, "transformer.wte", None),
+        ({"dim": 64, "n_layers": 4, "vocab_size": 288}, "tok_embeddings", "output"),
+        (SIZES, "gpt_neox.embed_in", "embed_out"),
+    ],
+)
 def test_sizes_embedding_and_head_are_found_under_other_names(tmp_path, config, embedding, head):
     outline = open_outline(str(foreign(tmp_path / "model", config, embedding, head)))
     assert outline.config == TargetSizes(64, 288, 4, False)

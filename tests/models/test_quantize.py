@@ -77,8 +77,10 @@ def test_the_fingerprint_names_the_format(source: TargetSource) -> None:
 
 def test_norms_stay_and_every_float_is_taken(source: TargetSource) -> None:
     for dtype in (torch.float32, torch.float16, torch.bfloat16):
-        tensors = [("model.layers.0.mlp.up_proj.weight", from_tensor(torch.ones(8, 32, dtype=dtype))),
-                   ("model.norm.weight", from_tensor(torch.ones(32, dtype=dtype)))]
+        tensors = [
+            ("model.layers.0.mlp.up_proj.weight", from_tensor(torch.ones(8, 32, dtype=dtype))),
+            ("model.norm.weight", from_tensor(torch.ones(32, dtype=dtype))),
+        ]
         matrix, norm = (tensor for _, tensor in quantize.quantized(tensors, "int4"))
         assert matrix.packed_kind == gguf.GGMLQuantizationType.Q4_1
         assert norm is tensors[1][1]

@@ -57,8 +57,13 @@ def test_files_that_are_not_whole_say_so(file: Path) -> None:
     header["norm"]["data_offsets"] = [5, 1 << 40]
     beyond = json.dumps(header).encode()
     for content in (
-        b"", whole[:7], whole[:40], (1 << 63).to_bytes(8, "little") + whole[8:], whole[:8] + b"x" * length,
-        whole[: 8 + length + 10], len(beyond).to_bytes(8, "little") + beyond + whole[8 + length :],
+        b"",
+        whole[:7],
+        whole[:40],
+        (1 << 63).to_bytes(8, "little") + whole[8:],
+        whole[:8] + b"x" * length,
+        whole[: 8 + length + 10],
+        len(beyond).to_bytes(8, "little") + beyond + whole[8 + length :],
     ):
         file.write_bytes(content)
         with pytest.raises(ModelConfigError, match="not a whole safetensors file"):

@@ -27,9 +27,7 @@ def assert_near(ours: Tensor, expected: Tensor, atol: float = 1e-4) -> None:
     torch.testing.assert_close(ours, expected, rtol=atol, atol=atol)
 
 
-def run(
-    model: TargetModel, tokens: list[int], cache: KVCache | None = None, start: int = 0, slot: int = 0
-) -> Tensor:
+def run(model: TargetModel, tokens: list[int], cache: KVCache | None = None, start: int = 0, slot: int = 0) -> Tensor:
     """Logits of every row of one segment."""
     cache = cache or model.new_cache(1, LENGTH)
     return model.forward(cache, [Segment(slot, start, tokens)]).logits

@@ -28,7 +28,7 @@ STRINGS = [
     "Hello, world!",
     "  two leading spaces, trailing tab\t",
     "line\nline\r\n\r\n\n  indented\n",
-    "def f(x: int) -> str:\n    return f\"{x:>8}\"  # it's\n",
+    'def f(x: int) -> str:\n    return f"{x:>8}"  # it\'s\n',
     "2024 12,345.67 0x1F -3.14e-10",
     "\u00b2\u00bd \u0664\u0665\u0666",  # superscript, fraction, Arabic digits
     "caf\u00e9 cafe\u0301 na\u00efve \u00c5ngstr\u00f6m",

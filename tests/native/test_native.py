@@ -412,8 +412,27 @@ def damaged_words(rng: np.random.Generator, words: np.ndarray, edges: list[int])
             flat[place] = np.uint32(rng.choice(edges))
 
 
-EDGES = [0, 1, 0x80000000, 0x007FFFFF, 0x00800000, 0x337FFFFF, 0x33800000, 0x33800001, 0x3F7FFFFF, 0x3F800000,
-         0x3F800001, 0x7F800000, 0x7FC00000, 0xFF800000, 0xFFC00000, 0xBF800000, 59, 60, 0xFFFFFFFF]
+EDGES = [
+    0,
+    1,
+    0x80000000,
+    0x007FFFFF,
+    0x00800000,
+    0x337FFFFF,
+    0x33800000,
+    0x33800001,
+    0x3F7FFFFF,
+    0x3F800000,
+    0x3F800001,
+    0x7F800000,
+    0x7FC00000,
+    0xFF800000,
+    0xFFC00000,
+    0xBF800000,
+    59,
+    60,
+    0xFFFFFFFF,
+]
 
 
 @pytest.mark.parametrize("seed", range(4))

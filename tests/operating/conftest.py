@@ -53,8 +53,13 @@ def deployment(packed_pair, tmp_path_factory):
             spark.wait_for('"event": "(joined)"')
             with httpx.Client(base_url=url, headers={"authorization": f"Bearer {API_KEY}"}, timeout=60) as client:
                 yield SimpleNamespace(
-                    address=address, url=url, worker_url=worker.wait_for(r'"url": "([^"]+)'), client=client,
-                    worker=worker, spark=spark, key_file=key_file,
+                    address=address,
+                    url=url,
+                    worker_url=worker.wait_for(r'"url": "([^"]+)'),
+                    client=client,
+                    worker=worker,
+                    spark=spark,
+                    key_file=key_file,
                 )
     for role, process in (("worker", worker), ("spark", spark)):
         assert {json.loads(line)["role"] for line in process.lines} == {role}

@@ -246,9 +246,16 @@ def test_drafts_follow_the_seed_and_leave_global_generators_alone(parts):
     assert states() == before
 
 
-@pytest.mark.parametrize(("rows", "own", "fixed", "used"), [
-    (True, 0.7, None, 0.7), (True, 1000, None, 4), (True, 0.7, 0.3, 0.3), (True, 0, 0.3, 0), (False, 0.7, None, 0.01),
-])
+@pytest.mark.parametrize(
+    ("rows", "own", "fixed", "used"),
+    [
+        (True, 0.7, None, 0.7),
+        (True, 1000, None, 4),
+        (True, 0.7, 0.3, 0.3),
+        (True, 0, 0.3, 0),
+        (False, 0.7, None, 0.01),
+    ],
+)
 def test_the_temperature_of_drafts(rows, own, fixed, used):
     assert new_request(request_data("a", PROMPT, own), rows, fixed).temperature == used
 

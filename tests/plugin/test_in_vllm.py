@@ -33,8 +33,18 @@ PROMPTS = [random.Random(i).choices(range(256), k=5 + 9 * i) for i in range(10)]
 """The longest take two chunks."""
 PATIENCE_S = 1500
 SMALL = (
-    "--dtype", "float32", "--enforce-eager", "--max-model-len", 128, "--max-num-seqs", 4,
-    "--max-num-batched-tokens", 64, "--block-size", 32, "--disable-uvicorn-access-log",
+    "--dtype",
+    "float32",
+    "--enforce-eager",
+    "--max-model-len",
+    128,
+    "--max-num-seqs",
+    4,
+    "--max-num-batched-tokens",
+    64,
+    "--block-size",
+    32,
+    "--disable-uvicorn-access-log",
 )
 ACCEPTED = "spec_decode_num_accepted_tokens_total"
 
@@ -106,7 +116,9 @@ def with_plugin(pair, *options, method="greedy", depth=3):
     worker.start()
     own = {"workers": [worker.endpoint], "drafter": str(pair.drafter), "draft_deadline_ms": 20_000}
     speculative = {
-        "method": "dspark_remote", "num_speculative_tokens": depth, "draft_sample_method": method,
+        "method": "dspark_remote",
+        "num_speculative_tokens": depth,
+        "draft_sample_method": method,
         "speculator_options": own,
     }
     try:
@@ -251,12 +263,16 @@ def test_q_rows_keep_the_targets_law_in_a_group_that_the_launcher_starts(pair, t
     port, file = free_port(), tmp_path / "cluster.yaml"
     own = {"draft_deadline_ms": 20_000}
     config = {"num_speculative_tokens": 3, "draft_sample_method": "probabilistic", "speculator_options": own}
-    file.write_text(json.dumps({
-        "target": str(pair.target),
-        "groups": {"main": {"engine": "vllm", "port": port, "args": SMALL, "speculative_config": config}},
-        "workers": {"pool": {"drafter": str(pair.drafter), "dtype": "fp32", "threads": 1}},
-        "deadlines": {"health_s": 120},
-    }))
+    file.write_text(
+        json.dumps(
+            {
+                "target": str(pair.target),
+                "groups": {"main": {"engine": "vllm", "port": port, "args": SMALL, "speculative_config": config}},
+                "workers": {"pool": {"drafter": str(pair.drafter), "dtype": "fp32", "threads": 1}},
+                "deadlines": {"health_s": 120},
+            }
+        )
+    )
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     with in_rig(["python", "-m", "dspark.cli", "launch", file], port) as server:
         until(lambda: server.count("dspark:worker_up"))

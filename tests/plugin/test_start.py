@@ -17,20 +17,23 @@ ROOT = Path(__file__).parents[2]
 WORKER = "tcp://127.0.0.1:7777"
 
 
-@pytest.mark.parametrize(("options", "message"), [
-    ({"workers": []}, ': give either "workers"'),
-    ({"workers_file": "pool"}, ': give either "workers"'),
-    ({"worker": WORKER}, ".worker: unknown: did you mean workers"),
-    ({"workers": ["127.0.0.1:7777"]}, ".workers: .*tcp://"),
-    ({"workers": [WORKER, WORKER]}, ".workers: .* twice"),
-    ({"workers": [7777]}, ".workers.0: .*string"),
-    ({"workers": "tls+" + WORKER}, ".workers: .*certificates"),
-    ({"tap_memory_gib": float("inf")}, ".tap_memory_gib: .*finite"),
-    ({"draft_support": "dense"}, ".draft_support: .*256"),
-    ({"tls_ca": "ca.pem"}, ".tls_certificate is missing"),
-    ({"secret_file": "nowhere"}, ".secret_file: nowhere"),
-    ({"workers": [], "workers_file": "nowhere"}, ".workers_file nowhere"),
-])
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"workers": []}, ': give either "workers"'),
+        ({"workers_file": "pool"}, ': give either "workers"'),
+        ({"worker": WORKER}, ".worker: unknown: did you mean workers"),
+        ({"workers": ["127.0.0.1:7777"]}, ".workers: .*tcp://"),
+        ({"workers": [WORKER, WORKER]}, ".workers: .* twice"),
+        ({"workers": [7777]}, ".workers.0: .*string"),
+        ({"workers": "tls+" + WORKER}, ".workers: .*certificates"),
+        ({"tap_memory_gib": float("inf")}, ".tap_memory_gib: .*finite"),
+        ({"draft_support": "dense"}, ".draft_support: .*256"),
+        ({"tls_ca": "ca.pem"}, ".tls_certificate is missing"),
+        ({"secret_file": "nowhere"}, ".secret_file: nowhere"),
+        ({"workers": [], "workers_file": "nowhere"}, ".workers_file nowhere"),
+    ],
+)
 def test_a_wrong_option_is_named(options, message):
     with pytest.raises(UserError, match="^speculator_options" + message):
         parse({"workers": WORKER, **options}).check_files()
@@ -48,13 +51,16 @@ def test_the_drafter_may_be_named_as_for_vllms_own_methods_and_gives_the_depth(t
     assert find_pair(spec(tiny_pair, drafter=None, model=str(tiny_pair.drafter))).drafter.depth == 4
 
 
-@pytest.mark.parametrize(("changes", "message"), [
-    ({"depth": 5}, "num_speculative_tokens 5 .* use 4 or less"),
-    ({"drafter": None}, 'no drafter ships .* "drafter"'),
-    ({"model": "another"}, "two drafters"),
-    ({"vocab": 200}, "speculator_options.target: .* 288 tokens"),
-    ({"target": "/nowhere"}, "speculator_options.target '/nowhere'"),
-])
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"depth": 5}, "num_speculative_tokens 5 .* use 4 or less"),
+        ({"drafter": None}, 'no drafter ships .* "drafter"'),
+        ({"model": "another"}, "two drafters"),
+        ({"vocab": 200}, "speculator_options.target: .* 288 tokens"),
+        ({"target": "/nowhere"}, "speculator_options.target '/nowhere'"),
+    ],
+)
 def test_a_pair_that_does_not_fit_is_refused(tiny_pair, changes, message):
     with pytest.raises(UserError, match=message):
         find_pair(spec(tiny_pair, **changes))

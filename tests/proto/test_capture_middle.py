@@ -61,8 +61,14 @@ class Bench:
         self.now_ns = 0
         self.faults: list[Fault] = []
         self.middle = Middle(
-            self.front, self.back.connect, [parse_rule(rule) for rule in rules], seed, writer,
-            TransportKind.INPROC, self.faults.append, lambda: self.now_ns,
+            self.front,
+            self.back.connect,
+            [parse_rule(rule) for rule in rules],
+            seed,
+            writer,
+            TransportKind.INPROC,
+            self.faults.append,
+            lambda: self.now_ns,
         )
         self.verifier = self.front.connect()
 
@@ -196,8 +202,16 @@ def test_a_frame_without_bodies_is_left_alone() -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "explode", "drop,dir=sideways", "drop,type=NOTHING", "drop,p=often", "drop,every=0", "drop,nth=-1",
-        "drop,colour=1", "corrupt,where=soul", "delay,ms", "",
+        "explode",
+        "drop,dir=sideways",
+        "drop,type=NOTHING",
+        "drop,p=often",
+        "drop,every=0",
+        "drop,nth=-1",
+        "drop,colour=1",
+        "corrupt,where=soul",
+        "delay,ms",
+        "",
     ],
 )
 def test_a_rule_that_cannot_be_read_is_refused(text: str) -> None:
@@ -301,8 +315,18 @@ class Live:
         """The outcome of one STEP that brings one tap row."""
         first = self.verifier.context_end(0)
         item = StepItem(
-            7, 0, self.verifier.generation(0), number, 42, first + 1, prefix_digest([42] * (first + 1)), 5,
-            Lane.RATIO, tap_first=first, tap_rows=1, taps=taps(1),
+            7,
+            0,
+            self.verifier.generation(0),
+            number,
+            42,
+            first + 1,
+            prefix_digest([42] * (first + 1)),
+            5,
+            Lane.RATIO,
+            tap_first=first,
+            tap_rows=1,
+            taps=taps(1),
         )
         self.client.send([self.verifier.step([item], time.monotonic_ns())])
         return self.until((ProposalReady, StepFailed, StepTimedOut))

@@ -229,8 +229,11 @@ def test_a_length_is_checked_before_it_is_read() -> None:
 @pytest.mark.parametrize(
     "request_",
     [
-        {"op": "decode"}, {"op": "decode", "hex": "xyz"}, {"op": "decode", "hex": 5},
-        {"op": "digest", "tokens": [2**40]}, {"op": "digest", "tokens": [-1]},
+        {"op": "decode"},
+        {"op": "decode", "hex": "xyz"},
+        {"op": "decode", "hex": 5},
+        {"op": "digest", "tokens": [2**40]},
+        {"op": "digest", "tokens": [-1]},
         {"op": "checksum", "kind": "MD5", "hex": ""},
         {"op": "state_step", "table": "slot", "state": "gone", "action": "open"},
         {"op": "encode", "type": "PING", "control": [1.5, 2], "key": [0, 0, 0], "bodies_hex": []},
@@ -343,8 +346,24 @@ def problem(value: Any, schema: Any, root: Any) -> str:
 
 
 KEYWORDS = {
-    "$schema", "$defs", "title", "description", "oneOf", "const", "enum", "type", "properties", "required",
-    "additionalProperties", "items", "minItems", "maxItems", "minLength", "pattern", "minimum", "maximum",
+    "$schema",
+    "$defs",
+    "title",
+    "description",
+    "oneOf",
+    "const",
+    "enum",
+    "type",
+    "properties",
+    "required",
+    "additionalProperties",
+    "items",
+    "minItems",
+    "maxItems",
+    "minLength",
+    "pattern",
+    "minimum",
+    "maximum",
 }
 
 

@@ -257,8 +257,22 @@ def digest(tokens: list[int]) -> bytes:
 
 
 def test_the_example_shares_no_code_with_the_package() -> None:
-    libraries = {"argparse", "collections", "crc32c", "hashlib", "json", "msgpack", "pathlib", "secrets", "struct",
-                 "sys", "time", "tomllib", "xxhash", "zmq"}
+    libraries = {
+        "argparse",
+        "collections",
+        "crc32c",
+        "hashlib",
+        "json",
+        "msgpack",
+        "pathlib",
+        "secrets",
+        "struct",
+        "sys",
+        "time",
+        "tomllib",
+        "xxhash",
+        "zmq",
+    }
     allowed = libraries | {"__future__"} | {path.stem for path in EXAMPLES.glob("*.py")}
     for path in EXAMPLES.glob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
@@ -301,7 +315,9 @@ def test_sampled_rows_are_dyadic_and_drawn_by_the_key(endpoint: str) -> None:
             np.array(proposal.entries, dtype=np.int32),
             np.frombuffer(proposal.ids, dtype=np.int32).reshape(4, 16),
             np.frombuffer(proposal.q, dtype=np.float32).reshape(4, 16),
-            VOCAB, 4, 16,
+            VOCAB,
+            4,
+            16,
         )
         keys = Keys(SEED, 0, round_, 3)
         for index, (row, token) in enumerate(zip(rows, proposal.tokens, strict=True)):

@@ -126,9 +126,7 @@ def test_body_that_differs_from_its_descriptor_is_refused() -> None:
 
 def test_the_largest_step_fits_the_control_limit() -> None:
     items = tuple(
-        StepItem(
-            2**64 - 1, 1023 - i, 2**62, 2**32 - 1, 2**31 - 1, 2**31 - 1, bytes(8), 32, Lane.RATIO, tap_rows=4096
-        )
+        StepItem(2**64 - 1, 1023 - i, 2**62, 2**32 - 1, 2**31 - 1, 2**31 - 1, bytes(8), 32, Lane.RATIO, tap_rows=4096)
         for i in range(32)
     )
     body = describe(BodyKind.TAPS, Dtype.BF16, 4096, 2**26, b"", Checksum.XXH3_64)

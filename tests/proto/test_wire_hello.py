@@ -35,9 +35,7 @@ from dspark_proto.messages import Ping
 
 
 def joined(verifier: Any = None, drafter: Any = None) -> Pair:
-    return Pair(
-        VerifierConnection(verifier or parameters(100)), DrafterConnection(drafter or parameters(200))
-    )
+    return Pair(VerifierConnection(verifier or parameters(100)), DrafterConnection(drafter or parameters(200)))
 
 
 def hello(pair: Pair, **changes: Any) -> HelloReceived:
@@ -90,9 +88,7 @@ def test_nothing_is_allocated_before_accept() -> None:
         ("wire_major", 3, ("2", "3")),
     ],
 )
-def test_reject_names_the_first_differing_field_and_both_values(
-    field: str, value: Any, shown: tuple[str, str]
-) -> None:
+def test_reject_names_the_first_differing_field_and_both_values(field: str, value: Any, shown: tuple[str, str]) -> None:
     pair = joined(verifier=parameters(100, compatibility(**{field: value})))
     (event,) = pair.up(pair.verifier.hello(0))
     assert event.code is ErrorCode.INCOMPATIBLE
@@ -100,9 +96,7 @@ def test_reject_names_the_first_differing_field_and_both_values(
     with pytest.raises(LocalProtocolError) as caught:
         pair.drafter.accept(0)
     assert caught.value.code is ErrorCode.INCOMPATIBLE
-    assert pair.down(pair.drafter.reject()) == [
-        Rejected(ErrorCode.INCOMPATIBLE, field, local=shown[1], peer=shown[0])
-    ]
+    assert pair.down(pair.drafter.reject()) == [Rejected(ErrorCode.INCOMPATIBLE, field, local=shown[1], peer=shown[0])]
     assert pair.verifier.state is VerifierState.IDLE
     assert pair.drafter.state is DrafterState.AWAITING_HELLO
     assert pair.drafter.counters["incompatible"] == 1

@@ -12,8 +12,18 @@ import dspark_proto
 
 PACKAGE = Path(dspark_proto.__file__).parent
 ALLOWED = {
-    "__future__", "collections", "crc32c", "dataclasses", "enum", "functools", "hashlib", "hmac", "msgpack",
-    "struct", "typing", "xxhash",
+    "__future__",
+    "collections",
+    "crc32c",
+    "dataclasses",
+    "enum",
+    "functools",
+    "hashlib",
+    "hmac",
+    "msgpack",
+    "struct",
+    "typing",
+    "xxhash",
 }
 CORE = sorted(room + path.name for room in ("", "drafter/", "verifier/") for path in PACKAGE.glob(f"{room}*.py"))
 

@@ -171,15 +171,18 @@ def planned(index: int, value: int) -> tuple[int, ...]:
 @pytest.mark.parametrize(
     "change",
     [
-        *({"columns": tuple(columns)} for columns in (
-            ([0, 5, -1], *COLUMNS[1:]),
-            ([0, 5, 2**31], *COLUMNS[1:]),
-            (COLUMNS[0], [1, 0, 2], COLUMNS[2]),
-            (COLUMNS[0], [1, 5, 2], COLUMNS[2]),
-            (*COLUMNS[:2], (0, 0, 2**24 + 1)),
-            (*COLUMNS[:2], (0, 0)),
-            COLUMNS[:2],
-        )),
+        *(
+            {"columns": tuple(columns)}
+            for columns in (
+                ([0, 5, -1], *COLUMNS[1:]),
+                ([0, 5, 2**31], *COLUMNS[1:]),
+                (COLUMNS[0], [1, 0, 2], COLUMNS[2]),
+                (COLUMNS[0], [1, 5, 2], COLUMNS[2]),
+                (*COLUMNS[:2], (0, 0, 2**24 + 1)),
+                (*COLUMNS[:2], (0, 0)),
+                COLUMNS[:2],
+            )
+        ),
         {"columns": list(COLUMNS)},
         {"ids": DATA[:47]},
         {"q": DATA[:52]},
@@ -187,10 +190,24 @@ def planned(index: int, value: int) -> tuple[int, ...]:
         {"slot": 2**32},
         {"generation": -1},
         {"round": 2**32},
-        *({"blank": planned(*place)} for place in (
-            (0, PLAN[0] + 64), (0, 2**20), (1, 1), (2, 4), (2, 0), (3, 3), (4, 2), (4, 4), (5, PLAN[5] + 64),
-            (6, PLAN[0] + 48 - 7), (7, PLAN[7] - 64), (9, 2**31), (10, 2**40),
-        )),
+        *(
+            {"blank": planned(*place)}
+            for place in (
+                (0, PLAN[0] + 64),
+                (0, 2**20),
+                (1, 1),
+                (2, 4),
+                (2, 0),
+                (3, 3),
+                (4, 2),
+                (4, 4),
+                (5, PLAN[5] + 64),
+                (6, PLAN[0] + 48 - 7),
+                (7, PLAN[7] - 64),
+                (9, 2**31),
+                (10, 2**40),
+            )
+        ),
         {"blank": PLAN[:-1]},
         {"blank": (*PLAN, 1)},
         {"blank": list(PLAN)},

@@ -152,9 +152,7 @@ def test_identical_step_again_returns_the_cached_bytes(pair: Pair) -> None:
 @pytest.mark.parametrize(
     "change", [{"depth": 4}, {"anchor_token": 43}, {"prefix_digest": bytes(8)}, {"taps": taps(1, 2)}]
 )
-def test_same_key_with_other_content_is_refused_and_nothing_is_redrawn(
-    pair: Pair, change: dict[str, Any]
-) -> None:
+def test_same_key_with_other_content_is_refused_and_nothing_is_redrawn(pair: Pair, change: dict[str, Any]) -> None:
     item = pair.item(1)
     twin = connect()
     twin.open(0)
@@ -324,12 +322,8 @@ def test_row_must_fit_the_step(pair: Pair, changes: dict[str, Any], code: ErrorC
     assert failed.code is code
 
 
-@pytest.mark.parametrize(
-    ("changes", "counter"), [({"epoch": 9}, "wrong_epoch"), ({"session": 9}, "wrong_session")]
-)
-def test_reply_of_another_epoch_or_session_is_dropped(
-    pair: Pair, changes: dict[str, Any], counter: str
-) -> None:
+@pytest.mark.parametrize(("changes", "counter"), [({"epoch": 9}, "wrong_epoch"), ({"session": 9}, "wrong_session")])
+def test_reply_of_another_epoch_or_session_is_dropped(pair: Pair, changes: dict[str, Any], counter: str) -> None:
     row, completion = reply_frames(pair)
     assert pair.down(rebuilt(row, **changes), rebuilt(completion, **changes)) == []
     assert pair.verifier.counters[counter] == 2
@@ -412,9 +406,7 @@ def test_the_worker_counts_errors_it_is_told(pair: Pair) -> None:
     assert pair.drafter.frames_to_send() == []
 
 
-@pytest.mark.parametrize(
-    ("offset", "code"), [(60, ErrorCode.BAD_CONTROL_CRC), (-64, ErrorCode.BAD_BODY_CHECKSUM)]
-)
+@pytest.mark.parametrize(("offset", "code"), [(60, ErrorCode.BAD_CONTROL_CRC), (-64, ErrorCode.BAD_BODY_CHECKSUM)])
 def test_a_step_that_cannot_be_used_fails_the_slot_at_once(pair: Pair, offset: int, code: ErrorCode) -> None:
     frame = pair.verifier.step([pair.item(1)], 0)
     assert pair.up(corrupted(frame, offset)) == []
@@ -464,9 +456,7 @@ def test_lost_context_is_a_gap_that_fails_the_slot(pair: Pair) -> None:
         ({"taps": taps(1)[:-2]}, ErrorCode.BAD_DESCRIPTOR),
     ],
 )
-def test_a_step_that_breaks_a_rule_fails_the_slot(
-    pair: Pair, changes: dict[str, Any], code: ErrorCode
-) -> None:
+def test_a_step_that_breaks_a_rule_fails_the_slot(pair: Pair, changes: dict[str, Any], code: ErrorCode) -> None:
     assert pair.up(forged(pair, **changes)) == []
     (failed,) = pair.settle()
     assert failed == SlotFailed(0, SESSION, 1, 2, code)
@@ -537,9 +527,7 @@ def test_wrong_digest_is_found_where_the_tokens_are_known(pair: Pair) -> None:
 def test_wrong_commit_history_is_found_by_the_digest(pair: Pair) -> None:
     (item,) = pair.step(pair.item(1, tap_rows=0, prefix_digest=digest_of()))
     pair.down(*pair.drafter.reply(item, **reply_arrays(token=9)))[0].lease.release()
-    wrong = pair.item(
-        2, tap_rows=2, anchor_token=5, accepted_count=1, commit_token=5, prefix_digest=digest_of(42, 8)
-    )
+    wrong = pair.item(2, tap_rows=2, anchor_token=5, accepted_count=1, commit_token=5, prefix_digest=digest_of(42, 8))
     pair.up(pair.verifier.step([wrong], 0))
     (failed,) = pair.settle()
     assert failed.code is ErrorCode.DIGEST_MISMATCH

@@ -22,7 +22,10 @@ from dspark_proto.transports.tcp import TcpClient, TcpServer
 from tests.link_keys import Keys, make_keys
 
 LIMITS = LinkLimits(
-    frame_bytes_max=2**20, connections_max=3, receive_bytes_max=2**20 + 4 * START_BYTES, queue_bytes_max=2**18,
+    frame_bytes_max=2**20,
+    connections_max=3,
+    receive_bytes_max=2**20 + 4 * START_BYTES,
+    queue_bytes_max=2**18,
 )
 IMPATIENT = replace(LIMITS, first_frame_ms=300, idle_ms=1500)
 impatient = pytest.mark.parametrize("server", [IMPATIENT], indirect=True, ids=["impatient"])

@@ -444,8 +444,18 @@ class Driver:
     def round(self, round_: int) -> object:
         first = self.verifier.context_end(0)
         item = StepItem(
-            5, 0, self.verifier.generation(0), round_, 42, first + 1, prefix_digest([42] * (first + 1)), 5,
-            Lane.RATIO, tap_first=first, tap_rows=1, taps=taps(1),
+            5,
+            0,
+            self.verifier.generation(0),
+            round_,
+            42,
+            first + 1,
+            prefix_digest([42] * (first + 1)),
+            5,
+            Lane.RATIO,
+            tap_first=first,
+            tap_rows=1,
+            taps=taps(1),
         )
         self.client.send([self.verifier.step([item], self.now_ns)])
         return self.until(ProposalReady, StepTimedOut)

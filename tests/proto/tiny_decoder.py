@@ -20,8 +20,24 @@ U32, MIB64 = 2**32 - 1, 2**26
 PREFIX = struct.Struct("<4sBBBBIHHQQIIII")
 
 WITH_BODIES = {"CONTEXT", "STEP", "ROW"}
-HEADS = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8, 0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4, 0xDC: 2, 0xDD: 4,
-         0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}
+HEADS = {
+    0xCC: 1,
+    0xCD: 2,
+    0xCE: 4,
+    0xCF: 8,
+    0xC4: 1,
+    0xC5: 2,
+    0xC6: 4,
+    0xD9: 1,
+    0xDA: 2,
+    0xDB: 4,
+    0xDC: 2,
+    0xDD: 4,
+    0xD0: 1,
+    0xD1: 2,
+    0xD2: 4,
+    0xD3: 8,
+}
 
 
 class Fault(Exception):
@@ -112,8 +128,22 @@ class Reader:
 def decode(frame: bytes) -> dict[str, Any]:
     """{type, key, control, bodies} of a whole frame, in the order of the specification. Raises Fault."""
     need(len(frame) >= 48, "WRONG_SIZE")
-    (magic, major, _, kind, flags, length, count, reserved, body_bytes, generation, slot, round_, control_crc,
-     prefix_crc) = PREFIX.unpack_from(frame)
+    (
+        magic,
+        major,
+        _,
+        kind,
+        flags,
+        length,
+        count,
+        reserved,
+        body_bytes,
+        generation,
+        slot,
+        round_,
+        control_crc,
+        prefix_crc,
+    ) = PREFIX.unpack_from(frame)
     need(magic == b"DSPK", "BAD_MAGIC")
     need(prefix_crc == crc32c(frame[:44]), "BAD_PREFIX_CRC")
     need(major == 2, "BAD_VERSION")

@@ -30,6 +30,7 @@ from tests.link_keys import Keys
 WAIT_S = 10.0
 EPOCH = parameters(1).epoch
 
+
 @dataclass(frozen=True)
 class Kind:
     """A transport with its protection: how to open a server at a port, and a client of it."""
@@ -59,8 +60,10 @@ KINDS = (
     Kind("tls", "tls+tcp", lambda keys: keys.tls_of("worker"), lambda keys: keys.tls_of("spark")),
     Kind("zmq", "tcp"),
     Kind(
-        "zmq+curve", "tcp",
-        lambda keys: keys.curve_of("worker", "allowed"), lambda keys: keys.curve_of("spark", "worker.pub"),
+        "zmq+curve",
+        "tcp",
+        lambda keys: keys.curve_of("worker", "allowed"),
+        lambda keys: keys.curve_of("spark", "worker.pub"),
     ),
     Kind("ucx", "ucx"),
 )

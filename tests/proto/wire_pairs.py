@@ -145,9 +145,7 @@ def reply_arrays(depth: int = 5, support: int = 32, token: int = 7) -> dict[str,
     }
 
 
-def connect(
-    verifier: HelloParameters | None = None, drafter: HelloParameters | None = None, **kwargs: Any
-) -> Pair:
+def connect(verifier: HelloParameters | None = None, drafter: HelloParameters | None = None, **kwargs: Any) -> Pair:
     """A pair that has completed HELLO; ``kwargs`` go to the verifier."""
     pair = Pair(
         VerifierConnection(verifier or parameters(epoch=100), **kwargs),

@@ -160,9 +160,7 @@ def second_token_is_zero(decide: Decide, *, position_only: bool) -> Fraction:
             for again in (second,) if position_only else (0, 1):
                 chance = share if position_only else share / 2
                 law = decide((again,) if second == 0 else ())
-                zero += quarter * chance * sum(
-                    p for v, p in law.items() if (again if v.accepted else v.token) == 0
-                )
+                zero += quarter * chance * sum(p for v, p in law.items() if (again if v.accepted else v.token) == 0)
     return zero
 
 
@@ -178,8 +176,14 @@ WORDS = st.integers(0, (1 << 32) - 1)
 
 
 @settings(max_examples=200, deadline=None, derandomize=True)
-@given(seed=SEEDS, choice=st.integers(0, 255), position=WORDS, domain=st.sampled_from(list(Domain)),
-       generation=st.integers(0, (1 << 24) - 1), round_=st.integers(1, (1 << 32) - 1))
+@given(
+    seed=SEEDS,
+    choice=st.integers(0, 255),
+    position=WORDS,
+    domain=st.sampled_from(list(Domain)),
+    generation=st.integers(0, (1 << 24) - 1),
+    round_=st.integers(1, (1 << 32) - 1),
+)
 def test_position_noise_shares_no_number_with_a_drafting_round(
     seed: int, choice: int, position: int, domain: Domain, generation: int, round_: int
 ) -> None:
@@ -198,8 +202,9 @@ def test_position_noise_shares_no_number_with_a_drafting_round(
 
 
 @settings(max_examples=150, deadline=None, derandomize=True)
-@given(seed=st.integers(0, 10**6), vocab=st.sampled_from([2, 3, 17, 130]), depth=st.integers(0, 6),
-       right=st.integers(0, 6))
+@given(
+    seed=st.integers(0, 10**6), vocab=st.sampled_from([2, 3, 17, 130]), depth=st.integers(0, 6), right=st.integers(0, 6)
+)
 def test_round_equals_the_oracle(seed: int, vocab: int, depth: int, right: int) -> None:
     rng = np.random.default_rng(seed)
     policy = SamplingPolicy(float(rng.choice([0.0, 0.5, 1.0, 2.0])), int(rng.choice([0, 3])), 0.9)

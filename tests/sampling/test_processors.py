@@ -139,9 +139,7 @@ def test_a_tiny_temperature_neither_overflows_nor_loses_its_survivor() -> None:
     [([0.0, np.nan], "NaN"), ([np.inf, 0.0], "inf"), ([-np.inf, -np.inf], "all tokens")],
 )
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
-def test_logits_without_a_distribution_are_refused(
-    logits: list[float], words: str, temperature: float
-) -> None:
+def test_logits_without_a_distribution_are_refused(logits: list[float], words: str, temperature: float) -> None:
     row = np.array(logits, dtype=np.float32)
     state = state_of(LogitEdits(allowed_token_ids=(0,), logit_bias={0: 1.0}), [], [], 2)
     for make in (process, target_row):

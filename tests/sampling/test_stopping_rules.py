@@ -467,8 +467,12 @@ def test_expected_tokens_counts_the_token_that_always_comes() -> None:
 
 
 @settings(max_examples=80, deadline=None, derandomize=True)
-@given(chains=CHAINS, steps=st.lists(st.integers(0, 6), min_size=20, max_size=20), rest=st.integers(0, 3),
-       asking=st.integers(0, 9))
+@given(
+    chains=CHAINS,
+    steps=st.lists(st.integers(0, 6), min_size=20, max_size=20),
+    rest=st.integers(0, 3),
+    asking=st.integers(0, 9),
+)
 def test_best_budget_is_the_best(chains: list[list[Fraction]], steps: list[int], rest: int, asking: int) -> None:
     curve = StepCurve({rows: Fraction(20 + sum(steps[:rows])) for rows in range(1, 21)})
     load = Load(len(chains), len(chains) + rest)

@@ -129,9 +129,7 @@ COUNTS = st.one_of(st.integers(1, MASS), st.sampled_from([1, 2, 3, MASS - 1, MAS
 
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(ticket=TICKETS, count=COUNTS, step=st.integers(-2, 2))
-def test_acceptance_equals_the_oracle_on_both_sides_of_its_boundary(
-    ticket: int, count: int, step: int
-) -> None:
+def test_acceptance_equals_the_oracle_on_both_sides_of_its_boundary(ticket: int, count: int, step: int) -> None:
     boundary = -(-ticket * COIN // (count * STANDARD.scale))
     u64 = min(max(boundary + step, 0), COIN - 1)
     wanted = oracle.accepts(Fraction(u64, COIN), Fraction(count, MASS), Fraction(ticket, TOTAL))

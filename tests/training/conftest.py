@@ -21,7 +21,12 @@ from dspark.training.trainer import Trainer, TrainSettings, initial_weights
 
 SETTINGS = CorpusSettings(
     answer_temperatures=((0.0, 0.35), (0.6, 0.1), (1.0, 0.55)),
-    tap_layers=(0, 1, 2), rows=6, max_instruction=8, max_answer=14, sequences_per_shard=10, seed=3
+    tap_layers=(0, 1, 2),
+    rows=6,
+    max_instruction=8,
+    max_answer=14,
+    sequences_per_shard=10,
+    seed=3,
 )
 
 

@@ -100,7 +100,10 @@ def test_the_report_has_its_four_plots(finished: TrainOptions) -> None:
     page = (finished.output / "report.html").read_text("utf-8")
     images = re.findall(r'<img alt="([^"]+)" src="data:image/png;base64,([^"]+)">', page)
     assert [label for label, _ in images] == [
-        "loss", "tokens per step", "acceptance per position", "calibration of the confidence head",
+        "loss",
+        "tokens per step",
+        "acceptance per position",
+        "calibration of the confidence head",
     ]
     assert all(base64.b64decode(data).startswith(b"\x89PNG") for _, data in images)
     assert "Qwen3DSparkModel" in page
@@ -213,8 +216,14 @@ def test_training_goes_on_from_a_checkpoint(finished: TrainOptions, tmp_path: Pa
     """Its taps, shape and vocabulary hold; the first step already starts from its weights."""
     before = DrafterCheckpoint(finished.output / "checkpoint")
     options = replace(
-        finished, output=tmp_path / "more", initial=finished.output / "checkpoint", taps="0,1", block=2,
-        draft_vocab=60, blocks=320, learning_rate=1e-6,
+        finished,
+        output=tmp_path / "more",
+        initial=finished.output / "checkpoint",
+        taps="0,1",
+        block=2,
+        draft_vocab=60,
+        blocks=320,
+        learning_rate=1e-6,
     )
     train(options)
     after = DrafterCheckpoint(options.output / "checkpoint")
@@ -244,8 +253,16 @@ def test_time_left_is_said_only_once_there_is_a_rate() -> None:
 def test_a_drafter_moves_to_a_wider_target(finished: TrainOptions, tmp_path: Path, capsys) -> None:
     other = write_target(tmp_path / "other", seed=3, scale=0.06, num_hidden_layers=5, hidden_size=96)
     options = replace(
-        finished, output=tmp_path / "run", target=str(other), initial=finished.output / "checkpoint", taps="1,3",
-        initial_target=finished.target, blocks=320, learning_rate=1e-6, compact=True, export=tmp_path / "export",
+        finished,
+        output=tmp_path / "run",
+        target=str(other),
+        initial=finished.output / "checkpoint",
+        taps="1,3",
+        initial_target=finished.target,
+        blocks=320,
+        learning_rate=1e-6,
+        compact=True,
+        export=tmp_path / "export",
     )
     train(options)
     assert capsys.readouterr().err.startswith("estimate: 1 min of writing")

@@ -51,8 +51,9 @@ def test_a_drafter_starts_as_the_targets_last_layers(architecture: str, tied: bo
     assert torch.equal(start["lm_head.weight"], head[ids])
     taps = torch.randn(3, config.tap_width, generator=torch.Generator().manual_seed(1))
     torch.testing.assert_close(taps @ start["fc.weight"].T, taps[:, -64:])  # the deepest tap passes through
-    assert torch.equal(start["markov_head.markov_w1.weight"], initial_weights(config, weights, ids, 1)[
-        "markov_head.markov_w1.weight"])
+    assert torch.equal(
+        start["markov_head.markov_w1.weight"], initial_weights(config, weights, ids, 1)["markov_head.markov_w1.weight"]
+    )
     assert all(start[n].data_ptr() != w.data_ptr() for n in start for w in weights.values())
 
 

@@ -70,8 +70,13 @@ class Spark:
     def open(self, slot: int, *, rows: int = 10, seed: int = 5, temperature: int = 1_000_000, start: int = 0) -> None:
         lane = Lane.RATIO if temperature else Lane.GREEDY
         frame = self.connection.open(
-            slot, 100 + slot, seed=seed, support=SupportPolicy.K32 if temperature else SupportPolicy.K1, lane=lane,
-            draft_temperature_micro=temperature, context_start=start,
+            slot,
+            100 + slot,
+            seed=seed,
+            support=SupportPolicy.K32 if temperature else SupportPolicy.K1,
+            lane=lane,
+            draft_temperature_micro=temperature,
+            context_start=start,
         )
         self.tell(frame)
         if rows:
@@ -89,8 +94,15 @@ class Spark:
             state = self.connection._slots[slot]
             made.append(
                 StepItem(
-                    100 + slot, slot, self.connection.generation(slot), self.rounds[slot], 7,
-                    self.connection.context_end(slot), prefix_digest([slot]), depth, state.lane,
+                    100 + slot,
+                    slot,
+                    self.connection.generation(slot),
+                    self.rounds[slot],
+                    7,
+                    self.connection.context_end(slot),
+                    prefix_digest([slot]),
+                    depth,
+                    state.lane,
                     tap_first=self.connection.context_end(slot),
                 )
             )
@@ -177,9 +189,7 @@ def test_draws_are_keyed_by_seed_round_position_and_resets(parts: Parts, monkeyp
     ]
 
 
-def test_a_retried_step_gets_the_same_bytes_and_draws_nothing(
-    parts: Parts, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_retried_step_gets_the_same_bytes_and_draws_nothing(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     spark = spark_of(parts, parts.worker())
     spark.open(0)
     frame = bytes(spark.connection.step(spark.items(0), 0))
@@ -274,9 +284,7 @@ def test_one_failing_request_does_not_cost_the_others(parts: Parts, monkeypatch:
     assert worker.counters.failed_steps == 1
 
 
-def test_a_failing_batch_is_refused_whole_and_the_worker_goes_on(
-    parts: Parts, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_failing_batch_is_refused_whole_and_the_worker_goes_on(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     worker = parts.worker()
     spark = spark_of(parts, worker)
     for slot in range(2):

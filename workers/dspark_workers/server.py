@@ -120,9 +120,7 @@ def build(settings: WorkerSettings) -> Worker:
         authentication=_authentication(settings),
     )
     network, length = _load(settings, source, checkpoint)
-    worker = Worker(
-        network, checkpoint.draft_ids, parameters, slots=settings.slots, length=length, copy=settings.copy
-    )
+    worker = Worker(network, checkpoint.draft_ids, parameters, slots=settings.slots, length=length, copy=settings.copy)
     worker.log.names = ModelNames(source.name, str(checkpoint.directory))
     return worker
 

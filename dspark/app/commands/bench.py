@@ -97,8 +97,12 @@ def bench_step(
     from dspark.models.serving import load_for_serving
 
     model, _ = load_for_serving(
-        open_target(target), device="cpu", dtype=machine.dtype, quantization=quantization,
-        kv_cache_dtype=kv_cache_dtype, max_positions=context + max(step.ROWS),
+        open_target(target),
+        device="cpu",
+        dtype=machine.dtype,
+        quantization=quantization,
+        kv_cache_dtype=kv_cache_dtype,
+        max_positions=context + max(step.ROWS),
     )
     typer.echo(step.shown(step.run(model, context, turns), as_json=as_json))
 

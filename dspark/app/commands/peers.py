@@ -49,10 +49,18 @@ def peers(
     from dspark.lab.bench.peer_servers import Room, physical_cores
 
     options = peers_benchmark.PeersOptions(
-        llama_server, model, peers_benchmark.peer_files(model, peer_model or ()), speculative,
-        PROMPT_SETS[prompt_set.value], peer_threads or physical_cores(), turns=turns, max_tokens=max_tokens,
-        room=Room(slots, max_context), cases=peers_benchmark.chosen_cases(case or ()),
-        serve_arguments=shlex.split(serve_args), peer_arguments=shlex.split(peer_args),
+        llama_server,
+        model,
+        peers_benchmark.peer_files(model, peer_model or ()),
+        speculative,
+        PROMPT_SETS[prompt_set.value],
+        peer_threads or physical_cores(),
+        turns=turns,
+        max_tokens=max_tokens,
+        room=Room(slots, max_context),
+        cases=peers_benchmark.chosen_cases(case or ()),
+        serve_arguments=shlex.split(serve_args),
+        peer_arguments=shlex.split(peer_args),
     )
     result = peers_benchmark.run(options, lambda text: print(text, file=sys.stderr, flush=True))
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))

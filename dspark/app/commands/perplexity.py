@@ -32,7 +32,12 @@ def perplexity(
     from dspark.lab.bench import perplexity as measure
 
     result = measure.run(
-        target, device=device, dtype=machine.dtype, quantization=quantization, kv_cache_dtype=kv_cache_dtype, text=text,
+        target,
+        device=device,
+        dtype=machine.dtype,
+        quantization=quantization,
+        kv_cache_dtype=kv_cache_dtype,
+        text=text,
         like_peer=like_peer,
     )
     typer.echo(measure.as_json(result) if as_json else measure.as_table(result))

@@ -56,8 +56,20 @@ def plan(
     from dspark import capacity
 
     setup = capacity.Setup(
-        step_ms, row_ms, draft_ms, draft_request_ms, acceptance, depth, rtt_ms, gbit_s, tap_bytes, support, sessions,
-        min(groups, sessions), workers, worker_slots,
+        step_ms,
+        row_ms,
+        draft_ms,
+        draft_request_ms,
+        acceptance,
+        depth,
+        rtt_ms,
+        gbit_s,
+        tap_bytes,
+        support,
+        sessions,
+        min(groups, sessions),
+        workers,
+        worker_slots,
     )
     for name, value in asdict(setup).items():
         if not math.isfinite(value):
@@ -97,7 +109,9 @@ def bench_plan(
                 raise typer.BadParameter("without a drafter there is nothing to plan")
             worker.wait_ready()
             result = benchmark.measured(
-                lambda relay: roles.build_spark(machine, speculative, relay, 5000), worker.endpoint, drafter,
+                lambda relay: roles.build_spark(machine, speculative, relay, 5000),
+                worker.endpoint,
+                drafter,
                 repetitions,
             )
     typer.echo(json.dumps(result, indent=1) if as_json else benchmark.as_table(result))

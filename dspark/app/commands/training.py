@@ -51,10 +51,24 @@ def train(
 
     run.train(
         run.TrainOptions(
-            output=output, target=target, tokens=tokens, blocks=blocks, layers=layers, taps=taps, block=block,
-            rank=rank, draft_vocab=draft_vocab, learning_rate=learning_rate, rows=rows, seed=seed,
-            greedy_share=greedy_share, initial=initial, initial_target=initial_target, quantization=quantization,
-            compact=compact, export=export,
+            output=output,
+            target=target,
+            tokens=tokens,
+            blocks=blocks,
+            layers=layers,
+            taps=taps,
+            block=block,
+            rank=rank,
+            draft_vocab=draft_vocab,
+            learning_rate=learning_rate,
+            rows=rows,
+            seed=seed,
+            greedy_share=greedy_share,
+            initial=initial,
+            initial_target=initial_target,
+            quantization=quantization,
+            compact=compact,
+            export=export,
         )
     )
 

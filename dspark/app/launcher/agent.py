@@ -42,8 +42,13 @@ class Child:
         self._guard = subprocess.Popen(guard, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0)
         try:
             self.process = subprocess.Popen(
-                words, env={**os.environ, **env}, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT, process_group=self._guard.pid, pass_fds=[lock],
+                words,
+                env={**os.environ, **env},
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT,
+                process_group=self._guard.pid,
+                pass_fds=[lock],
             )
         except OSError:
             self._guard.communicate()
@@ -80,12 +85,19 @@ class Agent:
         self._silence_s = 600.0
         ports = HeldPorts()
         self._in_order: dict[str, Callable[..., object]] = {
-            "hello": self._hello, "ping": time.time, "start": self._start, "write": _write,
-            "hold": ports.hold, "hand_over": ports.hand_over,
+            "hello": self._hello,
+            "ping": time.time,
+            "start": self._start,
+            "write": _write,
+            "hold": ports.hold,
+            "hand_over": ports.hand_over,
         }
         self._slow: dict[str, Callable[..., object]] = {
-            "stop": self._stop, "inspect": self._inspect,
-            "reach": probes.reach, "look": probes.look, "token": probes.token,
+            "stop": self._stop,
+            "inspect": self._inspect,
+            "reach": probes.reach,
+            "look": probes.look,
+            "token": probes.token,
         }
 
     def run(self) -> None:

@@ -41,8 +41,13 @@ class ProcessChannel:
         try:
             # In a session of its own: Ctrl-C is for the launcher, which still needs the agents to stop the roles.
             process = await asyncio.create_subprocess_exec(
-                os.path.expanduser(words[0]), *words[1:],
-                stdin=pipe, stdout=pipe, stderr=pipe, start_new_session=True, limit=1 << 22,
+                os.path.expanduser(words[0]),
+                *words[1:],
+                stdin=pipe,
+                stdout=pipe,
+                stderr=pipe,
+                start_new_session=True,
+                limit=1 << 22,
             )
         except OSError as error:
             raise UserError(f"{words[0]}: {error.strerror}") from None

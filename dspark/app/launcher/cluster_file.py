@@ -76,7 +76,17 @@ class _Reader:
         used = [host for service in services.values() for ranks in service.placements for host in ranks]
         hosts = {host: described.get(host) or Host(host, self._python, self._directory, (host,)) for host in used}
         cluster = Cluster(
-            self._path, name, self._backend, hosts, services, network, deadlines, restart, slurm, ray, kubernetes,
+            self._path,
+            name,
+            self._backend,
+            hosts,
+            services,
+            network,
+            deadlines,
+            restart,
+            slurm,
+            ray,
+            kubernetes,
             self._pods,
         )
         self._check_names_and_ports(cluster)
@@ -113,8 +123,13 @@ class _Reader:
         except ValueError:
             raise section.error("address", "give an IP address: a host's name often means loopback there") from None
         host = Host(
-            name, section.text("python") or self._python, section.text("directory") or self._directory,
-            section.texts("ssh") or (name,), address, section.text("target"), section.environment(),
+            name,
+            section.text("python") or self._python,
+            section.text("directory") or self._directory,
+            section.texts("ssh") or (name,),
+            address,
+            section.text("target"),
+            section.environment(),
         )
         section.finish()
         return host
@@ -164,8 +179,13 @@ class _Reader:
         return tuple(tuple(f"{name}-{index}-{rank}" for rank in range(size)) for index in range(replicas))
 
     def _service(
-        self, name: str, kind: str, section: Section, placements: tuple[tuple[str, ...], ...],
-        ports: dict[str, int], **own: Any,
+        self,
+        name: str,
+        kind: str,
+        section: Section,
+        placements: tuple[tuple[str, ...], ...],
+        ports: dict[str, int],
+        **own: Any,
     ) -> Service:
         highest = 65536 - len(placements)
         ports = {key: section.number(key, port, 0, highest) for key, port in (ports | {"master_port": 0}).items()}

@@ -61,7 +61,10 @@ class HostLink:
             self._reader = asyncio.create_task(self._read(self._channel))
             try:
                 self.hello = await self.call(
-                    "hello", cluster=self._backend.cluster.name, host=self.host.name, directory=self.host.directory,
+                    "hello",
+                    cluster=self._backend.cluster.name,
+                    host=self.host.name,
+                    directory=self.host.directory,
                     silence_s=self._silence_s,
                 )
                 for port in self._held:

@@ -146,7 +146,10 @@ class _Service:
         service, settings = self._service, self._settings
         anywhere, bracketed = ("::", "[::]") if ":" in (self._cluster.network or "") else ("0.0.0.0",) * 2
         instead = {
-            "--node-rank": "$(DSPARK_RANK)", "--master-addr": master, "--host": anywhere, "--http-host": anywhere,
+            "--node-rank": "$(DSPARK_RANK)",
+            "--master-addr": master,
+            "--host": anywhere,
+            "--http-host": anywhere,
             "--listen": f"{service.transport}://{bracketed}:{self._ports['port']}",
             "--workers-file": f"{WORKERS}/workers",
         }

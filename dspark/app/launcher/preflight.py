@@ -109,8 +109,11 @@ class Preflight:
         leads = any(ranks[0] == host for ranks in service.placements)
         keys = [flag for flag in (KEY_FILES if leads else ["--secret-file"]) if flag in service.options]
         return {
-            "kind": service.kind, "ranks": len(service.placements[0]), "target": self._cluster.target(service, host),
-            "whole": "--digest-whole-files" in service.options, "drafters": self._cluster.drafters(service),
+            "kind": service.kind,
+            "ranks": len(service.placements[0]),
+            "target": self._cluster.target(service, host),
+            "whole": "--digest-whole-files" in service.options,
+            "drafters": self._cluster.drafters(service),
             "keys": {flag: service.option(flag) for flag in keys},
         }
 
@@ -149,7 +152,13 @@ class Preflight:
         address = choose_address(self._cluster, host, facts["interfaces"], [*hints, *facts["reached_at"]])
         interface = facts["interfaces"][address]
         self.layout.sites[host] = Site(
-            address, hello["state"], hello["directory"], hello["home"], interface, facts["cores"], facts["gpus"],
+            address,
+            hello["state"],
+            hello["directory"],
+            hello["home"],
+            interface,
+            facts["cores"],
+            facts["gpus"],
             self.drafters(host),
         )
         self._note(host, "interface", f"{address} on {interface}")

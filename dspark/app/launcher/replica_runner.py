@@ -60,8 +60,13 @@ class ReplicaRunner:
     def record(self) -> dict[str, object]:
         pids = {process.role: process.pid for process in self._processes if not process.ended.done()}
         return {
-            "service": self._service, "state": self.state, "why": self.why, "restarts": self.restarts,
-            "address": self.layout.address(self.replica), "url": self.layout.url(self.replica), "engine": self.engine,
+            "service": self._service,
+            "state": self.state,
+            "why": self.why,
+            "restarts": self.restarts,
+            "address": self.layout.address(self.replica),
+            "url": self.layout.url(self.replica),
+            "engine": self.engine,
             "roles": {role: {"host": host, "pid": pids.get(role)} for role, host in self.replica.roles.items()},
         }
 
@@ -139,8 +144,11 @@ class ReplicaRunner:
                     await asyncio.sleep(POLL_S)
                 for _ in range(0 if service.kind == WORKER else BUSY_TRIES):
                     if await self._leader.call(
-                        "token", url=self.layout.url(self.replica), key_file=service.option("--api-key-file"),
-                        allowed_host=service.option("--allowed-host"), timeout_s=deadlines.load_s,
+                        "token",
+                        url=self.layout.url(self.replica),
+                        key_file=service.option("--api-key-file"),
+                        allowed_host=service.option("--allowed-host"),
+                        timeout_s=deadlines.load_s,
                     ):
                         break
                     await asyncio.sleep(LOOK_S)

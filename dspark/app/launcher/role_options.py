@@ -21,7 +21,13 @@ SET_BY_LAUNCHER = {
     "listen": "`transport` and `port`",
 }
 _OF_VLLM = (
-    "--target", "--host", "--device", "--speculative-config", "--served-model-name", "--digest-whole-files", *KEY_FILES,
+    "--target",
+    "--host",
+    "--device",
+    "--speculative-config",
+    "--served-model-name",
+    "--digest-whole-files",
+    *KEY_FILES,
 )
 
 

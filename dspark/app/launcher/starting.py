@@ -46,7 +46,11 @@ def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> No
         folder.rotate(role)
     longest_stop_s = 2 * (cluster.deadlines.stop_s + cluster.deadlines.host_s)
     folder.write(
-        name=cluster.name, file=str(cluster.file), backend=cluster.backend, roles=roles, longest_stop_s=longest_stop_s,
+        name=cluster.name,
+        file=str(cluster.file),
+        backend=cluster.backend,
+        roles=roles,
+        longest_stop_s=longest_stop_s,
         **{"state": "starting", "pid": os.getpid(), **fields},
     )
 

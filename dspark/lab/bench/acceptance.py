@@ -174,9 +174,7 @@ def _text(pair: Pair, prompt: str, temperature: float, max_tokens: int, seed: in
     cache = pair.target.new_cache(1, len(asked) + max_tokens + 1)
     answer = _answer(pair, cache, asked, SamplingPolicy(temperature), max_tokens, seed)
     tokens = [*asked, *answer]
-    seen = pair.target.forward(
-        cache, [Segment(0, 0, tokens[:-1])], tap_layers=pair.drafter.config.target_layer_ids
-    )
+    seen = pair.target.forward(cache, [Segment(0, 0, tokens[:-1])], tap_layers=pair.drafter.config.target_layer_ids)
     assert seen.taps is not None
     first = len(asked) - 1
     return Text(answer, seen.logits[first:].float().cpu().numpy(), _draft_logits(pair, seen.taps, tokens, first))

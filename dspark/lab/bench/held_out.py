@@ -68,8 +68,7 @@ SELF_WRITTEN = (
     "What is the difference between the merc with a max of 20 color out of 50 and the merc with a max of 40.",
     "Explain the feasibility of building a self-sustaining, climate-resilient city model using renewable "
     "energy resources in the context of cities.",
-    "Who was Martin Bateman?\nMartin Bateman was a 1980s male detective who was the founder of the "
-    "organization BATF.",
+    "Who was Martin Bateman?\nMartin Bateman was a 1980s male detective who was the founder of the organization BATF.",
     "Tell me about the Royal Caribbean 14-day world tour. What was it like for a team of 2?",
     "Plan a 2-week trip to the Bahamas for a mix of cultural experiences, adventure, and relaxation.",
     "Give three ways to create a delicious dish with only 10 ingredients.",
@@ -88,7 +87,7 @@ SELF_WRITTEN = (
     "I'm in need of a new fitness tracker that can track my sleep patterns. Can you recommend a good one?",
     "Give three ways to use the price model to protect yourself from profit during a pandemic.",
     "Can you provide a code snippet in Python that can create a random permutation of a list of integers?",
-    "I'm struggling to decide between the \"Minion buddy\" and the \"Bond Boss\" titles I see on social "
+    'I\'m struggling to decide between the "Minion buddy" and the "Bond Boss" titles I see on social '
     "media. What are the differences and which one is the best fit for me?",
     "A man named Spock was mentioned in the movie Star Wars: The Last Jedi. Can stars in the movie Star "
     "Wars: The Last Jedi be the ship's crew?",
@@ -105,9 +104,9 @@ SELF_WRITTEN = (
     "Can you provide a comprehensive guide on how to prepare for a job interview in the tech industry?",
     "Give me a recipe to make a perfect homemade lasagna.",
     "Can you provide a list of the top 5 sustainable products available on eBay?",
-    "Can you translate \"China's fast-moving lanterns\" to an Italian?",
+    'Can you translate "China\'s fast-moving lanterns" to an Italian?',
     "Can you provide a list of the top 1000 most used and popular health products in the world?",
-    "Could you explain what a \"fun\" is to me?",
+    'Could you explain what a "fun" is to me?',
     "I'm looking for a new home to rent and I'm considering a place with a family. Can you help me find a "
     "place that caters to families?",
     "Write a poem about Ikea, on a Christmas Eve at my home in Angelo, Italy, spanish aloto al liego, or "

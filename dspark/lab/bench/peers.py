@@ -26,8 +26,19 @@ from dspark.lab.bench.peers_report import OWN, OWN_ALONE, Cores, Record, Turn, r
 from dspark.lab.bench.streamed_completions import Answer, call
 
 INSTRUCTION_SETS = (
-    "avx2", "fma", "avx512f", "avx512_vnni", "avx512_bf16", "avx_vnni", "amx_int8", "amx_bf16",
-    "asimd", "asimddp", "i8mm", "bf16", "sve",
+    "avx2",
+    "fma",
+    "avx512f",
+    "avx512_vnni",
+    "avx512_bf16",
+    "avx_vnni",
+    "amx_int8",
+    "amx_bf16",
+    "asimd",
+    "asimddp",
+    "i8mm",
+    "bf16",
+    "sve",
 )
 WHOLE_LAW = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """No server may put the model's recommended defaults in place of what is compared."""

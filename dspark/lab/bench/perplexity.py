@@ -41,7 +41,13 @@ class Result:
 
 
 def run(
-    target: str, *, device: str, dtype: str, quantization: str, kv_cache_dtype: str = "auto", text: Path | None = None,
+    target: str,
+    *,
+    device: str,
+    dtype: str,
+    quantization: str,
+    kv_cache_dtype: str = "auto",
+    text: Path | None = None,
     like_peer: bool = False,
 ) -> Result:
     """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used."""
@@ -54,7 +60,11 @@ def run(
     if like_peer and len(ids) < window:
         raise UserError(f"--text {path} has fewer than {window} tokens, which --like-peer needs: give a longer text")
     model, used = load_for_serving(
-        source, device=device, dtype=dtype, quantization=quantization, kv_cache_dtype=kv_cache_dtype,
+        source,
+        device=device,
+        dtype=dtype,
+        quantization=quantization,
+        kv_cache_dtype=kv_cache_dtype,
         max_positions=window,
     )
     started = time.perf_counter()

@@ -61,7 +61,11 @@ def _reply(request: DraftRequest) -> Any:
         tokens=[draw(row, upper24(KEYS.words(Domain.PROPOSAL, first + i))) for i in range(DEPTH)],
         ids=ids.tobytes() * DEPTH,
         q=np.full(DEPTH * support, 1 / support, np.float32).tobytes(),
-        entries=[support] * DEPTH, confidences=[0] * DEPTH, depth=DEPTH, support=support, draft_us=0,
+        entries=[support] * DEPTH,
+        confidences=[0] * DEPTH,
+        depth=DEPTH,
+        support=support,
+        draft_us=0,
         lease=SimpleNamespace(release=lambda: None),
     )
 

@@ -83,9 +83,7 @@ def await_link(spark: Spark) -> None:
         raise RuntimeError(f"the drafter worker did not come up in {LINK_TIMEOUT_S:.0f} s: {error}")
 
 
-def _answer(
-    spark: Spark, prompt: str, key: tuple[float, bool], max_tokens: int, arm: ArmTotals, seed: int
-) -> None:
+def _answer(spark: Spark, prompt: str, key: tuple[float, bool], max_tokens: int, arm: ArmTotals, seed: int) -> None:
     temperature, speculate = key
     text = spark.tokenizer.apply_chat_template([{"role": "user", "content": prompt}])
     request = GenerateRequest(

@@ -487,7 +487,24 @@ class Disconnect(Fault):
 FAULTS: dict[str, type[Fault]] = {
     fault.kind: fault
     for fault in (
-        KillWorker, StopWorker, StopProxy, Delay, Drop, Partition, Duplicate, DuplicateUp, Reorder, Corrupt, CorruptUp,
-        Truncate, Reset, HalfClose, Drain, Disconnect, KillAll, Swap, Takeover,
+        KillWorker,
+        StopWorker,
+        StopProxy,
+        Delay,
+        Drop,
+        Partition,
+        Duplicate,
+        DuplicateUp,
+        Reorder,
+        Corrupt,
+        CorruptUp,
+        Truncate,
+        Reset,
+        HalfClose,
+        Drain,
+        Disconnect,
+        KillAll,
+        Swap,
+        Takeover,
     )
 }

@@ -57,8 +57,14 @@ class History:
         times = {name: self.since(getattr(fault, name)) for name in ("injected", "verified", "healed", "recovered")}
         planned = fault.planned
         self.write(
-            "fault", kind=planned.kind, link=planned.link, planned=planned.at_s, **times, ok=fault.ok,
-            problem=fault.problem, evidence=fault.evidence,
+            "fault",
+            kind=planned.kind,
+            link=planned.link,
+            planned=planned.at_s,
+            **times,
+            ok=fault.ok,
+            problem=fault.problem,
+            evidence=fault.evidence,
         )
 
     def close(self) -> None:

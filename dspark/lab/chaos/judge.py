@@ -63,8 +63,17 @@ class Verdict:
 
 
 COUNTS = (
-    "requests", "completed", "cancelled", "failed", "wrong_tokens", "wrong_usage", "hung", "bad_200", "leaked",
-    "faults", "faults_unverified",
+    "requests",
+    "completed",
+    "cancelled",
+    "failed",
+    "wrong_tokens",
+    "wrong_usage",
+    "hung",
+    "bad_200",
+    "leaked",
+    "faults",
+    "faults_unverified",
 )
 
 

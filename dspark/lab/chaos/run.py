@@ -119,7 +119,11 @@ class _Run:
         for key, reference in references.items():
             self._history.write("reference", case=key, ids=reference.ids, prompt_tokens=reference.prompt_tokens)
         load = Load(
-            self._client, self._cases, self._options.concurrency, self._options.seed, self._history.answer,
+            self._client,
+            self._cases,
+            self._options.concurrency,
+            self._options.seed,
+            self._history.answer,
             self._program.mix,
         )
         nemesis = Nemesis(self._program.faults, lambda planned: self._fault(planned, load), self._announce, self._ended)

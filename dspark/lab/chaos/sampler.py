@@ -53,6 +53,9 @@ class Sampler:
         if metrics.has("alarm"):
             self.alarm = max(self.alarm or 0.0, alarm)
         self._history.write(
-            "sample", running=metrics.total("num_requests_running"), alarm=alarm,
-            trouble=metrics.trouble(), rss_kib={name: kib for name, (_, kib) in sizes.items()},
+            "sample",
+            running=metrics.total("num_requests_running"),
+            alarm=alarm,
+            trouble=metrics.trouble(),
+            rss_kib={name: kib for name, (_, kib) in sizes.items()},
         )

@@ -148,8 +148,9 @@ def appendix_a_head(_toy: Toy, prefix: Prefix) -> Fraction:
 
 def uniform_toy(vocab: int) -> Memoryless:
     """q = p, uniform."""
-    return Memoryless(f"uniform on {vocab}", Grid(vocab, vocab, vocab), vocab, p_tickets=(1,) * vocab,
-                      q_counts=(1,) * vocab)
+    return Memoryless(
+        f"uniform on {vocab}", Grid(vocab, vocab, vocab), vocab, p_tickets=(1,) * vocab, q_counts=(1,) * vocab
+    )
 
 
 def only_zero_head(_toy: Toy, prefix: Prefix) -> Fraction:

@@ -102,8 +102,10 @@ def parts(*names: str) -> frozenset[str]:
 
 def total_variation(one: SequenceLaw, other: SequenceLaw) -> Fraction:
     """Half the sum of the absolute differences."""
-    return sum((abs(one.get(s, Fraction(0)) - other.get(s, Fraction(0))) for s in one.keys() | other.keys()),
-               Fraction(0)) / 2
+    return (
+        sum((abs(one.get(s, Fraction(0)) - other.get(s, Fraction(0))) for s in one.keys() | other.keys()), Fraction(0))
+        / 2
+    )
 
 
 def _marginal(law: SequenceLaw, place: int) -> SequenceLaw:

@@ -130,7 +130,10 @@ def _all() -> list[Mutant]:
         found.append(_mutant("edited", name, bug, seen, edited_toys.with_rows(edited_toys.ROW_MUTANTS[name])))
     found.append(
         Mutant(
-            "no-rollback-after-a-rejection", "the state of rejected drafts stays", "edited", True,
+            "no-rollback-after-a-rejection",
+            "the state of rejected drafts stays",
+            "edited",
+            True,
             lambda: replace(PRODUCTION, edited=edited_toys.without_rollback()),
         )
     )
@@ -147,29 +150,62 @@ def _all() -> list[Mutant]:
 
 def _admission() -> list[Mutant]:
     return [
-        _mutant("admission", "admission by global argmax",
-                "the best throughput anywhere, c_2 decides on x_1 (DSpark appendix A)", True, global_argmax(A_CURVE)),
-        _mutant("admission", "admission by a later confidence", "x_1 is kept when c_2 is high", True,
-                peek_at_the_first),
-        _mutant("shared", "ties go to later slots", "at c = 1 the number of drafts tells the draft", True,
-                later_slots_first),
-        _mutant("shared", "budget from the confidences of this round", "the budget looks at what it admits", True,
-                budget_of_this_round),
-        _mutant("memory", "position-only keys with stale confidences",
-                "drafts thrown away last round admit the same drafts now", False, Memory(same_numbers=True)),
+        _mutant(
+            "admission",
+            "admission by global argmax",
+            "the best throughput anywhere, c_2 decides on x_1 (DSpark appendix A)",
+            True,
+            global_argmax(A_CURVE),
+        ),
+        _mutant(
+            "admission", "admission by a later confidence", "x_1 is kept when c_2 is high", True, peek_at_the_first
+        ),
+        _mutant(
+            "shared", "ties go to later slots", "at c = 1 the number of drafts tells the draft", True, later_slots_first
+        ),
+        _mutant(
+            "shared",
+            "budget from the confidences of this round",
+            "the budget looks at what it admits",
+            True,
+            budget_of_this_round,
+        ),
+        _mutant(
+            "memory",
+            "position-only keys with stale confidences",
+            "drafts thrown away last round admit the same drafts now",
+            False,
+            Memory(same_numbers=True),
+        ),
     ]
 
 
 def _worker() -> list[Mutant]:
     return [
-        _mutant("drawn", "draw from unrounded logits", "the token is not drawn from the declared counts", True,
-                from_finer_counts),
-        _mutant("drawn", "retry draws again", "an unlikely draft is drafted a second time", True,
-                drawn_again_when_unlikely),
-        _mutant("read_sparse", "entry of zero count accepted", "a draft with q = 0 passes as certain", None,
-                zero_counts_pass),
-        _mutant("read_dense", "dense padding accepted", "mass beyond the vocabulary is not looked at", None,
-                padding_is_not_read),
+        _mutant(
+            "drawn",
+            "draw from unrounded logits",
+            "the token is not drawn from the declared counts",
+            True,
+            from_finer_counts,
+        ),
+        _mutant(
+            "drawn", "retry draws again", "an unlikely draft is drafted a second time", True, drawn_again_when_unlikely
+        ),
+        _mutant(
+            "read_sparse",
+            "entry of zero count accepted",
+            "a draft with q = 0 passes as certain",
+            None,
+            zero_counts_pass,
+        ),
+        _mutant(
+            "read_dense",
+            "dense padding accepted",
+            "mass beyond the vocabulary is not looked at",
+            None,
+            padding_is_not_read,
+        ),
     ]
 
 
@@ -178,11 +214,19 @@ def _equivalents() -> list[Mutant]:
     found += [_mutant("block", name, "same law", None, step) for name, step in block_steps.BLOCK_EQUIVALENTS.items()]
     found += [_mutant("match", name, "same law", None, step) for name, step in lanes.MATCH_EQUIVALENTS.items()]
     found += [_mutant("sharded", name, "same law", None, step) for name, step in shard_steps.SHARD_EQUIVALENTS.items()]
-    found.append(_mutant("memory", "position-only keys at a fixed depth", "nobody looks at old drafts", None,
-                         Memory(same_numbers=True, stale_rule=False)))
+    found.append(
+        _mutant(
+            "memory",
+            "position-only keys at a fixed depth",
+            "nobody looks at old drafts",
+            None,
+            Memory(same_numbers=True, stale_rule=False),
+        )
+    )
     found.append(_mutant("memory", "fresh keys at a fixed depth", "same law", None, Memory(stale_rule=False)))
-    found.append(_mutant("drawn", "draw in order of probability", "other tokens, same law", None,
-                         in_order_of_probability))
+    found.append(
+        _mutant("drawn", "draw in order of probability", "other tokens, same law", None, in_order_of_probability)
+    )
     return found
 
 

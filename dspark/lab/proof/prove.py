@@ -125,9 +125,7 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
     settle(proof, evidence, (*tier2.DECLARED, *tier3.DECLARED), (between - started, time.monotonic() - between))
 
 
-def settle(
-    proof: Proof, evidence: Evidence, declared: Sequence[tuple[str, str]], seconds: tuple[float, float]
-) -> None:
+def settle(proof: Proof, evidence: Evidence, declared: Sequence[tuple[str, str]], seconds: tuple[float, float]) -> None:
     """Judge all tests together and add both tiers. seconds: of Tier 2 and of Tier 3."""
     proof.tests = judge(in_declared_order(evidence.trials, declared))
     proof.facts, proof.rates = evidence.facts, evidence.rates

@@ -37,12 +37,16 @@ def write(proof: Proof, directory: Path) -> list[Path]:
 
 def as_text(proof: Proof) -> str:
     """A short summary for the terminal."""
-    lines = [f"tier {t.tier}  {t.title:<34}{t.passed:>5} passed {t.failed:>4} failed {t.seconds:>8.1f} s"
-             for t in proof.tiers]
+    lines = [
+        f"tier {t.tier}  {t.title:<34}{t.passed:>5} passed {t.failed:>4} failed {t.seconds:>8.1f} s"
+        for t in proof.tiers
+    ]
     if proof.mutants:
         killed = len(proof.mutants) - len(proof.survivors)
-        lines.append(f"zoo     {killed} of {len(proof.mutants)} mutants caught, "
-                     f"{len(proof.flagged)} of {len(proof.equivalents)} equivalents flagged")
+        lines.append(
+            f"zoo     {killed} of {len(proof.mutants)} mutants caught, "
+            f"{len(proof.flagged)} of {len(proof.equivalents)} equivalents flagged"
+        )
     lines += [f"  - {problem}" for problem in proof.problems()]
     return "\n".join([*lines, f"{_verdict(proof)} ({proof.seconds:.0f} s)"])
 
@@ -59,11 +63,19 @@ def _verdict(proof: Proof) -> str:
 
 def _tables(proof: Proof) -> list[Table]:
     yes_no = {True: "yes", False: "no", None: "no law"}
-    tiers: Rows = [(t.tier, t.title, str(t.passed + t.failed), str(t.cases), str(t.failed), f"{t.seconds:.1f}")
-             for t in proof.tiers]
+    tiers: Rows = [
+        (t.tier, t.title, str(t.passed + t.failed), str(t.cases), str(t.failed), f"{t.seconds:.1f}")
+        for t in proof.tiers
+    ]
     mutants: Rows = [
-        (r.mutant.name, r.mutant.bug, r.killed_by or "SURVIVED", f"{r.claims_failed} of {r.claims}", r.finding,
-         yes_no[r.first_token])
+        (
+            r.mutant.name,
+            r.mutant.bug,
+            r.killed_by or "SURVIVED",
+            f"{r.claims_failed} of {r.claims}",
+            r.finding,
+            yes_no[r.first_token],
+        )
         for r in proof.mutants
     ]
     equivalents: Rows = [(r.mutant.name, r.mutant.bug, r.killed_by or "not flagged") for r in proof.equivalents]
@@ -88,8 +100,18 @@ def _test_rows(proof: Proof) -> Rows:
         statistic = f"{outcome.kind} = {outcome.statistic:.2f}" if outcome else trial.error
         df = str(outcome.df) if outcome and outcome.df else ""
         result = "passed" if test.passed else "FAILED"
-        rows.append((trial.tier, trial.name, str(trial.samples), statistic, df, f"{trial.p:.3g}",
-                     f"{test.threshold:.3g}", result))
+        rows.append(
+            (
+                trial.tier,
+                trial.name,
+                str(trial.samples),
+                statistic,
+                df,
+                f"{trial.p:.3g}",
+                f"{test.threshold:.3g}",
+                result,
+            )
+        )
     return rows
 
 
@@ -167,7 +189,8 @@ def _plot_rates(axes: Any, proof: Proof) -> None:
     places = [rate.place for rate in proof.rates]
     spread = [2 * (r.expected * (1 - r.expected) / r.drafts) ** 0.5 for r in proof.rates]
     axes.errorbar(places, [rate.seen for rate in proof.rates], yerr=spread, fmt="o", color="#1f6feb", label="accepted")
-    axes.plot(places, [rate.expected for rate in proof.rates], "_", color="#d1242f", markersize=18,
-              label="sum min(p, q)")
+    axes.plot(
+        places, [rate.expected for rate in proof.rates], "_", color="#d1242f", markersize=18, label="sum min(p, q)"
+    )
     axes.set(title="acceptance by place in the round", xlabel="draft", xticks=places, ylim=(0, 1))
     axes.legend()

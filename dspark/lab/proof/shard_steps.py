@@ -94,9 +94,7 @@ class ShardParts:
         coin = draws.draw64(Domain.BONUS, case.anchor_position + 1 + depth)
         return Verdict(depth, self._pick(group, shards, part_at(depth), _everything, coin, case), Kind.BONUS)
 
-    def _pick(
-        self, group: Group, shards: Shards, masses: Int64s, count: Totals, coin: int, case: Case
-    ) -> int:
+    def _pick(self, group: Group, shards: Shards, masses: Int64s, count: Totals, coin: int, case: Case) -> int:
         totals = count(group.all_gather(np.array([masses.sum()])).ravel().tolist())
         owner, rest = self.locate(totals, coin * sum(totals) // case.grid.coin)
         place = int(masses.cumsum().searchsorted(rest, side="right")) if owner == group.rank else 0

@@ -315,8 +315,12 @@ def _pair_law(head: Confidence, subject: Subject) -> SequenceLaw:
 
 
 def _other() -> Iterator[Claim]:
-    yield FactClaim("seed regressions: 3/4 instead of 1/2, DSpark appendix A, 0.73 instead of 0.7", frozenset(),
-                    _seed_regressions, 12)
+    yield FactClaim(
+        "seed regressions: 3/4 instead of 1/2, DSpark appendix A, 0.73 instead of 0.7",
+        frozenset(),
+        _seed_regressions,
+        12,
+    )
     yield FactClaim("faulty sparse replies are refused", parts("read_sparse"), _sparse_refusals, len(FAULTY_SPARSE))
     yield FactClaim("faulty dense replies are refused", parts("read_dense"), _dense_refusals, len(FAULTY_DENSE))
 

@@ -50,7 +50,9 @@ def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callab
     with served.stutter(_RUNNING_S, _STOPPED_S):
         disturbed = served.many_in_lane("match", seeds, 48, 0)
     evidence.fact(
-        TIER, "match lane: the text of a seed is the same with and without faults", undisturbed == disturbed,
+        TIER,
+        "match lane: the text of a seed is the same with and without faults",
+        undisturbed == disturbed,
         f"{len(seeds)} texts of 48 tokens",
     )
 

@@ -195,9 +195,7 @@ MUTANTS: dict[str, Step] = {
         correction=lambda case, i: _or_p(case, i, np.abs(case.tickets_at(i) - _dense(case, case.rows[i])))
     ),
     "correction from p without x": Parts(correction=_without_token),
-    "correction row off by one": Parts(
-        correction=lambda case, i: _unchecked(case, i, case.tickets_at(i + 1))
-    ),
+    "correction row off by one": Parts(correction=lambda case, i: _unchecked(case, i, case.tickets_at(i + 1))),
     "correction reuses the acceptance coin": Parts(correction_coin=_ACCEPTANCE),
     "correction reuses the proposal number": Parts(correction_coin=_proposal_number),
     "acceptance reuses the proposal number": Parts(acceptance_coin=_proposal_number),

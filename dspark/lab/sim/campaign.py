@@ -78,8 +78,11 @@ def world_rounds(seed: int, world: int) -> int:
 
 
 def run(
-    seed: int, rounds: int, show: Callable[[Tally, float], None] | None = None,
-    stopped: Callable[[], bool] = lambda: False, lines: TextIO | None = None,
+    seed: int,
+    rounds: int,
+    show: Callable[[Tally, float], None] | None = None,
+    stopped: Callable[[], bool] = lambda: False,
+    lines: TextIO | None = None,
     kinds: tuple[str, ...] = (),
 ) -> Tally:
     """Run worlds until `rounds` rounds are complete or `stopped()`; `show` is told after each, with the seconds."""

@@ -22,7 +22,13 @@ FRAME_KINDS = ("drop", "duplicate", "delay", "reorder", "corrupt", "forge", "tru
 PATH_KINDS = ("partition", "partition_up", "partition_down", "clog", "swizzle")
 PROCESS_KINDS = ("pause", "kill", "restart", "clock_jump", "clock_stall", "lie", "drain")
 RANK_KINDS = (
-    "rank_drop", "rank_duplicate", "rank_delay", "rank_reorder", "rank_partition", "rank_pause", "rank_restart",
+    "rank_drop",
+    "rank_duplicate",
+    "rank_delay",
+    "rank_reorder",
+    "rank_partition",
+    "rank_pause",
+    "rank_restart",
     "slow_rank",
 )
 KINDS = (*FRAME_KINDS, *PATH_KINDS, *PROCESS_KINDS, *RANK_KINDS)

@@ -45,8 +45,15 @@ class Host(Process):
     on_refused: Callable[[int], None]
 
     def __init__(
-        self, index: int, clock: VirtualClock, rng: Random, options: Options, models: ToyModels,
-        ledger: Ledger, oracle: Oracle, trace: Trace,
+        self,
+        index: int,
+        clock: VirtualClock,
+        rng: Random,
+        options: Options,
+        models: ToyModels,
+        ledger: Ledger,
+        oracle: Oracle,
+        trace: Trace,
     ) -> None:
         super().__init__(f"g{index}", clock)
         self.index = index

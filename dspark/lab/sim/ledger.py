@@ -10,8 +10,19 @@ from dspark.lab.sim.trace import Trace
 from dspark.sampling.philox import Keys
 
 VIOLATIONS = (
-    "wrong_tokens", "stale_accepted", "corrupt_accepted", "half_commits", "leaked", "double_leases", "keys_reused",
-    "wrong_context", "quarantined_used", "unexplained", "crashes", "not_live", "model_violations",
+    "wrong_tokens",
+    "stale_accepted",
+    "corrupt_accepted",
+    "half_commits",
+    "leaked",
+    "double_leases",
+    "keys_reused",
+    "wrong_context",
+    "quarantined_used",
+    "unexplained",
+    "crashes",
+    "not_live",
+    "model_violations",
 )
 """Everything that must stay zero. wrong_context: a worker drafted from other tap rows than the committed ones, or the
 target attended to other tokens. unexplained: a worker was found out that had not lied, with nothing forged."""

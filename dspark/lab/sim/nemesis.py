@@ -26,8 +26,13 @@ class Nemesis:
     """`up[g][w]`, `down[g][w]`, `to_rank[g]` and `from_rank[g]` are the channels of the world."""
 
     def __init__(
-        self, clock: VirtualClock, trace: Trace, program: Sequence[Fault], sparks: list[Host],
-        workers: list[ToyWorker], ranks: list[Rank],
+        self,
+        clock: VirtualClock,
+        trace: Trace,
+        program: Sequence[Fault],
+        sparks: list[Host],
+        workers: list[ToyWorker],
+        ranks: list[Rank],
     ) -> None:
         self.up: list[list[Channel]] = []
         self.down: list[list[Channel]] = []

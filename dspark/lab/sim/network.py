@@ -30,7 +30,11 @@ class Channel:
     """One direction. `taint` is `Forgeries.note`; `hurt` counts frames that did not come as sent, by type."""
 
     def __init__(
-        self, clock: VirtualClock, rng: Random, delay_us: tuple[int, int], sink: Sink,
+        self,
+        clock: VirtualClock,
+        rng: Random,
+        delay_us: tuple[int, int],
+        sink: Sink,
         taint: Callable[[Frame, Frame], bool],
     ) -> None:
         self.counts: Counter[str] = Counter()

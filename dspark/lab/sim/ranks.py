@@ -21,7 +21,11 @@ class Rank(Process):
     """Rank 1. `texts[session]` are the tokens that it has committed."""
 
     def __init__(
-        self, name: str, clock: VirtualClock, deadline_ns: int, send: Callable[[list[RankMessage]], None],
+        self,
+        name: str,
+        clock: VirtualClock,
+        deadline_ns: int,
+        send: Callable[[list[RankMessage]], None],
         prefixes: Prefixes,
     ) -> None:
         super().__init__(name, clock)

@@ -27,8 +27,17 @@ class ToyTarget:
 
     def __init__(self, models: ToyModels, max_context: int, attend: Callable[[int, list[int]], int]) -> None:
         self.config = DecoderConfig(
-            vocab_size=models.vocab, hidden_size=TAP_WIDTH, layers=_LAYERS, heads=1, kv_heads=1, head_dim=TAP_WIDTH,
-            intermediate_size=1, rms_eps=1.0, rope_theta=1.0, max_context=max_context, tied_embeddings=True,
+            vocab_size=models.vocab,
+            hidden_size=TAP_WIDTH,
+            layers=_LAYERS,
+            heads=1,
+            kv_heads=1,
+            head_dim=TAP_WIDTH,
+            intermediate_size=1,
+            rms_eps=1.0,
+            rope_theta=1.0,
+            max_context=max_context,
+            tied_embeddings=True,
             qk_norm=False,
         )
         self._models, self._attend = models, attend
@@ -77,9 +86,23 @@ class ToyTokenizer:
 def toy_drafter(options: Options) -> ResolvedDrafter:
     """Of the network's sizes the engine reads only those of the taps."""
     config = DrafterConfig(
-        hidden_size=TAP_WIDTH, layers=1, heads=1, kv_heads=1, head_dim=TAP_WIDTH, intermediate_size=1,
-        vocab_size=options.vocab, draft_vocab_size=options.vocab, rms_eps=1.0, rope_theta=1.0,
-        max_context=options.context_max, target_layer_ids=TAP_LAYERS, num_target_layers=_LAYERS, mask_token_id=0,
-        block_size=options.depth, markov_rank=1, confidence_head=False, confidence_with_markov=False,
+        hidden_size=TAP_WIDTH,
+        layers=1,
+        heads=1,
+        kv_heads=1,
+        head_dim=TAP_WIDTH,
+        intermediate_size=1,
+        vocab_size=options.vocab,
+        draft_vocab_size=options.vocab,
+        rms_eps=1.0,
+        rope_theta=1.0,
+        max_context=options.context_max,
+        target_layer_ids=TAP_LAYERS,
+        num_target_layers=_LAYERS,
+        mask_token_id=0,
+        block_size=options.depth,
+        markov_rank=1,
+        confidence_head=False,
+        confidence_with_markov=False,
     )
     return ResolvedDrafter(Path(), config, options.depth, None, int(options.support), options.rule)

@@ -17,7 +17,16 @@ from dspark_proto import DrafterConnection, VerifierConnection
 from dspark_proto.slots import VerifierSlot
 
 _VERIFIER = (
-    "hello", "open", "context", "step", "commit", "reset", "cancel", "close", "receive", "expire",
+    "hello",
+    "open",
+    "context",
+    "step",
+    "commit",
+    "reset",
+    "cancel",
+    "close",
+    "receive",
+    "expire",
     "cancel_confirmed",
 )
 _DRAFTER = ("accept", "reject", "reply", "fail", "receive", "expire")

@@ -66,8 +66,15 @@ class ToyWorker(Process):
     """Worker number `index` of a world."""
 
     def __init__(
-        self, index: int, clock: VirtualClock, rng: Random, parameters: HelloParameters, models: ToyModels,
-        ledger: Ledger, send: Send, draft_us: tuple[int, int],
+        self,
+        index: int,
+        clock: VirtualClock,
+        rng: Random,
+        parameters: HelloParameters,
+        models: ToyModels,
+        ledger: Ledger,
+        send: Send,
+        draft_us: tuple[int, int],
     ) -> None:
         super().__init__(f"w{index}", clock)
         self.index = index

@@ -82,8 +82,14 @@ class World:
     worker_class = ToyWorker
 
     def __init__(
-        self, seed: int, world: int, rounds: int, only: Collection[int] | None = None, lines: TextIO | None = None,
-        kinds: tuple[str, ...] = (), options: Options | None = None,
+        self,
+        seed: int,
+        world: int,
+        rounds: int,
+        only: Collection[int] | None = None,
+        lines: TextIO | None = None,
+        kinds: tuple[str, ...] = (),
+        options: Options | None = None,
     ) -> None:
         self.number, self.rounds = world, rounds
         self.options = options = options or draw_options(seed, world, kinds)
@@ -95,7 +101,11 @@ class World:
         self.models = ToyModels(self._branch("models"), options.vocab, int(options.support))
         self.oracle = Oracle(self.models, self.ledger, options.rule)
         whole = program(
-            self._branch("program"), int(rounds * PHASE_ONE), options.fault_every, options.kinds, options.groups,
+            self._branch("program"),
+            int(rounds * PHASE_ONE),
+            options.fault_every,
+            options.kinds,
+            options.groups,
             options.workers,
         )
         self.program = whole if only is None else tuple(fault for fault in whole if fault.index in only)
@@ -144,13 +154,25 @@ class World:
             self.nemesis.down[group][index].send(frames)
 
         return self.worker_class(
-            index, self.clock, self._branch("worker", index), self._parameters(1), self.models, self.ledger, send,
+            index,
+            self.clock,
+            self._branch("worker", index),
+            self._parameters(1),
+            self.models,
+            self.ledger,
+            send,
             self.options.draft_us,
         )
 
     def _spark(self, index: int) -> Host:
         return Host(
-            index, self.clock, self._branch("spark", index), self.options, self.models, self.ledger, self.oracle,
+            index,
+            self.clock,
+            self._branch("spark", index),
+            self.options,
+            self.models,
+            self.ledger,
+            self.oracle,
             self.trace,
         )
 
@@ -370,8 +392,16 @@ class World:
             discards += spark.discards
         proposals = sum(spark.proposals for spark in self.sparks)
         return Result(
-            self.number, self.ledger.rounds, target_only, discards, proposals, self.program, self.ledger.violations,
-            self.liveness_ms, self.clock.now_ns, self.trace.digest,
+            self.number,
+            self.ledger.rounds,
+            target_only,
+            discards,
+            proposals,
+            self.program,
+            self.ledger.violations,
+            self.liveness_ms,
+            self.clock.now_ns,
+            self.trace.digest,
         )
 
 

@@ -169,8 +169,15 @@ class DrafterConfig:
 
 
 _ONLY = {
-    "attention_bias": False, "mlp_bias": False, "hidden_act": "silu", "logit_scale": 1, "rope_is_neox_style": True,
-    "final_logit_softcapping": None, "attn_logit_softcapping": None, "quantization_config": None, "quantization": None,
+    "attention_bias": False,
+    "mlp_bias": False,
+    "hidden_act": "silu",
+    "logit_scale": 1,
+    "rope_is_neox_style": True,
+    "final_logit_softcapping": None,
+    "attn_logit_softcapping": None,
+    "quantization_config": None,
+    "quantization": None,
     "dspark_bonus_anchor": False,
 }
 """Fields that change the arithmetic, and the one value of each that is computed."""
@@ -239,8 +246,17 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
 def _with_rotation(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
     """Scalings are a target's. `partial_rotary_factor` is left over from one: trainers rotate whole heads."""
     decoder = DecoderConfig(
-        c.vocab_size, c.hidden_size, c.layers, c.heads, c.kv_heads, c.head_dim, c.intermediate_size, c.rms_eps,
-        c.max_context, tied_embeddings=False, rope_theta=c.rope_theta,
+        c.vocab_size,
+        c.hidden_size,
+        c.layers,
+        c.heads,
+        c.kv_heads,
+        c.head_dim,
+        c.intermediate_size,
+        c.rms_eps,
+        c.max_context,
+        tied_embeddings=False,
+        rope_theta=c.rope_theta,
     )
     whole_heads = {**(raw.get("rope_scaling") or {}), "partial_rotary_factor": 1.0}
     rotated = rotary.configured(decoder, {**raw, "rope_scaling": whole_heads})

@@ -103,9 +103,7 @@ class _Reader(gguf.GGUFReader):
         self.lists[orig_offs] = items
         return end - orig_offs, [np.array([orig_offs])], [0], [_Type.ARRAY, _Type(kind)]
 
-    def _get(
-        self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None
-    ) -> npt.NDArray[Any]:
+    def _get(self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None) -> npt.NDArray[Any]:
         if self.byte_order == "S":
             return super()._get(offset, dtype, count, override_order)
         return np.frombuffer(self.data, dtype, int(count), int(offset))

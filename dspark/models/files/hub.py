@@ -20,8 +20,14 @@ from dspark.models.files.weight_files import INDEX, SINGLE, listed_weights
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
 DESCRIPTIONS = [
-    "config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json",
-    "chat_template.jinja", "additional_chat_templates/default.jinja", INDEX,
+    "config.json",
+    "generation_config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "chat_template.jinja",
+    "additional_chat_templates/default.jinja",
+    INDEX,
 ]
 
 

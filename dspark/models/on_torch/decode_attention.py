@@ -45,9 +45,23 @@ def attend(q: Tensor, k: Tensor, v: Tensor, keys: Tensor, values: Tensor, start:
     threads = torch.get_num_threads()
     scratch = torch.empty(threads, start + rows + _LANES)
     native.dspark_attention(
-        q.data_ptr(), k.data_ptr(), v.data_ptr(), keys.data_ptr(), values.data_ptr(), out.data_ptr(),
-        scratch.data_ptr(), q.stride(0), k.stride(0), v.stride(0),
-        rows, heads, kv_heads, dim, length, start, threads,
+        q.data_ptr(),
+        k.data_ptr(),
+        v.data_ptr(),
+        keys.data_ptr(),
+        values.data_ptr(),
+        out.data_ptr(),
+        scratch.data_ptr(),
+        q.stride(0),
+        k.stride(0),
+        v.stride(0),
+        rows,
+        heads,
+        kv_heads,
+        dim,
+        length,
+        start,
+        threads,
     )
     return out
 

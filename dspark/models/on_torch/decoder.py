@@ -144,9 +144,7 @@ class _Layer:
 
         self.input_norm = get("input_layernorm")
         self.post_norm = get("post_attention_layernorm")
-        self.qkv = Linear(
-            torch.cat([get("self_attn.q_proj"), get("self_attn.k_proj"), get("self_attn.v_proj")])
-        )
+        self.qkv = Linear(torch.cat([get("self_attn.q_proj"), get("self_attn.k_proj"), get("self_attn.v_proj")]))
         self.out = Linear(get("self_attn.o_proj"))
         self.gate_up = Linear(torch.cat([get("mlp.gate_proj"), get("mlp.up_proj")]))
         self.down = Linear(get("mlp.down_proj"))
@@ -232,9 +230,7 @@ class TargetModel:
                 taps.append(x.to(torch.bfloat16))
         return x, torch.cat(taps, dim=-1) if taps else None
 
-    def _block(
-        self, index: int, layer: _Layer, x: Tensor, cos: Tensor, sin: Tensor, attention: Attention
-    ) -> Tensor:
+    def _block(self, index: int, layer: _Layer, x: Tensor, cos: Tensor, sin: Tensor, attention: Attention) -> Tensor:
         c = self.config
         rows = x.shape[0]
         h = F.rms_norm(x, (c.hidden_size,), layer.input_norm, c.rms_eps)

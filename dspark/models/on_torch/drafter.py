@@ -191,7 +191,11 @@ class DrafterCheckpoint:
         self.draft_ids = torch.from_numpy(stored.draft_ids)
 
     def network(
-        self, embedding: Tensor, *, device: str = "cpu", dtype: torch.dtype = torch.float32,
+        self,
+        embedding: Tensor,
+        *,
+        device: str = "cpu",
+        dtype: torch.dtype = torch.float32,
         max_positions: int | None = None,
     ) -> DrafterNetwork:
         """Build the network for serving; `embedding` is the target's, used unless the checkpoint brings its own."""

@@ -57,8 +57,14 @@ class PanelWeight:
             # Fresh memory each time: a row or six of floats, which malloc hands back from its cache.
             scratch = torch.empty_like(x)
             self._native.dspark_product(
-                self._memory.data_ptr(), x.data_ptr(), scratch.data_ptr(), y.data_ptr(),
-                rows, self.in_features, self.out_features, torch.get_num_threads(),
+                self._memory.data_ptr(),
+                x.data_ptr(),
+                scratch.data_ptr(),
+                y.data_ptr(),
+                rows,
+                self.in_features,
+                self.out_features,
+                torch.get_num_threads(),
             )
         return y
 

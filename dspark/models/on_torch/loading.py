@@ -26,7 +26,11 @@ def as_tensor(stored: StoredTensor) -> Tensor:
 
 
 def load_target(
-    source: TargetSource, *, device: str, dtype: torch.dtype, max_positions: int | None = None,
+    source: TargetSource,
+    *,
+    device: str,
+    dtype: torch.dtype,
+    max_positions: int | None = None,
     share: Share | None = None,
 ) -> TargetModel:
     """Read every weight and build the network. Takes seconds: call it off the event loop."""

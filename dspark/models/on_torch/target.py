@@ -24,7 +24,13 @@ class TorchTarget:
 
     @classmethod
     def load(
-        cls, source: TargetSource, *, device: str, dtype: str, max_positions: int | None, threads: int | None,
+        cls,
+        source: TargetSource,
+        *,
+        device: str,
+        dtype: str,
+        max_positions: int | None,
+        threads: int | None,
         share: Share | None = None,
     ) -> TorchTarget:
         if threads is not None:

@@ -11,10 +11,26 @@ from dataclasses import fields
 from dspark.models.config import DecoderConfig
 from dspark.models.packed import network as packed_network
 
-_IMPLEMENTED = frozenset({
-    "vocab_size", "hidden_size", "layers", "heads", "kv_heads", "head_dim", "intermediate_size", "rms_eps",
-    "max_context", "tied_embeddings", "rope_theta", "rope_scaling", "qk_norm", "qkv_bias", "bos_id", "eos_ids",
-})
+_IMPLEMENTED = frozenset(
+    {
+        "vocab_size",
+        "hidden_size",
+        "layers",
+        "heads",
+        "kv_heads",
+        "head_dim",
+        "intermediate_size",
+        "rms_eps",
+        "max_context",
+        "tied_embeddings",
+        "rope_theta",
+        "rope_scaling",
+        "qk_norm",
+        "qkv_bias",
+        "bos_id",
+        "eos_ids",
+    }
+)
 
 
 def obstacle(config: DecoderConfig, max_positions: int | None) -> str | None:

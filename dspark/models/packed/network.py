@@ -261,9 +261,22 @@ class PackedNetwork:
         cosine, sine = _rotations(*rotary.tables(c.head_dim, c.rope_theta, self.positions, self._rope_scaling))
         self._kept += [layers, cosine, sine]
         return step_library.Network(
-            layers, self.vector(names.norm), cosine.ctypes.data, sine.ctypes.data, embedding, head,
-            c.layers, c.hidden_size, c.heads, c.kv_heads, c.head_dim, c.intermediate_size, vocabulary, self.positions,
-            whole_block, c.rms_eps,
+            layers,
+            self.vector(names.norm),
+            cosine.ctypes.data,
+            sine.ctypes.data,
+            embedding,
+            head,
+            c.layers,
+            c.hidden_size,
+            c.heads,
+            c.kv_heads,
+            c.head_dim,
+            c.intermediate_size,
+            vocabulary,
+            self.positions,
+            whole_block,
+            c.rms_eps,
         )
 
 

@@ -47,7 +47,14 @@ class Network(ctypes.Structure):
         *(
             (name, _LONG)
             for name in (
-                "layer_count", "hidden", "heads", "kv_heads", "head_dim", "intermediate", "vocabulary", "positions",
+                "layer_count",
+                "hidden",
+                "heads",
+                "kv_heads",
+                "head_dim",
+                "intermediate",
+                "vocabulary",
+                "positions",
                 "whole_block",
             )
         ),

@@ -128,8 +128,20 @@ def unchecked_fields(frame: Buffer) -> dict[str, int | str]:
     if len(frame) < PREFIX_BYTES:
         return {}
     names = (
-        "magic", "major", "minor", "type", "flags", "control_bytes", "body_count", "reserved", "body_bytes",
-        "generation", "slot", "round", "control_crc", "prefix_crc",
+        "magic",
+        "major",
+        "minor",
+        "type",
+        "flags",
+        "control_bytes",
+        "body_count",
+        "reserved",
+        "body_bytes",
+        "generation",
+        "slot",
+        "round",
+        "control_crc",
+        "prefix_crc",
     )
     magic, *numbers = _PREFIX.unpack_from(frame)
     return dict(zip(names, (magic.hex(), *numbers), strict=True))

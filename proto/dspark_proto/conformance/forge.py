@@ -47,8 +47,20 @@ def raw_frame(kind: int, control: bytes, key: Key = NO_KEY, bodies: Sequence[Buf
     """A frame of any type around any control bytes, with right lengths and crcs."""
     body_length = sum(aligned(len(body)) for body in bodies)
     head = PREFIX.pack(
-        b"DSPK", 2, 0, kind, 0, len(control), len(bodies), 0, body_length,
-        key.generation, key.slot, key.round, crc32c(control), 0,
+        b"DSPK",
+        2,
+        0,
+        kind,
+        0,
+        len(control),
+        len(bodies),
+        0,
+        body_length,
+        key.generation,
+        key.slot,
+        key.round,
+        crc32c(control),
+        0,
     )
     return b"".join([sealed_prefix(head), control, _padding(PREFIX_BYTES + len(control))]) + b"".join(
         bytes(body) + _padding(len(body)) for body in bodies

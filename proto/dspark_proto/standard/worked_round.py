@@ -59,8 +59,19 @@ def _item(round_: int, tokens: Sequence[int], anchor: int, first: int, **commit:
     rows = len(tokens) - first
     taps = _taps(*range(first, len(tokens)))
     return StepItem(
-        _SESSION, 0, 1, round_, anchor, len(tokens), prefix_digest(tokens), 2, Lane.RATIO,
-        tap_first=first, tap_rows=rows, taps=taps, **commit,
+        _SESSION,
+        0,
+        1,
+        round_,
+        anchor,
+        len(tokens),
+        prefix_digest(tokens),
+        2,
+        Lane.RATIO,
+        tap_first=first,
+        tap_rows=rows,
+        taps=taps,
+        **commit,
     )
 
 
@@ -81,8 +92,9 @@ def conversation() -> Iterator[tuple[str, bytes]]:
 
     yield sent("V -> D HELLO", verifier.hello(0))
     yield sent("D -> V ACCEPT", drafter.accept(0))
-    opened = verifier.open(0, _SESSION, seed=-1, support=SupportPolicy.K16, lane=Lane.RATIO,
-                           draft_temperature_micro=700_000)
+    opened = verifier.open(
+        0, _SESSION, seed=-1, support=SupportPolicy.K16, lane=Lane.RATIO, draft_temperature_micro=700_000
+    )
     yield sent("V -> D OPEN slot 0, generation 1", opened)
     tokens = b"".join(token.to_bytes(4, "little") for token in _TEXT)
     (context,) = verifier.context(0, 0, 3, _taps(0, 1, 2), tokens).frames

@@ -135,7 +135,9 @@ class KeptContexts:
                 logger.warning(
                     "the taps of a request of %d tokens do not fit into the tap memory (%.3g GiB, %d tokens for all "
                     "requests): its oldest are dropped, and fewer drafts may be accepted; give it more memory",
-                    len(longest.lease.tokens), self.store.rows.nbytes / 2**30, len(self.store.rows),
+                    len(longest.lease.tokens),
+                    self.store.rows.nbytes / 2**30,
+                    len(self.store.rows),
                 )
             self._drop_before(longest, longest.taps.first_block + 1)
             self.positions["dropped"] += BLOCK

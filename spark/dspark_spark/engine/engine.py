@@ -107,8 +107,12 @@ class Engine:
         self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
         self._cache = PrefixCache(
-            model, slots, settings.max_context + depth + 1, enabled=settings.enable_prefix_caching,
-            chunk=settings.prefill_chunk, taps=self.contexts.client.contexts if self.contexts else None,
+            model,
+            slots,
+            settings.max_context + depth + 1,
+            enabled=settings.enable_prefix_caching,
+            chunk=settings.prefill_chunk,
+            taps=self.contexts.client.contexts if self.contexts else None,
         )
         self.scheduler = Scheduler(self._cache, settings.kv_cache_tokens, self._start, self._preempt)
         self._prefill = PrefillPlanner(settings.prefill_chunk, model.cut_invariant)

@@ -122,8 +122,15 @@ class Sequence:
         c = self.counters
         lane = "none" if self.lease is None else self.lease.lane.name.lower()
         return SpeculationStats(
-            lane, len(c.verified), c.drafted, sum(c.verified), sum(c.accepted), c.target_only_steps,
-            tuple(c.verified), tuple(c.accepted), c.forced,
+            lane,
+            len(c.verified),
+            c.drafted,
+            sum(c.verified),
+            sum(c.accepted),
+            c.target_only_steps,
+            tuple(c.verified),
+            tuple(c.accepted),
+            c.forced,
         )
 
     def suspend(self) -> None:

@@ -182,9 +182,7 @@ class TextStream:
     def push(self, token_ids: Sequence[int]) -> Pushed:
         """Take the tokens of one round, in order. Raises RuntimeError once the text has ended."""
         if self.finished:
-            raise RuntimeError(
-                "push after the end of the text; drop the request from the batch when it finishes"
-            )
+            raise RuntimeError("push after the end of the text; drop the request from the batch when it finishes")
         if not self._max_tokens:
             self.finished = True
             return Pushed(0, "", FINISH_LENGTH)

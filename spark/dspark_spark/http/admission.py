@@ -29,10 +29,6 @@ def checked_model(engine: AsyncEngine, settings: EndpointSettings, asked: str | 
 def require_engine(engine: AsyncEngine, settings: EndpointSettings) -> None:
     """Raises ApiError 503 unless the engine takes requests."""
     if not engine.is_alive():
-        raise unavailable(
-            "the engine has stopped; see the server's log", "engine_stopped", settings.retry_after_s
-        )
+        raise unavailable("the engine has stopped; see the server's log", "engine_stopped", settings.retry_after_s)
     if not engine.is_ready():
-        raise unavailable(
-            "the model is still loading; try again later", "engine_not_ready", settings.retry_after_s
-        )
+        raise unavailable("the model is still loading; try again later", "engine_not_ready", settings.retry_after_s)

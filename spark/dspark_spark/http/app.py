@@ -35,9 +35,7 @@ from dspark_spark.http.tools.dialect import find_dialect
 from dspark_spark.monitoring.metrics import Metrics
 
 
-def build_app(
-    engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings
-) -> Starlette:
+def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings) -> Starlette:
     """The application. Raises UserError when `settings.api_key_file` cannot be used."""
     dialect = find_dialect(tokenizer)
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))

@@ -86,9 +86,7 @@ def unsupported_parameter(param: str, neutral: Sequence[object] = (), remedy: st
     """
     values = " or ".join(msgspec.json.encode(value).decode() for value in neutral or (None,))
     remedy = remedy or f"remove it or send {values}"
-    return bad_request(
-        f"{clip(param)} is not supported by this server; {remedy}", clip(param), "unsupported_parameter"
-    )
+    return bad_request(f"{clip(param)} is not supported by this server; {remedy}", clip(param), "unsupported_parameter")
 
 
 def unavailable(message: str, code: str, retry_after_s: int) -> ApiError:
@@ -130,6 +128,4 @@ async def answer_client_gone(request: Request, error: Exception) -> Response:
 async def answer_any(request: Request, error: Exception) -> Response:
     """Exception handler of last resort; Starlette raises the error again afterwards, so the log has the
     traceback."""
-    return ApiError(
-        500, "internal error; see the server's log", type="server_error", code="internal_error"
-    ).response()
+    return ApiError(500, "internal error; see the server's log", type="server_error", code="internal_error").response()

@@ -148,9 +148,7 @@ class Generation:
         return engine_error(None)
 
 
-async def metered_deltas(
-    engine: AsyncEngine, metrics: Metrics, request: GenerateRequest
-) -> AsyncIterator[Delta]:
+async def metered_deltas(engine: AsyncEngine, metrics: Metrics, request: GenerateRequest) -> AsyncIterator[Delta]:
     """The engine's deltas of one request up to its finish reason, counted and timed on their way.
 
     Raises what the engine raises, and RuntimeError when the engine stops without a finish reason.

@@ -22,7 +22,7 @@ def bias_by_id(tokenizer: ChatTokenizer, bias: Mapping[str, float]) -> dict[int,
         # Only the plain spelling: "07" and "7" would be one id with two values.
         if not 0 <= token <= last or str(token) != key:
             shown = clip(key)
-            message = f"logit_bias: {shown!r} is no token id; they go from \"0\" to \"{last}\""
+            message = f'logit_bias: {shown!r} is no token id; they go from "0" to "{last}"'
             raise bad_request(message, f"logit_bias.{shown}")
         by_id[token] = value
     return by_id

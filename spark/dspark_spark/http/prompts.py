@@ -53,14 +53,10 @@ def completion_prompts(
     if isinstance(prompt, str) or (isinstance(prompt, list) and _all_ints(prompt)):
         return [_one_prompt(tokenizer, fields, prompt, max_context, "prompt")]
     if not isinstance(prompt, list):
-        raise bad_request(
-            "prompt: give a string, a list of strings, a list of token ids or lists of them", "prompt"
-        )
+        raise bad_request("prompt: give a string, a list of strings, a list of token ids or lists of them", "prompt")
     if len(prompt) > max_prompts:
         raise bad_request(f"prompt: {len(prompt)} prompts, at most {max_prompts} in one request", "prompt")
-    return [
-        _one_prompt(tokenizer, fields, item, max_context, f"prompt[{index}]") for index, item in enumerate(prompt)
-    ]
+    return [_one_prompt(tokenizer, fields, item, max_context, f"prompt[{index}]") for index, item in enumerate(prompt)]
 
 
 def check_ids(tokenizer: ChatTokenizer, ids: Sequence[int], path: str) -> Ids:

@@ -146,8 +146,8 @@ class GenerationFields(StrictModel):
     )
     max_tokens: TokenBudget | None = optional(BUDGET)
     max_completion_tokens: TokenBudget | None = optional(BUDGET)
-    stop: Annotated[_Stops, BeforeValidator(_as_list, json_schema_input_type=StopString | _Stops)] | None = (
-        optional(f"a string of 1 to {MAX_STOP_CHARS} characters, or a list of at most {MAX_STOPS} of them")
+    stop: Annotated[_Stops, BeforeValidator(_as_list, json_schema_input_type=StopString | _Stops)] | None = optional(
+        f"a string of 1 to {MAX_STOP_CHARS} characters, or a list of at most {MAX_STOPS} of them"
     )
     stop_token_ids: Annotated[list[TokenId], Field(max_length=MAX_STOP_IDS)] | None = optional(
         f"a list of at most {MAX_STOP_IDS} token ids"
@@ -171,7 +171,7 @@ class GenerationFields(StrictModel):
         f"a list of 1 to {MAX_IDS} token ids"
     )
     stream: Switch = None
-    stream_options: StreamOptions | None = optional("an object, for example {\"include_usage\": true}")
+    stream_options: StreamOptions | None = optional('an object, for example {"include_usage": true}')
     response_format: ResponseFormat | None = optional('an object, for example {"type": "json_object"}')
     structured_outputs: Structure | None = optional('an object, for example {"regex": "[0-9]+"}')
     guided_json: _SchemaOrText | None = optional(_SCHEMA)
@@ -190,9 +190,7 @@ class GenerationFields(StrictModel):
     )
     cache_salt: Annotated[str, Field(max_length=1024)] | None = optional("a string of at most 1024 characters")
     dspark_speculate: Switch = None
-    dspark_lane: Literal["auto", "ratio", "match", "greedy"] | None = optional(
-        '"auto", "ratio", "match" or "greedy"'
-    )
+    dspark_lane: Literal["auto", "ratio", "match", "greedy"] | None = optional('"auto", "ratio", "match" or "greedy"')
     # Accepted without effect.
     user: object = None
     metadata: object = None

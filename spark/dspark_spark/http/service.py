@@ -77,9 +77,7 @@ class ServiceRoutes:
 
     async def model(self, request: Request) -> Response:
         """One of the model's names."""
-        return json_response(
-            self._model(checked_model(self.engine, self.settings, request.path_params["model_id"]))
-        )
+        return json_response(self._model(checked_model(self.engine, self.settings, request.path_params["model_id"])))
 
     async def tokenize(self, request: Request) -> Response:
         """The token ids of a text or a conversation."""

@@ -22,9 +22,7 @@ _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
 
 def too_large(max_bytes: int) -> ApiError:
     """413."""
-    return ApiError(
-        413, f"the request body is larger than {max_bytes} bytes; send less", code="body_too_large"
-    )
+    return ApiError(413, f"the request body is larger than {max_bytes} bytes; send less", code="body_too_large")
 
 
 def unpacked(body: bytes, coding: str, max_bytes: int) -> bytes:

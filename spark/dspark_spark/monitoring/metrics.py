@@ -213,9 +213,7 @@ class Metrics:
         self._drafts = self._counter("spec_decode_num_drafts", "Proposals")
         self._verified_drafts = self._counter("spec_decode_num_verified_drafts", "Proposals that were judged")
         self._drafted_tokens = self._counter("spec_decode_num_draft_tokens", "Tokens in proposals")
-        self._verified_tokens = self._counter(
-            "spec_decode_num_verified_tokens", "Draft tokens that were judged"
-        )
+        self._verified_tokens = self._counter("spec_decode_num_verified_tokens", "Draft tokens that were judged")
         self._accepted_tokens = self._counter("spec_decode_num_accepted_tokens", "Draft tokens accepted")
         self._accepted_per_position = self._counter(
             "spec_decode_num_accepted_tokens_per_pos", "Draft tokens accepted, by position", "position"
@@ -223,17 +221,13 @@ class Metrics:
         for position in range(num_speculative_tokens):
             self._accepted_per_position.labels(str(position))
         self._discards = self._counter("proposal_discards", "Proposals thrown away whole, by cause", "reason")
-        self._target_only_steps = self._counter(
-            "target_only_steps", "Steps without a proposal, by cause", "reason"
-        )
+        self._target_only_steps = self._counter("target_only_steps", "Steps without a proposal, by cause", "reason")
         self._residual_identity_failures = self._counter(
             "residual_identity_failures", "Corrections whose residual identity did not hold"
         )
         audits = self._counter("draft_audits", "Drafted tokens whose draw was repeated, by result", "result")
         self._audits_passed, self._audits_failed = audits.labels("passed"), audits.labels("failed")
-        self._round_stage = self._histogram(
-            "round_stage_seconds", "Stages of a round", _STAGE_SECONDS, "stage"
-        )
+        self._round_stage = self._histogram("round_stage_seconds", "Stages of a round", _STAGE_SECONDS, "stage")
 
     def _make_link_series(self) -> None:
         self._worker_up = self._gauge("worker_up", "1 while the drafter worker answers")

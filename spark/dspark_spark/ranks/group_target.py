@@ -144,6 +144,13 @@ def _case(round_: Round, method: RejectionMethod) -> Case:
         rule = "block" if method == "block" else "token"
         q = [(row.ids.tobytes(), row.counts.tobytes()) for row in proposal.rows]
     return Case(
-        sequence.slot, first_row, rule, sequence.policy, sequence.edits is not None, sequence.keys(),
-        sequence.anchor_position, proposal.tokens if proposal else [], q,
+        sequence.slot,
+        first_row,
+        rule,
+        sequence.policy,
+        sequence.edits is not None,
+        sequence.keys(),
+        sequence.anchor_position,
+        proposal.tokens if proposal else [],
+        q,
     )

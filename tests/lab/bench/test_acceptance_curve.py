@@ -82,8 +82,19 @@ def test_the_command_measures_a_pair(tmp_path: Path) -> None:
         patch.setattr(cores, "prepare", lambda placement: None)  # torch is loaded already in this process
         output = CliRunner().invoke(
             app,
-            ["bench", "acceptance", "--target", str(target), "--speculative-config", config,
-             "--prompts", "1", "--max-tokens", "16", "--json"],
+            [
+                "bench",
+                "acceptance",
+                "--target",
+                str(target),
+                "--speculative-config",
+                config,
+                "--prompts",
+                "1",
+                "--max-tokens",
+                "16",
+                "--json",
+            ],
         )
     assert output.exit_code == 0, output.output
     result = json.loads(output.stdout)

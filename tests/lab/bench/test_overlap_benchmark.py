@@ -146,7 +146,9 @@ def test_a_far_end_that_is_not_there_is_a_closed_connection() -> None:
 def test_the_relay_ends_with_its_starter() -> None:
     relay = subprocess.Popen(
         [sys.executable, "-m", "dspark.lab.relay", "127.0.0.1:9"],
-        stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     assert relay.stdout is not None
     assert relay.stdin is not None

@@ -23,8 +23,11 @@ def result() -> dict[str, object]:
 
 
 def test_every_kernel_has_its_keys(result: dict[str, object]) -> None:
-    dense = {f"dense_{what}_{unit}_{VOCAB}" for what in ("allocate", "make", "draw", "pack", "validate")
-             for unit in ("us", "ratio", "copy_ratio")}
+    dense = {
+        f"dense_{what}_{unit}_{VOCAB}"
+        for what in ("allocate", "make", "draw", "pack", "validate")
+        for unit in ("us", "ratio", "copy_ratio")
+    }
     made = {f"sparse_make_{unit}_5x{k}_{VOCAB}" for k in SUPPORTS for unit in ("us", "ratio", "copy_ratio")}
     target = {f"target_row_{unit}_{VOCAB}" for unit in ("us", "ratio", "copy_ratio")}
     read = {f"sparse_validate_{unit}_20x{k}" for k in SUPPORTS for unit in ("us", "copy_ratio")}

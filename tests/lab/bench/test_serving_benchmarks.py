@@ -38,7 +38,10 @@ def test_features_compares_every_arm_and_a_hit_with_a_miss(bench):
 def test_load_answers_every_request_at_every_level(bench):
     rows = bench("load --streams 1,16 --repetitions 1 --max-tokens 16")
     assert [(r["streams"], r["speculation"], r["answered"]) for r in rows] == [
-        (1, "on", 8), (1, "off", 8), (16, "on", 16), (16, "off", 16),
+        (1, "on", 8),
+        (1, "off", 8),
+        (16, "on", 16),
+        (16, "off", 16),
     ]
     assert "16/16" in load.as_table(rows)
 

@@ -69,7 +69,9 @@ def test_a_fault_is_injected_verified_healed_and_verified_to_be_healed() -> None
     times = [record.injected, record.verified, record.healed, record.recovered]
     assert times == sorted(times)  # type: ignore[type-var]
     assert {name: value["of"] for name, value in record.evidence.items()} == {
-        "injected": "inject", "verified": "verify", "recovered": "verify_healed",
+        "injected": "inject",
+        "verified": "verify",
+        "recovered": "verify_healed",
     }
 
 

@@ -66,9 +66,7 @@ def test_stopped_and_deaf_children_are_ended_too(tmp_path: Path) -> None:
     assert deaf.ended(0) == -signal.SIGKILL
 
 
-def test_an_interrupt_does_not_lose_a_child_that_is_being_born(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_interrupt_does_not_lose_a_child_that_is_being_born(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     born: list[int] = []
     popen = subprocess.Popen
 

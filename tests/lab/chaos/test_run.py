@@ -34,7 +34,8 @@ def test_a_short_run_on_real_processes(tmp_path: Path, monkeypatch: pytest.Monke
     assert values["problems"] == []
     assert values["ok"]
     assert {name: values[name] for name in COUNTS if name not in ("requests", "completed", "cancelled")} == {
-        **dict.fromkeys(COUNTS[3:], 0), "faults": 4,
+        **dict.fromkeys(COUNTS[3:], 0),
+        "faults": 4,
     }
     assert values["requests"] == values["completed"] + values["cancelled"] > 0
     assert {kind: row["verified"] for kind, row in values["kinds"].items()} == dict.fromkeys(KINDS, 1)

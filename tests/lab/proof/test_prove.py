@@ -263,7 +263,7 @@ def test_the_report_shows_tiers_mutants_and_tests(tmp_path: Path) -> None:
         assert "dspark prove --quick --seed 3" in shown
     assert "a <test> \\| of it" in text
     assert "a &lt;test&gt; | of it" in html
-    assert "src=\"http" not in html
+    assert 'src="http' not in html
     assert "href=" not in html
     assert f"{ALPHA / 2:.3g}" in text
 
@@ -341,6 +341,7 @@ def test_tier_2_sees_texts_of_another_law(served: Served) -> None:
 
 def test_the_acceptance_test_sees_an_exact_but_slow_lane(served: Served) -> None:
     """Rejecting every draft in favour of a plain sample of p keeps the law."""
+
     def never(case: Case, draws: Draws) -> Verdict:
         token = sample_target_only(case.tickets_at(0), case.anchor_position + 1, draws)
         return Verdict(0, token, Kind.CORRECTION)

@@ -102,9 +102,7 @@ def test_hello_is_repeated_ever_more_rarely(rig: Rig, monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("notices", ["refusal", "send"])
-def test_a_restarted_worker_is_taken_again_within_the_request(
-    rig: Rig, undisturbed: list[int], notices: str
-) -> None:
+def test_a_restarted_worker_is_taken_again_within_the_request(rig: Rig, undisturbed: list[int], notices: str) -> None:
     """The link notices by a socket that takes nothing, or by the new process's refusal of a session that it lacks."""
     reader = start(rig)
     old = rig.wire.worker
@@ -266,9 +264,7 @@ def test_a_repeated_frame_changes_nothing(rig: Rig, undisturbed: list[int], kind
 
 
 @pytest.mark.parametrize("kind", [MessageType.OPEN, MessageType.CONTEXT, MessageType.STEP, MessageType.HELLO])
-def test_a_damaged_request_frame_costs_a_round_at_most(
-    parts: Parts, undisturbed: list[int], kind: MessageType
-) -> None:
+def test_a_damaged_request_frame_costs_a_round_at_most(parts: Parts, undisturbed: list[int], kind: MessageType) -> None:
     rig = build_rig(parts, deadline_ms=50)
     rig.wire.up = hook = pick(kind, flip, nth=1)
     reader = rig.answer(PROMPT, max_tokens=TOKENS)
@@ -320,9 +316,7 @@ def test_an_invalid_row_quarantines_the_worker_until_another_process_answers(
     rig.check_idle()
 
 
-def test_a_slot_failure_between_rounds_does_not_carry_the_old_commit_over(
-    rig: Rig, undisturbed: list[int]
-) -> None:
+def test_a_slot_failure_between_rounds_does_not_carry_the_old_commit_over(rig: Rig, undisturbed: list[int]) -> None:
     """After RESET the worker knows no round, so the outcome of the last one must not travel with the next STEP."""
     reader = start(rig)
     lease = rig.link._slots.leases[0]
@@ -531,9 +525,7 @@ def test_more_requests_than_one_step_frame_holds(parts: Parts) -> None:
     rig.check_idle()
 
 
-def test_a_draining_worker_gets_its_slots_back_and_its_successor_is_found(
-    rig: Rig, undisturbed: list[int]
-) -> None:
+def test_a_draining_worker_gets_its_slots_back_and_its_successor_is_found(rig: Rig, undisturbed: list[int]) -> None:
     reader = start(rig)
     rig.wire.worker.drain(60_000)
     rig.turns(2)

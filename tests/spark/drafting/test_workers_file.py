@@ -175,8 +175,10 @@ def other(tiny_pair: TinyPair, tmp_path: Path) -> Path:
 
     directory = shutil.copytree(tiny_pair.drafter, tmp_path / "v2")
     tensors = load_file(directory / "model.safetensors")
-    save_file({name: tensor * 0.5 if name == "fc.weight" else tensor for name, tensor in tensors.items()},
-              directory / "model.safetensors")
+    save_file(
+        {name: tensor * 0.5 if name == "fc.weight" else tensor for name, tensor in tensors.items()},
+        directory / "model.safetensors",
+    )
     return directory
 
 

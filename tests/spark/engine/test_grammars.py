@@ -160,8 +160,14 @@ def test_a_draft_that_exceeds_the_parsers_limits_spoils_no_other_state():
 
 @pytest.mark.parametrize(
     ("params", "text"),
-    [({}, "abcde"), ({"max_tokens": 3}, "abc"), ({"stop": ("cd",)}, "ab"), ({"bad_words": ((99, 100),)}, "abc"),
-     ({"allowed_token_ids": (97, 98)}, "ab"), ({"logprobs": 0}, "a")],
+    [
+        ({}, "abcde"),
+        ({"max_tokens": 3}, "abc"),
+        ({"stop": ("cd",)}, "ab"),
+        ({"bad_words": ((99, 100),)}, "abc"),
+        ({"allowed_token_ids": (97, 98)}, "ab"),
+        ({"logprobs": 0}, "a"),
+    ],
 )
 def test_forced_tokens_obey_every_other_parameter(params, text):
     assert sequence_of(compiled(GrammarSpec("regex", "abcde[0-9]")), "greedy", **params).commit([], 0, 97).text == text

@@ -275,9 +275,7 @@ def test_resets_reconnects_and_lost_rounds_do_not_change_the_text(rig: Rig, part
 
 
 @pytest.mark.parametrize("trick", ["nonsense", "repeats"])
-def test_no_worker_can_change_the_text(
-    rig: Rig, parts: Parts, monkeypatch: pytest.MonkeyPatch, trick: str
-) -> None:
+def test_no_worker_can_change_the_text(rig: Rig, parts: Parts, monkeypatch: pytest.MonkeyPatch, trick: str) -> None:
     """Drafts that were drawn from nothing, under a declared row that says so of itself: slower, and nothing else."""
     honest = rig.wire.worker._chain.sample
 

@@ -31,10 +31,7 @@ DOMAINS = {"acceptance": Domain.ACCEPTANCE, "correction": Domain.CORRECTION, "bo
 
 # Residues modulo 3 go round: a token follows one whose residue is one less. State 0 is the beginning.
 RESIDUES = TokenAutomaton(
-    [
-        {t: t % 3 + 1 for t in range(VOCAB) if state == 0 or t % 3 == state % 3}
-        for state in range(4)
-    ],
+    [{t: t % 3 + 1 for t in range(VOCAB) if state == 0 or t % 3 == state % 3} for state in range(4)],
     VOCAB,
 )
 

@@ -72,8 +72,10 @@ def sizes(rig: Rig) -> list[int]:
 def test_texts_do_not_depend_on_the_groups(parts: Parts, groups: int | None, count: int) -> None:
     """Greedy and sampled, with more requests than slots, of different lengths."""
     plain, rig = build_rig(parts), grouped(parts, groups)
-    readers, others = ([r.ask(PROMPT[i % 4 :], temperature=float(i % 2), seed=i, max_tokens=12 + 9 * i)
-                        for i in range(count)] for r in (plain, rig))
+    readers, others = (
+        [r.ask(PROMPT[i % 4 :], temperature=float(i % 2), seed=i, max_tokens=12 + 9 * i) for i in range(count)]
+        for r in (plain, rig)
+    )
     plain.finish(*readers)
     rig.finish(*others)
     assert texts(readers) == texts(others)

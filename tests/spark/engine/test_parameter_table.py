@@ -56,8 +56,11 @@ PARAMETERS = {
     "json_schema": {"grammar": GrammarSpec("json_schema", json.dumps(SCHEMA))},
     "json_schema and logprobs": {"grammar": GrammarSpec("json_schema", json.dumps(SCHEMA)), "logprobs": 2},
     "regex": {"grammar": GrammarSpec("regex", "([ -~]{4}--){2,4}")},
-    "choice": {"grammar": GrammarSpec("choice", json.dumps([chr(33 + i // 90) + chr(33 + i % 90) + "ok"
-                                                            for i in range(8100) if i % 7]))},
+    "choice": {
+        "grammar": GrammarSpec(
+            "choice", json.dumps([chr(33 + i // 90) + chr(33 + i % 90) + "ok" for i in range(8100) if i % 7])
+        )
+    },
     "grammar": {"grammar": GrammarSpec("grammar", 'root ::= [0-~] [0-~] root ")" | [!-/]')},
     "forced tool call": {"grammar": GrammarSpec("lark", f"start: {CALL}")},
     "tool call in free text": {

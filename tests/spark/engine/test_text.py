@@ -19,9 +19,7 @@ class PieceTokenizer:
     """Ids below 256 are single bytes, a few others are longer pieces, ids from 300 on are special."""
 
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
-        return b"".join(
-            bytes([token_id]) if token_id < 256 else PIECES.get(token_id, b"") for token_id in token_ids
-        )
+        return b"".join(bytes([token_id]) if token_id < 256 else PIECES.get(token_id, b"") for token_id in token_ids)
 
 
 def stream(max_tokens: int = 100, already: int = 0, **params: object) -> TextStream:
@@ -167,9 +165,7 @@ def test_empty_stop_string_is_refused() -> None:
         StopScanner(["a", ""])
 
 
-@given(
-    st.lists(st.sampled_from([*range(0x20, 0x7F), 0xC3, 0xA9, 0xF0, 0x9F, 0xA6, 0x9C, 0xFF, 256, 259, 260]))
-)
+@given(st.lists(st.sampled_from([*range(0x20, 0x7F), 0xC3, 0xA9, 0xF0, 0x9F, 0xA6, 0x9C, 0xFF, 256, 259, 260])))
 def test_detokenizer_equals_decoding_the_whole(tokens: list[int]) -> None:
     detokenizer = IncrementalDetokenizer(PieceTokenizer())
     pieces = [detokenizer.push(token) for token in tokens]
@@ -192,9 +188,7 @@ STOPS = st.lists(st.text("ab", min_size=1, max_size=5), max_size=4, unique=True)
 
 @settings(max_examples=300)
 @given(st.text("ab", max_size=30), STOPS, st.lists(st.integers(1, 5), min_size=1))
-def test_scanner_equals_the_rule_however_the_text_is_cut(
-    text: str, stops: list[str], widths: list[int]
-) -> None:
+def test_scanner_equals_the_rule_however_the_text_is_cut(text: str, stops: list[str], widths: list[int]) -> None:
     scanner, released, matched, start = StopScanner(stops), "", None, 0
     for index in range(len(text)):
         width = widths[index % len(widths)]

@@ -181,9 +181,7 @@ def running_endpoint(settings: EndpointSettings, limits=None) -> Iterator[Endpoi
 
 @pytest.fixture(scope="module")
 def shared_endpoint() -> Iterator[Endpoint]:
-    settings = EndpointSettings(
-        version="1.2.3", system_fingerprint="dspark-test", model_aliases=("org/toy",)
-    )
+    settings = EndpointSettings(version="1.2.3", system_fingerprint="dspark-test", model_aliases=("org/toy",))
     with running_endpoint(settings) as endpoint:
         yield endpoint
 

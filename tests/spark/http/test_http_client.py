@@ -68,9 +68,7 @@ def test_usage_chunk_comes_last_and_only_when_asked(endpoint: Any, client: Any) 
     plain = list(client.chat.completions.create(model="toy", messages=USER, stream=True))
     assert all(chunk.usage is None and chunk.choices for chunk in plain)
     asked = list(
-        client.chat.completions.create(
-            model="toy", messages=USER, stream=True, stream_options={"include_usage": True}
-        )
+        client.chat.completions.create(model="toy", messages=USER, stream=True, stream_options={"include_usage": True})
     )
     assert all(chunk.usage is None for chunk in asked[:-1])
     assert asked[-1].choices == []
@@ -103,9 +101,7 @@ def test_usage_counts_tokens_and_never_drafts(endpoint: Any, client: Any, stream
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_stop_string_across_tokens_and_rounds_is_never_shown(
-    endpoint: Any, client: Any, stream: bool
-) -> None:
+def test_stop_string_across_tokens_and_rounds_is_never_shown(endpoint: Any, client: Any, stream: bool) -> None:
     endpoint.engine.script = [b"abc#", b"#", b"#def", (EOS,)]
     answer = client.completions.create(model="toy", prompt="x", stop=["###"], stream=stream)
     choices = [chunk.choices[0] for chunk in answer] if stream else answer.choices
@@ -122,9 +118,7 @@ def test_text_that_only_began_like_a_stop_string_is_shown(endpoint: Any, client:
 
 def test_stop_beats_the_budget_inside_one_round(endpoint: Any, client: Any) -> None:
     endpoint.engine.script = [(10, 11, 83, 20, 21, 22)]
-    answer = client.completions.create(
-        model="toy", prompt="x", max_tokens=5, extra_body={"stop_token_ids": [83]}
-    )
+    answer = client.completions.create(model="toy", prompt="x", max_tokens=5, extra_body={"stop_token_ids": [83]})
     assert answer.choices[0].finish_reason == "stop"
     assert answer.choices[0].stop_reason == 83
     assert answer.choices[0].text == "\n\x0b"

@@ -16,8 +16,14 @@ from dspark_spark.http import EndpointSettings
 from dspark_spark.http.defaults import SamplingDefaults, read_defaults
 
 MODEL = {
-    "bos_token_id": 1, "do_sample": True, "temperature": 0.6, "top_k": 20, "top_p": 0.95, "min_p": None,
-    "repetition_penalty": 1.05, "max_new_tokens": 12,
+    "bos_token_id": 1,
+    "do_sample": True,
+    "temperature": 0.6,
+    "top_k": 20,
+    "top_p": 0.95,
+    "min_p": None,
+    "repetition_penalty": 1.05,
+    "max_new_tokens": 12,
 }
 
 

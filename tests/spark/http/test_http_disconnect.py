@@ -31,9 +31,7 @@ def open_request(url: str, body: object) -> socket.socket:
 
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("script", [[30.0], [b"a", 30.0]], ids=["prefill", "decode"])
-def test_leaving_cancels(
-    endpoint: Any, eventually: Callable[..., bool], stream: bool, script: list[object]
-) -> None:
+def test_leaving_cancels(endpoint: Any, eventually: Callable[..., bool], stream: bool, script: list[object]) -> None:
     endpoint.engine.script = script
     before = endpoint.sample('dspark:request_success_total{finished_reason="abort"}')
     connection = open_request(endpoint.url, {"prompt": "x", "stream": stream})

@@ -342,9 +342,7 @@ def test_content_type_may_have_parameters(endpoint: Any) -> None:
 
 
 @pytest.mark.parametrize("chunked", [False, True])
-def test_large_body_is_refused_and_the_connection_stays_usable(
-    serve_with: Callable[..., Any], chunked: bool
-) -> None:
+def test_large_body_is_refused_and_the_connection_stays_usable(serve_with: Callable[..., Any], chunked: bool) -> None:
     piece = b'{"prompt": "' + b"x" * 5000
     with serve_with(EndpointSettings(max_body_bytes=4096)) as endpoint:
         content = iter([piece, piece]) if chunked else piece

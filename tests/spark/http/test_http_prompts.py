@@ -25,9 +25,7 @@ def bodies(text: str) -> dict[str, tuple[str, dict[str, object], str]]:
 
 
 @pytest.mark.parametrize("door", bodies(""))
-def test_a_text_beyond_any_context_is_refused_unread(
-    endpoint: Any, monkeypatch: pytest.MonkeyPatch, door: str
-) -> None:
+def test_a_text_beyond_any_context_is_refused_unread(endpoint: Any, monkeypatch: pytest.MonkeyPatch, door: str) -> None:
     read: list[int] = []
     encode = endpoint.tokenizer.encode
 

@@ -199,9 +199,7 @@ def test_api_keys_beyond_ascii(serve_with: Callable[..., Any], tmp_path: Path) -
             assert answer.status_code == status
 
 
-def test_key_file_without_a_key_does_not_open_the_endpoint(
-    serve_with: Callable[..., Any], tmp_path: Path
-) -> None:
+def test_key_file_without_a_key_does_not_open_the_endpoint(serve_with: Callable[..., Any], tmp_path: Path) -> None:
     key_file = tmp_path / "keys"
     key_file.write_text("# none\n")
     with (
@@ -247,9 +245,7 @@ def slow_server(seconds: float) -> Iterator[tuple[subprocess.Popen[str], socket.
         try:
             port = int(process.stdout.readline())
             with socket.create_connection(("127.0.0.1", port), timeout=10) as connection:
-                connection.sendall(
-                    f"GET /{seconds} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode()
-                )
+                connection.sendall(f"GET /{seconds} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
                 assert process.stdout.readline() == "asked\n"
                 yield process, connection
                 assert process.wait(timeout=10) == 0

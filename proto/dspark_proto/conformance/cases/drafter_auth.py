@@ -65,8 +65,13 @@ def _damaged(offset: int, t: DrafterUnderTest) -> None:
 
 
 for _number, _title, _offset in ((3, "first", AUTH_NONCE_BYTES), (4, "last", -1)):
-    AUT.add(_number, f"a proof whose {_title} byte is wrong", "REQ-AUT-1", "a proof that is compared in part",
-            partial(_damaged, _offset))
+    AUT.add(
+        _number,
+        f"a proof whose {_title} byte is wrong",
+        "REQ-AUT-1",
+        "a proof that is compared in part",
+        partial(_damaged, _offset),
+    )
 
 
 @AUT.case(5, "the proof of an earlier connection again", "REQ-AUT-3", "a recorded HELLO that opens the door")

@@ -196,8 +196,13 @@ def _rows_come_back(code: ErrorCode, t: DrafterUnderTest) -> None:
 
 
 for _number, _code in ((15, E.CREDIT_EXCEEDED), (16, E.SLOT_NEEDS_RESET)):
-    CTX.add(_number, f"rows refused with {_code.name} count as taken in", "REQ-CTX-6", "two sides that count apart",
-            partial(_rows_come_back, _code))
+    CTX.add(
+        _number,
+        f"rows refused with {_code.name} count as taken in",
+        "REQ-CTX-6",
+        "two sides that count apart",
+        partial(_rows_come_back, _code),
+    )
 
 
 @VER.case(25, "a newer message with a key and a body is skipped", "REQ-VER-1", "a body that is read as frames")

@@ -166,8 +166,11 @@ _CHANGES: tuple[tuple[int, str, dict[str, Any]], ...] = (
 )
 for _number, _title, _change in _CHANGES:
     PFX.add(
-        _number, f"a descriptor whose {_title} do not fit the message", "REQ-BOD-1",
-        "two sources for one size, and the wrong one believed", partial(_described, _change),
+        _number,
+        f"a descriptor whose {_title} do not fit the message",
+        "REQ-BOD-1",
+        "two sources for one size, and the wrong one believed",
+        partial(_described, _change),
     )
 
 
@@ -230,7 +233,10 @@ def _unknown_id(field: str, value: int, t: DrafterUnderTest) -> None:
 
 for _number, _field, _value in ((203, "support", 17), (204, "lane", 9), (205, "draft_temperature_micro", 10**8 + 1)):
     CAN.add(
-        _number, f"OPEN with {_field} {_value}", "REQ-VER-1", "an unknown id that falls through to a default",
+        _number,
+        f"OPEN with {_field} {_value}",
+        "REQ-VER-1",
+        "an unknown id that falls through to a default",
         partial(_unknown_id, _field, _value),
     )
 
@@ -280,8 +286,15 @@ def types_beyond(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
     key = Key(t.terms.max_slots, 1, 1)
-    for kind in (MessageType.OPEN, MessageType.CONTEXT, MessageType.STEP, MessageType.COMMIT, MessageType.RESET,
-                 MessageType.CANCEL, MessageType.CLOSE):
+    for kind in (
+        MessageType.OPEN,
+        MessageType.CONTEXT,
+        MessageType.STEP,
+        MessageType.COMMIT,
+        MessageType.RESET,
+        MessageType.CANCEL,
+        MessageType.CLOSE,
+    ):
         t.refuses(E.SLOT_OUT_OF_RANGE, raw_frame(kind, b"\x90", key), key, Scope.SESSION)
     t.alive()
 

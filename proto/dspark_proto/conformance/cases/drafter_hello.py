@@ -65,7 +65,10 @@ def _minimum(name: str, t: DrafterUnderTest) -> None:
 
 for _number, _capacity in enumerate(CAPACITIES, 3):
     HEL.add(
-        _number, f"{_capacity.name}: the minimum of both sides", "REQ-HEL-6", "a capacity taken from one side",
+        _number,
+        f"{_capacity.name}: the minimum of both sides",
+        "REQ-HEL-6",
+        "a capacity taken from one side",
         partial(_minimum, _capacity.name),
     )
 
@@ -115,8 +118,11 @@ def _incompatible(name: str, t: DrafterUnderTest) -> None:
 
 for _number, _name in enumerate(_OTHER, 11):
     HEL.add(
-        _number, f"another {_name} is rejected by name", "REQ-HEL-3",
-        "drafting for another model, or a refusal that nobody can act on", partial(_incompatible, _name),
+        _number,
+        f"another {_name} is rejected by name",
+        "REQ-HEL-3",
+        "drafting for another model, or a refusal that nobody can act on",
+        partial(_incompatible, _name),
     )
 
 
@@ -160,10 +166,20 @@ def _checksum(mask: int, kind: Checksum, t: DrafterUnderTest) -> None:
     t.round()
 
 
-HEL.add(34, "CRC32C when it is all that is common", "REQ-HEL-8", "a mandatory checksum that is not implemented",
-        partial(_checksum, 0b01, Checksum.CRC32C))
-HEL.add(35, "XXH3-64 when both know it", "REQ-HEL-8", "another choice than the standard's",
-        partial(_checksum, 0b11, Checksum.XXH3_64))
+HEL.add(
+    34,
+    "CRC32C when it is all that is common",
+    "REQ-HEL-8",
+    "a mandatory checksum that is not implemented",
+    partial(_checksum, 0b01, Checksum.CRC32C),
+)
+HEL.add(
+    35,
+    "XXH3-64 when both know it",
+    "REQ-HEL-8",
+    "another choice than the standard's",
+    partial(_checksum, 0b11, Checksum.XXH3_64),
+)
 
 
 @HEL.case(36, "no common checksum", "REQ-HEL-8", "going on without checksums")
@@ -209,8 +225,13 @@ for _number, _name, _value, _anchor in (
     (49, "max_in_flight", 1, "REQ-LIM-1"),
     (50, "checksums", 0, "REQ-CRC-4"),
 ):
-    HEL.add(_number, f"HELLO with {_name} {_value}", _anchor, "an absurd limit that is agreed to",
-            partial(_absurd, _name, _value))
+    HEL.add(
+        _number,
+        f"HELLO with {_name} {_value}",
+        _anchor,
+        "an absurd limit that is agreed to",
+        partial(_absurd, _name, _value),
+    )
 
 
 @HEL.case(
@@ -262,8 +283,13 @@ def early(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@HEL.case(64, "the first frame before HELLO gets ERROR HELLO_REQUIRED, once", "REQ-LIF-3",
-          "a verifier that never learns of a restart", level=Level.SHOULD)
+@HEL.case(
+    64,
+    "the first frame before HELLO gets ERROR HELLO_REQUIRED, once",
+    "REQ-LIF-3",
+    "a verifier that never learns of a restart",
+    level=Level.SHOULD,
+)
 def told_once(t: DrafterUnderTest) -> None:
     ping = encode_frame(Ping(t.wire.epoch, 1))
     t.wire.send(ping)

@@ -34,8 +34,13 @@ def _nonce(nonce: int, t: DrafterUnderTest) -> None:
 
 
 for _number, _value in ((1, 1), (2, 2**32), (3, 2**64 - 1)):
-    LIV.add(_number, f"PING {_value} is answered with its nonce", "REQ-PNG-1", "a nonce that is cut, or counted",
-            partial(_nonce, _value))
+    LIV.add(
+        _number,
+        f"PING {_value} is answered with its nonce",
+        "REQ-PNG-1",
+        "a nonce that is cut, or counted",
+        partial(_nonce, _value),
+    )
 
 
 @LIV.case(4, "50 PINGs are answered in order", "REQ-PNG-1", "answers that are merged or reordered")
@@ -121,8 +126,13 @@ def _error(scope: Scope, t: DrafterUnderTest) -> None:
 
 
 for _number, _scope in enumerate((Scope.FRAME, Scope.ROUND, Scope.SLOT, Scope.SESSION), 11):
-    LIV.add(_number, f"ERROR of scope {_scope.name} is not answered with ERROR", "REQ-ERR-3", "two peers that refuse "
-            "each other's refusals", partial(_error, _scope))
+    LIV.add(
+        _number,
+        f"ERROR of scope {_scope.name} is not answered with ERROR",
+        "REQ-ERR-3",
+        "two peers that refuse each other's refusals",
+        partial(_error, _scope),
+    )
 
 
 @LIV.case(15, "malformed ERROR is not answered with ERROR", "REQ-ERR-3", "two peers that refuse each other's refusals")

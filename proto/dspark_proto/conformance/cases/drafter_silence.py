@@ -37,8 +37,9 @@ def _gone(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@TMO.case(4, "50 heartbeats of silence are too few", "REQ-PNG-2", "a verifier that is busy and punished",
-          tags=("slow",))
+@TMO.case(
+    4, "50 heartbeats of silence are too few", "REQ-PNG-2", "a verifier that is busy and punished", tags=("slow",)
+)
 def too_few(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(LONG_MS))
     t.probe.stay_silent(50)
@@ -120,8 +121,13 @@ def others_end(t: DrafterUnderTest) -> None:
     other.probe.holds_nothing()
 
 
-@TMO.case(12, "after silence HELLO_REQUIRED is told once", "REQ-LIF-3", "an ERROR for each frame of a lost connection",
-          level=Level.SHOULD)
+@TMO.case(
+    12,
+    "after silence HELLO_REQUIRED is told once",
+    "REQ-LIF-3",
+    "an ERROR for each frame of a lost connection",
+    level=Level.SHOULD,
+)
 def told_once(t: DrafterUnderTest) -> None:
     _greet(t, t.paced(SHORT_MS))
     t.probe.stay_silent(90)
@@ -131,8 +137,13 @@ def told_once(t: DrafterUnderTest) -> None:
     t.probe.holds_nothing()
 
 
-@TMO.case(13, "the heartbeat of ACCEPT counts, not the one of HELLO", "REQ-PNG-2", "a lease for as long as one likes",
-          tags=("slow",))
+@TMO.case(
+    13,
+    "the heartbeat of ACCEPT counts, not the one of HELLO",
+    "REQ-PNG-2",
+    "a lease for as long as one likes",
+    tags=("slow",),
+)
 def agreed_interval(t: DrafterUnderTest) -> None:
     _greet(t, 600_000)
     t.require(t.terms.heartbeat_ms <= 10_000, "a heartbeat interval of its own")

@@ -128,8 +128,13 @@ def _lane(lane: Lane, t: DrafterUnderTest) -> None:
 
 
 for _number, _member in enumerate(Lane, 12):
-    OPN.add(_number, f"lane {_member.name} drafts", "REQ-LAN-2" if _member is Lane.RATIO else "REQ-ROW-6",
-            "rows of many entries where one is due", partial(_lane, _member))
+    OPN.add(
+        _number,
+        f"lane {_member.name} drafts",
+        "REQ-LAN-2" if _member is Lane.RATIO else "REQ-ROW-6",
+        "rows of many entries where one is due",
+        partial(_lane, _member),
+    )
 
 
 @CTX.case(
@@ -345,8 +350,13 @@ for _index, _name in enumerate(_ENDS):
         "an old message that ends a new lease",
         partial(_stale_end, _name),
     )
-    GEN.add(4 + _index, f"{_name} of another session", "REQ-ERR-2", "a session that ends another one's lease",
-            partial(_foreign_end, _name))
+    GEN.add(
+        4 + _index,
+        f"{_name} of another session",
+        "REQ-ERR-2",
+        "a session that ends another one's lease",
+        partial(_foreign_end, _name),
+    )
 
 
 @GEN.case(

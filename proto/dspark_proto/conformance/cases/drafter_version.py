@@ -76,12 +76,33 @@ def _incompatible(field: str, changes: dict[str, Any], versions: tuple[int, ...]
 
 
 for _number, _title, _anchor, _bug, _field, _changes, _versions in (
-    (13, "compat of version 1 with every lane", "REQ-ONE-1", "lanes that version 1 does not have", "lanes",
-     {"lanes": 0b111}, (V1,)),
-    (14, "compat of version 1 with wire major 2", "REQ-ONE-1", "a major that nobody compares", "wire_major",
-     {"wire_major": 2}, (V1,)),
-    (15, "compat of version 1 where both versions are listed", "REQ-HEL-15", "a downgrade by compat", "lanes",
-     {}, (V1, V2)),
+    (
+        13,
+        "compat of version 1 with every lane",
+        "REQ-ONE-1",
+        "lanes that version 1 does not have",
+        "lanes",
+        {"lanes": 0b111},
+        (V1,),
+    ),
+    (
+        14,
+        "compat of version 1 with wire major 2",
+        "REQ-ONE-1",
+        "a major that nobody compares",
+        "wire_major",
+        {"wire_major": 2},
+        (V1,),
+    ),
+    (
+        15,
+        "compat of version 1 where both versions are listed",
+        "REQ-HEL-15",
+        "a downgrade by compat",
+        "lanes",
+        {},
+        (V1, V2),
+    ),
 ):
     VER.add(_number, _title, _anchor, _bug, partial(_incompatible, _field, _changes, tuple(map(int, _versions))))
 
@@ -124,8 +145,13 @@ for _number, _title, _code, _opened in (
     (19, "a draft temperature", E.LANE_MISMATCH, ({"draft_temperature_micro": 1},)),
     (20, "another support than 1", E.SUPPORT_OUT_OF_RANGE, _SUPPORTS),
 ):
-    VER.add(_number, f"OPEN of version 1 with {_title}", "REQ-ONE-2", "a sampled request in the greedy exchange",
-            partial(_refused_open, _code, _opened))
+    VER.add(
+        _number,
+        f"OPEN of version 1 with {_title}",
+        "REQ-ONE-2",
+        "a sampled request in the greedy exchange",
+        partial(_refused_open, _code, _opened),
+    )
 
 
 @VER.case(21, "version 2 after version 1", "REQ-VER-2", "a downgrade that lasts for ever")

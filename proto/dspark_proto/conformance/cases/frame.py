@@ -60,7 +60,10 @@ def other_crc(t: CodecUnderTest) -> None:
 
 for _number, _major in ((6, 0), (7, 1), (8, 3), (9, 255)):
     PFX.add(
-        _number, f"major version {_major}", "REQ-PFX-4", "talking to another major version",
+        _number,
+        f"major version {_major}",
+        "REQ-PFX-4",
+        "talking to another major version",
         partial(_refused, patched(frame_of("PING"), "major", _major), E.BAD_VERSION),
     )
 
@@ -99,7 +102,10 @@ for _number, _field, _value in (
     (20, "body_length", 2**64 - 64),
 ):
     PFX.add(
-        _number, f"{_field.replace('_', ' ')} {_value}", "REQ-PFX-7", "a size that is believed before it is bounded",
+        _number,
+        f"{_field.replace('_', ' ')} {_value}",
+        "REQ-PFX-7",
+        "a size that is believed before it is bounded",
         partial(_refused, patched(frame_of("CONTEXT"), _field, _value), E.LIMIT_EXCEEDED),
     )
 
@@ -243,7 +249,12 @@ _PRECEDENCE = (
     (51, "padding before descriptors", flipped(patched(frame_of("CONTEXT"), "body_count", 1), _PADDING), E.BAD_PADDING),
 )
 _RULES = {40: "REQ-PFX-2", 41: "REQ-PFX-1", 42: "REQ-PFX-3", 43: "REQ-PFX-4", 44: "REQ-PFX-5", 45: "REQ-PFX-6"} | {
-    46: "REQ-PFX-7", 47: "REQ-FRM-1", 48: "REQ-CRC-2", 49: "REQ-CAN-1", 50: "REQ-CAN-4", 51: "REQ-FRM-3",
+    46: "REQ-PFX-7",
+    47: "REQ-FRM-1",
+    48: "REQ-CRC-2",
+    49: "REQ-CAN-1",
+    50: "REQ-CAN-4",
+    51: "REQ-FRM-3",
 }
 
 for _number, _title, _frame, _code in _PRECEDENCE:

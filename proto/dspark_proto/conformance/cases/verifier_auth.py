@@ -109,15 +109,35 @@ def _other_terms(asked: _Asked) -> Accept:
 _FORGED: tuple[tuple[int, str, str, str, Callable[[_Asked], Accept]], ...] = (
     (101, "ACCEPT without a proof", "REQ-AUT-4", "a drafter that need not know the secret", lambda asked: asked.accept),
     (102, "a proof under another secret", "REQ-AUT-4", "a proof that is not compared", _other_secret),
-    (103, "a proof whose first byte is wrong", "REQ-AUT-4", "a proof that is compared in part",
-     lambda asked: asked.with_auth(flipped(asked.sealed.auth, 0))),
-    (104, "a proof whose last byte is wrong", "REQ-AUT-4", "a proof that is compared in part",
-     lambda asked: asked.with_auth(flipped(asked.sealed.auth, -1))),
-    (105, "the verifier's own proof sent back", "REQ-AUT-4", "a proof that serves both sides",
-     lambda asked: asked.with_auth(asked.hello.auth[AUTH_NONCE_BYTES:])),
+    (
+        103,
+        "a proof whose first byte is wrong",
+        "REQ-AUT-4",
+        "a proof that is compared in part",
+        lambda asked: asked.with_auth(flipped(asked.sealed.auth, 0)),
+    ),
+    (
+        104,
+        "a proof whose last byte is wrong",
+        "REQ-AUT-4",
+        "a proof that is compared in part",
+        lambda asked: asked.with_auth(flipped(asked.sealed.auth, -1)),
+    ),
+    (
+        105,
+        "the verifier's own proof sent back",
+        "REQ-AUT-4",
+        "a proof that serves both sides",
+        lambda asked: asked.with_auth(asked.hello.auth[AUTH_NONCE_BYTES:]),
+    ),
     (106, "a right proof on other terms", "REQ-AUT-4", "terms that nobody proved", _other_terms),
-    (107, "a proof of zeros", "REQ-AUT-4", "a proof that is not compared",
-     lambda asked: asked.with_auth(bytes(AUTH_PROOF_BYTES))),
+    (
+        107,
+        "a proof of zeros",
+        "REQ-AUT-4",
+        "a proof that is not compared",
+        lambda asked: asked.with_auth(bytes(AUTH_PROOF_BYTES)),
+    ),
     (108, "a proof that is bound to another sort of link", "REQ-AUT-4", "a proof that is passed on", _other_binding),
 )
 for _number, _title, _anchor, _bug, _make in _FORGED:

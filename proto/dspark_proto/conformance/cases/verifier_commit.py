@@ -43,10 +43,20 @@ def _refused(spoil: Callable[[HonestReply], Sequence[Buffer]], t: VerifierUnderT
     t.refuses(spoil)
 
 
-CMT.add(103, "all rows, then ERROR of scope ROUND", "REQ-CMT-5", "rows that are used although the round was given up",
-        partial(_refused, lambda reply: [reply.frames[0], _about(reply, E.CONTEXT_GAP, Scope.ROUND)]))
-CMT.add(104, "a wrong reply, then the right one", "REQ-ERR-6", "a COMPLETION that is dropped where its round must be",
-        partial(_refused, lambda reply: [*_bad(reply), *reply.frames]))
+CMT.add(
+    103,
+    "all rows, then ERROR of scope ROUND",
+    "REQ-CMT-5",
+    "rows that are used although the round was given up",
+    partial(_refused, lambda reply: [reply.frames[0], _about(reply, E.CONTEXT_GAP, Scope.ROUND)]),
+)
+CMT.add(
+    104,
+    "a wrong reply, then the right one",
+    "REQ-ERR-6",
+    "a COMPLETION that is dropped where its round must be",
+    partial(_refused, lambda reply: [*_bad(reply), *reply.frames]),
+)
 
 
 @CMT.case(105, "a reply, and the restart right behind it", "REQ-CMT-5", "a commit on another connection")
@@ -94,10 +104,20 @@ def _token_rounds(row: Callable[[int], DraftedRow], t: VerifierUnderTest) -> Non
         _expect(t.outcome(item), Outcome.COMMITTED, Outcome.CLOSED)
 
 
-CMT.add(108, "drafts of token 0", "REQ-CMT-1", "a token that is taken for none",
-        partial(_token_rounds, lambda size: DraftedRow((0,), (TOTAL,), 0)))
-CMT.add(109, "drafts of the last token of the vocabulary", "REQ-CMT-1", "a bound that is off by one",
-        partial(_token_rounds, lambda size: DraftedRow((size - 1,), (TOTAL,), size - 1)))
+CMT.add(
+    108,
+    "drafts of token 0",
+    "REQ-CMT-1",
+    "a token that is taken for none",
+    partial(_token_rounds, lambda size: DraftedRow((0,), (TOTAL,), 0)),
+)
+CMT.add(
+    109,
+    "drafts of the last token of the vocabulary",
+    "REQ-CMT-1",
+    "a bound that is off by one",
+    partial(_token_rounds, lambda size: DraftedRow((size - 1,), (TOTAL,), size - 1)),
+)
 
 
 @CMT.case(110, "a reply after DRAIN", "REQ-DRN-1", "rounds that are given up when the drafter begins to leave")

@@ -71,17 +71,37 @@ def _middle_twice(reply: HonestReply) -> Sequence[Buffer]:
     return [*parts[:2], parts[1], *parts[2:], reply.frames[1]]
 
 
-ROW.add(401, "dense rows in several ROWs", "REQ-ROW-10", "a reply that must be one frame",
-        partial(_accepted, lambda reply: [*split(reply), reply.frames[1]]))
+ROW.add(
+    401,
+    "dense rows in several ROWs",
+    "REQ-ROW-10",
+    "a reply that must be one frame",
+    partial(_accepted, lambda reply: [*split(reply), reply.frames[1]]),
+)
 ROW.add(
     402, "a ROW of dense rows twice", "REQ-ROW-5", "rows that are appended twice", partial(_accepted, _middle_twice)
 )
-ROW.add(403, "a gap between ROWs of dense rows", "REQ-ROW-5", "a hole filled with an older reply",
-        partial(_refused, lambda reply: [*split(reply)[:1], *split(reply)[2:], reply.frames[1]]))
-ROW.add(404, "the last of several ROWs of dense rows missing", "REQ-CMP-1", "a hole filled with an older reply",
-        partial(_refused, lambda reply: [*split(reply)[:-1], reply.frames[1]]))
-ROW.add(405, "ROWs of dense rows in another order", "REQ-ROW-5", "rows placed by arrival",
-        partial(_refused, lambda reply: [*reversed(split(reply)), reply.frames[1]]))
+ROW.add(
+    403,
+    "a gap between ROWs of dense rows",
+    "REQ-ROW-5",
+    "a hole filled with an older reply",
+    partial(_refused, lambda reply: [*split(reply)[:1], *split(reply)[2:], reply.frames[1]]),
+)
+ROW.add(
+    404,
+    "the last of several ROWs of dense rows missing",
+    "REQ-CMP-1",
+    "a hole filled with an older reply",
+    partial(_refused, lambda reply: [*split(reply)[:-1], reply.frames[1]]),
+)
+ROW.add(
+    405,
+    "ROWs of dense rows in another order",
+    "REQ-ROW-5",
+    "rows placed by arrival",
+    partial(_refused, lambda reply: [*reversed(split(reply)), reply.frames[1]]),
+)
 
 
 def _retold(reply: HonestReply, width: int, ids: bool = False, support: int = 0) -> Sequence[Buffer]:
@@ -144,16 +164,31 @@ def _emptied(block: Block, row: int, token: int) -> None:
 
 _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
     (420, "entries of a dense row that are its used ones", "REQ-ROW-4", True, lambda b, row, token: b.entries(row, 2)),
-    (421, "one entry more than the vocabulary", "REQ-ROW-4", True,
-     lambda b, row, token: b.entries(row, b.layout.width + 1)),
+    (
+        421,
+        "one entry more than the vocabulary",
+        "REQ-ROW-4",
+        True,
+        lambda b, row, token: b.entries(row, b.layout.width + 1),
+    ),
     (422, "a token of the vocabulary's size", "REQ-ROW-4", True, lambda b, row, token: b.token(row, b.layout.width)),
     (423, "a row crc that is wrong", "REQ-ROW-3", False, lambda b, row, token: b.crc(row, 0x12345678)),
-    (424, "a value that the row crc does not cover", "REQ-ROW-3", False,
-     lambda b, row, token: b.set_word(row, 999, 0x33800000)),
+    (
+        424,
+        "a value that the row crc does not cover",
+        "REQ-ROW-3",
+        False,
+        lambda b, row, token: b.set_word(row, 999, 0x33800000),
+    ),
 )
 for _number, _title, _anchor, _seal, _edit in _RECORDS:
-    ROW.add(_number, f"dense rows: {_title}", _anchor, "trusting a row for its frame's checksum",
-            partial(_refused, partial(_spoiled, _edit, _seal)))
+    ROW.add(
+        _number,
+        f"dense rows: {_title}",
+        _anchor,
+        "trusting a row for its frame's checksum",
+        partial(_refused, partial(_spoiled, _edit, _seal)),
+    )
 
 _VALUES: tuple[tuple[int, str, _Edit], ...] = (
     (430, "a total that is short by one count", _shift(-1)),
@@ -164,16 +199,26 @@ _VALUES: tuple[tuple[int, str, _Edit], ...] = (
     (435, "half a count", _halved),
 )
 for _number, _title, _edit in _VALUES:
-    ROW.add(_number, f"dense rows: {_title}", "REQ-ROW-7", "sampling from a q that is no distribution, or repairing it",
-            partial(_refused, partial(_spoiled, _edit, True), may_leave=True))
+    ROW.add(
+        _number,
+        f"dense rows: {_title}",
+        "REQ-ROW-7",
+        "sampling from a q that is no distribution, or repairing it",
+        partial(_refused, partial(_spoiled, _edit, True), may_leave=True),
+    )
 
 
 def _sparse_size(reply: HonestReply) -> Sequence[Buffer]:
     return [reply.frames[0], reply.with_completion(reply_bytes=ReplyLayout(reply.row.depth, 32).total_bytes)]
 
 
-ROW.add(440, "reply bytes of sparse rows behind dense ones", "REQ-CMP-1", "two sources for one size",
-        partial(_refused, _sparse_size))
+ROW.add(
+    440,
+    "reply bytes of sparse rows behind dense ones",
+    "REQ-CMP-1",
+    "two sources for one size",
+    partial(_refused, _sparse_size),
+)
 
 
 def _as_dense(reply: HonestReply) -> Sequence[Buffer]:

@@ -61,8 +61,13 @@ for _number, _title, _changes in (
     (106, "CRC32C only", {"checksums": 0b01}),
     (107, "depth 3", {"max_depth": 3}),
 ):
-    HEL.add(_number, f"a drafter with {_title}", "REQ-HEL-6", "going beyond what was negotiated",
-            partial(_serves_within, _changes))
+    HEL.add(
+        _number,
+        f"a drafter with {_title}",
+        "REQ-HEL-6",
+        "going beyond what was negotiated",
+        partial(_serves_within, _changes),
+    )
 
 
 @HEL.case(105, "a drafter with two rounds in flight", "REQ-HEL-6", "going beyond what was negotiated")
@@ -108,18 +113,48 @@ for _number, _capacity in enumerate(CAPACITIES, 110):
     def _above(accept: Accept, hello: Hello, name: str = _capacity.name) -> dict[str, Any]:
         return {name: getattr(hello, name) + 1}
 
-    HEL.add(_number, f"ACCEPT with {_capacity.name} above the offer", "REQ-HEL-6", "terms that only one side agreed to",
-            partial(bad_accept, _above))
-HEL.add(120, "ACCEPT with other reply bytes", "REQ-HEL-7", "staging of another size than replies",
-        partial(bad_accept, lambda accept, hello: {"reply_bytes": accept.reply_bytes + 8}))
-HEL.add(121, "ACCEPT with other tap row bytes", "REQ-HEL-7", "taps of another size",
-        partial(bad_accept, lambda accept, hello: {"tap_row_bytes": accept.tap_row_bytes + 2}))
-HEL.add(122, "ACCEPT of another wire version", "REQ-HEL-4", "a silent upgrade",
-        partial(bad_accept, lambda accept, hello: {"wire_version": 0x0201}))
-HEL.add(123, "ACCEPT with another compatibility hash", "REQ-HEL-10", "an answer to another verifier",
-        partial(bad_accept, lambda accept, hello: {"compat_hash": bytes(32)}))
-HEL.add(124, "ACCEPT with a capability that was not offered", "REQ-HEL-5", "a feature that only one side has",
-        partial(bad_accept, lambda accept, hello: {"capabilities": 1 << 40}))
+    HEL.add(
+        _number,
+        f"ACCEPT with {_capacity.name} above the offer",
+        "REQ-HEL-6",
+        "terms that only one side agreed to",
+        partial(bad_accept, _above),
+    )
+HEL.add(
+    120,
+    "ACCEPT with other reply bytes",
+    "REQ-HEL-7",
+    "staging of another size than replies",
+    partial(bad_accept, lambda accept, hello: {"reply_bytes": accept.reply_bytes + 8}),
+)
+HEL.add(
+    121,
+    "ACCEPT with other tap row bytes",
+    "REQ-HEL-7",
+    "taps of another size",
+    partial(bad_accept, lambda accept, hello: {"tap_row_bytes": accept.tap_row_bytes + 2}),
+)
+HEL.add(
+    122,
+    "ACCEPT of another wire version",
+    "REQ-HEL-4",
+    "a silent upgrade",
+    partial(bad_accept, lambda accept, hello: {"wire_version": 0x0201}),
+)
+HEL.add(
+    123,
+    "ACCEPT with another compatibility hash",
+    "REQ-HEL-10",
+    "an answer to another verifier",
+    partial(bad_accept, lambda accept, hello: {"compat_hash": bytes(32)}),
+)
+HEL.add(
+    124,
+    "ACCEPT with a capability that was not offered",
+    "REQ-HEL-5",
+    "a feature that only one side has",
+    partial(bad_accept, lambda accept, hello: {"capabilities": 1 << 40}),
+)
 
 
 def _connects_at_once(hello: Hello, t: VerifierUnderTest) -> None:
@@ -226,7 +261,17 @@ def version_one(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-VER.add(101, "ACCEPT of version 3", "REQ-HEL-4", "a silent upgrade",
-        partial(bad_accept, lambda accept, hello: {"wire_version": 0x0300}))
-VER.add(102, "ACCEPT of version 1", "REQ-HEL-4", "a silent downgrade",
-        partial(bad_accept, lambda accept, hello: {"wire_version": 0x0100}))
+VER.add(
+    101,
+    "ACCEPT of version 3",
+    "REQ-HEL-4",
+    "a silent upgrade",
+    partial(bad_accept, lambda accept, hello: {"wire_version": 0x0300}),
+)
+VER.add(
+    102,
+    "ACCEPT of version 1",
+    "REQ-HEL-4",
+    "a silent downgrade",
+    partial(bad_accept, lambda accept, hello: {"wire_version": 0x0100}),
+)

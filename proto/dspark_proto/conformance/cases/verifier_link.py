@@ -173,13 +173,23 @@ _KEYS: tuple[tuple[int, str, Callable[[HonestReply], Sequence[Buffer]]], ...] = 
     (102, "an older round", lambda reply: _rekeyed(reply, round_=-1)),
     (103, "a later round", lambda reply: _rekeyed(reply, round_=1)),
     (104, "a slot out of range", lambda reply: _rekeyed(reply, slot=1000)),
-    (105, "no slot", lambda reply: [
-        bytes(encode_frame(reply.row, Key(), reply.bodies)), reply.with_completion(Key(), reply_checksum=bytes(8)),
-    ]),
+    (
+        105,
+        "no slot",
+        lambda reply: [
+            bytes(encode_frame(reply.row, Key(), reply.bodies)),
+            reply.with_completion(Key(), reply_checksum=bytes(8)),
+        ],
+    ),
 )
 for _number, _title, _extra in _KEYS:
-    GEN.add(_number, f"a reply to {_title}", "REQ-PFX-9" if _number > 103 else "REQ-GEN-2",
-            "a reply to another STEP that is used", partial(_ignored, _extra))
+    GEN.add(
+        _number,
+        f"a reply to {_title}",
+        "REQ-PFX-9" if _number > 103 else "REQ-GEN-2",
+        "a reply to another STEP that is used",
+        partial(_ignored, _extra),
+    )
 
 
 @GEN.case(106, "the reply of the round before, again", "REQ-GEN-2", "a late duplicate that is used")
@@ -248,8 +258,13 @@ for _number, _scope, _outcome in (
     (112, Scope.SLOT, Outcome.NEW_GENERATION),
     (113, Scope.SESSION, Outcome.NEW_GENERATION),
 ):
-    GEN.add(_number, f"ERROR of scope {_scope.name}", "REQ-ERR-4", "an error that ends too much, or too little",
-            partial(_error, _scope, _outcome))
+    GEN.add(
+        _number,
+        f"ERROR of scope {_scope.name}",
+        "REQ-ERR-4",
+        "an error that ends too much, or too little",
+        partial(_error, _scope, _outcome),
+    )
 
 
 @GEN.case(114, "ERROR of another generation is dropped", "REQ-ERR-4", "an old error that ends a new round")
@@ -333,8 +348,13 @@ def bumped(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@TMO.case(104, "a drafter that answers nothing, not even PING", "REQ-PNG-2", "believing in a peer that was stopped",
-          tags=("slow",))
+@TMO.case(
+    104,
+    "a drafter that answers nothing, not even PING",
+    "REQ-PNG-2",
+    "believing in a peer that was stopped",
+    tags=("slow",),
+)
 def stopped(t: VerifierUnderTest) -> None:
     t.peer.connect(heartbeat_ms=t.paced(50))
     t.serves()
@@ -388,8 +408,14 @@ _GENERATIONS_LOST = {102, 103, 105}
 """Ten in a row: a verifier may rest ever longer between them, which takes its time on a real transport."""
 
 for _number, _title, _anchor, _spoil in _LOST:
-    BUF.add(_number, f"staging comes back after {_title}", _anchor, "a block that is never released",
-            partial(_exhausts, _spoil), tags=("losses",) if _number in _GENERATIONS_LOST else ())
+    BUF.add(
+        _number,
+        f"staging comes back after {_title}",
+        _anchor,
+        "a block that is never released",
+        partial(_exhausts, _spoil),
+        tags=("losses",) if _number in _GENERATIONS_LOST else (),
+    )
 
 
 @BUF.case(
@@ -531,8 +557,13 @@ _JUNK: tuple[tuple[int, str, str, Callable[[], bytes]], ...] = (
     (215, "ACCEPT on a live connection", "REQ-LIF-1", lambda: raw_frame(MessageType.ACCEPT, b"\x90")),
 )
 for _number, _title, _anchor, _make in _JUNK:
-    PFX.add(_number, f"{_title}, between ROW and COMPLETION", _anchor, "a bad frame that takes a good reply along",
-            partial(_junk, _make))
+    PFX.add(
+        _number,
+        f"{_title}, between ROW and COMPLETION",
+        _anchor,
+        "a bad frame that takes a good reply along",
+        partial(_junk, _make),
+    )
 
 
 @PFX.case(220, "another minor version is understood", "REQ-PFX-4", "refusing a newer minor version")

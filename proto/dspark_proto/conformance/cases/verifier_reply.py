@@ -123,7 +123,9 @@ _DYADIC: tuple[tuple[int, str, _Edit], ...] = (
 for _number, _title, _edit in _DYADIC:
     for _last in (False, True):
         ROW.add(
-            _number + (50 if _last else 0), f"{_title}, in the {'last' if _last else 'first'} row", "REQ-ROW-7",
+            _number + (50 if _last else 0),
+            f"{_title}, in the {'last' if _last else 'first'} row",
+            "REQ-ROW-7",
             "sampling from a q that is no distribution, or repairing it",
             partial(_refused, _edit, _last, True, may_leave=True),
         )
@@ -169,8 +171,11 @@ _RECORDS: tuple[tuple[int, str, str, bool, _Edit], ...] = (
 for _number, _title, _anchor, _seal, _edit in _RECORDS:
     for _last in (False, True):
         ROW.add(
-            _number + (20 if _last else 0), f"{_title}, in the {'last' if _last else 'first'} row", _anchor,
-            "trusting a row for its frame's checksum", partial(_refused, _edit, _last, _seal),
+            _number + (20 if _last else 0),
+            f"{_title}, in the {'last' if _last else 'first'} row",
+            _anchor,
+            "trusting a row for its frame's checksum",
+            partial(_refused, _edit, _last, _seal),
         )
 
 
@@ -209,10 +214,20 @@ def split(reply: HonestReply) -> list[bytes]:
     return frames
 
 
-ROW.add(301, "one ROW for each row", "REQ-ROW-5", "a reply that must be one frame",
-        partial(_accepted, lambda reply: [*split(reply), reply.frames[1]]))
-ROW.add(302, "a ROW twice", "REQ-ROW-5", "rows that are appended twice",
-        partial(_accepted, lambda reply: [reply.frames[0], *reply.frames]))
+ROW.add(
+    301,
+    "one ROW for each row",
+    "REQ-ROW-5",
+    "a reply that must be one frame",
+    partial(_accepted, lambda reply: [*split(reply), reply.frames[1]]),
+)
+ROW.add(
+    302,
+    "a ROW twice",
+    "REQ-ROW-5",
+    "rows that are appended twice",
+    partial(_accepted, lambda reply: [reply.frames[0], *reply.frames]),
+)
 ROW.add(
     303,
     "a ROW of the middle twice",
@@ -220,12 +235,27 @@ ROW.add(
     "rows that are appended twice",
     partial(_accepted, lambda reply: [*split(reply)[:2], split(reply)[1], *split(reply)[2:], reply.frames[1]]),
 )
-ROW.add(304, "rows in another order", "REQ-ROW-5", "rows placed by arrival",
-        partial(_rejected, lambda reply: [*reversed(split(reply)), reply.frames[1]]))
-ROW.add(305, "a row missing", "REQ-ROW-5", "a hole filled with an older reply",
-        partial(_rejected, lambda reply: [*split(reply)[:-1], reply.frames[1]]))
-ROW.add(306, "the first row missing", "REQ-ROW-5", "a hole filled with an older reply",
-        partial(_rejected, lambda reply: [*split(reply)[1:], reply.frames[1]]))
+ROW.add(
+    304,
+    "rows in another order",
+    "REQ-ROW-5",
+    "rows placed by arrival",
+    partial(_rejected, lambda reply: [*reversed(split(reply)), reply.frames[1]]),
+)
+ROW.add(
+    305,
+    "a row missing",
+    "REQ-ROW-5",
+    "a hole filled with an older reply",
+    partial(_rejected, lambda reply: [*split(reply)[:-1], reply.frames[1]]),
+)
+ROW.add(
+    306,
+    "the first row missing",
+    "REQ-ROW-5",
+    "a hole filled with an older reply",
+    partial(_rejected, lambda reply: [*split(reply)[1:], reply.frames[1]]),
+)
 
 
 def _row_fields(changes: dict[str, Any], reply: HonestReply) -> Sequence[Buffer]:
@@ -238,18 +268,33 @@ for _number, _title, _anchor, _changes in (
     (312, "more rows than the bodies hold", "REQ-BOD-1", {"row_count": 6}),
     (313, "a first row beyond the depth", "REQ-ROW-5", {"first_row": 31}),
 ):
-    ROW.add(_number, _title, _anchor, "sizes taken from the reply instead of the STEP",
-            partial(_rejected, partial(_row_fields, _changes)))
+    ROW.add(
+        _number,
+        _title,
+        _anchor,
+        "sizes taken from the reply instead of the STEP",
+        partial(_rejected, partial(_row_fields, _changes)),
+    )
 
 
 def _raw_row(name: str, value: Any, reply: HonestReply) -> Sequence[Buffer]:
     return [with_values(reply.row, {position_of(Row, name): value}, reply.key, reply.bodies), reply.frames[1]]
 
 
-ROW.add(314, "an unknown representation", "REQ-VER-1", "an unknown id that falls through to a default",
-        partial(_rejected, partial(_raw_row, "representation", 9)))
-ROW.add(315, "depth 0 in a ROW", "REQ-LIM-1", "a division by a count of the peer",
-        partial(_rejected, partial(_raw_row, "depth", 0)))
+ROW.add(
+    314,
+    "an unknown representation",
+    "REQ-VER-1",
+    "an unknown id that falls through to a default",
+    partial(_rejected, partial(_raw_row, "representation", 9)),
+)
+ROW.add(
+    315,
+    "depth 0 in a ROW",
+    "REQ-LIM-1",
+    "a division by a count of the peer",
+    partial(_rejected, partial(_raw_row, "depth", 0)),
+)
 
 
 def _spoiled_frame(spoil: Callable[[bytes], bytes], reply: HonestReply) -> Sequence[Buffer]:
@@ -287,8 +332,13 @@ _DAMAGED: tuple[tuple[int, str, str, Callable[[bytes], bytes]], ...] = (
     (328, "another major version", "REQ-PFX-4", lambda frame: patched(frame, "major", 3)),
 )
 for _number, _title, _anchor, _damage in _DAMAGED:
-    ROW.add(_number, f"a ROW with {_title}", _anchor, "using bytes that were damaged on the way",
-            partial(_rejected, partial(_spoiled_frame, _damage)))
+    ROW.add(
+        _number,
+        f"a ROW with {_title}",
+        _anchor,
+        "using bytes that were damaged on the way",
+        partial(_rejected, partial(_spoiled_frame, _damage)),
+    )
 
 
 def _other_row(reply: HonestReply, **changes: Any) -> bytes:
@@ -323,10 +373,20 @@ def other_checksum(t: VerifierUnderTest) -> None:
     t.refuses(spoil)
 
 
-ROW.add(331, "a descriptor of other entries", "REQ-BOD-1", "two sources for one size",
-        partial(_rejected, partial(_descriptor, {"entries": 1})))
-ROW.add(332, "a ROW of another epoch is dropped", "REQ-EPO-1", "rows of another process",
-        partial(_accepted, lambda reply: [_other_row(reply, epoch=reply.row.epoch ^ 1), *reply.frames]))
+ROW.add(
+    331,
+    "a descriptor of other entries",
+    "REQ-BOD-1",
+    "two sources for one size",
+    partial(_rejected, partial(_descriptor, {"entries": 1})),
+)
+ROW.add(
+    332,
+    "a ROW of another epoch is dropped",
+    "REQ-EPO-1",
+    "rows of another process",
+    partial(_accepted, lambda reply: [_other_row(reply, epoch=reply.row.epoch ^ 1), *reply.frames]),
+)
 ROW.add(
     333,
     "a ROW of another session is dropped",
@@ -354,16 +414,41 @@ CMP.add(4, "a row count below the depth", "REQ-CMP-1", _BELIEVED, partial(_rejec
 CMP.add(5, "a row count above the depth", "REQ-CMP-1", _BELIEVED, partial(_rejected, partial(_off, "row_count", 1)))
 CMP.add(6, "reply bytes 4 too few", "REQ-CMP-1", _BELIEVED, partial(_rejected, partial(_off, "reply_bytes", -4)))
 CMP.add(7, "reply bytes 4 too many", "REQ-CMP-1", _BELIEVED, partial(_rejected, partial(_off, "reply_bytes", 4)))
-CMP.add(8, "another reply checksum", "REQ-CMP-1", "a reply that changed on its way into staging",
-        partial(_rejected, partial(_completion, {"reply_checksum": bytes(8)})))
-CMP.add(9, "COMPLETION without rows", "REQ-CMP-1", "the rows of the round before",
-        partial(_rejected, lambda reply: [reply.frames[1]]))
-CMP.add(10, "COMPLETION before ROW", "REQ-CMP-1", "rows that are used before they are complete",
-        partial(_rejected, lambda reply: [reply.frames[1], reply.frames[0]]))
-CMP.add(11, "COMPLETION twice", "REQ-GEN-2", "a round that is used twice",
-        partial(_accepted, lambda reply: [*reply.frames, reply.frames[1]]))
-CMP.add(12, "the whole reply twice", "REQ-GEN-2", "a round that is used twice",
-        partial(_accepted, lambda reply: [*reply.frames, *reply.frames]))
+CMP.add(
+    8,
+    "another reply checksum",
+    "REQ-CMP-1",
+    "a reply that changed on its way into staging",
+    partial(_rejected, partial(_completion, {"reply_checksum": bytes(8)})),
+)
+CMP.add(
+    9,
+    "COMPLETION without rows",
+    "REQ-CMP-1",
+    "the rows of the round before",
+    partial(_rejected, lambda reply: [reply.frames[1]]),
+)
+CMP.add(
+    10,
+    "COMPLETION before ROW",
+    "REQ-CMP-1",
+    "rows that are used before they are complete",
+    partial(_rejected, lambda reply: [reply.frames[1], reply.frames[0]]),
+)
+CMP.add(
+    11,
+    "COMPLETION twice",
+    "REQ-GEN-2",
+    "a round that is used twice",
+    partial(_accepted, lambda reply: [*reply.frames, reply.frames[1]]),
+)
+CMP.add(
+    12,
+    "the whole reply twice",
+    "REQ-GEN-2",
+    "a round that is used twice",
+    partial(_accepted, lambda reply: [*reply.frames, *reply.frames]),
+)
 CMP.add(
     13,
     "COMPLETION of another epoch is dropped",
@@ -392,10 +477,20 @@ CMP.add(
         ],
     ),
 )
-CMP.add(15, "any draft time", "REQ-CMP-5", "a measurement that decides",
-        partial(_accepted, partial(_completion, {"draft_us": 2**32 - 1})))
-CMP.add(16, "damaged COMPLETION control", "REQ-CRC-2", "using bytes that were damaged on the way",
-        partial(_rejected, lambda reply: [reply.frames[0], flipped(reply.frames[1], 52)]))
+CMP.add(
+    15,
+    "any draft time",
+    "REQ-CMP-5",
+    "a measurement that decides",
+    partial(_accepted, partial(_completion, {"draft_us": 2**32 - 1})),
+)
+CMP.add(
+    16,
+    "damaged COMPLETION control",
+    "REQ-CRC-2",
+    "using bytes that were damaged on the way",
+    partial(_rejected, lambda reply: [reply.frames[0], flipped(reply.frames[1], 52)]),
+)
 CMP.add(
     17,
     "COMPLETION under the key of another slot",
@@ -412,11 +507,19 @@ CMP.add(
         ],
     ),
 )
-CMP.add(18, "a body behind COMPLETION", "REQ-FRM-4", "bytes that nobody looks at",
-        partial(_rejected, lambda reply: [
+CMP.add(
+    18,
+    "a body behind COMPLETION",
+    "REQ-FRM-4",
+    "bytes that nobody looks at",
+    partial(
+        _rejected,
+        lambda reply: [
             reply.frames[0],
             patched(patched(reply.frames[1], "body_count", 1), "body_length", 64) + bytes(64),
-        ]))
+        ],
+    ),
+)
 
 
 def _status(status: int, t: VerifierUnderTest) -> None:
@@ -431,8 +534,13 @@ for _number, _title, _value in (
     (32, "an unknown status", 200),
     (33, "status 255", 255),
 ):
-    CMP.add(_number, f"COMPLETION with {_title} ends the generation", "REQ-CMP-4",
-            "a failed round that is used, or retried in the same generation", partial(_status, _value))
+    CMP.add(
+        _number,
+        f"COMPLETION with {_title} ends the generation",
+        "REQ-CMP-4",
+        "a failed round that is used, or retried in the same generation",
+        partial(_status, _value),
+    )
 
 
 @CMP.case(34, "a failed round whose rows came too", "REQ-CMP-4", "rows of a failed round that are used")

@@ -57,12 +57,27 @@ def _hello_required(reply: HonestReply) -> Sequence[Buffer]:
 
 
 for _number, _title, _anchor, _bug, _make in (
-    (103, "ERROR of scope ROUND about the round before", "REQ-ERR-4", "an error that ends whatever round there is",
-     _round_before),
-    (104, "ERROR without a key, of scopes below CONNECTION", "REQ-ERR-4", "a slot that is guessed from a session",
-     _without_key),
-    (105, "a code of a lost connection, with scope FRAME", "REQ-ERR-7", "a reaction to the code and not to the scope",
-     _hello_required),
+    (
+        103,
+        "ERROR of scope ROUND about the round before",
+        "REQ-ERR-4",
+        "an error that ends whatever round there is",
+        _round_before,
+    ),
+    (
+        104,
+        "ERROR without a key, of scopes below CONNECTION",
+        "REQ-ERR-4",
+        "a slot that is guessed from a session",
+        _without_key,
+    ),
+    (
+        105,
+        "a code of a lost connection, with scope FRAME",
+        "REQ-ERR-7",
+        "a reaction to the code and not to the scope",
+        _hello_required,
+    ),
 ):
     STP.add(_number, _title, _anchor, _bug, partial(_harmless, _make))
 
@@ -86,9 +101,12 @@ def free_slot(t: VerifierUnderTest) -> None:
     free = next((slot for slot in range(accept.max_slots) if slot not in used), None)
     if free is None:
         raise Unsupported("a free slot")
-    t.accepts(lambda reply: [
-        *_error(reply, E.CONTEXT_GAP, Scope.SLOT, Key(free, reply.key.generation, reply.key.round)), *reply.frames,
-    ])
+    t.accepts(
+        lambda reply: [
+            *_error(reply, E.CONTEXT_GAP, Scope.SLOT, Key(free, reply.key.generation, reply.key.round)),
+            *reply.frames,
+        ]
+    )
     t.serves()
 
 
@@ -120,8 +138,9 @@ def one_unanswered(t: VerifierUnderTest) -> None:
     t.serves()
 
 
-@STP.case(110, "a reply late in its deadline", "REQ-GEN-4", "giving up before the time that was agreed on",
-          level=Level.SHOULD)
+@STP.case(
+    110, "a reply late in its deadline", "REQ-GEN-4", "giving up before the time that was agreed on", level=Level.SHOULD
+)
 def late_in_time(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()

@@ -135,8 +135,9 @@ def no_pongs(t: VerifierUnderTest) -> None:
     t.peer.answers_pings = True
 
 
-@TMO.case(107, "an answer after more than two heartbeats", "REQ-PNG-2", "a drafter that is busy and given up",
-          tags=("slow",))
+@TMO.case(
+    107, "an answer after more than two heartbeats", "REQ-PNG-2", "a drafter that is busy and given up", tags=("slow",)
+)
 def late_pong(t: VerifierUnderTest) -> None:
     """No round is answered meanwhile: the PONG is the first frame since the PING."""
     step_ms = min(t.paced(1000), (t.peer.hello or t.peer.await_hello()).step_deadline_ms)

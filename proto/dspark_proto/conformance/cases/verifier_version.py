@@ -156,10 +156,20 @@ def _bad_accept(change: Callable[[Accept, Hello], dict[str, Any]], t: VerifierUn
     t.serves()
 
 
-VER.add(116, "ACCEPT of version 2 for a HELLO of version 1", "REQ-HEL-15", "a silent upgrade",
-        partial(_bad_accept, lambda accept, hello: {"wire_version": V2}))
-VER.add(117, "ACCEPT of version 1 with a capability", "REQ-HEL-13", "dense rows where there are no rows",
-        partial(_bad_accept, lambda accept, hello: {"capabilities": 1}))
+VER.add(
+    116,
+    "ACCEPT of version 2 for a HELLO of version 1",
+    "REQ-HEL-15",
+    "a silent upgrade",
+    partial(_bad_accept, lambda accept, hello: {"wire_version": V2}),
+)
+VER.add(
+    117,
+    "ACCEPT of version 1 with a capability",
+    "REQ-HEL-13",
+    "dense rows where there are no rows",
+    partial(_bad_accept, lambda accept, hello: {"capabilities": 1}),
+)
 
 
 @VER.case(118, "version 2 is asked for again after version 1", "REQ-HEL-16", "a downgrade that lasts for ever")

@@ -104,23 +104,38 @@ INCOMING: tuple[tuple[str, str, Filter], ...] = (
     ("obeys-error", "ends its slots when a verifier's ERROR says so", on(ErrorMessage, _obey_error)),
     ("no-nonce-0", "does not answer PING 0", deaf_to(Ping, lambda ping: ping.nonce == 0)),
     ("generation-0", "opens a slot in generation 0", on(Open, _generation_zero)),
-    ("generations-shared", "compares generations across slots",
-     _highest_generation(lambda shell, frame: shell.inner.connection._slots.slots)),
-    ("generations-kept", "remembers generations over a HELLO",
-     _highest_generation(lambda shell, frame: frame.prefix.slot)),
+    (
+        "generations-shared",
+        "compares generations across slots",
+        _highest_generation(lambda shell, frame: shell.inner.connection._slots.slots),
+    ),
+    (
+        "generations-kept",
+        "remembers generations over a HELLO",
+        _highest_generation(lambda shell, frame: frame.prefix.slot),
+    ),
     ("first-of-a-slot", "drafts the first of a slot's two items", _first_of_a_slot),
     ("no-round-0", "takes round 0 for a used one", deaf_to(Step, lambda step: step.items[0].round == 0)),
     ("keyed-batch", "overlooks the key of a batch", on(Step, _unkeyed_batch)),
-    ("excess-uncounted", "does not count rows beyond the credit",
-     _uncounted_rows(lambda slot, credit, rows: rows > credit.limit() - credit.rows_received)),
-    ("dormant-uncounted", "does not count the rows of a dormant slot",
-     _uncounted_rows(lambda slot, credit, rows: slot.state is SlotState.DORMANT)),
+    (
+        "excess-uncounted",
+        "does not count rows beyond the credit",
+        _uncounted_rows(lambda slot, credit, rows: rows > credit.limit() - credit.rows_received),
+    ),
+    (
+        "dormant-uncounted",
+        "does not count the rows of a dormant slot",
+        _uncounted_rows(lambda slot, credit, rows: slot.state is SlotState.DORMANT),
+    ),
     ("body-as-frame", "skips an unknown message without its body", _body_as_frame),
 )
 
 OUTGOING: tuple[tuple[str, str, Filter], ...] = (
     ("error-for-reject", "answers a wrong compat hash with ERROR", on(Reject, _error_for_reject)),
     ("open-fails-owner", "fails a slot's owner for another session's OPEN", on(ErrorMessage, _fail_owner)),
-    ("exhausted-as-stale", "calls GENERATION_EXHAUSTED STALE_GENERATION",
-     counted_as(ErrorCode.GENERATION_EXHAUSTED, ErrorCode.STALE_GENERATION)),
+    (
+        "exhausted-as-stale",
+        "calls GENERATION_EXHAUSTED STALE_GENERATION",
+        counted_as(ErrorCode.GENERATION_EXHAUSTED, ErrorCode.STALE_GENERATION),
+    ),
 )

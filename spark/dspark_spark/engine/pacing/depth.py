@@ -192,7 +192,10 @@ class DepthPlanner:
             logger.info(
                 "drafting rests for %d request(s), the target is quicker alone: its step takes %.1f ms, a round with "
                 "one draft each %.1f, of which drafting %.1f, and too few drafts are accepted to make up for that",
-                self._decoding, 1e3 * alone_s, 1e3 * self.curve.seconds(2 * self._decoding), 1e3 * self._draft_s,
+                self._decoding,
+                1e3 * alone_s,
+                1e3 * self.curve.seconds(2 * self._decoding),
+                1e3 * self._draft_s,
             )
 
     def _target_s(self, rows: int) -> float:
