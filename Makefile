@@ -11,15 +11,16 @@ SPEC ?= {"method":"dspark"}
 # A bare number is the depth.
 SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"method":"dspark","num_speculative_tokens":$(SPEC)})
 BIN = $(VENV)/bin
+C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
 READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup serve chat test check coverage ci bench installed prove clean
+.PHONY: setup serve chat test check format coverage ci bench installed prove clean
 
 setup: $(READY)
 
-$(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
+$(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(C_SOURCES)
 	PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)" $(if $(filter $(READY),$@),dev,train)
 	@touch $@
 
@@ -35,7 +36,14 @@ test: setup
 
 check: setup
 	$(BIN)/ruff check .
+	$(BIN)/ruff format --check --quiet .
+	$(BIN)/clang-format --dry-run -Werror $(C_SOURCES) $(wildcard tests/native/*.[ch])
 	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm
+
+format: setup
+	$(BIN)/ruff check --fix-only --quiet .
+	$(BIN)/ruff format --quiet .
+	$(BIN)/clang-format -i $(C_SOURCES) $(wildcard tests/native/*.[ch])
 
 CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.py placement.py rounds.py slots.py) \
 	$(addprefix tests/proto/test_wire_,staging.py v1.py) tests/proto/test_philox.py \

@@ -5,8 +5,8 @@
  * Invariants:
  * - A row's result depends on its query, its position and the keys and values up to it, never on how many rows come
  *   with it: every dot product, sum and weighted sum runs over positions in ascending order, in the same lanes.
- * - No allocation; sizes are checked by the caller (dspark/models/on_torch/decode_attention.py). `scratch` holds `threads` times
- *   start + rows floats, rounded up to whole lanes.
+ * - No allocation; sizes are checked by the caller (dspark/models/on_torch/decode_attention.py). `scratch` holds
+ * `threads` times start + rows floats, rounded up to whole lanes.
  * - head_dim is a multiple of LANES; heads is a multiple of kv_heads.
  */
 #include <math.h>
@@ -22,10 +22,7 @@
 
 typedef int32_t whole __attribute__((vector_size(LANES * sizeof(int32_t))));
 
-INLINE void load(lanes *out, const float *from)
-{
-    memcpy(out, from, sizeof *out);
-}
+INLINE void load(lanes *out, const float *from) { memcpy(out, from, sizeof *out); }
 
 INLINE float sum_of(const lanes *x)
 {

@@ -1,8 +1,8 @@
 /* What a prefix of drafts keeps by going on, for every supported token: the sums of block verification.
  *
- * Purpose: speed, and nothing else. dspark/sampling/block_verification.py computes the same in Python's integers, and is the
- * fallback and the judge; the names are those of its head. All that rows.c says about refusals and memory holds here
- * too.
+ * Purpose: speed, and nothing else. dspark/sampling/block_verification.py computes the same in Python's integers, and
+ * is the fallback and the judge; the names are those of its head. All that rows.c says about refusals and memory holds
+ * here too.
  *
  * Invariants:
  *

@@ -8,7 +8,8 @@
  * Invariants:
  * - Every output is one chain of fused multiply-adds over k in ascending order, whatever the number of rows, their
  *   place in the batch and the number of threads: a row's result does not depend on who else is in the batch.
- * - No allocation; sizes are checked by the caller (dspark/models/on_torch/fp32_products.py). `scratch` holds rows * k floats.
+ * - No allocation; sizes are checked by the caller (dspark/models/on_torch/fp32_products.py). `scratch` holds rows * k
+ * floats.
  * - n is padded to whole panels with zero columns, which are computed and never stored.
  *
  * OpenMP's team is the one of the process: the symbols are resolved
@@ -30,10 +31,7 @@ static size_t block_rows(size_t rows, size_t done, size_t blocks_left)
     return (rows - done + blocks_left - 1) / blocks_left;
 }
 
-static size_t block_count(size_t rows)
-{
-    return (rows + BLOCK - 1) / BLOCK;
-}
+static size_t block_count(size_t rows) { return (rows + BLOCK - 1) / BLOCK; }
 
 INLINE void multiply(const float *restrict panel, const float *restrict x, size_t k, float *restrict y, size_t n,
                      size_t width, const size_t rows)
@@ -61,16 +59,28 @@ INLINE void multiply(const float *restrict panel, const float *restrict x, size_
 }
 
 /* One block of rows times one panel. The switch makes `rows` a constant, so that the accumulators are registers. */
-FOR_EVERY_CPU static void multiply_block(const float *panel, const float *x, size_t k, float *y, size_t n,
-                                         size_t width, size_t rows)
+FOR_EVERY_CPU static void multiply_block(const float *panel, const float *x, size_t k, float *y, size_t n, size_t width,
+                                         size_t rows)
 {
     switch (rows) {
-    case 1: multiply(panel, x, k, y, n, width, 1); break;
-    case 2: multiply(panel, x, k, y, n, width, 2); break;
-    case 3: multiply(panel, x, k, y, n, width, 3); break;
-    case 4: multiply(panel, x, k, y, n, width, 4); break;
-    case 5: multiply(panel, x, k, y, n, width, 5); break;
-    default: multiply(panel, x, k, y, n, width, BLOCK); break;
+    case 1:
+        multiply(panel, x, k, y, n, width, 1);
+        break;
+    case 2:
+        multiply(panel, x, k, y, n, width, 2);
+        break;
+    case 3:
+        multiply(panel, x, k, y, n, width, 3);
+        break;
+    case 4:
+        multiply(panel, x, k, y, n, width, 4);
+        break;
+    case 5:
+        multiply(panel, x, k, y, n, width, 5);
+        break;
+    default:
+        multiply(panel, x, k, y, n, width, BLOCK);
+        break;
     }
 }
 
@@ -90,16 +100,10 @@ static void interleave(const float *restrict x, float *restrict out, size_t rows
 /* Raised whenever an argument of this library changes its meaning; decode_library.py asks for it. */
 #define INTERFACE 1
 
-int dspark_decode_interface(void)
-{
-    return INTERFACE;
-}
+int dspark_decode_interface(void) { return INTERFACE; }
 
 /* Floats of a packed matrix of n rows and k columns. */
-size_t dspark_packed_size(size_t n, size_t k)
-{
-    return (n + PANEL - 1) / PANEL * PANEL * k;
-}
+size_t dspark_packed_size(size_t n, size_t k) { return (n + PANEL - 1) / PANEL * PANEL * k; }
 
 /* w[n, k], row-major, into panels. */
 void dspark_pack(const float *restrict w, float *restrict packed, size_t n, size_t k)

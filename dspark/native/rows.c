@@ -26,10 +26,10 @@
 #define INTERFACE 4
 
 enum {
-    GROUP = 32,      /* values whose largest stands for them in the first pass of top-k */
-    SHORT = 1024,    /* longest row whose remainders are all candidates; longer ones go through buckets */
-    BUCKETS = 1024,  /* equal steps of a remainder in [0, 1) */
-    LANES = 4        /* histograms side by side, so that equal neighbours do not wait for each other */
+    GROUP = 32,     /* values whose largest stands for them in the first pass of top-k */
+    SHORT = 1024,   /* longest row whose remainders are all candidates; longer ones go through buckets */
+    BUCKETS = 1024, /* equal steps of a remainder in [0, 1) */
+    LANES = 4       /* histograms side by side, so that equal neighbours do not wait for each other */
 };
 
 EXPORT int64_t dspark_rows_interface(void) { return INTERFACE; }
@@ -162,8 +162,8 @@ static int64_t top_row(const float *values, int64_t length, int64_t wanted, uint
  * values [rows, length]; wanted >= 1, wanted * (GROUP + 1) <= length < 2**31. scratch: 3 * room entries, room at
  * least length / GROUP and wanted * (GROUP + 1). Out: found [rows] says how many of chosen [rows, wanted] are
  * set. Returns 0, or -1 for NaN and for a room that is too small. */
-EXPORT int64_t dspark_top_rows(const float *values, int64_t rows, int64_t length, int64_t wanted,
-                               uint64_t *scratch, int64_t room, int64_t *chosen, int64_t *found)
+EXPORT int64_t dspark_top_rows(const float *values, int64_t rows, int64_t length, int64_t wanted, uint64_t *scratch,
+                               int64_t room, int64_t *chosen, int64_t *found)
 {
     if (wanted < 1 || wanted > length / (GROUP + 1) || room < length / GROUP || room < wanted * (GROUP + 1))
         return REFUSED;
@@ -198,8 +198,7 @@ typedef struct {
 } Split;
 
 /* counts[i] = floor(weights[i] * mass). Returns 0, or -1 for a weight that is NaN, negative or too large. */
-VECTOR static int64_t take_floors(const double *weights, int64_t length, double mass, int64_t *counts,
-                                  Split *split)
+VECTOR static int64_t take_floors(const double *weights, int64_t length, double mass, int64_t *counts, Split *split)
 {
     int64_t floors = 0, fractions = 0;
     int positive = 0;
@@ -301,8 +300,8 @@ static void raise_largest(const double *weights, int64_t length, double mass, in
  *
  * weights, counts [rows, length]; 1 <= length < 2**31; 1 <= mass <= 2**29. keys, places: scratch of length
  * entries. Returns 0, or -1 for a row that numpy would refuse. */
-EXPORT int64_t dspark_allocate_rows(const double *weights, int64_t rows, int64_t length, int64_t mass,
-                                    int64_t *counts, uint64_t *keys, int32_t *places)
+EXPORT int64_t dspark_allocate_rows(const double *weights, int64_t rows, int64_t length, int64_t mass, int64_t *counts,
+                                    uint64_t *keys, int32_t *places)
 {
     for (int64_t row = 0; row < rows; row++, weights += length, counts += length) {
         Split split;
@@ -383,9 +382,8 @@ static int sparse_row_holds(int32_t token, int32_t entries, const int32_t *ids, 
  *
  * tokens, entries [depth]; ids, q [depth, support]. Out: ids_out, counts_out [depth, support].
  * Returns 0, or -1 for a reply that numpy would refuse. */
-EXPORT int64_t dspark_sparse_reply(const int32_t *tokens, const int32_t *entries, const int32_t *ids,
-                                   const float *q, int64_t depth, int64_t support, int64_t vocab,
-                                   int32_t *ids_out, int64_t *counts_out)
+EXPORT int64_t dspark_sparse_reply(const int32_t *tokens, const int32_t *entries, const int32_t *ids, const float *q,
+                                   int64_t depth, int64_t support, int64_t vocab, int32_t *ids_out, int64_t *counts_out)
 {
     for (int64_t row = 0; row < depth; row++) {
         const int64_t at = row * support;
@@ -400,8 +398,8 @@ EXPORT int64_t dspark_sparse_reply(const int32_t *tokens, const int32_t *entries
  *
  * q [width], 1 <= vocab <= width, vocab < 2**31: what lies beyond the vocabulary must be zero. Out: ids, counts
  * of vocab entries. Returns how many of them are set, or -1 for a row that numpy would refuse. */
-VECTOR EXPORT int64_t dspark_dense_row(const float *q, int64_t width, int64_t vocab, int64_t token,
-                                       int32_t *ids, int64_t *counts)
+VECTOR EXPORT int64_t dspark_dense_row(const float *q, int64_t width, int64_t vocab, int64_t token, int32_t *ids,
+                                       int64_t *counts)
 {
     int64_t kept = 0, sum = 0, drafted = 0;
     uint32_t padding = 0;
@@ -508,10 +506,11 @@ EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, co
 
 /* --- a whole sparse row --------------------------------------------------------------------------------- */
 
-/* The row of the `wanted` likeliest of logits [length] at a temperature > 0: selection, softmax and allocation in one call.
+/* The row of the `wanted` likeliest of logits [length] at a temperature > 0: selection, softmax and allocation in one
+ * call.
  *
- * wanted <= SHORT; else sizes and scratch as for dspark_top_rows. Out: places and counts [wanted]. Returns how many of them
- * are set, or -1. */
+ * wanted <= SHORT; else sizes and scratch as for dspark_top_rows. Out: places and counts [wanted]. Returns how many of
+ * them are set, or -1. */
 EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double temperature, int64_t wanted,
                                  uint64_t *scratch, int64_t room, int32_t *places, int64_t *counts)
 {

@@ -1,8 +1,9 @@
 /* Kernels of target rows: from float32 logits to tickets in three passes, and the exponential function under them.
  *
  * Purpose: speed, and nothing else. dspark_exponentials computes what dspark/sampling/exponential.py computes, and
- * dspark_target_row what the numpy code of dspark/sampling/processors.py and dspark/sampling/tickets.py does, bit for bit; that code
- * is the fallback and the judge. All that rows.c says about refusals, memory and rounding holds here too.
+ * dspark_target_row what the numpy code of dspark/sampling/processors.py and dspark/sampling/tickets.py does, bit for
+ * bit; that code is the fallback and the judge. All that rows.c says about refusals, memory and rounding holds here
+ * too.
  *
  * Invariants:
  *

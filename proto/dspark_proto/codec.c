@@ -1,5 +1,5 @@
-/* The wire codec's hot path: prefix, control records and row records, as ``fields``, ``canonical``, ``prefix``, ``frame``
- * and ``rows`` do them in Python.
+/* The wire codec's hot path: prefix, control records and row records, as ``fields``, ``canonical``, ``prefix``,
+ * ``frame`` and ``rows`` do them in Python.
  *
  * Every function answers valid input only. For anything else (and for what it does not know: text, subclasses, large
  * rows) it gives None, False or 0 and has changed nothing, and the caller does the work again in Python, which finds
@@ -36,7 +36,8 @@
 
 static uint32_t crc_table[8][256];
 
-static void make_crc_table(void) {
+static void make_crc_table(void)
+{
     for (uint32_t byte = 0; byte < 256; byte++) {
         uint32_t crc = byte;
         for (int bit = 0; bit < 8; bit++)
@@ -50,18 +51,21 @@ static void make_crc_table(void) {
         }
 }
 
-static uint32_t load32(const uint8_t *at) {
+static uint32_t load32(const uint8_t *at)
+{
     return at[0] | (uint32_t)at[1] << 8 | (uint32_t)at[2] << 16 | (uint32_t)at[3] << 24;
 }
 
 static uint64_t load64(const uint8_t *at) { return load32(at) | (uint64_t)load32(at + 4) << 32; }
 
-static void store(uint8_t *at, uint64_t value, int bytes) {
+static void store(uint8_t *at, uint64_t value, int bytes)
+{
     for (int i = 0; i < bytes; i++)
         at[i] = (uint8_t)(value >> 8 * i);
 }
 
-static uint32_t crc32c_by_tables(uint32_t crc, const uint8_t *at, Py_ssize_t count) {
+static uint32_t crc32c_by_tables(uint32_t crc, const uint8_t *at, Py_ssize_t count)
+{
     for (; count >= 8; at += 8, count -= 8) {
         uint32_t low = crc ^ load32(at), high = load32(at + 4);
         crc = crc_table[7][low & 255] ^ crc_table[6][low >> 8 & 255] ^ crc_table[5][low >> 16 & 255] ^
@@ -77,23 +81,27 @@ static uint32_t (*crc32c_step)(uint32_t, const uint8_t *, Py_ssize_t) = crc32c_b
 
 #if defined(__x86_64__)
 
-#define LANE 1024 /* bytes; three lanes keep the crc unit busy, which takes three cycles for a step and starts one in each */
+#define LANE                                                                                                           \
+    1024 /* bytes; three lanes keep the crc unit busy, which takes three cycles for a step and starts one in each */
 
 static uint32_t lane_table[4][256]; /* what LANE zero bytes make of each byte of a crc */
 
-static void make_lane_table(void) {
+static void make_lane_table(void)
+{
     static const uint8_t zeros[LANE];
     for (int at = 0; at < 4; at++)
         for (uint32_t byte = 0; byte < 256; byte++)
             lane_table[at][byte] = crc32c_by_tables(byte << 8 * at, zeros, LANE);
 }
 
-static uint32_t past_lane(uint32_t crc) {
+static uint32_t past_lane(uint32_t crc)
+{
     return lane_table[0][crc & 255] ^ lane_table[1][crc >> 8 & 255] ^ lane_table[2][crc >> 16 & 255] ^
            lane_table[3][crc >> 24];
 }
 
-__attribute__((target("sse4.2"))) static uint32_t crc32c_by_cpu(uint32_t start, const uint8_t *at, Py_ssize_t count) {
+__attribute__((target("sse4.2"))) static uint32_t crc32c_by_cpu(uint32_t start, const uint8_t *at, Py_ssize_t count)
+{
     uint64_t crc = start, word, second, third;
     for (; count >= 3 * LANE; at += 3 * LANE, count -= 3 * LANE) {
         second = third = 0;
@@ -118,7 +126,8 @@ __attribute__((target("sse4.2"))) static uint32_t crc32c_by_cpu(uint32_t start, 
 
 #endif
 
-static void choose_crc32c(void) {
+static void choose_crc32c(void)
+{
     make_crc_table();
 #if defined(__x86_64__)
     make_lane_table();
@@ -137,32 +146,37 @@ typedef struct {
     Xxh3 xxh3;
 } Sum;
 
-static int sum_begin(Sum *sum, uint64_t kind) {
+static int sum_begin(Sum *sum, uint64_t kind)
+{
     sum->kind = kind, sum->crc = 0;
     xxh3_begin(&sum->xxh3);
     return kind == CRC32C || kind == XXH3_64;
 }
 
-static void sum_update(Sum *sum, const uint8_t *at, Py_ssize_t count) {
+static void sum_update(Sum *sum, const uint8_t *at, Py_ssize_t count)
+{
     if (sum->kind == CRC32C)
         sum->crc = crc32c(sum->crc, at, count);
     else
         xxh3_update(&sum->xxh3, at, (size_t)count);
 }
 
-static void sum_end(const Sum *sum, uint8_t *to) {
+static void sum_end(const Sum *sum, uint8_t *to)
+{
     store(to, sum->kind == CRC32C ? sum->crc : xxh3_end(&sum->xxh3), CHECKSUM_BYTES);
 }
 
 /* A copy in short steps. memcpy has one instruction for a long one, which on some CPUs takes fifteen times as long when
  * the ends lie differently in their cache lines. */
-static void copy(uint8_t *to, const uint8_t *from, Py_ssize_t count) {
+static void copy(uint8_t *to, const uint8_t *from, Py_ssize_t count)
+{
     for (; count > PIECE; to += PIECE, from += PIECE, count -= PIECE)
         memcpy(to, from, PIECE);
     memcpy(to, from, (size_t)count);
 }
 
-static void copy_and_sum(Sum *sum, uint8_t *to, const uint8_t *from, Py_ssize_t count) {
+static void copy_and_sum(Sum *sum, uint8_t *to, const uint8_t *from, Py_ssize_t count)
+{
     for (; count > 0; to += PIECE, from += PIECE, count -= PIECE) {
         Py_ssize_t now = count < PIECE ? count : PIECE;
         memcpy(to, from, (size_t)now);
@@ -172,7 +186,8 @@ static void copy_and_sum(Sum *sum, uint8_t *to, const uint8_t *from, Py_ssize_t 
 
 static Py_ssize_t aligned(Py_ssize_t count) { return (count + ALIGNMENT - 1) / ALIGNMENT * ALIGNMENT; }
 
-static int all_zero(const uint8_t *at, Py_ssize_t count) {
+static int all_zero(const uint8_t *at, Py_ssize_t count)
+{
     for (; count > 0; at++, count--)
         if (*at)
             return 0;
@@ -204,8 +219,8 @@ struct Table {
     PyObject_HEAD
     PyTypeObject *type;
     Py_ssize_t field_count, default_count;
-    Py_ssize_t bodies; /* index of the field that describes the frame's bodies, or -1 */
-    Py_ssize_t length; /* of a descriptor: offset of its number of bytes, or -1 */
+    Py_ssize_t bodies;        /* index of the field that describes the frame's bodies, or -1 */
+    Py_ssize_t length;        /* of a descriptor: offset of its number of bytes, or -1 */
     Py_ssize_t sum_kind, sum; /* of a descriptor: offsets of its checksum's kind and of the checksum, or -1 */
     Field *fields;
     Default *defaults; /* attributes that do not travel */
@@ -213,7 +228,8 @@ struct Table {
 
 static PyTypeObject *table_type;
 
-static Py_ssize_t attribute_offset(PyObject *type, PyObject *name) {
+static Py_ssize_t attribute_offset(PyObject *type, PyObject *name)
+{
     PyObject *found = PyObject_GetAttr(type, name);
     if (!found)
         return -1;
@@ -226,7 +242,8 @@ static Py_ssize_t attribute_offset(PyObject *type, PyObject *name) {
     return offset;
 }
 
-static int fill_field(Table *table, Py_ssize_t index, PyObject *plan) {
+static int fill_field(Table *table, Py_ssize_t index, PyObject *plan)
+{
     Field *field = &table->fields[index];
     const char *kind;
     PyObject *name, *detail;
@@ -246,8 +263,12 @@ static int fill_field(Table *table, Py_ssize_t index, PyObject *plan) {
     if (!PyUnicode_CompareWithASCIIString(name, "bodies"))
         table->bodies = index;
     switch (kind[0]) {
-    case 'u': field->kind = UINT; return 1;
-    case 'b': field->kind = BIN; return maximum <= 255;
+    case 'u':
+        field->kind = UINT;
+        return 1;
+    case 'b':
+        field->kind = BIN;
+        return maximum <= 255;
     case 'e':
         field->kind = CHOICE;
         return PyArg_ParseTuple(detail, "OO!", &field->type, &PyTuple_Type, &field->choices) &&
@@ -261,7 +282,8 @@ static int fill_field(Table *table, Py_ssize_t index, PyObject *plan) {
     }
 }
 
-static int fill_table(Table *table, PyObject *plans, PyObject *defaults) {
+static int fill_table(Table *table, PyObject *plans, PyObject *defaults)
+{
     table->field_count = PyTuple_GET_SIZE(plans);
     table->default_count = PyTuple_GET_SIZE(defaults);
     table->fields = PyMem_Calloc(table->field_count + 1, sizeof(Field));
@@ -284,7 +306,8 @@ static int fill_table(Table *table, PyObject *plans, PyObject *defaults) {
 }
 
 /* Table(record class, ((kind, name, minimum, maximum, detail), ...), ((name, default), ...)) */
-static PyObject *table_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
+static PyObject *table_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords))
+{
     PyObject *record, *plans, *defaults;
     if (!PyArg_ParseTuple(arguments, "O!O!O!", &PyType_Type, &record, &PyTuple_Type, &plans, &PyTuple_Type, &defaults))
         return NULL;
@@ -302,7 +325,8 @@ static PyObject *table_new(PyTypeObject *type, PyObject *arguments, PyObject *Py
     return (PyObject *)table;
 }
 
-static void table_dealloc(Table *table) {
+static void table_dealloc(Table *table)
+{
     PyTypeObject *type = Py_TYPE(table);
     for (Py_ssize_t i = 0; table->fields && i < table->field_count; i++) {
         Py_XDECREF(table->fields[i].type);
@@ -326,7 +350,8 @@ typedef struct {
     uint8_t *at, *end;
 } Writer;
 
-static int put_bytes(Writer *to, const void *bytes, Py_ssize_t count) {
+static int put_bytes(Writer *to, const void *bytes, Py_ssize_t count)
+{
     if (!to->at)
         return 1;
     if (to->end - to->at < count)
@@ -337,14 +362,16 @@ static int put_bytes(Writer *to, const void *bytes, Py_ssize_t count) {
 }
 
 /* A head byte and a big-endian number of ``bytes`` bytes. */
-static int put_head(Writer *to, uint8_t head, uint64_t value, int bytes) {
+static int put_head(Writer *to, uint8_t head, uint64_t value, int bytes)
+{
     uint8_t encoded[9] = {head};
     for (int i = 0; i < bytes; i++)
         encoded[1 + i] = (uint8_t)(value >> 8 * (bytes - 1 - i));
     return put_bytes(to, encoded, 1 + bytes);
 }
 
-static int put_uint(Writer *to, uint64_t value) {
+static int put_uint(Writer *to, uint64_t value)
+{
     if (value < 128)
         return put_head(to, (uint8_t)value, 0, 0);
     if (value <= UINT8_MAX)
@@ -354,12 +381,14 @@ static int put_uint(Writer *to, uint64_t value) {
     return value <= UINT32_MAX ? put_head(to, 0xce, value, 4) : put_head(to, 0xcf, value, 8);
 }
 
-static int put_array(Writer *to, Py_ssize_t count) {
+static int put_array(Writer *to, Py_ssize_t count)
+{
     return count < 16 ? put_head(to, (uint8_t)(0x90 | count), 0, 0) : put_head(to, 0xdc, count, 2);
 }
 
 /* The value of an int, 0 for one that does not fit. */
-static int as_uint(PyObject *value, uint64_t *number) {
+static int as_uint(PyObject *value, uint64_t *number)
+{
     *number = PyLong_AsUnsignedLongLong(value);
     if (*number == (uint64_t)-1 && PyErr_Occurred()) {
         PyErr_Clear();
@@ -370,13 +399,15 @@ static int as_uint(PyObject *value, uint64_t *number) {
 
 static int put_record(Writer *to, Table *table, PyObject *record);
 
-static int put_field(Writer *to, const Field *field, PyObject *value) {
+static int put_field(Writer *to, const Field *field, PyObject *value)
+{
     uint64_t number;
     switch (field->kind) {
     case UINT:
         return PyLong_CheckExact(value) && as_uint(value, &number) && field->minimum <= number &&
                number <= field->maximum && put_uint(to, number);
-    case CHOICE: return (PyObject *)Py_TYPE(value) == field->type && as_uint(value, &number) && put_uint(to, number);
+    case CHOICE:
+        return (PyObject *)Py_TYPE(value) == field->type && as_uint(value, &number) && put_uint(to, number);
     case BIN:
         if (!PyBytes_CheckExact(value))
             return 0;
@@ -396,7 +427,8 @@ static int put_field(Writer *to, const Field *field, PyObject *value) {
     }
 }
 
-static int put_record(Writer *to, Table *table, PyObject *record) {
+static int put_record(Writer *to, Table *table, PyObject *record)
+{
     if (Py_TYPE(record) != table->type || !put_array(to, table->field_count))
         return 0;
     for (Py_ssize_t i = 0; i < table->field_count; i++) {
@@ -408,7 +440,8 @@ static int put_record(Writer *to, Table *table, PyObject *record) {
 }
 
 /* The record that has these values. */
-static int put_values(Writer *to, Table *table, PyObject *values) {
+static int put_values(Writer *to, Table *table, PyObject *values)
+{
     if (PyTuple_GET_SIZE(values) != table->field_count || !put_array(to, table->field_count))
         return 0;
     for (Py_ssize_t i = 0; i < table->field_count; i++)
@@ -423,7 +456,8 @@ typedef struct {
     const uint8_t *at, *end;
 } Reader;
 
-static int take_number(Reader *from, int bytes, uint64_t *value) {
+static int take_number(Reader *from, int bytes, uint64_t *value)
+{
     if (from->end - from->at < bytes)
         return 0;
     *value = 0;
@@ -432,7 +466,8 @@ static int take_number(Reader *from, int bytes, uint64_t *value) {
     return 1;
 }
 
-static int take_uint(Reader *from, uint64_t *value) {
+static int take_uint(Reader *from, uint64_t *value)
+{
     if (from->at == from->end)
         return 0;
     uint8_t head = *from->at++;
@@ -441,15 +476,21 @@ static int take_uint(Reader *from, uint64_t *value) {
         return 1;
     }
     switch (head) {
-    case 0xcc: return take_number(from, 1, value) && *value >= 128;
-    case 0xcd: return take_number(from, 2, value) && *value > UINT8_MAX;
-    case 0xce: return take_number(from, 4, value) && *value > UINT16_MAX;
-    case 0xcf: return take_number(from, 8, value) && *value > UINT32_MAX;
-    default: return 0;
+    case 0xcc:
+        return take_number(from, 1, value) && *value >= 128;
+    case 0xcd:
+        return take_number(from, 2, value) && *value > UINT8_MAX;
+    case 0xce:
+        return take_number(from, 4, value) && *value > UINT16_MAX;
+    case 0xcf:
+        return take_number(from, 8, value) && *value > UINT32_MAX;
+    default:
+        return 0;
     }
 }
 
-static int take_array(Reader *from, uint64_t *count) {
+static int take_array(Reader *from, uint64_t *count)
+{
     if (from->at == from->end)
         return 0;
     uint8_t head = *from->at++;
@@ -462,7 +503,8 @@ static int take_array(Reader *from, uint64_t *count) {
 
 static PyObject *take_record(Reader *from, Table *table);
 
-static PyObject *take_records(Reader *from, const Field *field) {
+static PyObject *take_records(Reader *from, const Field *field)
+{
     uint64_t count;
     if (!take_array(from, &count) || count < field->minimum || count > field->maximum)
         return NULL;
@@ -477,7 +519,8 @@ static PyObject *take_records(Reader *from, const Field *field) {
     return records;
 }
 
-static PyObject *choice(const Field *field, uint64_t number) {
+static PyObject *choice(const Field *field, uint64_t number)
+{
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(field->choices); i++) {
         PyObject *pair = PyTuple_GET_ITEM(field->choices, i);
         uint64_t known;
@@ -487,36 +530,42 @@ static PyObject *choice(const Field *field, uint64_t number) {
     return NULL;
 }
 
-static PyObject *number_value(const Field *field, uint64_t number) {
+static PyObject *number_value(const Field *field, uint64_t number)
+{
     if (field->kind == CHOICE)
         return choice(field, number);
     return field->minimum <= number && number <= field->maximum ? PyLong_FromUnsignedLongLong(number) : NULL;
 }
 
-static PyObject *take_field(Reader *from, const Field *field) {
+static PyObject *take_field(Reader *from, const Field *field)
+{
     uint64_t number;
     switch (field->kind) {
     case UINT:
-    case CHOICE: return take_uint(from, &number) ? number_value(field, number) : NULL;
+    case CHOICE:
+        return take_uint(from, &number) ? number_value(field, number) : NULL;
     case BIN:
         if (from->at == from->end || *from->at++ != 0xc4 || !take_number(from, 1, &number) ||
             (uint64_t)(from->end - from->at) < number || number < field->minimum || number > field->maximum)
             return NULL;
         from->at += number;
         return PyBytes_FromStringAndSize((const char *)from->at - number, (Py_ssize_t)number);
-    default: return take_records(from, field);
+    default:
+        return take_records(from, field);
     }
 }
 
 /* A record whose attributes are still to be filled, the defaults apart. */
-static PyObject *new_record(Table *table) {
+static PyObject *new_record(Table *table)
+{
     PyObject *record = table->type->tp_alloc(table->type, 0);
     for (Py_ssize_t i = 0; record && i < table->default_count; i++)
         *attribute(record, table->defaults[i].offset) = Py_NewRef(table->defaults[i].value);
     return record;
 }
 
-static PyObject *take_record(Reader *from, Table *table) {
+static PyObject *take_record(Reader *from, Table *table)
+{
     uint64_t count;
     if (!take_array(from, &count) || count != (uint64_t)table->field_count)
         return NULL;
@@ -532,20 +581,23 @@ static PyObject *take_record(Reader *from, Table *table) {
 }
 
 /* What a function gives for NULL: None, unless memory ran out. */
-static PyObject *or_none(PyObject *found) {
+static PyObject *or_none(PyObject *found)
+{
     if (found || PyErr_Occurred())
         return found;
     Py_RETURN_NONE;
 }
 
 /* Table.holds(record): whether every field is valid. */
-static PyObject *table_holds(Table *table, PyObject *record) {
+static PyObject *table_holds(Table *table, PyObject *record)
+{
     Writer nothing = {NULL, NULL};
     return PyBool_FromLong(put_record(&nothing, table, record));
 }
 
 /* Table.twin(record): an equal record, with the attributes that do not travel at their defaults. */
-static PyObject *table_twin(Table *table, PyObject *record) {
+static PyObject *table_twin(Table *table, PyObject *record)
+{
     if (Py_TYPE(record) != table->type)
         return PyErr_Format(PyExc_TypeError, "not the table's record");
     PyObject *twin = new_record(table);
@@ -557,7 +609,8 @@ static PyObject *table_twin(Table *table, PyObject *record) {
 }
 
 /* Whether the record describes so many bodies of so many bytes, padding included. */
-static int describes(Table *table, PyObject *record, uint64_t body_count, uint64_t body_bytes) {
+static int describes(Table *table, PyObject *record, uint64_t body_count, uint64_t body_bytes)
+{
     if (table->bodies < 0)
         return !body_count && !body_bytes;
     const Field *field = &table->fields[table->bodies];
@@ -574,14 +627,16 @@ static int describes(Table *table, PyObject *record, uint64_t body_count, uint64
 }
 
 /* Table.read(frame, control_bytes, control_crc, body_count, body_bytes[, absent_bytes]), the numbers from the frame's
- * prefix: the record in its control, when the frame's length, without its last absent bytes, the control's crc and padding
- * and the descriptors fit. */
-static PyObject *table_read(Table *table, PyObject *const *arguments, Py_ssize_t count) {
+ * prefix: the record in its control, when the frame's length, without its last absent bytes, the control's crc and
+ * padding and the descriptors fit. */
+static PyObject *table_read(Table *table, PyObject *const *arguments, Py_ssize_t count)
+{
     Py_buffer frame;
     uint64_t control_bytes, control_crc, body_count, body_bytes, absent_bytes = 0;
     if ((count != 5 && count != 6) || !as_uint(arguments[1], &control_bytes) || !as_uint(arguments[2], &control_crc) ||
-        !as_uint(arguments[3], &body_count) || !as_uint(arguments[4], &body_bytes) || control_bytes > CONTROL_BYTES_MAX ||
-        (count == 6 && !as_uint(arguments[5], &absent_bytes)) || absent_bytes > body_bytes)
+        !as_uint(arguments[3], &body_count) || !as_uint(arguments[4], &body_bytes) ||
+        control_bytes > CONTROL_BYTES_MAX || (count == 6 && !as_uint(arguments[5], &absent_bytes)) ||
+        absent_bytes > body_bytes)
         Py_RETURN_NONE;
     if (PyObject_GetBuffer(arguments[0], &frame, PyBUF_SIMPLE) < 0)
         return NULL;
@@ -600,7 +655,8 @@ static PyObject *table_read(Table *table, PyObject *const *arguments, Py_ssize_t
 }
 
 /* The end of a prefix: key and both crcs. Control is in place. */
-static void write_key(uint8_t *to, uint64_t slot, uint64_t generation, uint64_t round, Py_ssize_t control_bytes) {
+static void write_key(uint8_t *to, uint64_t slot, uint64_t generation, uint64_t round, Py_ssize_t control_bytes)
+{
     store(to + 24, generation, 8);
     store(to + 32, slot, 4);
     store(to + 36, round, 4);
@@ -609,7 +665,8 @@ static void write_key(uint8_t *to, uint64_t slot, uint64_t generation, uint64_t 
 }
 
 static void write_prefix(uint8_t *to, const uint64_t *key, uint64_t kind, Py_ssize_t control_bytes,
-                         Py_ssize_t body_count, Py_ssize_t body_bytes) {
+                         Py_ssize_t body_count, Py_ssize_t body_bytes)
+{
     memcpy(to, "DSPK", 4);
     to[4] = MAJOR, to[5] = MINOR, to[6] = (uint8_t)kind, to[7] = 0;
     store(to + 8, control_bytes, 4);
@@ -620,7 +677,8 @@ static void write_prefix(uint8_t *to, const uint64_t *key, uint64_t kind, Py_ssi
 }
 
 /* Copy a body and give its descriptor the checksum of what was copied. */
-static int copy_and_describe(Table *table, PyObject *descriptor, uint8_t *to, const uint8_t *from, Py_ssize_t length) {
+static int copy_and_describe(Table *table, PyObject *descriptor, uint8_t *to, const uint8_t *from, Py_ssize_t length)
+{
     Sum sum;
     uint64_t kind;
     uint8_t found[CHECKSUM_BYTES];
@@ -635,10 +693,11 @@ static int copy_and_describe(Table *table, PyObject *descriptor, uint8_t *to, co
     return checksum != NULL;
 }
 
-/* Copy the bodies, which are of contiguous buffers, behind each other with padding; the end, or -1. ``descriptors``, of the
- * table ``described``, get the bodies' checksums; NULL where they have them. */
+/* Copy the bodies, which are of contiguous buffers, behind each other with padding; the end, or -1. ``descriptors``, of
+ * the table ``described``, get the bodies' checksums; NULL where they have them. */
 static Py_ssize_t write_bodies(uint8_t *to, Py_ssize_t at, Py_ssize_t room, PyObject *bodies, Table *described,
-                               PyObject *descriptors) {
+                               PyObject *descriptors)
+{
     for (Py_ssize_t i = 0; i < PySequence_Fast_GET_SIZE(bodies); i++) {
         Py_buffer body;
         if (PyObject_GetBuffer(PySequence_Fast_GET_ITEM(bodies, i), &body, PyBUF_SIMPLE) < 0)
@@ -660,7 +719,8 @@ static Py_ssize_t write_bodies(uint8_t *to, Py_ssize_t at, Py_ssize_t room, PyOb
 }
 
 /* The descriptors of a record, or of a tuple of its values, that fit so many bodies; NULL when they do not. */
-static PyObject *descriptors_of(Table *table, PyObject *record, Py_ssize_t body_count) {
+static PyObject *descriptors_of(Table *table, PyObject *record, Py_ssize_t body_count)
+{
     if (table->bodies < 0)
         return NULL;
     PyObject *found = PyTuple_CheckExact(record) ? PyTuple_GET_ITEM(record, table->bodies)
@@ -668,20 +728,23 @@ static PyObject *descriptors_of(Table *table, PyObject *record, Py_ssize_t body_
     return PyTuple_GET_SIZE(found) == body_count ? found : NULL;
 }
 
-static int put(Writer *to, Table *table, PyObject *record) {
+static int put(Writer *to, Table *table, PyObject *record)
+{
     return (PyTuple_CheckExact(record) ? put_values : put_record)(to, table, record);
 }
 
-/* Table.write(out, record, type, slot, generation, round, bodies[, summing]): the frame's length, 0 when it was not written
- * (then ``out`` may hold parts of it). ``record`` may be the tuple of its values; ``bodies`` is a list or tuple that fits
- * the record's descriptors. With ``summing`` these get the checksums of the bodies, which are computed while copying. */
-static PyObject *table_write(Table *table, PyObject *const *arguments, Py_ssize_t count) {
+/* Table.write(out, record, type, slot, generation, round, bodies[, summing]): the frame's length, 0 when it was not
+ * written (then ``out`` may hold parts of it). ``record`` may be the tuple of its values; ``bodies`` is a list or tuple
+ * that fits the record's descriptors. With ``summing`` these get the checksums of the bodies, which are computed while
+ * copying. */
+static PyObject *table_write(Table *table, PyObject *const *arguments, Py_ssize_t count)
+{
     uint8_t control[CONTROL_BYTES_MAX];
     uint64_t kind, key[3];
     int summing = count == 8 && arguments[7] == Py_True;
     if (count < 7 || count > 8 || !as_uint(arguments[2], &kind) || !as_uint(arguments[3], &key[0]) ||
-        !as_uint(arguments[4], &key[1]) || !as_uint(arguments[5], &key[2]) || kind > UINT8_MAX ||
-        key[0] > UINT32_MAX || key[2] > UINT32_MAX || !(PyList_Check(arguments[6]) || PyTuple_Check(arguments[6])))
+        !as_uint(arguments[4], &key[1]) || !as_uint(arguments[5], &key[2]) || kind > UINT8_MAX || key[0] > UINT32_MAX ||
+        key[2] > UINT32_MAX || !(PyList_Check(arguments[6]) || PyTuple_Check(arguments[6])))
         return PyLong_FromLong(0);
     Writer to = {control, control + sizeof control};
     PyObject *record = arguments[1], *descriptors = NULL;
@@ -713,18 +776,20 @@ static PyObject *table_write(Table *table, PyObject *const *arguments, Py_ssize_
 }
 
 /* Whether these are the bytes of a prefix without a fault, and its numbers, in the order of Prefix's fields. */
-static int sound_prefix(const uint8_t *at, Py_ssize_t count, uint64_t numbers[8]) {
+static int sound_prefix(const uint8_t *at, Py_ssize_t count, uint64_t numbers[8])
+{
     if (count < PREFIX_BYTES || memcmp(at, "DSPK", 4) || at[4] != MAJOR || at[7] || at[14] || at[15] ||
         crc32c(0, at, PREFIX_BYTES - 4) != load32(at + 44))
         return 0;
     uint64_t bodies = at[12] | (uint64_t)at[13] << 8, body_bytes = load64(at + 16);
-    uint64_t found[8] = {at[6],          load32(at + 8),  bodies,          body_bytes,
+    uint64_t found[8] = {at[6],           load32(at + 8),  bodies,          body_bytes,
                          load64(at + 24), load32(at + 32), load32(at + 36), load32(at + 40)};
     memcpy(numbers, found, sizeof found);
     return body_bytes % ALIGNMENT == 0 && !body_bytes == !bodies;
 }
 
-static int in_field(const Field *field, uint64_t number) {
+static int in_field(const Field *field, uint64_t number)
+{
     if (field->kind != CHOICE)
         return field->minimum <= number && number <= field->maximum;
     PyObject *found = choice(field, number);
@@ -732,9 +797,10 @@ static int in_field(const Field *field, uint64_t number) {
     return found != NULL;
 }
 
-/* Table.frame_bytes(buffer, start, end): length of the frame that begins at ``start``, from its prefix; 0 when that has a
- * fault or is not all there before ``end``. Of the table of Prefix. */
-static PyObject *table_frame_bytes(Table *table, PyObject *const *arguments, Py_ssize_t count) {
+/* Table.frame_bytes(buffer, start, end): length of the frame that begins at ``start``, from its prefix; 0 when that has
+ * a fault or is not all there before ``end``. Of the table of Prefix. */
+static PyObject *table_frame_bytes(Table *table, PyObject *const *arguments, Py_ssize_t count)
+{
     Py_buffer buffer;
     uint64_t start, end, numbers[8];
     if (count != 3 || table->field_count != 8 || !as_uint(arguments[1], &start) || !as_uint(arguments[2], &end))
@@ -752,7 +818,8 @@ static PyObject *table_frame_bytes(Table *table, PyObject *const *arguments, Py_
 }
 
 /* Table.read_prefix(frame): of the table of Prefix, whose fields are in the order of ``numbers``. */
-static PyObject *table_read_prefix(Table *table, PyObject *frame) {
+static PyObject *table_read_prefix(Table *table, PyObject *frame)
+{
     Py_buffer buffer;
     if (PyObject_GetBuffer(frame, &buffer, PyBUF_SIMPLE) < 0)
         return NULL;
@@ -780,7 +847,8 @@ typedef struct {
     const uint8_t *sum;
 } Described;
 
-static int described(Table *table, PyObject *record, Described *found) {
+static int described(Table *table, PyObject *record, Described *found)
+{
     if (table->length < 0 || table->sum_kind < 0 || table->sum < 0 || Py_TYPE(record) != table->type)
         return 0;
     PyObject *sum = *attribute(record, table->sum);
@@ -793,7 +861,8 @@ static int described(Table *table, PyObject *record, Described *found) {
 }
 
 /* Whether a body has zeros behind it and the checksum that it should; it is copied to ``to`` where that is not NULL. */
-static int sound_body(const Described *body, const uint8_t *at, Py_ssize_t padded, uint8_t *to) {
+static int sound_body(const Described *body, const uint8_t *at, Py_ssize_t padded, uint8_t *to)
+{
     Sum sum;
     uint8_t found[CHECKSUM_BYTES];
     Py_ssize_t length = (Py_ssize_t)body->length;
@@ -807,8 +876,10 @@ static int sound_body(const Described *body, const uint8_t *at, Py_ssize_t padde
     return !memcmp(found, body->sum, CHECKSUM_BYTES);
 }
 
-/* Table.is_sound(descriptor, padded): whether the padded body is what the descriptor says; of the table of descriptors. */
-static PyObject *table_is_sound(Table *table, PyObject *const *arguments, Py_ssize_t count) {
+/* Table.is_sound(descriptor, padded): whether the padded body is what the descriptor says; of the table of descriptors.
+ */
+static PyObject *table_is_sound(Table *table, PyObject *const *arguments, Py_ssize_t count)
+{
     Described body;
     Py_buffer padded;
     if (count != 2 || !described(table, arguments[0], &body))
@@ -821,13 +892,15 @@ static PyObject *table_is_sound(Table *table, PyObject *const *arguments, Py_ssi
 }
 
 /* The spans of ``out`` that bodies go to: ((start, bytes), ...). */
-static int take_span(PyObject *spans, Py_ssize_t index, uint64_t *start, uint64_t *length) {
+static int take_span(PyObject *spans, Py_ssize_t index, uint64_t *start, uint64_t *length)
+{
     PyObject *span = PyTuple_GET_ITEM(spans, index);
     return PyTuple_CheckExact(span) && PyTuple_GET_SIZE(span) == 2 && as_uint(PyTuple_GET_ITEM(span, 0), start) &&
            as_uint(PyTuple_GET_ITEM(span, 1), length);
 }
 
-static int stage_bodies(Table *table, const Py_buffer *frame, PyObject *bodies, const Py_buffer *out, PyObject *spans) {
+static int stage_bodies(Table *table, const Py_buffer *frame, PyObject *bodies, const Py_buffer *out, PyObject *spans)
+{
     Described body;
     uint64_t start, length, total = 0;
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(bodies); i++) {
@@ -850,9 +923,10 @@ static int stage_bodies(Table *table, const Py_buffer *frame, PyObject *bodies, 
     return 1;
 }
 
-/* Table.stage(frame, descriptors, out, spans): whether the bodies, which end the frame, are what the descriptors say, and
- * are now at the spans of ``out``. When not, the spans may have been written to. Of the table of descriptors. */
-static PyObject *table_stage(Table *table, PyObject *const *arguments, Py_ssize_t count) {
+/* Table.stage(frame, descriptors, out, spans): whether the bodies, which end the frame, are what the descriptors say,
+ * and are now at the spans of ``out``. When not, the spans may have been written to. Of the table of descriptors. */
+static PyObject *table_stage(Table *table, PyObject *const *arguments, Py_ssize_t count)
+{
     Py_buffer frame, out;
     if (count != 4 || !PyTuple_CheckExact(arguments[1]) || !PyTuple_CheckExact(arguments[3]) ||
         PyTuple_GET_SIZE(arguments[1]) != PyTuple_GET_SIZE(arguments[3]))
@@ -874,14 +948,15 @@ typedef struct {
     uint64_t length, sum, start;
 } Expected;
 
-static int take_expected(PyObject *places, Expected *found, Py_ssize_t count, uint64_t control_bytes, uint64_t room) {
+static int take_expected(PyObject *places, Expected *found, Py_ssize_t count, uint64_t control_bytes, uint64_t room)
+{
     for (Py_ssize_t i = 0; i < count; i++) {
         if (!as_uint(PyTuple_GET_ITEM(places, 1 + 3 * i), &found[i].length) ||
             !as_uint(PyTuple_GET_ITEM(places, 2 + 3 * i), &found[i].sum) ||
             !as_uint(PyTuple_GET_ITEM(places, 3 + 3 * i), &found[i].start))
             return 0;
-        if (found[i].sum > control_bytes || control_bytes - found[i].sum < CHECKSUM_BYTES ||
-            found[i].start > room || found[i].length > room - found[i].start)
+        if (found[i].sum > control_bytes || control_bytes - found[i].sum < CHECKSUM_BYTES || found[i].start > room ||
+            found[i].length > room - found[i].start)
             return 0;
     }
     return 1;
@@ -889,7 +964,8 @@ static int take_expected(PyObject *places, Expected *found, Py_ssize_t count, ui
 
 /* Whether a control is the expected one but for its bodies' checksums, whose places are in order. */
 static int is_expected(const uint8_t *control, const uint8_t *expected, uint64_t control_bytes, const Expected *bodies,
-                       Py_ssize_t count) {
+                       Py_ssize_t count)
+{
     uint64_t at = 0;
     for (Py_ssize_t i = 0; i < count; i++) {
         if (bodies[i].sum < at || memcmp(control + at, expected + at, bodies[i].sum - at))
@@ -900,15 +976,15 @@ static int is_expected(const uint8_t *control, const uint8_t *expected, uint64_t
 }
 
 static int stage_expected(const Py_buffer *frame, const Py_buffer *control, const Py_buffer *out, uint64_t kind,
-                          const Expected *bodies, Py_ssize_t count) {
+                          const Expected *bodies, Py_ssize_t count)
+{
     const uint8_t *prefix = frame->buf, *found = prefix + PREFIX_BYTES;
     Py_ssize_t end = PREFIX_BYTES + control->len, at = aligned(end), total = at;
     for (Py_ssize_t i = 0; i < count; i++)
         total += aligned((Py_ssize_t)bodies[i].length);
     if (frame->len != total || load32(prefix + 8) != (uint32_t)control->len || prefix[12] != count || prefix[13] ||
-        load64(prefix + 16) != (uint64_t)(total - at) ||
-        load32(prefix + 40) != crc32c(0, found, control->len) || !all_zero(prefix + end, at - end) ||
-        !is_expected(found, control->buf, (uint64_t)control->len, bodies, count))
+        load64(prefix + 16) != (uint64_t)(total - at) || load32(prefix + 40) != crc32c(0, found, control->len) ||
+        !all_zero(prefix + end, at - end) || !is_expected(found, control->buf, (uint64_t)control->len, bodies, count))
         return 0;
     for (Py_ssize_t i = 0; i < count; i++) {
         Described body = {bodies[i].length, kind, found + bodies[i].sum};
@@ -921,10 +997,11 @@ static int stage_expected(const Py_buffer *frame, const Py_buffer *control, cons
 }
 
 /* stage_expected(frame, control, places, out): whether the frame, whose prefix is sound, has this control but for the
- * checksums of its bodies, and these are sound and now in ``out``. ``places``: the kind of the checksums, and for each body
- * its bytes, where in the control its checksum is, and where in ``out`` it goes. When not, ``out`` may have been written
- * to. */
-static PyObject *stage_expected_frame(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+ * checksums of its bodies, and these are sound and now in ``out``. ``places``: the kind of the checksums, and for each
+ * body its bytes, where in the control its checksum is, and where in ``out`` it goes. When not, ``out`` may have been
+ * written to. */
+static PyObject *stage_expected_frame(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     Expected bodies[3];
     uint64_t kind;
     if (count != 4 || !PyTuple_CheckExact(arguments[2]))
@@ -950,7 +1027,8 @@ static PyObject *stage_expected_frame(PyObject *Py_UNUSED(module), PyObject *con
 }
 
 /* checksum(kind, pieces): of bytes that lie in several places, a list or tuple of buffers; None for an unknown kind. */
-static PyObject *checksum(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *checksum(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     Sum sum;
     uint64_t kind;
     uint8_t found[CHECKSUM_BYTES];
@@ -969,7 +1047,8 @@ static PyObject *checksum(PyObject *Py_UNUSED(module), PyObject *const *argument
 }
 
 /* address(buffer): where its memory begins. */
-static PyObject *address(PyObject *Py_UNUSED(module), PyObject *object) {
+static PyObject *address(PyObject *Py_UNUSED(module), PyObject *object)
+{
     Py_buffer buffer;
     if (PyObject_GetBuffer(object, &buffer, PyBUF_SIMPLE) < 0)
         return NULL;
@@ -985,7 +1064,8 @@ typedef struct {
 } Shape;
 
 /* The shape that a ReplyLayout keeps: (depth, bytes of a row's ids, of its q, least entries, most). */
-static int take_shape(PyObject *values, Shape *shape) {
+static int take_shape(PyObject *values, Shape *shape)
+{
     uint64_t *numbers[] = {&shape->rows, &shape->ids_row, &shape->q_row, &shape->least, &shape->width};
     if (!PyTuple_CheckExact(values) || PyTuple_GET_SIZE(values) != 5)
         return 0;
@@ -997,14 +1077,16 @@ static int take_shape(PyObject *values, Shape *shape) {
 }
 
 /* The crc of a row as far as its q. */
-static uint32_t head_crc(const uint8_t *record, const uint8_t *ids, const Shape *shape) {
+static uint32_t head_crc(const uint8_t *record, const uint8_t *ids, const Shape *shape)
+{
     uint8_t covered[12];
     memcpy(covered, record, 8);
     memcpy(covered + 8, record + 12, 4);
     return crc32c(crc32c(0, covered, 12), ids, (Py_ssize_t)shape->ids_row);
 }
 
-static int in_range(const Shape *shape, uint64_t token, uint64_t entries, uint64_t confidence) {
+static int in_range(const Shape *shape, uint64_t token, uint64_t entries, uint64_t confidence)
+{
     return token < shape->vocabulary && shape->least <= entries && entries <= shape->width &&
            confidence <= CONFIDENCE_MAX;
 }
@@ -1014,7 +1096,8 @@ static Py_ssize_t q_offset(const Shape *shape) { return (Py_ssize_t)(shape->rows
 
 /* Whether these rows of a block are sound and, where ``expected`` is not NULL, the sum has that value after their q. */
 static int sound_rows(const uint8_t *block, const Shape *shape, uint64_t first, uint64_t rows, Sum *sum,
-                      const uint8_t *expected) {
+                      const uint8_t *expected)
+{
     const uint8_t *ids = block + shape->rows * RECORD_BYTES, *q = block + q_offset(shape) + first * shape->q_row;
     uint8_t found[CHECKSUM_BYTES];
     for (uint64_t row = first; row < first + rows; row++) {
@@ -1036,7 +1119,8 @@ static int sound_rows(const uint8_t *block, const Shape *shape, uint64_t first, 
     return !memcmp(found, expected, CHECKSUM_BYTES);
 }
 
-static PyObject *column(const uint8_t *block, uint64_t depth, int offset) {
+static PyObject *column(const uint8_t *block, uint64_t depth, int offset)
+{
     PyObject *values = PyTuple_New((Py_ssize_t)depth);
     for (uint64_t row = 0; values && row < depth; row++) {
         PyObject *value = PyLong_FromUnsignedLong(load32(block + row * RECORD_BYTES + offset));
@@ -1048,9 +1132,10 @@ static PyObject *column(const uint8_t *block, uint64_t depth, int offset) {
     return values;
 }
 
-/* check_rows(block, shape, vocabulary[, kind, checksum]): (tokens, entries, confidences) of a reply's block whose every row
- * is sound and which has this checksum, where one is given; or None. */
-static PyObject *check_rows(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+/* check_rows(block, shape, vocabulary[, kind, checksum]): (tokens, entries, confidences) of a reply's block whose every
+ * row is sound and which has this checksum, where one is given; or None. */
+static PyObject *check_rows(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     Py_buffer block;
     Shape shape;
     Sum sum;
@@ -1075,7 +1160,8 @@ static PyObject *check_rows(PyObject *Py_UNUSED(module), PyObject *const *argume
     return or_none(columns);
 }
 
-static int take_column(PyObject *values, uint64_t depth, uint64_t *numbers) {
+static int take_column(PyObject *values, uint64_t depth, uint64_t *numbers)
+{
     if (!(PyList_CheckExact(values) || PyTuple_CheckExact(values)) ||
         (uint64_t)PySequence_Fast_GET_SIZE(values) != depth)
         return 0;
@@ -1087,9 +1173,10 @@ static int take_column(PyObject *values, uint64_t depth, uint64_t *numbers) {
     return 1;
 }
 
-/* write_records(records, ids, q, shape, rows, tokens, entries, confidences): whether the records of ``rows`` rows, whose
- * ids and q are given, were written. Nothing is written unless all is in range. */
-static PyObject *write_records(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+/* write_records(records, ids, q, shape, rows, tokens, entries, confidences): whether the records of ``rows`` rows,
+ * whose ids and q are given, were written. Nothing is written unless all is in range. */
+static PyObject *write_records(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     Shape shape;
     uint64_t columns[3][ROWS_MAX];
     if (count != 8 || !take_shape(arguments[3], &shape) || !as_uint(arguments[4], &shape.rows) || shape.rows > ROWS_MAX)
@@ -1131,9 +1218,11 @@ typedef struct {
     uint64_t control_bytes, first, rows, kind, bodies, body[3], sum[3];
 } Blank;
 
-static int take_blank(PyObject *values, Blank *blank) {
-    uint64_t *numbers[] = {&blank->control_bytes, &blank->first,  &blank->rows,   &blank->kind,    &blank->bodies, &blank->body[0],
-                           &blank->sum[0],        &blank->body[1], &blank->sum[1], &blank->body[2], &blank->sum[2]};
+static int take_blank(PyObject *values, Blank *blank)
+{
+    uint64_t *numbers[] = {&blank->control_bytes, &blank->first,   &blank->rows,   &blank->kind,
+                           &blank->bodies,        &blank->body[0], &blank->sum[0], &blank->body[1],
+                           &blank->sum[1],        &blank->body[2], &blank->sum[2]};
     if (!PyTuple_CheckExact(values) || PyTuple_GET_SIZE(values) < 7 || PyTuple_GET_SIZE(values) > 11)
         return 0;
     for (Py_ssize_t i = 0; i < PyTuple_GET_SIZE(values); i++)
@@ -1144,12 +1233,14 @@ static int take_blank(PyObject *values, Blank *blank) {
 }
 
 /* Bytes of a body of the blank's rows. */
-static uint64_t body_bytes_of(const Blank *blank, const Shape *shape, uint64_t body) {
+static uint64_t body_bytes_of(const Blank *blank, const Shape *shape, uint64_t body)
+{
     uint64_t row = body == 0 ? RECORD_BYTES : body == 1 && shape->ids_row ? shape->ids_row : shape->q_row;
     return blank->rows * row;
 }
 
-static int fits_frame(const Blank *blank, const Shape *shape, Py_ssize_t frame_bytes) {
+static int fits_frame(const Blank *blank, const Shape *shape, Py_ssize_t frame_bytes)
+{
     if (blank->bodies != 1u + !!shape->ids_row + !!shape->q_row || blank->first + blank->rows > shape->rows)
         return 0;
     uint64_t end = (uint64_t)aligned(PREFIX_BYTES + (Py_ssize_t)blank->control_bytes);
@@ -1163,7 +1254,8 @@ static int fits_frame(const Blank *blank, const Shape *shape, Py_ssize_t frame_b
 
 /* Copy the rows' ids and q into the frame, write records and checksums, each value in one pass. */
 static void fill_rows_of(uint8_t *frame, const Blank *blank, const Shape *shape, const uint8_t *ids, const uint8_t *q,
-                         uint64_t columns[3][ROWS_MAX]) {
+                         uint64_t columns[3][ROWS_MAX])
+{
     Sum sums[3];
     uint64_t ids_body = 1, q_body = blank->bodies - 1;
     uint8_t *records = frame + blank->body[0];
@@ -1192,7 +1284,8 @@ static void fill_rows_of(uint8_t *frame, const Blank *blank, const Shape *shape,
         sum_end(&sums[i], frame + blank->sum[i]);
 }
 
-static int take_columns(PyObject *values, const Shape *shape, uint64_t columns[3][ROWS_MAX]) {
+static int take_columns(PyObject *values, const Shape *shape, uint64_t columns[3][ROWS_MAX])
+{
     if (!PyTuple_CheckExact(values) || PyTuple_GET_SIZE(values) != 3)
         return 0;
     for (int i = 0; i < 3; i++)
@@ -1204,9 +1297,11 @@ static int take_columns(PyObject *values, const Shape *shape, uint64_t columns[3
     return 1;
 }
 
-/* The arguments of fill_rows, whose tokens must be of this vocabulary: 1 when the blank's part of a reply is in its frame,
- * -1 with an exception. ``sum``, where it is not NULL, gets the reply's checksum; the frame must then hold all its rows. */
-static int fill(PyObject *const *arguments, uint64_t vocabulary, uint8_t *sum) {
+/* The arguments of fill_rows, whose tokens must be of this vocabulary: 1 when the blank's part of a reply is in its
+ * frame, -1 with an exception. ``sum``, where it is not NULL, gets the reply's checksum; the frame must then hold all
+ * its rows. */
+static int fill(PyObject *const *arguments, uint64_t vocabulary, uint8_t *sum)
+{
     Blank blank;
     Shape shape;
     Sum whole;
@@ -1247,16 +1342,18 @@ static int fill(PyObject *const *arguments, uint64_t vocabulary, uint8_t *sum) {
     return fits;
 }
 
-/* fill_rows(frame, blank, ids, q, shape, (tokens, entries, confidences), slot, generation, round): whether the blank's part
- * of a reply, whose ids, q and columns are whole, is now in its frame, under this key. Nothing is written unless all is in
- * range. */
-static PyObject *fill_rows(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+/* fill_rows(frame, blank, ids, q, shape, (tokens, entries, confidences), slot, generation, round): whether the blank's
+ * part of a reply, whose ids, q and columns are whole, is now in its frame, under this key. Nothing is written unless
+ * all is in range. */
+static PyObject *fill_rows(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     int filled = count == 9 ? fill(arguments, VOCAB_MAX + 1ull, NULL) : 0;
     return filled < 0 ? NULL : PyBool_FromLong(filled);
 }
 
 /* fill_reply(the arguments of fill_rows, vocabulary): the checksum of a reply that is now in its one frame, or None. */
-static PyObject *fill_reply(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *fill_reply(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     uint64_t vocabulary;
     uint8_t sum[CHECKSUM_BYTES];
     if (count != 10 || !as_uint(arguments[9], &vocabulary) || vocabulary > VOCAB_MAX + 1ull)
@@ -1269,7 +1366,8 @@ static PyObject *fill_reply(PyObject *Py_UNUSED(module), PyObject *const *argume
 }
 
 /* prefix_digest(digest, tokens): the digest of a prefix after a list or tuple of tokens more, or None. */
-static PyObject *prefix_digest(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *prefix_digest(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     uint8_t covered[CHECKSUM_BYTES + 4];
     if (count != 2 || !PyBytes_CheckExact(arguments[0]) || PyBytes_GET_SIZE(arguments[0]) != CHECKSUM_BYTES ||
         !(PyList_CheckExact(arguments[1]) || PyTuple_CheckExact(arguments[1])))
@@ -1289,9 +1387,10 @@ static PyObject *prefix_digest(PyObject *Py_UNUSED(module), PyObject *const *arg
     return PyBytes_FromStringAndSize((const char *)covered, CHECKSUM_BYTES);
 }
 
-/* check_placed(block, shape, vocabulary, first, rows, kind, checksum): whether the q of these rows of a reply's block has
- * that body checksum, and each of the rows is sound; one pass. */
-static PyObject *check_placed(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+/* check_placed(block, shape, vocabulary, first, rows, kind, checksum): whether the q of these rows of a reply's block
+ * has that body checksum, and each of the rows is sound; one pass. */
+static PyObject *check_placed(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     Py_buffer block;
     Shape shape;
     Sum sum;
@@ -1319,7 +1418,8 @@ typedef struct {
 } Maker;
 
 /* Maker(record class, (name, ...)) */
-static PyObject *maker_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
+static PyObject *maker_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(keywords))
+{
     PyObject *record, *names;
     if (!PyArg_ParseTuple(arguments, "O!O!", &PyType_Type, &record, &PyTuple_Type, &names))
         return NULL;
@@ -1343,7 +1443,8 @@ static PyObject *maker_new(PyTypeObject *type, PyObject *arguments, PyObject *Py
     return (PyObject *)maker;
 }
 
-static void maker_dealloc(Maker *maker) {
+static void maker_dealloc(Maker *maker)
+{
     PyTypeObject *type = Py_TYPE(maker);
     PyMem_Free(maker->offsets);
     Py_XDECREF(maker->type);
@@ -1352,7 +1453,8 @@ static void maker_dealloc(Maker *maker) {
 }
 
 /* Maker.make(value, ...): the record with these values, one for each name. */
-static PyObject *maker_make(Maker *maker, PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *maker_make(Maker *maker, PyObject *const *arguments, Py_ssize_t count)
+{
     if (count != maker->count)
         return PyErr_Format(PyExc_TypeError, "%s needs %zd values, not %zd", maker->type->tp_name, maker->count, count);
     PyObject *record = maker->type->tp_alloc(maker->type, 0);
@@ -1389,7 +1491,8 @@ static PyType_Slot table_slots[] = {
 static PyType_Spec table_spec = {"dspark_proto._codec.Table", sizeof(Table), 0, Py_TPFLAGS_DEFAULT, table_slots};
 
 /* rewrite_key(frame, control_bytes, slot, generation, round): whether the key and the crcs were written. */
-static PyObject *rewrite_key(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count) {
+static PyObject *rewrite_key(PyObject *Py_UNUSED(module), PyObject *const *arguments, Py_ssize_t count)
+{
     Py_buffer frame;
     uint64_t control_bytes, slot, generation, round;
     if (count != 5 || !as_uint(arguments[1], &control_bytes) || !as_uint(arguments[2], &slot) ||
@@ -1421,7 +1524,8 @@ static PyMethodDef functions[] = {
 
 static struct PyModuleDef definition = {PyModuleDef_HEAD_INIT, "_codec", NULL, -1, functions, NULL, NULL, NULL, NULL};
 
-PyMODINIT_FUNC PyInit__codec(void) {
+PyMODINIT_FUNC PyInit__codec(void)
+{
     choose_crc32c();
     xxh3_choose();
     PyObject *module = PyModule_Create(&definition);

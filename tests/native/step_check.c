@@ -1,6 +1,6 @@
-/* The packed pass without Python, for processors that are only emulated: a small random network in every format, by every
- * usable set of instructions. Prints a line for each: instructions, format, narrow, the logits' relative distance from the
- * plain code's, and whether rows kept their bits in passes of every size. */
+/* The packed pass without Python, for processors that are only emulated: a small random network in every format, by
+ * every usable set of instructions. Prints a line for each: instructions, format, narrow, the logits' relative distance
+ * from the plain code's, and whether rows kept their bits in passes of every size. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -15,11 +15,13 @@ void dspark_step_pack(int, matrix *, int, const uint8_t *, size_t, int);
 enum { WIDTH = 256, HEAD = 64, ROWS = 36, LENGTH = 64, VOCABULARY = 64 };
 
 /* GGUF's number; bytes and weights of a block; where its scales lie, and the high byte that keeps them small. */
-typedef struct { int stored, bytes, weights, scales_at, scales, high; } format;
+typedef struct {
+    int stored, bytes, weights, scales_at, scales, high;
+} format;
 static const format formats[] = {
-    {0, 4, 1, 2, 1, 0x3c},       {1, 2, 1, 0, 1, 0x24},       {30, 2, 1, 0, 1, 0x3c},       {8, 34, 32, 0, 1, 0x0c},
-    {2, 18, 32, 0, 1, 0x1c},     {3, 20, 32, 0, 2, 0x18},     {6, 22, 32, 0, 1, 0x18},      {7, 24, 32, 0, 2, 0x14},
-    {12, 144, 256, 0, 2, 0x04},  {13, 176, 256, 0, 2, 0x02},  {14, 210, 256, 208, 1, 0x01},
+    {0, 4, 1, 2, 1, 0x3c},      {1, 2, 1, 0, 1, 0x24},      {30, 2, 1, 0, 1, 0x3c},       {8, 34, 32, 0, 1, 0x0c},
+    {2, 18, 32, 0, 1, 0x1c},    {3, 20, 32, 0, 2, 0x18},    {6, 22, 32, 0, 1, 0x18},      {7, 24, 32, 0, 2, 0x14},
+    {12, 144, 256, 0, 2, 0x04}, {13, 176, 256, 0, 2, 0x02}, {14, 210, 256, 208, 1, 0x01},
 };
 
 static matrix random_matrix(int code, const format *f, int narrow, int outputs)
@@ -41,8 +43,10 @@ static void run(int code, const network *n, const key_values *c, int start, int 
     static int32_t counting[ROWS];
     for (int i = 0; i < ROWS; i++)
         counting[i] = i;
-    pass p = {counting + start, &(segment){0, start, 0, rows}, .logit_rows = counting, .logits = logits + start * VOCABULARY,
-              .rows = rows, .segment_count = 1, .logit_count = rows};
+    pass p = {counting + start,       &(segment){0, start, 0, rows},
+              .logit_rows = counting, .logits = logits + start * VOCABULARY,
+              .rows = rows,           .segment_count = 1,
+              .logit_count = rows};
     while ((p.scratch_bytes = step_codes[code]->run(n, c, &p, NULL, 1 + (rows + 1) % 3)))
         p.scratch = aligned_alloc(64, p.scratch_bytes);
     free(p.scratch);

@@ -1,7 +1,7 @@
 /* Rows of activations in the forms that products read.
  *
- * For integer weights they become integers with a scale per block of 32 inputs: of 16 bits, an error of 2^-16 of the block's
- * largest and far below what the weights lost, or of 8 for a narrow matrix. Weights in floats meet floats.
+ * For integer weights they become integers with a scale per block of 32 inputs: of 16 bits, an error of 2^-16 of the
+ * block's largest and far below what the weights lost, or of 8 for a narrow matrix. Weights in floats meet floats.
  */
 #include <math.h>
 
@@ -28,7 +28,10 @@ typedef struct {
 INLINE int64_t stride_of(int64_t inputs) { return inputs + 16; }
 
 /* Hands out pieces of the caller's scratch memory; without a base it only counts. */
-typedef struct { char *base; size_t used; } arena;
+typedef struct {
+    char *base;
+    size_t used;
+} arena;
 
 static void *take(arena *a, int64_t bytes)
 {
@@ -64,7 +67,10 @@ INLINE float magnitude(const float *x, int64_t count)
     ints most = {0};
     for (int64_t i = 0; i < count; i += LANES)
         most = larger_ints(most, (ints)load(x + i) & 0x7fffffff);
-    const union { int32_t bits; float value; } top = {largest_int(most)};
+    const union {
+        int32_t bits;
+        float value;
+    } top = {largest_int(most)};
     return top.bits < 0x7f800000 ? top.value : NAN;
 }
 
@@ -104,7 +110,8 @@ static void rms_norm(const float *x, const float *weight, int64_t width, float e
 {
     floats squares[2] = {{0}};
     for (int64_t i = 0; i < width; i += COLUMNS)
-        BOTH squares[h] = fused(load(x + i + h * LANES), load(x + i + h * LANES), squares[h]);
+        BOTH
+            squares[h] = fused(load(x + i + h * LANES), load(x + i + h * LANES), squares[h]);
     const float scale = 1 / sqrtf(sum_of(squares[0] + squares[1]) / (float)width + epsilon);
     for (int64_t i = 0; i < width; i += LANES)
         store(out + i, load(x + i) * scale * load(weight + i));

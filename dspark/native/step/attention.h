@@ -1,8 +1,8 @@
 /* Keys and values, and attention over them.
  *
  * Both lie as panels, so attention is two products: the keys of a head are a matrix whose outputs are positions,
- * [length / COLUMNS, head_dim, COLUMNS], its values one whose inputs are, [head_dim / COLUMNS, length, COLUMNS]. A tile of
- * query rows, of all heads that share them, reads them once.
+ * [length / COLUMNS, head_dim, COLUMNS], its values one whose inputs are, [head_dim / COLUMNS, length, COLUMNS]. A tile
+ * of query rows, of all heads that share them, reads them once.
  */
 #include "products.h"
 
@@ -21,7 +21,7 @@ INLINE kept_head head_at(const network *n, const key_values *c, int64_t l, int64
     const int64_t offset = first * n->head_dim * float_bytes(format);
     float *scales_at = c->scales ? c->scales + 2 * first : NULL;
     return (kept_head){c->keys + offset, c->values + offset, scales_at, scales_at ? scales_at + c->length : NULL,
-                       c->length, n->head_dim, format};
+                       c->length,        n->head_dim,        format};
 }
 
 /* `count` numbers as they are kept: halves, or bytes with the position's scale. */
@@ -59,7 +59,8 @@ static void keep_value(const kept_head *k, int64_t position, int64_t first, cons
     const int bytes = float_bytes(k->format);
     compress(x, count, k->value_scales, position, small);
     for (int64_t i = 0; i < count; i += COLUMNS)
-        memcpy(k->values + ((first + i) * k->length + position * COLUMNS) * bytes, small + i * bytes, (size_t)(COLUMNS * bytes));
+        memcpy(k->values + ((first + i) * k->length + position * COLUMNS) * bytes, small + i * bytes,
+               (size_t)(COLUMNS * bytes));
 }
 
 /* Scores this far below the best get no weight: their products would be subnormal numbers, which are slow. */
@@ -86,8 +87,8 @@ static float soften(float *w, int64_t seen, int64_t count, const float *value_sc
     return 1 / sum_of(total);
 }
 
-/* Attention of up to TILE rows of queries [rows, head_dim]; row r sees seen[r] positions, the last row the most. Later rows'
- * positions add exact zeros to earlier ones. */
+/* Attention of up to TILE rows of queries [rows, head_dim]; row r sees seen[r] positions, the last row the most. Later
+ * rows' positions add exact zeros to earlier ones. */
 static void attend_rows(const kept_head *k, const float *queries, int rows, const int64_t *seen, float *weights,
                         float out[][LARGEST_HEAD])
 {
@@ -98,7 +99,9 @@ static void attend_rows(const kept_head *k, const float *queries, int rows, cons
     for (int64_t i = 0; i < count; i += COLUMNS) {
         times(rows, k->keys + i * k->head_dim * bytes, queries, k->head_dim, k->head_dim, y);
         for (int r = 0; r < rows; r++)
-            BOTH store(weights + r * stride + i + h * LANES, k->key_scales ? y[r][h] * load(k->key_scales + i + h * LANES) : y[r][h]);
+            BOTH
+                store(weights + r * stride + i + h * LANES,
+                      k->key_scales ? y[r][h] * load(k->key_scales + i + h * LANES) : y[r][h]);
     }
     fetch(k->values, AHEAD / 4);
     for (int r = 0; r < rows; r++)
@@ -106,6 +109,7 @@ static void attend_rows(const kept_head *k, const float *queries, int rows, cons
     for (int64_t d = 0; d < k->head_dim; d += COLUMNS) {
         times(rows, k->values + d * k->length * bytes, weights, stride, count, y);
         for (int r = 0; r < rows; r++)
-            BOTH store(out[r] + d + h * LANES, y[r][h] * share[r]);
+            BOTH
+                store(out[r] + d + h * LANES, y[r][h] * share[r]);
     }
 }

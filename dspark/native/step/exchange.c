@@ -1,7 +1,8 @@
 /* Sum and all-gather between the ranks of one host, through memory that they share.
  *
- * Each rank writes only its own mailbox and reads all. A mailbox has two buffers that take turns: whoever begins exchange
- * n + 2 has seen everybody's n + 1, so nobody still reads n. Every rank adds in rank order and gets the same bits.
+ * Each rank writes only its own mailbox and reads all. A mailbox has two buffers that take turns: whoever begins
+ * exchange n + 2 has seen everybody's n + 1, so nobody still reads n. Every rank adds in rank order and gets the same
+ * bits.
  */
 #define _GNU_SOURCE
 #include <limits.h>
@@ -24,7 +25,9 @@
 
 enum { DONE, ENDED, LATE, DIVERGED };
 
-typedef struct { int64_t step, bytes, is_sum; } call;
+typedef struct {
+    int64_t step, bytes, is_sum;
+} call;
 
 typedef struct {
     _Alignas(128) _Atomic uint32_t posted;
@@ -44,7 +47,10 @@ typedef struct {
 #ifdef __linux__
 static int own_core(void) { return sched_getcpu(); }
 static void wake(mailbox *box) { syscall(SYS_futex, &box->posted, FUTEX_WAKE, INT_MAX, NULL, NULL, 0); }
-static void nap(mailbox *box, uint32_t seen) { syscall(SYS_futex, &box->posted, FUTEX_WAIT, seen, &(struct timespec){0, NAP_NS}, NULL, 0); }
+static void nap(mailbox *box, uint32_t seen)
+{
+    syscall(SYS_futex, &box->posted, FUTEX_WAIT, seen, &(struct timespec){0, NAP_NS}, NULL, 0);
+}
 
 /* Linux wakes a rank on its waker's core, where the two would take turns beside an idle one. Nothing stays pinned. */
 static void leave_taken_cores(exchange *e)
@@ -133,7 +139,8 @@ EXPORT int dspark_exchange_sum(exchange *e, float *values, int64_t count)
         if (turn < 0)
             return 1;
         for (int64_t rank = 1; rank < e->size; rank++)
-            add(values + first, rank == 1 ? e->boxes[0].buffers[turn] : values + first, e->boxes[rank].buffers[turn], piece);
+            add(values + first, rank == 1 ? e->boxes[0].buffers[turn] : values + first, e->boxes[rank].buffers[turn],
+                piece);
     }
     return 0;
 }

@@ -8,14 +8,23 @@
 
 /* GGUF's numbers of its formats. */
 enum stored {
-    STORED_F32 = 0, STORED_F16 = 1, STORED_Q4_0 = 2, STORED_Q4_1 = 3, STORED_Q5_0 = 6, STORED_Q5_1 = 7, STORED_Q8_0 = 8,
-    STORED_Q4_K = 12, STORED_Q5_K = 13, STORED_Q6_K = 14, STORED_BF16 = 30
+    STORED_F32 = 0,
+    STORED_F16 = 1,
+    STORED_Q4_0 = 2,
+    STORED_Q4_1 = 3,
+    STORED_Q5_0 = 6,
+    STORED_Q5_1 = 7,
+    STORED_Q8_0 = 8,
+    STORED_Q4_K = 12,
+    STORED_Q5_K = 13,
+    STORED_Q6_K = 14,
+    STORED_BF16 = 30
 };
 
 /* One block of one row, whatever stored it. */
 typedef struct {
-    uint16_t scale, minimum;             /* halves: of the block, or of the 256 inputs around it */
-    uint8_t small[2];                    /* Q4_K, Q5_K: the block's scale and minimum; Q6_K: the scales of its halves */
+    uint16_t scale, minimum; /* halves: of the block, or of the 256 inputs around it */
+    uint8_t small[2];        /* Q4_K, Q5_K: the block's scale and minimum; Q6_K: the scales of its halves */
     uint8_t codes[BLOCK];
 } unpacked;
 
@@ -117,7 +126,8 @@ static void unpack(int stored, const uint8_t *row, int64_t b, unpacked *u)
         return;
     }
     default: { /* Q6_K */
-        const uint8_t *super = row + b / 8 * 210, *low = super + j / 4 * 64 + j % 2 * 32, *high = super + 128 + j / 4 * 32;
+        const uint8_t *super = row + b / 8 * 210, *low = super + j / 4 * 64 + j % 2 * 32,
+                      *high = super + 128 + j / 4 * 32;
         u->scale = half_at(super + 208);
         for (int i = 0; i < 2; i++)
             u->small[i] = super[192 + j * 2 + i];
@@ -143,7 +153,8 @@ INLINE uint32_t *pack_plane(const int N, const int B, int from, const uint8_t *c
 
 INLINE void pack_codes(const int N, int64_t format, const uint8_t *codes, uint32_t *words, int columns)
 {
-    words = low_bits(format) == 8 ? pack_plane(N, 8, 0, codes, words, columns) : pack_plane(N, 4, 0, codes, words, columns);
+    words =
+        low_bits(format) == 8 ? pack_plane(N, 8, 0, codes, words, columns) : pack_plane(N, 4, 0, codes, words, columns);
     if (high_bits(format) == 1)
         pack_plane(N, 1, 4, codes, words, columns);
     if (high_bits(format) == 2)
@@ -153,18 +164,28 @@ INLINE void pack_codes(const int N, int64_t format, const uint8_t *codes, uint32
 static int64_t format_of(int stored)
 {
     switch (stored) {
-    case STORED_F32: return FORMAT_F32;
-    case STORED_F16: return FORMAT_F16;
-    case STORED_BF16: return FORMAT_BF16;
-    case STORED_Q8_0: return FORMAT_Q8;
+    case STORED_F32:
+        return FORMAT_F32;
+    case STORED_F16:
+        return FORMAT_F16;
+    case STORED_BF16:
+        return FORMAT_BF16;
+    case STORED_Q8_0:
+        return FORMAT_Q8;
     case STORED_Q4_0:
-    case STORED_Q4_1: return FORMAT_Q4;
+    case STORED_Q4_1:
+        return FORMAT_Q4;
     case STORED_Q5_0:
-    case STORED_Q5_1: return FORMAT_Q5;
-    case STORED_Q4_K: return FORMAT_Q4K;
-    case STORED_Q5_K: return FORMAT_Q5K;
-    case STORED_Q6_K: return FORMAT_Q6K;
-    default: return -1;
+    case STORED_Q5_1:
+        return FORMAT_Q5;
+    case STORED_Q4_K:
+        return FORMAT_Q4K;
+    case STORED_Q5_K:
+        return FORMAT_Q5K;
+    case STORED_Q6_K:
+        return FORMAT_Q6K;
+    default:
+        return -1;
     }
 }
 
@@ -200,7 +221,8 @@ static void pack_blocks(const packing *p, const uint8_t *row, char *to, int c)
         for (int i = 0; super_bytes(format) && i < 2; i++)
             to[i * p->columns + c] = (char)u.small[i];
         uint32_t *words = (uint32_t *)(to + scale_bytes(format) * p->columns) + c;
-        p->m->narrow ? pack_codes(1, format, u.codes, words, p->columns) : pack_codes(0, format, u.codes, words, p->columns);
+        p->m->narrow ? pack_codes(1, format, u.codes, words, p->columns)
+                     : pack_codes(0, format, u.codes, words, p->columns);
     }
 }
 
@@ -223,7 +245,8 @@ EXPORT int64_t dspark_step_matrix_bytes(int stored, int64_t outputs, int64_t inp
 
 /* Rows, `row_bytes` apart, into m's panels, which are zero at the start and serve these instructions alone. The caller
  * gives panels, outputs, inputs and its wish for narrow; the rest of m is filled in. */
-EXPORT void dspark_step_pack(int instructions, matrix *m, int stored, const uint8_t *rows, size_t row_bytes, int threads)
+EXPORT void dspark_step_pack(int instructions, matrix *m, int stored, const uint8_t *rows, size_t row_bytes,
+                             int threads)
 {
     const step_code *code = step_codes[instructions];
     m->format = format_of(stored);

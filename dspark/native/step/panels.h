@@ -1,12 +1,13 @@
-/* How panels lie in memory. A panel has the output columns of two vectors; within it, blocks of inputs follow each other.
+/* How panels lie in memory. A panel has the output columns of two vectors; within it, blocks of inputs follow each
+ * other.
  *
- * Everything in a panel is an array over its columns, so a vector's lane belongs to one column and no sum crosses lanes.
- * A block has its scales, then the low 4 or 8 bits of its codes, then the high 1 or 2, in words of 32 bits. K formats
- * have scales of the scales before every eighth block.
+ * Everything in a panel is an array over its columns, so a vector's lane belongs to one column and no sum crosses
+ * lanes. A block has its scales, then the low 4 or 8 bits of its codes, then the high 1 or 2, in words of 32 bits. K
+ * formats have scales of the scales before every eighth block.
  *
  * One instruction multiplies a *group* of neighbouring inputs and adds the products: four bytes in a narrow matrix, two
- * 16-bit numbers in a wide one. Each byte or half of a word holds that member of as many groups as fit, lowest bits first,
- * so a shift and a mask give a group. Floats lie input by input; bf16 in groups of two.
+ * 16-bit numbers in a wide one. Each byte or half of a word holds that member of as many groups as fit, lowest bits
+ * first, so a shift and a mask give a group. Floats lie input by input; bf16 in groups of two.
  *
  * Sizes are bytes per column.
  */

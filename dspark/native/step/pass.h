@@ -3,15 +3,17 @@
  * Included once for each set of instructions by a step_*.c, which defines CODE as the name of the result. A pass is a
  * series of stages (`run_layers`); in each, every member of the team computes its share of the columns or rows.
  *
- * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other rows
- * nor the number of threads or ranks change the order of any sum.
+ * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other
+ * rows nor the number of threads or ranks change the order of any sum.
  */
 #include "attention.h"
 
 /* Activations that are kept close to the core while weights pass by. */
 #define CHUNK_BYTES (192 << 10)
 
-typedef struct { int64_t slot, position; } place;
+typedef struct {
+    int64_t slot, position;
+} place;
 
 typedef struct member member;
 typedef void stage(const member *);
@@ -60,7 +62,9 @@ static size_t lay_out_own(member *me, void *base)
     return a.used;
 }
 
-typedef struct { int64_t begin, end; } range;
+typedef struct {
+    int64_t begin, end;
+} range;
 
 INLINE range columns_of(const rank_group *g, int cut, int64_t rank)
 {
@@ -106,7 +110,8 @@ static size_t lay_out(member *me, int members)
     me->attended = take_rows(&a, p->rows, n->layers->out.inputs);
     me->between = take_rows(&a, p->rows, me->from ? me->from->taps_to_hidden.inputs : n->layers->down.inputs);
     if (p->group) /* room for any cut, and for whole rows of the embedding */
-        me->parts = take(&a, p->group->size * p->rows * (n->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
+        me->parts = take(&a, p->group->size * p->rows *
+                                 (n->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
     me->own_bytes = lay_out_own(me, NULL);
     me->own_memory = take(&a, members * (int64_t)me->own_bytes);
     return a.used;
@@ -116,16 +121,17 @@ static size_t lay_out(member *me, int members)
 INLINE range share_of(const member *me, int64_t count, int64_t unit)
 {
     const int64_t units = up(count, unit) / unit;
-    return (range){units * me->number / me->members * unit, least(count, units * (me->number + 1) / me->members * unit)};
+    return (range){units * me->number / me->members * unit,
+                   least(count, units * (me->number + 1) / me->members * unit)};
 }
 
 INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs) + 1, TILE); }
 
 /* Runs its body with `column`, `row` and `rows` for this member's columns, `unit` at a time, and every tile of rows. */
-#define EACH_TILE(outputs, unit, all_rows, inputs) \
-    const range mine = share_of(me, outputs, unit); \
-    for (int64_t first = 0, chunk = chunk_rows(inputs); first < (all_rows); first += chunk) \
-        for (int64_t column = mine.begin; column < mine.end; column += (unit)) \
+#define EACH_TILE(outputs, unit, all_rows, inputs)                                                                     \
+    const range mine = share_of(me, outputs, unit);                                                                    \
+    for (int64_t first = 0, chunk = chunk_rows(inputs); first < (all_rows); first += chunk)                            \
+        for (int64_t column = mine.begin; column < mine.end; column += (unit))                                         \
             for (int64_t row = first, rows; (rows = least(TILE, least(all_rows, first + chunk) - row)) > 0; row += TILE)
 
 /* Memory would be idle between stages: the first weights of the next product travel meanwhile. */
@@ -141,7 +147,8 @@ static void norm_rows(const member *me, range rows, float *plain, const activati
     const int64_t width = me->n->hidden;
     for (int64_t r = rows.begin; r < rows.end; r++) {
         float *line = plain ? plain + r * width : me->line;
-        rms_norm(me->x + (me->norm.chosen ? me->norm.chosen[r] : r) * width, me->norm.weight, width, (float)me->n->epsilon, line);
+        rms_norm(me->x + (me->norm.chosen ? me->norm.chosen[r] : r) * width, me->norm.weight, width,
+                 (float)me->n->epsilon, line);
         activate(out, r, 0, line, width);
     }
 }
@@ -163,7 +170,8 @@ static activations normed_rows(const member *me)
 }
 
 /* Rotary positions, for dimensions from `first` on; pairs are neighbours. */
-static void rotate(const network *n, int64_t position, int64_t first, const float *x, int64_t count, float scale, float *out)
+static void rotate(const network *n, int64_t position, int64_t first, const float *x, int64_t count, float scale,
+                   float *out)
 {
     const float *cosine = n->cosine + position * n->head_dim + first, *sine = n->sine + position * n->head_dim + first;
     for (int64_t i = 0; i < count; i += LANES)
@@ -184,20 +192,23 @@ static void project(const member *me)
         const matrix *m = column < keys_from ? &at->q : column < values_from ? &at->k : &at->v;
         const float *head_norm = m == &at->q ? at->q_norm : m == &at->k ? at->k_norm : NULL;
         const int64_t output = column - (m == &at->q ? 0 : m == &at->k ? keys_from : values_from);
-        const int64_t head = output / hd, dim = output % hd, first_query = head / group * all_rows * group + head % group;
+        const int64_t head = output / hd, dim = output % hd,
+                      first_query = head / group * all_rows * group + head % group;
         _Alignas(64) float parts[TILE][LARGEST_HEAD];
         for (int64_t i = 0; i < unit; i += COLUMNS) {
             tile_sums y;
             panel_product(m, output + i, &normed, row, (int)rows, y);
             for (int r = 0; r < rows; r++)
-                BOTH store(parts[r] + i + h * LANES, y[r][h]);
+                BOTH
+                    store(parts[r] + i + h * LANES, y[r][h]);
         }
         for (int r = 0; r < rows; r++) {
             const place to = me->places[row + r];
             if (head_norm)
                 rms_norm(parts[r], head_norm, hd, (float)n->epsilon, parts[r]);
             if (m == &at->q) {
-                rotate(n, to.position, dim, parts[r], unit, query_scale, me->query + (first_query + (row + r) * group) * hd + dim);
+                rotate(n, to.position, dim, parts[r], unit, query_scale,
+                       me->query + (first_query + (row + r) * group) * hd + dim);
                 continue;
             }
             const kept_head kept = head_at(n, me->c, me->layer, to.slot, head);
@@ -230,8 +241,8 @@ static void attend(const member *me, const segment *s, int64_t kv, range queries
     }
 }
 
-/* Long segments are dealt out in turns, because their rows grow longer. Many short ones are dealt by kv heads, so that keys
- * and values are read once; few are cut evenly. */
+/* Long segments are dealt out in turns, because their rows grow longer. Many short ones are dealt by kv heads, so that
+ * keys and values are read once; few are cut evenly. */
 static void attend_all(const member *me)
 {
     const network *n = me->n;
@@ -255,7 +266,8 @@ static void attend_all(const member *me)
 }
 
 /* out [all_rows, outputs rounded up to BLOCK] = a @ m^T, plus `base` of that shape unless it is NULL. */
-static void multiply(const member *me, const matrix *m, const activations *a, int64_t all_rows, const float *base, float *out)
+static void multiply(const member *me, const matrix *m, const activations *a, int64_t all_rows, const float *base,
+                     float *out)
 {
     const int64_t width = up(m->outputs, BLOCK);
     EACH_TILE(m->outputs, COLUMNS, all_rows, m->inputs) {
@@ -282,7 +294,8 @@ static void expand(const member *me)
             panel_product(&at->gate, column + i, &normed, row, (int)rows, gate);
             panel_product(&at->up, column + i, &normed, row, (int)rows, value);
             for (int r = 0; r < rows; r++)
-                BOTH store(block[r] + i + h * LANES, gate[r][h] / (exponential(-gate[r][h]) + 1.0f) * value[r][h]);
+                BOTH
+                    store(block[r] + i + h * LANES, gate[r][h] / (exponential(-gate[r][h]) + 1.0f) * value[r][h]);
         }
         for (int r = 0; r < rows; r++)
             hand_on(me, &between, row + r, column, block[r], BLOCK);
@@ -299,7 +312,8 @@ static void tap(const member *me)
         for (int64_t i = 0; i < width; i += LANES) {
             const ints bits = (ints)load(me->x + row * width + i), nan = (bits & 0x7fffffff) > 0x7f800000;
             const ints rounded = (bits & ~nan) + 0x7fff + ((bits >> 16) & 1);
-            to_shorts(me->p->taps + (row * me->p->tap_count + me->tap) * width + i, (rounded | ((bits | 0x400000) & nan)) >> 16);
+            to_shorts(me->p->taps + (row * me->p->tap_count + me->tap) * width + i,
+                      (rounded | ((bits | 0x400000) & nan)) >> 16);
         }
 }
 
@@ -326,7 +340,8 @@ static void take_parts(const member *me)
         for (int64_t rank = 0; rank < me->p->group->size; rank++) {
             const range columns = columns_of(me->p->group, me->cut, rank);
             if (me->cut == STREAM)
-                add_to(me->x + row * me->n->hidden + columns.begin, part_of(me, rank, row), columns.end - columns.begin);
+                add_to(me->x + row * me->n->hidden + columns.begin, part_of(me, rank, row),
+                       columns.end - columns.begin);
             else
                 activate(&to, row, columns.begin, part_of(me, rank, row), columns.end - columns.begin);
         }
@@ -371,7 +386,10 @@ static void read_taps(const member *me)
         }
 }
 
-static void mix_taps(const member *me) { multiply(me, &me->from->taps_to_hidden, &me->between, me->p->rows, NULL, me->x); }
+static void mix_taps(const member *me)
+{
+    multiply(me, &me->from->taps_to_hidden, &me->between, me->p->rows, NULL, me->x);
+}
 
 static void do_share(void *team, int number, int members)
 {
@@ -436,8 +454,8 @@ static void run_layers(member *team)
     for (const layer *at = n->layers; team->layer < n->layer_count; team->layer++, at++) {
         run_normed(team, project, (norming){at->input_norm, p->rows, .readers = {&at->q, &at->k, &at->v}});
         const norming none = {0}, post = {at->post_norm, p->rows, .readers = {&at->gate, &at->up}};
-        if (!(run_cut(team, HEADS, attend_all, none) && run_cut(team, STREAM, add_attended, none)
-              && run_cut(team, MLP, expand, post) && run_cut(team, STREAM, add_expanded, none)))
+        if (!(run_cut(team, HEADS, attend_all, none) && run_cut(team, STREAM, add_attended, none) &&
+              run_cut(team, MLP, expand, post) && run_cut(team, STREAM, add_expanded, none)))
             return;
         for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
             run(team, tap);

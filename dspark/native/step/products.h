@@ -59,7 +59,8 @@ INLINE void scales(const int F, const char *super, const char *block, int half, 
 }
 
 /* t += the products of inputs 8 * eighth to 8 * eighth + 7 of a block. */
-INLINE void add_eight(const int R, const int F, const int N, const char *block, const coded *a, unsigned eighth, ints t[][2])
+INLINE void add_eight(const int R, const int F, const int N, const char *block, const coded *a, unsigned eighth,
+                      ints t[][2])
 {
     const unsigned groups = 8 / group_size(N);
     int done = 0;
@@ -67,26 +68,29 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
 #ifdef BYTE_MATRICES
     UNROLLED for (; done < N * (R - 1); done += 2) {
         const char *upper = a->codes + done * BLOCK + 8 * eighth;
-        BOTH add_byte_matrix(&t[done][h], &t[done + 1][h], decode(F, N, block, 2 * eighth, h),
-                             decode(F, N, block, 2 * eighth + 1, h), upper, upper + BLOCK);
+        BOTH
+            add_byte_matrix(&t[done][h], &t[done + 1][h], decode(F, N, block, 2 * eighth, h),
+                            decode(F, N, block, 2 * eighth + 1, h), upper, upper + BLOCK);
     }
 #endif
     UNROLLED for (unsigned i = 0; i < groups; i++) {
         const unsigned g = groups * eighth + i;
         ints w[2];
-        BOTH w[h] = decode(F, N, block, g, h) ^ (RAISED(F, N) ? (int32_t)0x80808080 : 0);
-        EACH_ROW if (r >= done) {
-            const ints x = repeated(a->codes + r * row_of_codes(N) + 4 * (size_t)g);
-            BOTH {
-                t[r][h] = N ? add_bytes(t[r][h], w[h], x) : add_pairs(t[r][h], w[h], x);
-                KEEP(t[r][h]);
+        BOTH
+            w[h] = decode(F, N, block, g, h) ^ (RAISED(F, N) ? (int32_t)0x80808080 : 0);
+        EACH_ROW
+            if (r >= done) {
+                const ints x = repeated(a->codes + r * row_of_codes(N) + 4 * (size_t)g);
+                BOTH {
+                    t[r][h] = N ? add_bytes(t[r][h], w[h], x) : add_pairs(t[r][h], w[h], x);
+                    KEEP(t[r][h]);
+                }
             }
-        }
     }
 }
 
-/* Into how many runs of integer sums a block falls. Where products of bytes collect in 16 bits, a block of 4-bit weights
- * stays below 2^15, and half a block of 5-bit weights does. */
+/* Into how many runs of integer sums a block falls. Where products of bytes collect in 16 bits, a block of 4-bit
+ * weights stays below 2^15, and half a block of 5-bit weights does. */
 #ifdef SHORT_SUMS
 #define RUNS(F, N) ((F) == FORMAT_Q6K || ((N) && high_bits(F)) ? 2 : 1)
 #else
@@ -94,11 +98,14 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
 #endif
 
 /* The sums of a block are in registers, those of the whole row in y: both together would not fit. */
-INLINE void coded_rows(const int R, const int F, const int N, const char *panel, const char *rows, int64_t blocks, tile_sums y)
+INLINE void coded_rows(const int R, const int F, const int N, const char *panel, const char *rows, int64_t blocks,
+                       tile_sums y)
 {
     const char *super = panel;
     const unsigned runs = RUNS(F, N), eighths = 4 / runs;
-    EACH_ROW BOTH y[r][h] = (floats){0};
+    EACH_ROW
+        BOTH
+            y[r][h] = (floats){0};
     for (int64_t b = 0; b < blocks; b++, rows += coded_bytes(N), panel += block_bytes(F) * COLUMNS) {
         const coded *a = (const coded *)rows;
         if (super_bytes(F) && b % 8 == 0) {
@@ -108,7 +115,9 @@ INLINE void coded_rows(const int R, const int F, const int N, const char *panel,
         UNROLLED for (unsigned run = 0; run < runs; run++) {
             ints t[TILE][2];
             floats scale[2], minimum[2];
-            EACH_ROW BOTH t[r][h] = (ints){0};
+            EACH_ROW
+                BOTH
+                    t[r][h] = (ints){0};
             if (N) {
                 UNROLLED for (unsigned i = 0; i < eighths; i++)
                     add_eight(R, F, N, panel, a, run * eighths + i, t);
@@ -117,7 +126,10 @@ INLINE void coded_rows(const int R, const int F, const int N, const char *panel,
                     add_eight(R, F, N, panel, a, run * eighths + i, t);
             }
 #ifdef BYTE_MATRICES
-            EACH_ROW if (N && r % 2) BOTH finish_byte_matrix(&t[r - 1][h], &t[r][h]);
+            EACH_ROW
+                if (N && r % 2)
+                    BOTH
+                        finish_byte_matrix(&t[r - 1][h], &t[r][h]);
 #endif
             BOTH {
                 scales(F, super, panel, run, h, scale + h, minimum + h);
@@ -151,32 +163,49 @@ INLINE floats float_weights(const int F, const char *from, int second, int h)
     return F == FORMAT_F32 ? load(from) : F == FORMAT_F16 ? from_half(from) : from_bytes(from);
 }
 
-INLINE void float_rows(const int R, const int F, const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y)
+INLINE void float_rows(const int R, const int F, const char *panel, const float *x, int64_t stride, int64_t inputs,
+                       tile_sums y)
 {
     const int together = F == FORMAT_BF16 ? 2 : 1, bytes = together * float_bytes(F) * COLUMNS;
     tile_sums sums;
-    EACH_ROW BOTH sums[r][h] = (floats){0};
+    EACH_ROW
+        BOTH
+            sums[r][h] = (floats){0};
     for (int64_t i = 0; i < inputs; i += together, panel += bytes) {
         fetch(panel + AHEAD, bytes);
         UNROLLED for (int j = 0; j < together; j++) {
             floats w[2];
-            BOTH w[h] = float_weights(F, panel, j, h);
-            EACH_ROW BOTH {
-                floats sum = fused(w[h], all(x[r * stride + i + j]), sums[r][h]);
-                KEEP(sum);
-                sums[r][h] = sum;
-            }
+            BOTH
+                w[h] = float_weights(F, panel, j, h);
+            EACH_ROW
+                BOTH {
+                    floats sum = fused(w[h], all(x[r * stride + i + j]), sums[r][h]);
+                    KEEP(sum);
+                    sums[r][h] = sum;
+                }
         }
     }
-    EACH_ROW BOTH y[r][h] = sums[r][h];
+    EACH_ROW
+        BOTH
+            y[r][h] = sums[r][h];
 }
 
 /* The number of rows becomes a constant, so that their sums are registers. */
-#define CASE(R, kernel, ...) case R: if (R <= TILE) kernel(R, __VA_ARGS__); break;
-#define BY_ROWS(...) \
-    switch (rows) { \
-        CASE(1, __VA_ARGS__) CASE(2, __VA_ARGS__) CASE(3, __VA_ARGS__) CASE(4, __VA_ARGS__) \
-        CASE(5, __VA_ARGS__) CASE(6, __VA_ARGS__) CASE(7, __VA_ARGS__) CASE(8, __VA_ARGS__) \
+#define CASE(R, kernel, ...)                                                                                           \
+    case R:                                                                                                            \
+        if (R <= TILE)                                                                                                 \
+            kernel(R, __VA_ARGS__);                                                                                    \
+        break;
+#define BY_ROWS(...)                                                                                                   \
+    switch (rows) {                                                                                                    \
+        CASE(1, __VA_ARGS__)                                                                                           \
+        CASE(2, __VA_ARGS__)                                                                                           \
+        CASE(3, __VA_ARGS__)                                                                                           \
+        CASE(4, __VA_ARGS__)                                                                                           \
+        CASE(5, __VA_ARGS__)                                                                                           \
+        CASE(6, __VA_ARGS__)                                                                                           \
+        CASE(7, __VA_ARGS__)                                                                                           \
+        CASE(8, __VA_ARGS__)                                                                                           \
     }
 
 typedef void coded_kernel(int rows, const char *panel, const char *a, int64_t blocks, tile_sums y);
@@ -187,16 +216,20 @@ typedef void float_kernel(int rows, const char *panel, const float *x, int64_t s
 #else
 #define NARROW_Q8(X) /* two such products overflow 16 bits, and every way around that is as slow as wide ones */
 #endif
-#define CODED_KERNELS(X) \
+#define CODED_KERNELS(X)                                                                                               \
     X(Q8, 0) X(Q4, 0) X(Q5, 0) X(Q4K, 0) X(Q5K, 0) X(Q6K, 0) X(Q4, 1) X(Q5, 1) X(Q4K, 1) X(Q5K, 1) NARROW_Q8(X)
 #define FLOAT_KERNELS(X) X(F32) X(F16) X(BF16) X(BYTES)
 
-#define DEFINE_CODED(F, N) \
-    static void times_##F##_##N(int rows, const char *panel, const char *a, int64_t blocks, tile_sums y) \
-    { BY_ROWS(coded_rows, FORMAT_##F, N, panel, a, blocks, y) }
-#define DEFINE_FLOAT(F) \
-    static void times_##F(int rows, const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y) \
-    { BY_ROWS(float_rows, FORMAT_##F, panel, x, stride, inputs, y) }
+#define DEFINE_CODED(F, N)                                                                                             \
+    static void times_##F##_##N(int rows, const char *panel, const char *a, int64_t blocks, tile_sums y)               \
+    {                                                                                                                  \
+        BY_ROWS(coded_rows, FORMAT_##F, N, panel, a, blocks, y)                                                        \
+    }
+#define DEFINE_FLOAT(F)                                                                                                \
+    static void times_##F(int rows, const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y)    \
+    {                                                                                                                  \
+        BY_ROWS(float_rows, FORMAT_##F, panel, x, stride, inputs, y)                                                   \
+    }
 #define LIST_CODED(F, N) [FORMAT_##F][N] = times_##F##_##N,
 #define LIST_FLOAT(F) [FORMAT_##F] = times_##F,
 #define NARROW_BIT(F, N) | N << FORMAT_##F
@@ -208,7 +241,10 @@ static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT)};
 enum { NARROW_FORMATS = 0 CODED_KERNELS(NARROW_BIT) };
 
 /* The panel that begins with output `column`. */
-INLINE const char *panel_at(const matrix *m, int64_t column) { return (const char *)m->panels + column * m->column_bytes; }
+INLINE const char *panel_at(const matrix *m, int64_t column)
+{
+    return (const char *)m->panels + column * m->column_bytes;
+}
 
 /* y = outputs from `column` on, of `rows` rows from `row` on, where a tile begins. */
 static void panel_product(const matrix *m, int64_t column, const activations *a, int64_t row, int rows, tile_sums y)
@@ -218,11 +254,12 @@ static void panel_product(const matrix *m, int64_t column, const activations *a,
     if (is_float(m->format))
         float_kernels[m->format](rows, panel_at(m, column), a->values + row * stride, stride, m->inputs, y);
     else
-        coded_kernels[m->format][narrow](rows, panel_at(m, column), a->codes[narrow] + row / TILE * blocks * coded_bytes(narrow),
-                                         blocks, y);
+        coded_kernels[m->format][narrow](rows, panel_at(m, column),
+                                         a->codes[narrow] + row / TILE * blocks * coded_bytes(narrow), blocks, y);
     if (m->bias)
         for (int r = 0; r < rows; r++)
-            BOTH y[r][h] += load(m->bias + column + h * LANES);
+            BOTH
+                y[r][h] += load(m->bias + column + h * LANES);
 }
 
 /* The weights of one output as floats: how an embedding is read. */
@@ -232,7 +269,8 @@ static void read_column(const matrix *m, int64_t column, float *out)
     const char *panel = panel_at(m, column - column % COLUMNS), *super = panel;
     if (is_float(F)) {
         for (int64_t i = 0; i < m->inputs; i++)
-            out[i] = float_weights(F, panel + (F == FORMAT_BF16 ? i & ~1 : i) * float_bytes(F) * COLUMNS, i % 2, h)[lane];
+            out[i] =
+                float_weights(F, panel + (F == FORMAT_BF16 ? i & ~1 : i) * float_bytes(F) * COLUMNS, i % 2, h)[lane];
         return;
     }
     for (int64_t b = 0; b < m->inputs / BLOCK; b++, panel += block_bytes(F) * COLUMNS) {
@@ -245,7 +283,8 @@ static void read_column(const matrix *m, int64_t column, float *out)
             const int32_t codes = decode(F, N, panel, g, h)[lane];
             scales(F, super, panel, g * group_size(N) / 16, h, &scale, &minimum);
             for (int i = 0; i < group_size(N); i++)
-                *out++ = (float)(N ? (int8_t)(codes >> 8 * i) : (int16_t)(codes >> 16 * i)) * scale[lane] + minimum[lane];
+                *out++ =
+                    (float)(N ? (int8_t)(codes >> 8 * i) : (int16_t)(codes >> 16 * i)) * scale[lane] + minimum[lane];
         }
     }
 }

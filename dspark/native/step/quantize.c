@@ -1,4 +1,5 @@
-/* bf16 to the codes of GGUF's Q8_0. The gguf library gives the same bytes, but takes half a minute for a billion weights. */
+/* bf16 to the codes of GGUF's Q8_0. The gguf library gives the same bytes, but takes half a minute for a billion
+ * weights. */
 #include <string.h>
 
 #include "step.h"
@@ -12,7 +13,11 @@ typedef struct {
 
 INLINE float widened(uint16_t bits)
 {
-    return (union { uint32_t bits; float value; }){(uint32_t)bits << 16}.value;
+    return (union {
+               uint32_t bits;
+               float value;
+           }){(uint32_t)bits << 16}
+        .value;
 }
 
 static void quantize_work(void *context, int number, int members)

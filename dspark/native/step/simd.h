@@ -1,15 +1,15 @@
 /* Vectors of LANES floats or 32-bit integers, in the instructions of the file that includes this.
  *
- * That file defines LANES, TILE (rows that share one reading of the weights: two registers each) and INSTRUCTIONS, a header
- * with conversions, reductions, and these:
+ * That file defines LANES, TILE (rows that share one reading of the weights: two registers each) and INSTRUCTIONS, a
+ * header with conversions, reductions, and these:
  *
  *   add_pairs(total, w, x)  adds to each lane the two products of its 16-bit halves
- *   add_bytes(total, w, x)  the same for its four bytes; `finish_bytes` ends a run of them. With SHORT_SUMS they collect in
- *                           16 bits until then; only with BYTE_DOTS may a weight have all 8 bits
- *   KEEP(v)                 holds a sum in its register: left alone the compiler reorders a block and spills
+ *   add_bytes(total, w, x)  the same for its four bytes; `finish_bytes` ends a run of them. With SHORT_SUMS they
+ * collect in 16 bits until then; only with BYTE_DOTS may a weight have all 8 bits KEEP(v)                 holds a sum
+ * in its register: left alone the compiler reorders a block and spills
  *
- * Products and sums are never fused by the compiler's choice (-ffp-contract=off): `fused` is the only place, so that a row's
- * bits do not depend on how many rows were compiled into one loop.
+ * Products and sums are never fused by the compiler's choice (-ffp-contract=off): `fused` is the only place, so that a
+ * row's bits do not depend on how many rows were compiled into one loop.
  */
 #ifndef DSPARK_SIMD_H
 #define DSPARK_SIMD_H
@@ -31,11 +31,26 @@ typedef uint16_t shorts __attribute__((vector_size(4 * LANES)));
 typedef int16_t signed_shorts __attribute__((vector_size(4 * LANES)));
 typedef uint16_t halves __attribute__((vector_size(2 * LANES)));
 
-INLINE floats load(const void *from) { floats v; memcpy(&v, from, sizeof v); return v; }
+INLINE floats load(const void *from)
+{
+    floats v;
+    memcpy(&v, from, sizeof v);
+    return v;
+}
 INLINE void store(float *to, floats v) { memcpy(to, &v, sizeof v); }
 INLINE floats all(float x) { return x - (floats){0}; }
-INLINE ints repeated(const void *from) { int32_t word; memcpy(&word, from, sizeof word); return word + (ints){0}; }
-INLINE ints widened(const void *from) { halves h; memcpy(&h, from, sizeof h); return __builtin_convertvector(h, ints); }
+INLINE ints repeated(const void *from)
+{
+    int32_t word;
+    memcpy(&word, from, sizeof word);
+    return word + (ints){0};
+}
+INLINE ints widened(const void *from)
+{
+    halves h;
+    memcpy(&h, from, sizeof h);
+    return __builtin_convertvector(h, ints);
+}
 INLINE floats as_floats(ints v) { return __builtin_convertvector(v, floats); }
 /* Lanes 0 and 1 change places, 2 and 3, and so on. */
 INLINE floats neighbours(floats v) { return (floats)((longs)v << 32 | (longs)v >> 32); }

@@ -7,12 +7,33 @@ INLINE float sum_of(floats v) { return (v[0] + v[2]) + (v[1] + v[3]); }
 #define LARGER(a, b) ((a) > (b) ? (a) : (b))
 INLINE float largest_of(floats v) { return LARGER(LARGER(v[0], v[2]), LARGER(v[1], v[3])); }
 INLINE int32_t largest_int(ints v) { return LARGER(LARGER(v[0], v[2]), LARGER(v[1], v[3])); }
-INLINE ints larger_ints(ints a, ints b) { const ints m = a > b; return (a & m) | (b & ~m); }
-INLINE floats from_bytes(const void *from) { bytes b; memcpy(&b, from, sizeof b); return __builtin_convertvector(b, floats); }
-INLINE void to_shorts(void *to, ints v) { const halves out = __builtin_convertvector(v, halves); memcpy(to, &out, sizeof out); }
-INLINE void to_bytes(void *to, ints v) { const bytes out = __builtin_convertvector(v, bytes); memcpy(to, &out, sizeof out); }
+INLINE ints larger_ints(ints a, ints b)
+{
+    const ints m = a > b;
+    return (a & m) | (b & ~m);
+}
+INLINE floats from_bytes(const void *from)
+{
+    bytes b;
+    memcpy(&b, from, sizeof b);
+    return __builtin_convertvector(b, floats);
+}
+INLINE void to_shorts(void *to, ints v)
+{
+    const halves out = __builtin_convertvector(v, halves);
+    memcpy(to, &out, sizeof out);
+}
+INLINE void to_bytes(void *to, ints v)
+{
+    const bytes out = __builtin_convertvector(v, bytes);
+    memcpy(to, &out, sizeof out);
+}
 INLINE floats fused(floats a, floats b, floats c) { return a * b + c; }
-INLINE floats larger(floats a, floats b) { const ints m = a > b; return (floats)(((ints)a & m) | ((ints)b & ~m)); }
+INLINE floats larger(floats a, floats b)
+{
+    const ints m = a > b;
+    return (floats)(((ints)a & m) | ((ints)b & ~m));
+}
 INLINE floats from_half(const void *from)
 {
     const ints v = widened(from), magnitude = (v & 0x7fff) << 13;
@@ -40,7 +61,10 @@ INLINE void to_half(void *to, floats v)
 }
 
 #define SHORT_SUMS
-INLINE ints add_pairs(ints total, ints w, ints x) { return total + (w << 16 >> 16) * (x << 16 >> 16) + (w >> 16) * (x >> 16); }
+INLINE ints add_pairs(ints total, ints w, ints x)
+{
+    return total + (w << 16 >> 16) * (x << 16 >> 16) + (w >> 16) * (x >> 16);
+}
 INLINE ints add_bytes(ints total, ints w, ints x)
 {
     const signed_shorts a = (signed_shorts)w, b = (signed_shorts)x;

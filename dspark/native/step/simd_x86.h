@@ -15,15 +15,31 @@ INLINE void to_bytes(void *to, ints v) { _mm_storeu_si128(to, _mm512_cvtepi32_ep
 #define X86(name) _mm256_##name
 typedef __m256i whole;
 typedef __m128i half_of_whole;
-#define FOLD(v, with) \
-    v = with(v, (__typeof__(v))_mm256_permute4x64_epi64((whole)v, 0x4e)); \
-    v = with(v, (__typeof__(v))_mm256_shuffle_epi32((whole)v, 0x4e)); \
+#define FOLD(v, with)                                                                                                  \
+    v = with(v, (__typeof__(v))_mm256_permute4x64_epi64((whole)v, 0x4e));                                              \
+    v = with(v, (__typeof__(v))_mm256_shuffle_epi32((whole)v, 0x4e));                                                  \
     v = with(v, (__typeof__(v))_mm256_shuffle_epi32((whole)v, 0xb1))
-INLINE float sum_of(floats v) { FOLD(v, _mm256_add_ps); return v[0]; }
-INLINE int32_t largest_int(ints v) { whole w = (whole)v; FOLD(w, _mm256_max_epi32); return ((ints)w)[0]; }
-INLINE float largest_of(floats v) { FOLD(v, _mm256_max_ps); return v[0]; }
+INLINE float sum_of(floats v)
+{
+    FOLD(v, _mm256_add_ps);
+    return v[0];
+}
+INLINE int32_t largest_int(ints v)
+{
+    whole w = (whole)v;
+    FOLD(w, _mm256_max_epi32);
+    return ((ints)w)[0];
+}
+INLINE float largest_of(floats v)
+{
+    FOLD(v, _mm256_max_ps);
+    return v[0];
+}
 INLINE __m128i load_bytes(const void *from) { return _mm_loadl_epi64(from); }
-INLINE __m128i narrowed(ints v) { return _mm_packs_epi32(_mm256_castsi256_si128((whole)v), _mm256_extracti128_si256((whole)v, 1)); }
+INLINE __m128i narrowed(ints v)
+{
+    return _mm_packs_epi32(_mm256_castsi256_si128((whole)v), _mm256_extracti128_si256((whole)v, 1));
+}
 INLINE void to_shorts(void *to, ints v) { _mm_storeu_si128(to, narrowed(v)); }
 INLINE void to_bytes(void *to, ints v) { _mm_storel_epi64(to, _mm_packs_epi16(narrowed(v), narrowed(v))); }
 #endif
@@ -54,6 +70,9 @@ INLINE ints finish_bytes(ints total) { return total; }
 #else
 #define SHORT_SUMS
 INLINE ints add_pairs(ints total, ints w, ints x) { return total + (ints)X86(madd_epi16)((whole)w, (whole)x); }
-INLINE ints add_bytes(ints total, ints w, ints x) { return (ints)((shorts)total + (shorts)X86(maddubs_epi16)((whole)w, (whole)x)); }
+INLINE ints add_bytes(ints total, ints w, ints x)
+{
+    return (ints)((shorts)total + (shorts)X86(maddubs_epi16)((whole)w, (whole)x));
+}
 INLINE ints finish_bytes(ints total) { return (ints)X86(madd_epi16)((whole)total, X86(set1_epi16)(1)); }
 #endif

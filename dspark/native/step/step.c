@@ -14,16 +14,16 @@ extern const step_code step_plain, step_avx2, step_avx512, step_vnni, step_dotpr
 const step_code *const step_codes[] = {
     [PLAIN] = &step_plain,
 #if defined(STEP_X86)
-    [AVX2] = &step_avx2, [AVX512] = &step_avx512, [VNNI] = &step_vnni,
+    [AVX2] = &step_avx2,
+    [AVX512] = &step_avx512,
+    [VNNI] = &step_vnni,
 #elif defined(STEP_ARM)
-    [DOTPROD] = &step_dotprod, [I8MM] = &step_i8mm,
+    [DOTPROD] = &step_dotprod,
+    [I8MM] = &step_i8mm,
 #endif
 };
 
-EXPORT int dspark_step_interface(void)
-{
-    return INTERFACE;
-}
+EXPORT int dspark_step_interface(void) { return INTERFACE; }
 
 /* Bit i: instruction set i can be used here. */
 EXPORT int dspark_step_instructions(void)
@@ -44,8 +44,8 @@ EXPORT int dspark_step_instructions(void)
 }
 
 /* A pass over tokens, or with `from` one that makes context rows. */
-EXPORT size_t dspark_step_pass(int instructions, const network *n, const key_values *c, const pass *p, const tapped *from,
-                               int threads)
+EXPORT size_t dspark_step_pass(int instructions, const network *n, const key_values *c, const pass *p,
+                               const tapped *from, int threads)
 {
     return step_codes[instructions]->run(n, c, p, from, threads);
 }
@@ -55,7 +55,8 @@ EXPORT size_t dspark_step_product(int instructions, const product *p, int thread
     return step_codes[instructions]->multiply(p, threads);
 }
 
-/* The Markov head: logits = base + the row of `table` for the token before, times p's weight. That row is left in p->x. */
+/* The Markov head: logits = base + the row of `table` for the token before, times p's weight. That row is left in p->x.
+ */
 EXPORT size_t dspark_step_markov(int instructions, const matrix *table, int64_t previous, const product *p, int threads)
 {
     step_codes[instructions]->read_column(table, previous, (float *)p->x);

@@ -64,8 +64,8 @@ typedef struct {
     double epsilon;
 } network;
 
-/* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are halves,
- * or bytes where there are scales [slot, layer, kv_head, 2, length]. */
+/* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are
+ * halves, or bytes where there are scales [slot, layer, kv_head, 2, length]. */
 typedef struct {
     char *keys, *values;
     float *scales;
@@ -82,7 +82,8 @@ typedef struct {
     /* parts [size, bytes]: this rank's is there, and the others are filled in. Anything but 0 ends the pass. */
     int (*gather)(void *context, void *parts, int64_t bytes);
     void *context;
-    const int64_t *bounds; /* [3, size + 1]: each rank's columns of the attended heads, the MLP and the residual stream */
+    const int64_t
+        *bounds; /* [3, size + 1]: each rank's columns of the attended heads, the MLP and the residual stream */
     int64_t rank, size;
     int64_t split_embedding; /* 1: a token whose row another rank has is -1 */
 } rank_group;
@@ -100,8 +101,8 @@ typedef struct {
     const rank_group *group; /* NULL where the network is whole */
 } pass;
 
-/* Positions that a drafter's layers read without computing them: their keys and values are made from the target's hidden
- * states. The segments of a pass say where the rows belong. */
+/* Positions that a drafter's layers read without computing them: their keys and values are made from the target's
+ * hidden states. The segments of a pass say where the rows belong. */
 typedef struct {
     matrix taps_to_hidden;
     const float *norm;
@@ -117,15 +118,16 @@ typedef struct {
     int64_t scratch_bytes, rows;
 } product;
 
-/* Between `begin` and `end` the process's team belongs to the caller and stays awake; a second caller waits. `share` returns
- * when `work(context, number, members)` has run once for every number, in whichever thread. `run` is all three. */
+/* Between `begin` and `end` the process's team belongs to the caller and stays awake; a second caller waits. `share`
+ * returns when `work(context, number, members)` has run once for every number, in whichever thread. `run` is all three.
+ */
 void dspark_team_begin(int members);
 void dspark_team_share(void (*work)(void *, int, int), void *context);
 void dspark_team_end(void);
 void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
 
-/* The code for one set of instructions. `run` and `multiply` return 0, or do nothing and return the bytes of scratch memory
- * that they need. */
+/* The code for one set of instructions. `run` and `multiply` return 0, or do nothing and return the bytes of scratch
+ * memory that they need. */
 typedef struct {
     size_t (*run)(const network *, const key_values *, const pass *, const tapped *, int threads);
     size_t (*multiply)(const product *, int threads);

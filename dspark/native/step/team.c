@@ -1,8 +1,8 @@
 /* One team of threads for a process. A job is cut into shares, one for each member, and the caller is member 0.
  *
- * The cores belong to others too: to the endpoint's thread, to the worker, to clients. So nobody waits for a member that has
- * not begun: the caller takes over every share that is still free when its own is done. A pass has some hundred jobs, far
- * too many to sleep between them, so threads look for a moment before they sleep.
+ * The cores belong to others too: to the endpoint's thread, to the worker, to clients. So nobody waits for a member
+ * that has not begun: the caller takes over every share that is still free when its own is done. A pass has some
+ * hundred jobs, far too many to sleep between them, so threads look for a moment before they sleep.
  */
 #define _GNU_SOURCE
 #include <pthread.h>
@@ -104,7 +104,8 @@ static int recruit(int members)
     return members < started ? members : started;
 }
 
-/* Where no core is idle at that instant, Linux wakes a thread beside its waker and leaves both there for milliseconds. */
+/* Where no core is idle at that instant, Linux wakes a thread beside its waker and leaves both there for milliseconds.
+ */
 static void keep_off_callers_core(void)
 {
 #ifdef __linux__
