@@ -351,7 +351,7 @@ def build_pool_rig(
 
 def check_link_idle(link: DraftLink) -> None:
     """No lease, no round, no staging, no slot, and nothing that a link had to survive."""
-    assert link.failures == 0, link.last_error
+    assert link.health.failures == 0, link.last_error
     assert (link._slots.leases, link._slots.by_wire, link._rounds.awaited) == ({}, {}, {})
     staging = link._connection.staging
     assert staging is None or all(lease.state.value == "free" for lease in staging.leases)

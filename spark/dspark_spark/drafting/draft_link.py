@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import Counter
 from collections.abc import Callable, Sequence
 
 from dspark.refusals import ModelNames
@@ -39,9 +38,9 @@ from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.link.credit import ContextCredit
 from dspark_spark.drafting.link.dispatch import Dispatcher
 from dspark_spark.drafting.link.guard import contained
-from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, FarEnd, Handshake, pause_ns
+from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, Handshake, pause_ns
 from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
-from dspark_spark.drafting.link.part_attribute import PartAttribute
+from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
 
@@ -54,20 +53,6 @@ READS_MAX = 64
 class DraftLink:
     """A `VerifierConnection` over a client transport (ZeroMQ by default). A `DraftSource` of one worker."""
 
-    up = PartAttribute[bool]("_channel")
-    last_error = PartAttribute[str | None]("_channel")
-    state = PartAttribute[WorkerState]("_handshake")
-    far_end = PartAttribute[FarEnd]("_handshake")
-    reconnects = PartAttribute[int]("_handshake")
-    capacity = PartAttribute[int]("_slots")
-    room = PartAttribute[int]("_slots")
-    generation_bumps = PartAttribute[int]("_slots")
-    discards = PartAttribute[Counter[str]]("_rounds")
-    respeculations = PartAttribute[list[float]]("_rounds")
-    others_load = PartAttribute[float]("_liveness")
-    failures = PartAttribute[int]("_liveness")
-    late_rounds = PartAttribute[int]("_liveness")
-
     def __init__(
         self,
         endpoint: str,
@@ -78,21 +63,30 @@ class DraftLink:
         quarantine: set[int] | None = None,
         connect: Callable[[], ClientTransport] | None = None,
         names: ModelNames | None = None,
+        counts: LinkCounts | None = None,
     ) -> None:
         """`now_ns` is the clock of every deadline and pause; a simulation gives its own, with its own client.
 
         connect: opens a transport, the first one too when there is no `client`, and another one after a failure.
         quarantine: epochs of worker processes that sent invalid content; the links of a pool share one set.
+        counts: where to count; the links of a pool share that too.
         """
         self.address = endpoint
-        self.takeovers: Counter[str] = Counter()
+        counts = counts or LinkCounts()
+        self.discards, self.takeovers, self.respeculations = counts.discards, counts.takeovers, counts.respeculations
         self._connection = VerifierConnection(parameters)
         connect = connect or (lambda: client or ZmqClient(endpoint))
         self._channel = channel = Channel(
-            endpoint, self._connection, client or connect(), connect, now_ns, lambda cause: self._events.down(cause)
+            endpoint,
+            self._connection,
+            client or connect(),
+            connect,
+            now_ns,
+            lambda cause: self._events.down(cause),
+            counts,
         )
         self._handshake = Handshake(channel, set() if quarantine is None else quarantine, names)
-        self.journal = channel.journal
+        self.journal, self.health = channel.journal, channel.health
         self._credit = ContextCredit(channel)
         self._slots = SlotTable(channel, self._handshake, self._credit)
         self._liveness = Liveness(channel, self._slots)
@@ -102,9 +96,45 @@ class DraftLink:
         )
 
     @property
+    def up(self) -> bool:
+        """Whether the worker has accepted."""
+        return self._channel.up
+
+    @property
+    def last_error(self) -> str | None:
+        """What a person should know, None when all is well."""
+        return self._channel.last_error
+
+    @property
+    def reconnects(self) -> int:
+        """How often a link was lost and came back, since start."""
+        return self._channel.counts.reconnects
+
+    @property
+    def generation_bumps(self) -> int:
+        """Slot generations that went up, since start."""
+        return self._channel.counts.generation_bumps
+
+    @property
+    def state(self) -> WorkerState:
+        """Any but `late`, which is for a pool to say."""
+        return self._handshake.state
+
+    @property
+    def capacity(self) -> int:
+        """Requests that the worker takes from this link; 0 while it is not there."""
+        return self._slots.capacity
+
+    @property
+    def room(self) -> int:
+        """Further requests that the worker takes now."""
+        return self._slots.room
+
+    @property
     def workers(self) -> tuple[WorkerStatus, ...]:
         """Its one worker; may be read from any thread."""
-        return (WorkerStatus(self.address, self.state, len(self._slots.by_wire), self.last_error, *self.far_end),)
+        leases = len(self._slots.by_wire)
+        return (WorkerStatus(self.address, self.state, leases, self.last_error, *self.health.far_end),)
 
     @property
     def held(self) -> int:
@@ -163,12 +193,12 @@ class DraftLink:
 
     def fail(self, error: Exception) -> None:
         """What nobody foresaw has happened in this link: start over, with another transport, after a pause."""
-        if not self.failures:
+        if not self.health.failures:
             logger.error("the link to %s failed and starts over", self.address, exc_info=error)
         self._events.down("link_failed")
-        self.last_error = f"the link to {self.address} failed and starts over: {error!r}"
-        self._channel.give_up_client(pause_ns(self.failures, QUARANTINE_MAX_S) / NS)
-        self.failures += 1
+        self._channel.last_error = f"the link to {self.address} failed and starts over: {error!r}"
+        self._channel.give_up_client(pause_ns(self.health.failures, QUARANTINE_MAX_S) / NS)
+        self.health.failures += 1
 
     def close(self) -> None:
         """Give every lease back and close the socket."""

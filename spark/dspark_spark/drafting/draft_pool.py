@@ -37,6 +37,7 @@ from dspark_proto import ProposalReady
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, DraftRequest, DraftRound, WorkerStatus
 from dspark_spark.drafting.link.liveness import PROBE_MS
+from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.pool_members import Member, PoolWorker, Seat
 
 SLICE_MS = 2
@@ -52,9 +53,8 @@ class DraftPool:
 
     def __init__(self, members: Sequence[Member], now_ns: Callable[[], int] = time.monotonic_ns) -> None:
         """Raises TransportError for an address or a key that cannot be used."""
-        self.discards: Counter[str] = Counter()
-        self.takeovers: Counter[str] = Counter()
-        self.respeculations: list[float] = []
+        self._counts = counts = LinkCounts()
+        self.discards, self.takeovers, self.respeculations = counts.discards, counts.takeovers, counts.respeculations
         self.trouble: str | None = None
         self.workers: tuple[WorkerStatus, ...] = ()
         self._now_ns = now_ns
@@ -62,7 +62,6 @@ class DraftPool:
         self._workers: list[PoolWorker] = []
         self._seats: dict[int, Seat] = {}
         self._asked: dict[int, DraftLink] = {}
-        self._gone_reconnects = self._gone_bumps = 0
         self._gone_drops: Counter[str] = Counter()
         self._wanted: list[PoolWorker] = []
         self._changing = threading.Lock()
@@ -90,9 +89,7 @@ class DraftPool:
             self._changes.put(wanted)
 
     def _worker(self, member: Member) -> PoolWorker:
-        link = member.link(self._now_ns, self._quarantine)
-        link.discards, link.respeculations = self.discards, self.respeculations
-        return PoolWorker(member, link)
+        return PoolWorker(member, member.link(self._now_ns, self._quarantine, self._counts))
 
     def wait_up(self, timeout_s: float) -> bool:
         """Wait, from another thread than the engine's, until a worker has accepted."""
@@ -111,12 +108,12 @@ class DraftPool:
     @property
     def reconnects(self) -> int:
         """How often a link was lost and came back, since start."""
-        return self._gone_reconnects + sum(worker.link.reconnects for worker in self._workers)
+        return self._counts.reconnects
 
     @property
     def generation_bumps(self) -> int:
         """Slot generations that went up, since start."""
-        return self._gone_bumps + sum(worker.link.generation_bumps for worker in self._workers)
+        return self._counts.generation_bumps
 
     @property
     def drops(self) -> Counter[str]:
@@ -171,8 +168,6 @@ class DraftPool:
                 continue
             self._workers.remove(worker)
             worker.link.journal.removed()
-            self._gone_reconnects += worker.link.reconnects
-            self._gone_bumps += worker.link.generation_bumps
             self._gone_drops.update(worker.link.drops)
             worker.link.close()
 

@@ -14,6 +14,7 @@ from dspark_proto import HelloParameters
 from dspark_proto.transports.base import ClientTransport
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import NS, DraftLease, WorkerState, WorkerStatus
+from dspark_spark.drafting.link.records import LinkCounts
 
 LATE_ROUNDS = 2
 """Late rounds in a row after which a worker rests."""
@@ -41,10 +42,17 @@ class Member:
         """What makes two members the same one."""
         return self.address, self.drafter
 
-    def link(self, now_ns: Callable[[], int] = time.monotonic_ns, quarantine: set[int] | None = None) -> DraftLink:
+    def link(
+        self,
+        now_ns: Callable[[], int] = time.monotonic_ns,
+        quarantine: set[int] | None = None,
+        counts: LinkCounts | None = None,
+    ) -> DraftLink:
         """Open the transport, and a link on it. Raises TransportError."""
         names = ModelNames(self.target, self.drafter)
-        return DraftLink(self.address, self.parameters, self.deadline_ms, None, now_ns, quarantine, self.connect, names)
+        return DraftLink(
+            self.address, self.parameters, self.deadline_ms, None, now_ns, quarantine, self.connect, names, counts
+        )
 
 
 @dataclass(slots=True, eq=False)
@@ -59,7 +67,7 @@ class PoolWorker:
 
     def judge(self, now: int) -> None:
         """Rest after late rounds, ever longer; healthy again with the first round that is answered."""
-        late, self.late_rounds = self.late_rounds, self.link.late_rounds
+        late, self.late_rounds = self.late_rounds, self.link.health.late_rounds
         if self.late_rounds < LATE_ROUNDS:
             self.rest_until_ns = 0
         elif self.late_rounds > late:
@@ -74,7 +82,7 @@ class PoolWorker:
     @property
     def load(self) -> float:
         """Share of it that this pool holds, and that its other verifiers hold."""
-        return self.link.held / max(1, self.link.capacity) + self.link.others_load
+        return self.link.held / max(1, self.link.capacity) + self.link.health.others_load
 
     def state(self, now: int) -> WorkerState:
         state = self.link.state
@@ -84,7 +92,7 @@ class PoolWorker:
 
     def status(self, now: int) -> WorkerStatus:
         link = self.link
-        return WorkerStatus(self.member.address, self.state(now), link.held, link.last_error, *link.far_end)
+        return WorkerStatus(self.member.address, self.state(now), link.held, link.last_error, *link.health.far_end)
 
 
 @dataclass(slots=True, eq=False)

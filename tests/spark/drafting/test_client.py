@@ -118,7 +118,7 @@ def test_every_request_keeps_its_own_taps_whatever_is_shared_and_evicted(parts, 
 
     rng, leases = random.Random(seed), {}
     client, _ = connect(parts, positions=(8 + 6 * seed) * BLOCK, window=96 if seed % 2 else None)
-    client.link.up = False
+    client.link._channel.up = False
     for _ in range(600):
         slot = rng.randrange(4)
         if (lease := leases.get(slot)) is None:

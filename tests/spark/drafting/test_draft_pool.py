@@ -68,7 +68,7 @@ def test_what_other_verifiers_hold_counts(parts: Parts) -> None:
         for link in links:
             link._liveness.probe(CLOCK.now_ns())
         rig.turns(1)
-        return [link.others_load for link in links]
+        return [link.health.others_load for link in links]
 
     assert ping() == [0.75, 0.0]
     readers = start(rig, 3, max_tokens=20)
@@ -99,7 +99,7 @@ def test_pongs_are_read_against_what_we_held_at_their_pings(parts: Parts, change
     for pong in pongs:
         rig.wire.deliver(pong)
         rig.pool.pump()
-        assert rig.link_of(0).others_load == others / 4
+        assert rig.link_of(0).health.others_load == others / 4
 
 
 def test_two_groups_share_two_workers(parts: Parts, undisturbed: list[list[int]]) -> None:
@@ -276,7 +276,7 @@ def test_groups_that_are_late_together_are_late_once_each(parts: Parts) -> None:
     CLOCK.advance(0.03)
     rig.link_of(0).listen()
     assert [len(round_.waiting) for round_ in rounds] == [0, 0]
-    assert rig.link_of(0).late_rounds == 2
+    assert rig.link_of(0).health.late_rounds == 2
     assert [rig.pool.collect(round_) for round_ in rounds] == [{}, {}]
 
 
@@ -311,13 +311,13 @@ def test_a_resting_worker_is_tried_again_with_growing_pauses(parts: Parts, monke
     worker = rig.pool._workers[0]
     rests = []
     for late in (1, 2, 3, 4, 5, 6, 7, 8):
-        worker.link.late_rounds = late
+        worker.link.health.late_rounds = late
         worker.judge(1_000)
         rests.append(max(0, worker.rest_until_ns - 1_000) / 1e9)
         worker.judge(5_000)  # looked at again, with nothing new
         assert worker.rest_until_ns in (0, int(rests[-1] * 1e9) + 1_000)
     assert rests == [0, 1, 2, 4, 5, 5, 5, 5]
-    worker.link.late_rounds = 0  # it answered
+    worker.link.health.late_rounds = 0  # it answered
     worker.judge(6_000)
     assert worker.rest_until_ns == 0
 
@@ -331,7 +331,7 @@ def test_a_rested_worker_gets_a_request_and_is_healthy_again(
     end = silence(rig.wires[0])
     rig.turns(2)
     end()
-    assert rig.link_of(0).late_rounds == 2
+    assert rig.link_of(0).health.late_rounds == 2
     rig.finish(*readers)
     CLOCK.advance(0.65)
     rig.turns(1)
@@ -339,7 +339,7 @@ def test_a_rested_worker_gets_a_request_and_is_healthy_again(
     more = [rig.ask(prompt, max_tokens=TOKENS) for prompt in prompts(2)]
     rig.turns(6)
     assert rig.leases() == [1, 1]
-    assert rig.link_of(0).late_rounds == 0
+    assert rig.link_of(0).health.late_rounds == 0
     check_text(rig, more, undisturbed)
 
 
@@ -471,7 +471,7 @@ def test_a_liar_that_is_restarted_again_and_again_is_asked_ever_more_rarely(
     lease = rig.pool._seats[0].lease
     pauses = []
     for _ in range(9):
-        link.up = True
+        link._channel.up = True
         link.invalid(lease, "planted")
         link.invalid(lease, "planted")  # another row of the same round: the same lie
         pauses.append(round((link._handshake.next_hello_ns - CLOCK.now_ns()) / 1e9))

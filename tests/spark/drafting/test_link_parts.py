@@ -11,6 +11,7 @@ from dspark_spark.drafting.link.credit import ContextCredit
 from dspark_spark.drafting.link.dispatch import Dispatcher
 from dspark_spark.drafting.link.handshake import Handshake
 from dspark_spark.drafting.link.liveness import PROBE_MS, Liveness
+from dspark_spark.drafting.link.records import LinkCounts
 from dspark_spark.drafting.link.rounds import Rounds
 from dspark_spark.drafting.link.slot_table import SlotTable
 from tests.proto.wire_pairs import MS, TAP_ROW_BYTES, connect, parameters
@@ -22,7 +23,9 @@ class Bench:
     def __init__(self):
         self.now, self.reachable, self.sent, self.downs = 0, True, [], []
         connection = connect(drafter=parameters(200, max_slots=2, max_in_flight=2, context_credit_rows=8)).verifier
-        self.channel = Channel("worker", connection, self, lambda: self, lambda: self.now, self.downs.append)
+        self.channel = Channel(
+            "worker", connection, self, lambda: self, lambda: self.now, self.downs.append, LinkCounts()
+        )
         self.handshake = Handshake(self.channel, set())
         self.handshake.accepted()
         self.credit = ContextCredit(self.channel)
@@ -66,7 +69,7 @@ def test_the_handshake_waits_longer_after_connections_that_answered_nothing(benc
         handshake.ended("test")
         pauses.append(handshake.next_hello_ns / NS)
         assert handshake.accepted()
-    assert (pauses, handshake.reconnects) == ([1, 2, 2, 0.5], 4)
+    assert (pauses, bench.channel.counts.reconnects) == ([1, 2, 2, 0.5], 4)
 
 
 def test_credit_that_stays_away_ends_the_link_with_twice_the_patience_each_time(bench):
@@ -94,7 +97,7 @@ def test_the_slot_table_gives_a_freed_slot_to_a_waiting_lease(bench):
 def test_rounds_ask_for_no_round_twice(bench):
     lease = bench.lease(5)
     assert [bench.ask(lease).waiting, bench.ask(lease).waiting] == [{5}, set()]
-    assert (bench.sent, bench.rounds.discards) == (["OPEN", "STEP"], {"round_used": 1})
+    assert (bench.sent, bench.channel.counts.discards) == (["OPEN", "STEP"], {"round_used": 1})
 
 
 def test_liveness_probes_once_per_interval(bench):
@@ -107,5 +110,5 @@ def test_the_dispatcher_makes_one_late_round_of_two_late_slots(bench):
     leases = [bench.lease(5), bench.lease(6)]
     bench.now = bench.ask(*leases).until_ns
     Dispatcher(bench.channel, bench.handshake, bench.credit, bench.slots, bench.rounds, bench.liveness).expire()
-    assert (bench.liveness.late_rounds, bench.rounds.discards) == (1, {"late": 2})
+    assert (bench.channel.health.late_rounds, bench.channel.counts.discards) == (1, {"late": 2})
     assert [lease.lost for lease in leases] == [True, True]

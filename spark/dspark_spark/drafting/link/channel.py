@@ -16,6 +16,7 @@ from dspark_proto import (
 from dspark_proto.transports.base import ClientTransport
 from dspark_spark.drafting.link.guard import Reopening
 from dspark_spark.drafting.link.journal import Journal
+from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
 
 
 class Channel:
@@ -29,6 +30,7 @@ class Channel:
         connect: Callable[[], ClientTransport],
         now_ns: Callable[[], int],
         down: Callable[[str], None],
+        counts: LinkCounts,
     ) -> None:
         self.address = address
         self.connection = connection
@@ -36,6 +38,8 @@ class Channel:
         self.down = down
         self.up = False
         self.last_error: str | None = None
+        self.counts = counts
+        self.health = LinkHealth()
         self.journal = Journal(address, now_ns)
         self._connect = connect
         self._use(client)

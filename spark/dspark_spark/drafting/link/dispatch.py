@@ -76,8 +76,8 @@ class Dispatcher:
             return
         if self._channel.epoch() != self._last_epoch:  # a new process is not blamed for the old one's slowness
             self._last_epoch = self._channel.epoch()
-            self._liveness.late_rounds = self._credit.starvations = 0
-        self._liveness.others_load = 0.0
+            self._channel.health.late_rounds = self._credit.starvations = 0
+        self._channel.health.others_load = 0.0
         self._slots.open_waiting()
 
     def _flush(self) -> None:

@@ -22,9 +22,6 @@ QUARANTINE_MAX_S = 60.0
 SILENT_HELLOS = 3
 """After so many without an answer the link says so, even if the transport knows no cause."""
 
-FarEnd = tuple[str | None, int | None, str | None]
-"""The last fields of a `WorkerStatus`."""
-
 
 def pause_ns(failures: int, longest_s: float) -> int:
     """`RETRY_S`, doubled with every failure in a row."""
@@ -38,8 +35,6 @@ class Handshake:
         self._names = names or ModelNames()
         self._channel = channel
         self.quarantine = quarantine
-        self.reconnects = 0
-        self.far_end: FarEnd = None, None, None
         self.next_hello_ns = 0
         self.leaves_ns: int | None = None  # while the worker drains: when to look for its successor
         self.answered = True  # whether the worker has answered a round since its ACCEPT
@@ -99,9 +94,9 @@ class Handshake:
             return False
         self._channel.up, self._channel.last_error = True, None
         if (terms := self._channel.connection.negotiated) is not None:
-            self.far_end = f"{terms.version.major}.0", terms.max_slots, f"{terms.peer_epoch:016x}"
+            self._channel.health.far_end = f"{terms.version.major}.0", terms.max_slots, f"{terms.peer_epoch:016x}"
             self._channel.journal.joined(terms)
-        self.reconnects += self._was_up
+        self._channel.counts.reconnects += self._was_up
         self._was_up = True
         self.leaves_ns, self._has_left, self.answered = None, False, False
         self._hellos_unanswered = 0
@@ -116,7 +111,7 @@ class Handshake:
             channel.last_error = channel.last_error or f"the link to {channel.address} went down: {cause}"
             channel.journal.ended(cause)
         channel.up, self.leaves_ns = False, None
-        self.far_end, self._silent_hellos = (None, None, None), 0
+        self._channel.health.far_end, self._silent_hellos = (None, None, None), 0
 
     def leave(self, until_ns: int) -> None:
         """End the link to a worker that drains, and look for its successor from `until_ns` on."""

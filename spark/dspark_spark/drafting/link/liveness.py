@@ -17,20 +17,17 @@ PINGS_KEPT = 64
 
 
 class Liveness:
-    """The figures by which a pool compares workers."""
+    """Keeps the channel's `health` up to date."""
 
     def __init__(self, channel: Channel, slots: SlotTable) -> None:
         self._channel = channel
         self._slots = slots
         self._pings = deque([(0, 0.0)], PINGS_KEPT)  # nonce, and our own share of the worker when it left
-        self.others_load = 0.0  # share of the worker that other verifiers held at its last PONG, 0 to 1
-        self.failures = 0  # exceptions that nobody foresaw, since the worker answered a round
-        self.late_rounds = 0  # in a row, over all leases, since this worker process answered one
         self.probed_ns = 0  # when the last STEP or probe left
 
     def answered(self) -> None:
         """The worker has answered a round."""
-        self.failures = self.late_rounds = 0
+        self._channel.health.failures = self._channel.health.late_rounds = 0
 
     def probe(self, now: int) -> None:
         """Send a PING if the last STEP or probe is `PROBE_MS` old."""
@@ -49,7 +46,7 @@ class Liveness:
         """Others hold what the worker reports, less what we held at that PING."""
         for sent, own in reversed(self._pings):
             if sent == nonce:
-                self.others_load = max(0.0, load_permille / 1000 - own)
+                self._channel.health.others_load = max(0.0, load_permille / 1000 - own)
                 return
 
     def wait_ms(self, until: int, now: int) -> int:

@@ -6,7 +6,6 @@ which keeps every draw under a key of its own (see `draft_pool`).
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 
 from dspark_proto import (
@@ -30,8 +29,6 @@ class Rounds:
         self._slots = slots
         self._liveness = liveness
         self._deadline_ms = deadline_ms
-        self.discards: Counter[str] = Counter()
-        self.respeculations: list[float] = []
         # By the engine's slot: the round that awaits it, and the reset count and worker process of its last STEP.
         self.awaited: dict[int, DraftRound] = {}
         self.resets: dict[int, int] = {}
@@ -65,7 +62,7 @@ class Rounds:
         lease.losses, lease.replied = 0, True
         self._liveness.answered()
         if lease.lost_ns is not None:
-            self.respeculations.append((self._channel.now_ns() - lease.lost_ns) / NS)
+            self._channel.counts.respeculations.append((self._channel.now_ns() - lease.lost_ns) / NS)
         lease.asked_ns = lease.lost_ns = None
         return True
 
@@ -73,13 +70,13 @@ class Rounds:
         """This round's proposal is gone."""
         lease = self._slots.by_wire.get(wire)
         if lease is not None and self.forget(lease.slot) is not None:
-            self.discards[cause] += 1
+            self._channel.counts.discards[cause] += 1
 
     def discard_all(self, cause: str) -> None:
         """Every awaited proposal is gone."""
         for slot in list(self.awaited):
             self.forget(slot)
-            self.discards[cause] += 1
+            self._channel.counts.discards[cause] += 1
 
     def count_late(self, wire: int) -> None:
         """One more late round, however many requests waited in it."""
@@ -87,7 +84,7 @@ class Rounds:
         round_ = None if lease is None else self.awaited.get(lease.slot)
         if round_ is not None and round_ not in self._late:
             self._late.add(round_)
-            self._liveness.late_rounds += 1
+            self._channel.health.late_rounds += 1
             self._channel.journal.late(self._deadline_ms)
 
     def expire(self, now: int) -> None:
@@ -110,7 +107,7 @@ class Rounds:
         """Expect the request's proposal, unless its round was asked for before: its keys are used, at any worker."""
         lease = request.lease
         if request.round <= lease.asked_round:
-            self.discards["round_used"] += 1
+            self._channel.counts.discards["round_used"] += 1
             return False
         lease.asked_round = request.round
         if lease.asked_ns is None:

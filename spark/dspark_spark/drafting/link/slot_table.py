@@ -32,7 +32,6 @@ class SlotTable:
         self._credit = credit
         self.leases: dict[int, DraftLease] = {}
         self.by_wire: dict[int, DraftLease] = {}
-        self.generation_bumps = 0
 
     @property
     def capacity(self) -> int:
@@ -81,7 +80,7 @@ class SlotTable:
         lease = self.by_wire.get(wire)
         if lease is None:
             return
-        self.generation_bumps += 1
+        self._channel.counts.generation_bumps += 1
         lease.lost, lease.replied = True, False
         lease.losses += 1
         lease.retry_ns = self._channel.now_ns() + lease.pause_ns()
@@ -96,7 +95,7 @@ class SlotTable:
 
     def vacate_all(self) -> None:
         """The connection has ended: every lease waits for a slot of the next one."""
-        self.generation_bumps += len(self.by_wire)
+        self._channel.counts.generation_bumps += len(self.by_wire)
         for lease in self.leases.values():
             if lease.wire is not None:
                 lease.worker_lost(self._channel.now_ns())
