@@ -73,7 +73,7 @@ def read_drafter(path: Path) -> DrafterConfig | ForeignDrafter:
     """What a checkpoint directory or a facts file says. Raises ModelConfigError."""
     if path.is_dir() or not (path.is_file() or path.suffix == ".json"):
         return drafter_config.read(path)
-    from dspark_proto.conformance import facts_from_file  # late: it imports every conformance case
+    from dspark_proto.facts_file import facts_from_file
 
     try:
         return ForeignDrafter(str(path), facts_from_file(path).compatibility)

@@ -30,7 +30,7 @@ from dspark_proto.conformance import (
     reference_peers,
     select,
 )
-from dspark_proto.conformance.mutants import Shell
+from dspark_proto.conformance.filters import Shell
 from dspark_proto.conformance.report import SCHEMA_FILE
 from dspark_proto.transports import opening
 

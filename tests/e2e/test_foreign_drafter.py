@@ -67,6 +67,21 @@ def test_the_facts_of_a_checkpoint_stand_in_for_it(tiny_pair, tiny_worker, tmp_p
     assert answers(tiny_pair, tiny_worker.endpoint, naming(path))[0]["speculation"]["verified"] > 0
 
 
+@pytest.mark.system
+def test_a_verifier_reads_a_facts_file_without_the_conformance_harness(tiny_pair, facts):
+    verifier = """
+import sys
+from dspark.app import roles
+from dspark.models.files.source import open_target
+from dspark.speculative import parse, resolve
+import dspark_spark.drafting.connect
+drafter = resolve(parse(sys.argv[1]), "tiny", open_target(sys.argv[2]).config)
+print(drafter.config.target_layer_ids, [name for name in sys.modules if "conformance" in name])
+"""
+    said = subprocess.check_output([sys.executable, "-c", verifier, naming(facts), tiny_pair.target], text=True)
+    assert said == "(0, 2) []\n"
+
+
 def test_a_workers_file_names_a_facts_file(tiny_pair, facts, peer):
     listed = facts.with_name("workers.txt")
     listed.write_text(f"{peer} facts.json\n")

@@ -34,8 +34,7 @@ from dspark_proto.conformance import (
 )
 from dspark_proto.conformance.examples import examples
 from dspark_proto.conformance.facts import reference_facts, verifier_parameters
-from dspark_proto.conformance.filters import counted_as, fields, on
-from dspark_proto.conformance.mutants import Filter, Shell
+from dspark_proto.conformance.filters import Filter, Shell, counted_as, fields, on
 from dspark_proto.conformance.record import Case, Level, Script
 from dspark_proto.conformance.reference_verifier import ReferenceVerifier
 from dspark_proto.conformance.requirements import REQUIREMENTS

@@ -26,7 +26,7 @@ from dspark_proto.conformance import (
     testees,
 )
 from dspark_proto.conformance.clock import NS_PER_MS, RealClock, VirtualClock
-from dspark_proto.conformance.mutants import Shell
+from dspark_proto.conformance.filters import Shell
 from dspark_proto.conformance.peers import DrafterHost, VerifierHost
 from dspark_proto.conformance.selftest import reference_factory
 from dspark_proto.messages import Ping

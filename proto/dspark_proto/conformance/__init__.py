@@ -7,10 +7,10 @@ command line is ``dspark conformance``. Nothing here needs torch.
 
 from __future__ import annotations
 
+from ..facts_file import Facts, facts_from_file, facts_to_json
 from .as_codec import Codec, CodecAnswer, ReferenceCodec
 from .catalogue import all_cases, select
-from .facts import Facts, reference_facts
-from .facts_file import facts_from_file, facts_to_json
+from .facts import reference_facts
 from .matrix import as_html
 from .mutants import Mutant, gallery
 from .record import Case, Level, Role

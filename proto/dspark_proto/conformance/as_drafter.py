@@ -27,6 +27,7 @@ from ..events import (
     SlotReset,
     StepArrived,
 )
+from ..facts_file import Facts
 from ..frame import Frame, decode_frame, encode_frame
 from ..hello import Accept, Hello
 from ..limits import NO_COMMIT
@@ -36,7 +37,6 @@ from ..prefix import NO_KEY, Key
 from ..registry import ErrorCode, MessageType, Scope, SupportPolicy, WireVersion
 from .clock import NS_PER_MS
 from .drafted_rows import TOTAL, DraftedRow, pack
-from .facts import Facts
 from .links import Link
 from .verdicts import Remarks, TimedOut, Unmet, Unsupported
 

@@ -18,6 +18,7 @@ from ..bodies import describe
 from ..buffers import Buffer
 from ..digest import prefix_digest
 from ..errors import ProtocolError
+from ..facts_file import Facts
 from ..frame import Frame, decode_frame, encode_frame
 from ..hello import Accept, Challenge, Hello, Reject
 from ..limits import AUTH_NONCE_BYTES, NO_COMMIT
@@ -54,7 +55,6 @@ from ..registry import (
     WireVersion,
 )
 from .clock import NS_PER_MS
-from .facts import Facts
 from .judging import Reply, SlotBook, judged, same, shown
 from .links import Link, joined
 from .verdicts import Remarks, Skipped, TimedOut, Unmet, Unsupported, WrongCode

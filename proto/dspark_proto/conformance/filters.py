@@ -20,10 +20,53 @@ from ..prefix import Key
 from ..registry import ErrorCode, Representation
 from ..rows import ReplyLayout
 from .blocks import Block
-from .mutants import Filter, Shell
 
 VOCAB_SIZE = 1000
 """Of the reference peers."""
+
+
+Filter = Callable[["Shell", bytes], list[bytes]]
+
+
+class Shell:
+    """A peer whose frames pass a filter. ``memory`` is the filter's own; ``inject`` sends at once."""
+
+    def __init__(self, inner: Any, incoming: Filter | None = None, outgoing: Filter | None = None) -> None:
+        self.inner = inner
+        self.memory: dict[Any, Any] = {}
+        self.inject: list[bytes] = []
+        self._incoming = incoming
+        self._outgoing = outgoing
+
+    def start(self, now_ns: int) -> list[bytes]:
+        """See `PeerMachine`."""
+        return self._out(self.inner.start(now_ns))
+
+    def receive(self, frame: bytes, now_ns: int) -> list[bytes]:
+        """See `PeerMachine`."""
+        frames = [frame] if self._incoming is None else self._incoming(self, frame)
+        answers = [answer for one in frames for answer in self.inner.receive(one, now_ns)]
+        return self._out(answers)
+
+    def expire(self, now_ns: int) -> list[bytes]:
+        """See `PeerMachine`."""
+        return self._out(self.inner.expire(now_ns))
+
+    def held(self) -> dict[str, int]:
+        """See `PeerMachine`."""
+        held: dict[str, int] = self.inner.held()
+        return held
+
+    def _out(self, frames: list[bytes]) -> list[bytes]:
+        if self._outgoing is not None:
+            frames = [out for frame in frames for out in self._outgoing(self, frame)]
+        injected, self.inject = self.inject, []
+        return injected + frames
+
+
+def repairing(repair: Callable[[bytes], bytes]) -> Filter:
+    """An incoming filter that overlooks one kind of fault."""
+    return lambda shell, frame: [repair(frame)]
 
 
 def read(frame: bytes) -> Frame | None:

@@ -11,13 +11,13 @@ from typing import Any
 from ..checksums import body_checksum
 from ..codec_pipe.dyadic import read_rows, row_fault
 from ..errors import ProtocolError
+from ..facts_file import Facts
 from ..frame import Frame
 from ..hello import Accept
 from ..messages import STATUS_OK, Completion, ErrorMessage, Row, StepItem
 from ..prefix import Key
 from ..registry import Lane, SupportPolicy, WireVersion
 from ..rows import ReplyLayout, check_reply
-from .facts import Facts
 from .verdicts import Unmet
 
 

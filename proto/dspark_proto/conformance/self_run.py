@@ -8,10 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from ..facts_file import Facts
 from .as_codec import ReferenceCodec
 from .catalogue import all_cases
 from .doors import SCHEMES, unavailable
-from .facts import Facts, reference_facts
+from .facts import reference_facts
 from .record import Case, Role
 from .runner import Report, merged, run, run_codec
 from .selftest import PEERS, reference_factory

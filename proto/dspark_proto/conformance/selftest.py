@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from ..facts_file import Facts
 from .as_codec import ReferenceCodec
 from .catalogue import all_cases
-from .facts import REFERENCE_SECRET, Facts, drafter_parameters, reference_facts, verifier_parameters
+from .facts import REFERENCE_SECRET, drafter_parameters, reference_facts, verifier_parameters
 from .mutants import Mutant, gallery
 from .record import Case, Level, Role
 from .reference_drafter import ReferenceDrafter

@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from ..facts_file import Facts
 from ..transports.inproc import InprocServer
 from .clock import RealClock, VirtualClock
 from .doors import STREAMS, open_client, open_server, transport_of
-from .facts import Facts
 from .links import ClientLink, Link, ServerLink
 from .lockstep import LockstepServer
 from .peers import DrafterHost, Host, PeerMachine, VerifierHost

@@ -13,7 +13,7 @@ from .. import repairs
 from ..as_codec import CodecAnswer, ReferenceCodec
 from ..forge import PREFIX_BYTES, control_of, field_of, flipped, patched
 from ..record import Role
-from . import Mutant
+from .mutant import Mutant
 
 E = ErrorCode
 Decode = Callable[[bytes], CodecAnswer]

@@ -22,21 +22,12 @@ from ...registry import ErrorCode, MessageType, Scope
 from ...rows import ReplyLayout
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
-from ..filters import VOCAB_SIZE, again, block_filter, counted_as, fields, on, read, sealing
+from ..filters import VOCAB_SIZE, Filter, Shell, again, block_filter, counted_as, fields, on, read, sealing
 from ..record import Role
 from ..reference_drafter import ReferenceDrafter
-from . import (
-    Filter,
-    Mutant,
-    Shell,
-    drafter_auth,
-    drafter_draws,
-    drafter_edges,
-    drafter_rare,
-    drafter_silence,
-    drafter_version,
-)
+from . import drafter_auth, drafter_draws, drafter_edges, drafter_rare, drafter_silence, drafter_version
 from .drafter_in import INCOMING
+from .mutant import Mutant
 
 E = ErrorCode
 

@@ -17,9 +17,8 @@ from ...messages import Ping, Pong
 from ...negotiation import first_mismatch
 from ...registry import ErrorCode
 from ..facts import DRAFTER_EPOCH, REFERENCE_SECRET, drafter_parameters, reference_facts
-from ..filters import read
+from ..filters import Shell, read
 from ..reference_drafter import ReferenceDrafter
-from . import Shell
 
 
 class _Careless(Authentication):

@@ -13,9 +13,8 @@ from ...prefix import NO_KEY, Key
 from ...registry import ErrorCode, MessageType, Scope
 from ...states import SlotState
 from .. import repairs
-from ..filters import again, counted_as, deaf_to, on, read, slot_of
+from ..filters import Filter, Shell, again, counted_as, deaf_to, on, read, slot_of
 from ..forge import NEWER_TYPE, bodies_of, with_control
-from . import Filter, Shell
 
 
 def _is(kind: int, raw: bytes) -> bool:

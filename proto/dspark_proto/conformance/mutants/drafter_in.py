@@ -16,9 +16,8 @@ from ...prefix import Key
 from ...registry import Cause, ErrorCode, Lane, MessageType, Scope, SupportPolicy
 from .. import repairs
 from ..facts import reference_facts
-from ..filters import again, fields, items, on, read, slot_of
+from ..filters import Filter, Shell, again, fields, items, on, read, repairing, slot_of
 from ..forge import field_of, patched
-from . import Filter, Shell, repairing
 
 E = ErrorCode
 

@@ -18,10 +18,9 @@ from ...registry import ErrorCode, MessageType, Representation, Scope, SupportPo
 from .. import repairs
 from ..blocks import Block
 from ..facts import drafter_parameters, reference_facts
-from ..filters import again, fields, items, on, sealing, slot_of
+from ..filters import Filter, Shell, again, fields, items, on, sealing, slot_of
 from ..forge import changed, field_of, with_control
 from ..reference_drafter import ReferenceDrafter
-from . import Filter, Shell
 
 FRAMES_AT_ONCE = 4
 """What the mutant with a small read buffer takes in one turn."""

@@ -21,10 +21,9 @@ from .. import repairs
 from ..blocks import Block
 from ..drafted_rows import one_hot, pack
 from ..facts import drafter_parameters, reference_facts
-from ..filters import VOCAB_SIZE, again, fields, on, read
+from ..filters import VOCAB_SIZE, Filter, Shell, again, fields, on, read
 from ..forge import patched
 from ..reference_drafter import ReferenceDrafter
-from . import Filter, Shell
 
 V1, V2 = int(WireVersion.V1_0), int(WireVersion.V2_0)
 _GREEDY = 1 << (Lane.GREEDY - 1)

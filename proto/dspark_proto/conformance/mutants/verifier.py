@@ -25,11 +25,12 @@ from .. import repairs
 from ..blocks import Block, layout_of
 from ..clock import NS_PER_MS
 from ..facts import reference_facts, verifier_parameters
-from ..filters import VOCAB_SIZE, again, deaf_to, fields, items, on, read
+from ..filters import VOCAB_SIZE, Filter, Shell, again, deaf_to, fields, items, on, read, repairing
 from ..forge import changed, field_of
 from ..record import Role
 from ..reference_verifier import ReferenceVerifier
-from . import Filter, Mutant, Shell, repairing, verifier_rare, verifier_terms
+from . import verifier_rare, verifier_terms
+from .mutant import Mutant
 
 E = ErrorCode
 

@@ -23,9 +23,8 @@ from ...registry import Cause, ErrorCode, Scope
 from ...states import SlotState, VerifierState
 from ..clock import NS_PER_MS
 from ..facts import reference_facts, verifier_parameters
-from ..filters import again, fields, items, on, read
+from ..filters import Filter, Shell, again, fields, items, on, read
 from ..reference_verifier import PROMPT, ReferenceVerifier
-from . import Filter, Shell
 from .drafter_rare import SmallBuffer
 
 E = ErrorCode

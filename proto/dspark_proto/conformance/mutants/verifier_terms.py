@@ -19,9 +19,8 @@ from ...negotiation import Negotiated
 from ...registry import ErrorCode, Representation, WireVersion
 from ...states import VerifierState
 from ..facts import REFERENCE_SECRET, reference_facts, verifier_parameters
-from ..filters import again, fields, items, on, read
+from ..filters import Filter, Shell, again, fields, items, on, read
 from ..reference_verifier import ReferenceVerifier
-from . import Filter, Shell
 from .drafter_rare import SmallBuffer
 
 E = ErrorCode

@@ -1,20 +1,27 @@
-"""The facts file: `Facts` as JSON. People edit it, so every refusal names the field and what to write there."""
+"""The facts file: a peer's compatibility fields, and what it promises beyond the standard, as JSON.
+
+A drafter compares identities before it talks, so a verifier or the conformance harness has to offer the right ones; no
+value is guessed. People edit the file, so every refusal names the field and what to write there.
+"""
 
 from __future__ import annotations
 
 import json
-from dataclasses import MISSING, asdict, fields
+from dataclasses import MISSING, asdict, dataclass, field, fields
 from difflib import get_close_matches
 from enum import IntEnum
+from functools import partial
 from pathlib import Path
+from secrets import token_bytes
 from typing import Any, Final
 
-from ..errors import ProtocolError
-from ..hello import Compatibility
-from ..limits import AUTH_BINDING_BYTES_MAX, AUTH_SECRET_BYTES_MIN
-from ..registry import DraftLayout, Dtype, Precision, RngAbi, SemanticId, VerifierId
-from ..transports.text_file import decode
-from .facts import Facts
+from .auth import Authentication
+from .errors import ProtocolError
+from .hello import Compatibility
+from .limits import AUTH_BINDING_BYTES_MAX, AUTH_NONCE_BYTES, AUTH_SECRET_BYTES_MIN
+from .negotiation import HelloParameters
+from .registry import DraftLayout, Dtype, Precision, RngAbi, SemanticId, VerifierId
+from .transports.text_file import decode
 
 _BYTES_MAX: Final = 65536
 _HINT: Final = "`dspark conformance facts` prints one"
@@ -27,6 +34,44 @@ _IDS: Final[dict[str, tuple[IntEnum, ...]]] = {
     "rng_abi": tuple(RngAbi),
     "precision": tuple(Precision),
 }
+
+
+@dataclass(frozen=True)
+class Facts:
+    """``deterministic``: equal keys and context give equal proposals in every slot. ``quiet_ms``: how long after a PONG
+    an unwanted frame may still come. ``deadline_ms``: how long the harness waits for an answer that is due. ``secret``:
+    what the testee asks proofs of, at least 16 bytes, or empty. ``binding``: what proofs are bound to (SPEC.md 6.1).
+    ``version_1``: a drafter speaks version 1 too. ``max_wait_ms``: a case that must stay silent for longer is skipped.
+    """
+
+    compatibility: Compatibility
+    deterministic: bool = False
+    quiet_ms: int = 0
+    deadline_ms: int = 5000
+    secret: bytes = field(default=b"", repr=False)
+    binding: str = ""
+    version_1: bool = False
+    max_wait_ms: int = 70_000
+
+    @property
+    def authentication(self) -> Authentication | None:
+        """What the harness proves itself with; None without a secret."""
+        if not self.secret:
+            return None
+        return Authentication(self.secret, partial(token_bytes, AUTH_NONCE_BYTES), self.binding.encode())
+
+    def parameters(self, epoch: int, **changes: Any) -> HelloParameters:
+        """The harness's side of HELLO."""
+        values: dict[str, Any] = {
+            "max_slots": 4,
+            "max_depth": 5,
+            "max_support": 32,
+            "max_in_flight": 4,
+            "context_credit_rows": 64,
+            "heartbeat_ms": 1000,
+            "step_deadline_ms": 1000,
+        }
+        return HelloParameters(self.compatibility, epoch, **(values | changes))
 
 
 def facts_to_json(facts: Facts) -> str:
@@ -63,7 +108,7 @@ def _document(path: Path) -> dict[str, Any]:
 
 
 def _arguments(record: type[Facts | Compatibility], given: dict[str, Any], prefix: str) -> dict[str, Any]:
-    names = [field.name for field in fields(record)]
+    names = [one.name for one in fields(record)]
     arguments = {}
     for name, value in given.items():
         if name not in names:
@@ -75,7 +120,7 @@ def _arguments(record: type[Facts | Compatibility], given: dict[str, Any], prefi
             arguments[name] = _converted(name, value)
         except ValueError as error:
             raise ValueError(f"{prefix}{name}: must be {error}") from None
-    missing = [prefix + field.name for field in fields(record) if field.default is MISSING and field.name not in given]
+    missing = [prefix + one.name for one in fields(record) if one.default is MISSING and one.name not in given]
     if missing:
         raise ValueError(f"add {', '.join(missing)}; `dspark conformance facts` prints every field")
     return arguments
