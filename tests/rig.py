@@ -333,7 +333,7 @@ def build_pool_rig(
     **hello: object,
 ) -> PoolRig:
     """`workers`: worker processes, or how many; or `wires` to workers that other rigs use too."""
-    settings = settings or EngineSettings(slots=4, max_context=LENGTH, prefill_chunk=32, queue_limit=8)
+    settings = settings or plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, queue_limit=8)
     if isinstance(workers, int):
         workers = [parts.worker(step_deadline_ms=600_000) for _ in range(workers)]
     values = {"step_deadline_ms": deadline_ms, "max_slots": settings.slots, "max_in_flight": max(2, settings.slots)}
@@ -347,6 +347,12 @@ def build_pool_rig(
     rig.engine.turn()
     rig.engine.turn()
     return rig
+
+
+def plain_settings(*sizes: int, **others: object) -> EngineSettings:
+    """A fixed depth, one group of requests and no prefix cache, unless asked for: rounds can then be counted."""
+    plain = {"adaptive_depth": False, "request_groups": 1, "enable_prefix_caching": False}
+    return EngineSettings(*sizes, **(plain | others))
 
 
 def check_link_idle(link: DraftLink) -> None:
@@ -369,7 +375,7 @@ def build_rig(
     draft_temperature: float | None = None,
     **hello: object,
 ) -> Rig:
-    settings = settings or EngineSettings(slots=4, max_context=LENGTH, prefill_chunk=32, queue_limit=4)
+    settings = settings or plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, queue_limit=4)
     wire = Wire(worker or parts.worker(step_deadline_ms=600_000))
     values = {"step_deadline_ms": deadline_ms, "max_slots": settings.slots, "max_in_flight": max(2, settings.slots)}
     parameters = parts.parameters(**(values | hello))

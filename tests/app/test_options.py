@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 from dspark.app import binding, cli, roles
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, RequestGroups
 from dspark.errors import UserError
+from dspark_spark.engine.engine import EngineSettings
 from tests.app.offered import offered, walk
 
 
@@ -138,3 +139,9 @@ def test_help_shows_every_command_and_every_flag_in_full():
 
 def test_a_bare_dspark_shows_its_commands_by_topic():
     assert "\nServe:\n  serve " in CliRunner().invoke(cli.app, []).output
+
+
+def test_the_engine_has_the_defaults_that_are_served():
+    machine, decoding = Machine(), Decoding()
+    served = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
+    assert served == EngineSettings()

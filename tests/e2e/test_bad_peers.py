@@ -23,7 +23,7 @@ from dspark_proto.transports import Security, open_client, open_server
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.pool_members import Member
-from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.server import turn
@@ -31,7 +31,7 @@ from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
 from tests.cutting_relay import Cut, CuttingRelay
 from tests.link_keys import Keys, make_keys
-from tests.rig import LENGTH, Parts, Rig, Wire, load_parts
+from tests.rig import LENGTH, Parts, Rig, Wire, load_parts, plain_settings
 
 PATIENT_MS = 60_000
 LIMIT_S = 120.0
@@ -101,7 +101,7 @@ def member(parts: Parts, address: str, security: Security, deadline_ms: int = 20
 
 def rig_of(parts: Parts, members: Sequence[Member]) -> tuple[Rig, DraftPool]:
     pool = DraftPool(members)
-    settings = EngineSettings(slots=4, max_context=LENGTH, prefill_chunk=32)
+    settings = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32)
     core = Engine(parts.model, parts.tokenizer, settings, parts.drafter, pool)
     engine = EngineRunner(core, Metrics(parts.drafter.depth))
     return Rig(parts, engine, Wire(parts.worker())), pool

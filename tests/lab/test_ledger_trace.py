@@ -205,10 +205,6 @@ TIMED_OUT = [*STEPPED, Event(K.TIMED_OUT, "v", 0, 2, 1), Event(K.QUARANTINED, "v
 AGAIN = [*TIMED_OUT, Event(K.RESET, "v", 0, 3), Event(K.STEPPED, "v", 0, 3, 1)]
 WORKER_STEPPED = [Event(K.OPENED, "w", 0, 1, 0, 70), Event(K.STEPPED, "w", 0, 1, 1)]
 DREW = [*WORKER_STEPPED, Event(K.DREW, "w", 0, 1, 1, (70, (0, 1)))]
-FORMED = [Event(K.FORMED, "g", 0, 1, 0, 3)]
-ONE_APPLIED = [*FORMED, Event(K.APPLIED, "g", 1, 1, 1, 99)]
-BOTH_APPLIED = [*ONE_APPLIED, Event(K.APPLIED, "g", 2, 1, 1, 99)]
-RESOLVED = [*BOTH_APPLIED, Event(K.RESOLVED, "g", 0, 1, 1, 99)]
 
 IMPOSSIBLE = [
     (OPENED, Event(K.OPENED, "v", 0, 2), "open is not possible"),
@@ -247,15 +243,6 @@ IMPOSSIBLE = [
     (WORKER_STEPPED, Event(K.DREW, "w", 0, 1, 2, (70, (0, 2))), "drawn for a dead round"),
     ([*DREW, Event(K.STEPPED, "w", 0, 1, 2)], Event(K.DREW, "w", 0, 1, 2, (70, (0, 1))), "a second draw"),
     (WORKER_STEPPED, Event(K.FAILED, "w", 0, 2), "the generation is 1"),
-    (FORMED, Event(K.FORMED, "g", 0, 1, 0, 3), "epoch 1 was formed"),
-    (ONE_APPLIED, Event(K.RESOLVED, "g", 0, 1, 1, 99), "a half commit: only [1] of 2"),
-    ([*FORMED, Event(K.APPLIED, "g", 2, 1, 1, 99)], Event(K.RESOLVED, "g", 0, 1, 1, 99), "only [2] of 2"),
-    (BOTH_APPLIED, Event(K.RESOLVED, "g", 0, 1, 1, 98), "a half commit"),
-    (BOTH_APPLIED, Event(K.RESOLVED, "g", 0, 2, 1, 99), "epoch 1, step 1"),
-    (ONE_APPLIED, Event(K.APPLIED, "g", 2, 1, 1, 98), "different decisions"),
-    (FORMED, Event(K.APPLIED, "g", 1, 1, 2, 99), "epoch 1, step 1"),
-    (FORMED, Event(K.APPLIED, "g", 1, 2, 1, 99), "epoch 1, step 1"),
-    (RESOLVED, Event(K.RESOLVED, "g", 0, 1, 1, 99), "epoch 1, step 2"),
 ]
 
 
@@ -272,7 +259,7 @@ def test_an_impossible_event_is_named(before: list[Event], event: Event, reason:
 def test_every_kind_of_event_has_a_rule() -> None:
     for kind in Kind:
         assert TraceChecker().feed(Event(kind, "v", 0, 1, 1, (0, 0))) != "not an event of the vocabulary"
-    assert TraceChecker().feed(Event(39, "v")) == "not an event of the vocabulary"  # type: ignore[arg-type]
+    assert TraceChecker().feed(Event(19, "v")) == "not an event of the vocabulary"  # type: ignore[arg-type]
 
 
 POSSIBLE = [
@@ -281,8 +268,6 @@ POSSIBLE = [
     [*STEPPED, Event(K.RESTARTED, "v"), *ACCEPTED],
     [*DREW, Event(K.ENDED, "w", value=70), Event(K.RETIRED, "w", 0, 1), Event(K.OPENED, "w", 0, 2, 0, 70)],
     [*DREW, Event(K.KILLED, "w", 0, 2), Event(K.RESET, "w", 0, 3), Event(K.KILLED, "w", 0, 4)],
-    [*ONE_APPLIED, Event(K.FORMED, "g", 0, 2, 0, 3), Event(K.APPLIED, "g", 2, 1, 1, 98)],
-    [*RESOLVED, Event(K.APPLIED, "g", 1, 1, 1, 99), Event(K.APPLIED, "g", 1, 1, 2, 97)],
     [*OPENED, *[one._replace(place="other") for one in ACCEPTED]],
 ]
 
@@ -319,7 +304,7 @@ def test_an_endless_trace_is_judged_as_it_comes() -> None:
 
 def test_a_checker_can_go_back() -> None:
     checker = TraceChecker()
-    for event in (*ACCEPTED, *DREW, *ONE_APPLIED):
+    for event in (*ACCEPTED, *DREW):
         assert checker.feed(event) == ""
     kept = checker.freeze()
     assert hash(kept) == hash(checker.freeze())

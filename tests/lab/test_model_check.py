@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Hashable, Iterable, Iterator
-from dataclasses import replace
 from typing import Any, ClassVar
 
 import pytest
@@ -14,18 +13,6 @@ import pytest
 from dspark.lab.model_check.checks import CHECKS
 from dspark.lab.model_check.explore import Numbers, Report, Step, bits, explore
 from dspark.lab.model_check.slot_ledger import SlotLedger
-from dspark.lab.model_check.two_rank_commit import TwoRankCommit
-from dspark.lab.rank_commit import (
-    Applied,
-    Decision,
-    Down,
-    FollowerState,
-    ProposalCopy,
-    RankFollower,
-    RankLeader,
-    RankMessage,
-    Turn,
-)
 from dspark.lab.sim import plants
 from dspark_proto import Cause, DrafterConnection, StepItem, VerifierConnection
 from dspark_proto.events import ProposalReady, VerifierEvent
@@ -106,7 +93,7 @@ def test_a_report_does_not_depend_on_the_process() -> None:
     """Hash seeds differ between processes: no order may come from a hash."""
     code = (
         "from dspark.lab.model_check import checks, explore\n"
-        "names = ('slot: two rounds of one generation', 'ranks: three ranks')\n"
+        "names = ('slot: two rounds of one generation', 'slot: commits that race a reset')\n"
         "for name in names: print(explore.explore(checks.CHECKS[name](), max_states=800))"
     )
     printed = [
@@ -233,96 +220,6 @@ def test_a_bug_in_a_connection_is_found(planted: type, bounds: dict[str, Any], b
     assert len(report.trace) == steps, str(report)
 
 
-# Bugs planted in the ranks
-
-
-class EmitOnTheFirstAnswer(RankLeader):
-    """One confirmation is taken for all."""
-
-    def receive(self, message: RankMessage, now_ns: int) -> Turn:
-        if isinstance(message, Applied) and message.rank in self.waiting:
-            self.waiting = frozenset({message.rank})
-        return RankLeader.receive(self, message, now_ns)
-
-
-class SilenceIsConsent(RankLeader):
-    """At the deadline the step is resolved without the silent ranks."""
-
-    def expire(self, now_ns: int) -> Turn:
-        if isinstance(self.question, Decision) and self.waiting and now_ns >= self.due_ns:
-            self.waiting = frozenset()
-            return self._complete()
-        return RankLeader.expire(self, now_ns)
-
-
-class Patience(RankLeader):
-    """Rank 0 waits for ever."""
-
-    def expire(self, now_ns: int) -> Turn:
-        return Turn()
-
-    def receive(self, message: RankMessage, now_ns: int) -> Turn:
-        return Turn() if isinstance(message, Down) else RankLeader.receive(self, message, now_ns)
-
-
-class AckBeforeApply(RankFollower):
-    """A decision is confirmed on arrival, before it has been committed."""
-
-    def _take_decision(self, decision: Decision) -> Turn:
-        turn = RankFollower._take_decision(self, decision)
-        return Turn(self._confirm().messages, apply=turn.apply) if turn.apply else turn
-
-
-class OldEpochsCount(RankFollower):
-    """A decision is obeyed whatever its epoch and plan are."""
-
-    def receive(self, message: RankMessage, now_ns: int) -> Turn:
-        if isinstance(message, Decision) and self.ack is not None:
-            message = replace(message, group_epoch=self.group_epoch, plan_digest=self.ack.plan_digest)
-        return RankFollower.receive(self, message, now_ns)
-
-
-class GapsAreSkipped(RankFollower):
-    """A rank that missed steps goes on with the next plan."""
-
-    def _take_plan(self, plan: Any, now_ns: int) -> Turn:
-        if self.state is FollowerState.READY and plan.sequence > self.sequence:
-            self.sequence = plan.sequence - 1
-        return RankFollower._take_plan(self, plan, now_ns)
-
-
-class CopiesChange(RankFollower):
-    """What a plan was compared with may be replaced before the commit."""
-
-    def _keep(self, copy: ProposalCopy) -> Turn:
-        self.planned = frozenset()
-        return RankFollower._keep(self, copy)
-
-
-ONE: dict[str, Any] = {"epochs": 1, "steps": 1}
-TWO_STEPS: dict[str, Any] = {"epochs": 1, "drafts": False}
-TWO_EPOCHS: dict[str, Any] = {"steps": 1, "drafts": False}
-
-
-@pytest.mark.parametrize(
-    ("planted", "bounds", "broken", "steps"),
-    [
-        (EmitOnTheFirstAnswer, ONE | {"ranks": 3, "restarts": 0}, "a half commit", 14),
-        (SilenceIsConsent, ONE, "a half commit", 8),
-        (Patience, TWO_EPOCHS, "no way home from here", 7),
-        (AckBeforeApply, ONE, "a half commit", 9),
-        (OldEpochsCount, TWO_EPOCHS, "commits another step's decision", 14),
-        (GapsAreSkipped, TWO_STEPS, "commits step 2 after step 0", 18),
-        (CopiesChange, ONE, "drafts that it does not hold", 12),
-    ],
-)
-def test_a_bug_in_the_ranks_is_found(planted: type, bounds: dict[str, Any], broken: str, steps: int) -> None:
-    role = "leader" if issubclass(planted, RankLeader) else "follower"
-    report = explore(TwoRankCommit(**bounds, **{role: planted}))
-    assert broken in report.broken, str(report)
-    assert len(report.trace) == steps, str(report)
-
-
 # Bugs of the gallery, which the simulator must find too
 
 
@@ -333,9 +230,6 @@ def test_a_bug_in_the_ranks_is_found(planted: type, bounds: dict[str, Any], brok
         ("late-generation", SlotLedger, ALL, "the generation stays 1", 3),
         ("early-reuse", SlotLedger, ALL, "a write into memory that is free", 3),
         ("redraw", SlotLedger, ALL, "the slot is at generation 1, round 1", 6),
-        ("half-commit", TwoRankCommit, ONE, "a half commit", 7),
-        ("repeated-decision", TwoRankCommit, ONE, "commits step 1 after step 1", 11),
-        ("ignored-veto", TwoRankCommit, ONE, "drafts that it does not hold", 9),
     ],
 )
 def test_a_bug_of_the_gallery_is_found(name: str, model: type, bounds: dict[str, Any], broken: str, steps: int) -> None:

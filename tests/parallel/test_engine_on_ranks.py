@@ -11,11 +11,10 @@ from dspark.models.files.source import open_target
 from dspark.models.serving import load_for_serving
 from dspark.parallel.heartbeats import STOPPED
 from dspark.sampling.grammar import TokenAutomaton
-from dspark_spark.engine.engine import EngineSettings
 from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
 from tests.parallel.threads import last_to_finish, leading
-from tests.rig import build_rig, load_parts
+from tests.rig import build_rig, load_parts, plain_settings
 
 ODD_THEN_EVEN = TokenAutomaton([dict.fromkeys(range(1, 250, 2), 1), dict.fromkeys(range(0, 250, 2), 0)], 288)
 PENALTIES = {"repetition_penalty": 1.5, "frequency_penalty": 0.7, "logit_bias": {3: 1.5, 250: 1.5}}
@@ -80,7 +79,7 @@ def test_a_request_with_nothing_left_fails_alone_as_on_one_rank(tiny_pair, parts
 @pytest.mark.parametrize("sampler", ["vocabulary", "requests"])
 def test_logprobs_prefix_cache_and_preemption(tiny_pair, parts, sampler):
     def story(parts):
-        settings = EngineSettings(2, 160, 16, enable_prefix_caching=True, kv_cache_tokens=160)
+        settings = plain_settings(2, 160, 16, enable_prefix_caching=True, kv_cache_tokens=160)
         rig = build_rig(parts, settings=settings, deadline_ms=600_000)
         readers = [rig.ask(range(50), logprobs=2, prompt_logprobs=1, max_tokens=40)]
         rig.turns(5)

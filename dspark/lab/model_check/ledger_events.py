@@ -1,7 +1,7 @@
-"""The vocabulary of ledger traces: what happened to a slot, a staging block, or a group of ranks.
+"""The vocabulary of ledger traces: what happened to a slot or a staging block.
 
 An event is a small tuple. ``place`` names whose ledger it is: one side of one connection ("spark0-worker1", for
-instance, and another name for the worker's side), or one group of ranks. Order is the order of the log; time
+instance, and another name for the worker's side). Order is the order of the log; time
 plays no part. Written by the simulator, by the slot model and by ``ledger_watch``; judged by ``trace_check``.
 """
 
@@ -45,11 +45,6 @@ class Kind(IntEnum):
     LIFTED = 26
     WROTE = 27  # a transport wrote into the block for the key
     READ = 28  # a consumer of the key read the block
-
-    # A group of ranks: slot is the rank, generation the group epoch, round the sequence; value: the decision.
-    FORMED = 40  # value: number of ranks
-    APPLIED = 41  # the rank has committed the decision
-    RESOLVED = 42  # rank 0 committed and emitted it
 
 
 class Event(NamedTuple):

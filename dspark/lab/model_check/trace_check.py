@@ -3,8 +3,8 @@
 What is judged: generations only grow; a round is used once per generation and one is unresolved at most; a reply is
 accepted once, and only under the generation, round and epoch that it was drawn under; a commit is reported at most once
 and only of an accepted round; nothing is drawn twice under one random number key; a block is leased, written and read
-only by its key; a step is resolved only after every other rank has applied that same decision. Slots and blocks move by
-the production tables, so the two cannot drift. Streaming: memory is bounded by open slots, blocks, groups and sessions.
+only by its key. Slots and blocks move by the production tables, so the two cannot drift. Streaming: memory is bounded
+by open slots, blocks and sessions.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from .ledger_events import Event, Kind
 _FREE, _READY, _AWAITING = SlotState.FREE, SlotState.READY, SlotState.AWAITING
 _NEVER: Final = (-1, -1, -1)
 
-Frozen: TypeAlias = tuple[tuple[Any, ...], tuple[Any, ...], tuple[Any, ...]]
-"""Places, groups and used random number keys."""
+Frozen: TypeAlias = tuple[tuple[Any, ...], tuple[Any, ...]]
+"""Places and used random number keys."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,22 +67,12 @@ class PlaceRecord:
     blocks: dict[Hashable, BlockRecord] = field(default_factory=dict)
 
 
-@dataclass(slots=True)
-class GroupRecord:
-    """A group of ranks: what each rank applied of step ``resolved`` + 1."""
-
-    epoch: int = 0
-    ranks: int = 1
-    resolved: int = 0
-    applied: dict[int, Hashable] = field(default_factory=dict)
-
-
 class TraceChecker:
     """Feed it every event; the first impossible one is the end, later answers mean nothing."""
 
     def __init__(self) -> None:
         self.places: dict[Hashable, PlaceRecord] = {}
-        self._staging, self._ranks = _StagingRules(self._place), _RankRules()
+        self._staging = _StagingRules(self._place)
         self.drawn: dict[Hashable, set[Hashable]] = {}
         rules: dict[int, Callable[[Event], str]] = {
             **dict.fromkeys(_RENEWALS, self._renewed),
@@ -104,9 +94,6 @@ class TraceChecker:
             Kind.RELEASED: self._staging.released,
             Kind.WROTE: self._staging.wrote,
             Kind.READ: self._staging.read,
-            Kind.FORMED: self._ranks.formed,
-            Kind.APPLIED: self._ranks.applied,
-            Kind.RESOLVED: self._ranks.resolved,
         }
         self._rules = [rules.get(number, _unknown) for number in range(max(Kind) + 1)]
 
@@ -120,21 +107,14 @@ class TraceChecker:
             (name, place.epoch, _frozen(place.slots, _slot_values), _frozen(place.blocks, _block_values))
             for name, place in self.places.items()
         )
-        groups = tuple(
-            (name, group.epoch, group.ranks, group.resolved, tuple(sorted(group.applied.items())))
-            for name, group in self._ranks.groups.items()
-        )
-        return places, groups, tuple((session, frozenset(keys)) for session, keys in self.drawn.items())
+        return places, tuple((session, frozenset(keys)) for session, keys in self.drawn.items())
 
     def thaw(self, frozen: Frozen) -> None:
         """Go back to what :meth:`freeze` returned."""
-        places, groups, drawn = frozen
+        places, drawn = frozen
         self.places = {
             name: PlaceRecord(epoch, {i: SlotRecord(*v) for i, v in slots}, {i: BlockRecord(*v) for i, v in blocks})
             for name, epoch, slots, blocks in places
-        }
-        self._ranks.groups = {
-            name: GroupRecord(epoch, ranks, resolved, dict(applied)) for name, epoch, ranks, resolved, applied in groups
         }
         self.drawn = {session: set(keys) for session, keys in drawn}
 
@@ -297,40 +277,6 @@ class _StagingRules:
         block = self._block(event)
         if block.state is not LeaseState.FILLED or block.key != event[2:5]:
             return f"a consumer of memory that is {block.state.value} for {block.key}"
-        return ""
-
-
-class _RankRules:
-    """A step is resolved only after every other rank has applied the same decision."""
-
-    def __init__(self) -> None:
-        self.groups: dict[Hashable, GroupRecord] = {}
-
-    def formed(self, event: Event) -> str:
-        group = self.groups.setdefault(event.place, GroupRecord())
-        if event.generation <= group.epoch:
-            return f"epoch {group.epoch} was formed before"
-        self.groups[event.place] = GroupRecord(event.generation, cast(int, event.value))
-        return ""
-
-    def applied(self, event: Event) -> str:
-        group = self.groups.setdefault(event.place, GroupRecord())
-        if event.generation < group.epoch or event.round <= group.resolved:
-            return ""  # a rank that has not heard yet; nobody waits for it
-        if event.generation > group.epoch or event.round != group.resolved + 1:
-            return f"the group is at epoch {group.epoch}, step {group.resolved + 1}"
-        if any(decision != event.value for decision in group.applied.values()):
-            return "two ranks applied different decisions"
-        group.applied[event.slot] = event.value
-        return ""
-
-    def resolved(self, event: Event) -> str:
-        group = self.groups.setdefault(event.place, GroupRecord())
-        if (event.generation, event.round) != (group.epoch, group.resolved + 1):
-            return f"the group is at epoch {group.epoch}, step {group.resolved + 1}"
-        if any(group.applied.get(rank) != event.value for rank in range(1, group.ranks)):
-            return f"a half commit: only {sorted(group.applied)} of {group.ranks - 1} other ranks have applied it"
-        group.resolved, group.applied = event.round, {}
         return ""
 
 

@@ -80,7 +80,7 @@ def program(rng: Random, rounds: int, every: int, kinds: Sequence[str], groups: 
     kept = []
     for fault in made:
         seen[fault.kind] += 1
-        if seen[fault.kind] <= _AT_MOST.get(fault.kind, len(made)):
+        if fault.kind not in RANK_KINDS and seen[fault.kind] <= _AT_MOST.get(fault.kind, len(made)):
             kept.append(fault)
     return tuple(kept)
 

@@ -11,11 +11,9 @@ from collections.abc import Callable, Iterable, Iterator
 from random import Random
 from typing import TypeAlias
 
-from dspark.lab.rank_commit import Decision, RankMessage
 from dspark.lab.sim.client import SimClient, poison
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault
-from dspark.lab.sim.leader import Leader
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.oracle import Consumed, Oracle
@@ -26,7 +24,7 @@ from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.traffic import Traffic, session_of
 from dspark_spark.drafting.leases import DraftLease, DraftSource
 from dspark_spark.engine.engine import Engine, EngineSettings
-from dspark_spark.engine.events import Abandon, Event, Stage, StepOutput, Veto
+from dspark_spark.engine.events import Event, Stage, StepOutput
 
 Condition: TypeAlias = Callable[[], object]
 SESSIONS_PER_HOST = 10_000_000
@@ -41,7 +39,6 @@ class Host(Process):
 
     source: DraftSource
     clients: list[SimClient]
-    on_resolved: Callable[[Decision], None]
     on_refused: Callable[[int], None]
 
     def __init__(
@@ -58,7 +55,6 @@ class Host(Process):
         super().__init__(f"g{index}", clock)
         self.index = index
         self.traffic = Traffic(Random(rng.getrandbits(64)), options, oracle, ledger, trace)
-        self.leader = Leader(self, options, trace)
         self.target_only: Counter[str] = Counter()
         self.discards: Counter[str] = Counter()
         self.asked = self.proposals = 0
@@ -73,14 +69,18 @@ class Host(Process):
         """Build the engine, form the group, start the process's timer."""
         options = self._options
         settings = EngineSettings(
-            options.slots, options.context_max, options.prefill_chunk, request_groups=options.request_groups
+            options.slots,
+            options.context_max,
+            options.prefill_chunk,
+            request_groups=options.request_groups,
+            adaptive_depth=False,
+            enable_prefix_caching=False,
         )
         target = ToyTarget(self._models, options.context_max, self.traffic.attend)
         self.engine = Engine(target, ToyTokenizer(), settings, toy_drafter(options), self.source)
         assert self.engine.contexts is not None
         self.engine.contexts.client.last_session = (self.index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
         self._watch_quarantines()
-        self.leader.form()
         self._tick()
 
     def receive(self, worker: int, frames: list[bytes], fault: Fault | None) -> None:
@@ -92,25 +92,11 @@ class Host(Process):
         """Frames are there to be read."""
         self.run(self._pump)
 
-    def hear(self, messages: list[RankMessage], _fault: Fault | None) -> None:
-        """Answers of the other rank arrive."""
-
-        def take() -> None:
-            for message in messages:
-                self.leader.receive(message)
-                self._go_on()
-
-        self.run(take)
-
-    def prefixes(self) -> dict[int, list[int]]:
-        """The engine's own lists of committed tokens, by session."""
-        return {session_of(sequence): sequence.tokens for sequence in self.engine.scheduler.sequences()}
-
     def _turns(self) -> Iterator[Condition]:
         """Step the engine for ever. Each yield names what must hold before the next step."""
-        engine, leader, traffic, options = self.engine, self.leader, self.traffic, self._options
+        engine, traffic, options = self.engine, self.traffic, self._options
         while True:
-            yield lambda: leader.ready and (traffic.open or not traffic.closing)
+            yield lambda: traffic.open or not traffic.closing
             if self._step(Stage.ADMIT, traffic.events()).stage is Stage.ADMIT:
                 yield self._pause(options.forward_us)
                 continue
@@ -120,19 +106,10 @@ class Host(Process):
                 yield lambda: not engine.turn.awaited()
                 yield self._pause(options.read_us)
             generations = self._read()
-            leader.plan(engine.turn.batch, generations)
             self._step(Stage.VERIFY)
             yield self._pause(options.forward_us)
-            yield lambda: leader.failed or leader.agreed is not None
-            if not leader.failed:
-                self._step(Stage.JUDGE, [Veto(item.slot, item.cause) for item in leader.agreed or () if item.cause])
-                leader.decide(engine.turn.outcomes)
-                yield lambda: leader.failed or leader.resolved is not None
-            if leader.resolved is None:
-                self._step(engine.stage, [Abandon("group_failed")])
-                continue
+            self._step(Stage.JUDGE)
             self._commit(generations)
-            self.on_resolved(leader.resolved)
             self._step(Stage.RECORD)
 
     def _step(self, stage: Stage, events: Iterable[Event] = ()) -> StepOutput:
@@ -207,7 +184,6 @@ class Host(Process):
             self._condition = next(self._conditions)
 
     def _tick(self) -> None:
-        self.leader.expire()
         self._pump()
         self.after(self._options.deadline_ms * MS, self._tick)
 

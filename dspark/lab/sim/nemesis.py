@@ -15,7 +15,6 @@ from dspark.lab.sim.faults import DOWN, Fault
 from dspark.lab.sim.host import Host
 from dspark.lab.sim.network import Channel
 from dspark.lab.sim.process import Process
-from dspark.lab.sim.ranks import Rank
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.worker import ToyWorker
 
@@ -32,15 +31,12 @@ class Nemesis:
         program: Sequence[Fault],
         sparks: list[Host],
         workers: list[ToyWorker],
-        ranks: list[Rank],
     ) -> None:
         self.up: list[list[Channel]] = []
         self.down: list[list[Channel]] = []
-        self.to_rank: list[Channel] = []
-        self.from_rank: list[Channel] = []
         self.over = False
         self._clock, self._trace, self._program = clock, trace, program
-        self._sparks, self._workers, self._ranks = sparks, workers, ranks
+        self._sparks, self._workers = sparks, workers
         self._next = 0
 
     def advance(self, rounds: int) -> None:
@@ -55,20 +51,16 @@ class Nemesis:
     def channels(self) -> list[Channel]:
         """Every channel of the world, in a fixed order."""
         rows = [*self.up, *self.down]
-        return [*(channel for row in rows for channel in row), *self.to_rank, *self.from_rank]
+        return [*(channel for row in rows for channel in row)]
 
     def heal(self) -> None:
         """Whole network, running processes, honest workers."""
         self.over = True
         for channel in self.channels:
             channel.heal()
-        for process in [*self._sparks, *self._workers, *self._ranks]:
+        for process in [*self._sparks, *self._workers]:
             if process.paused:
                 process.resume()
-        for rank in self._ranks:
-            rank.slow = None
-            if not rank.alive:
-                rank.start()
         for worker in self._workers:
             if worker.lie is not None or not worker.alive:
                 worker.lie = None
@@ -94,9 +86,7 @@ class Nemesis:
 
     def _act(self, fault: Fault) -> None:
         kind = fault.kind
-        if kind in _ON_RANKS:
-            _ON_RANKS[kind](self, fault)
-        elif kind in _ON_PROCESSES:
+        if kind in _ON_PROCESSES:
             _ON_PROCESSES[kind](self, fault)
         else:
             row = self.down if fault.message in _DOWNWARD or (fault.message == 0 and fault.index % 2) else self.up
@@ -150,7 +140,7 @@ class Nemesis:
     def _swizzle(self, fault: Fault) -> None:
         """Clog some channels of a group one after the other, and let them go in another order."""
         rng = Random(fault.amount * 1000 + fault.index)
-        every = [*self.up[fault.group], *self.down[fault.group], self.to_rank[fault.group]]
+        every = [*self.up[fault.group], *self.down[fault.group]]
         chosen = rng.sample(every, rng.randint(1, len(every)))
         pause_ns = max(1, fault.amount * MS // (4 * len(chosen)))
         for number, channel in enumerate(chosen):
@@ -161,7 +151,7 @@ class Nemesis:
 
     def _pause(self, fault: Fault) -> None:
         process: Process = self._workers[fault.worker] if fault.index % 3 else self._sparks[fault.group]
-        self._stop(fault, self._ranks[fault.group] if fault.kind == "rank_pause" else process)
+        self._stop(fault, process)
 
     def _stop(self, fault: Fault, process: Process) -> None:
         if process.paused or not process.alive:
@@ -206,7 +196,7 @@ class Nemesis:
             worker.lie = fault
 
     def _bent(self, fault: Fault) -> Process:
-        return (self._workers[fault.worker], self._sparks[fault.group], self._ranks[fault.group])[fault.index % 3]
+        return (self._workers[fault.worker], self._sparks[fault.group])[fault.index % 3 > 0]
 
     def _clock_jump(self, fault: Fault) -> None:
         process = self._bent(fault)
@@ -224,32 +214,6 @@ class Nemesis:
 
         self._clock.after(fault.amount * MS // 2, check)
 
-    # Ranks
-
-    def _rank_frame(self, fault: Fault) -> None:
-        row = self.to_rank if fault.index % 2 else self.from_rank
-        row[fault.group].armed.append(fault)
-
-    def _rank_partition(self, fault: Fault) -> None:
-        self._cut(fault, [self.to_rank[fault.group], self.from_rank[fault.group]])
-
-    def _rank_restart(self, fault: Fault) -> None:
-        rank = self._ranks[fault.group]
-        before = rank.follower
-        rank.kill()
-        rank.start()
-        fault.injected, fault.verified = True, rank.follower is not before
-
-    def _slow_rank(self, fault: Fault) -> None:
-        rank = self._ranks[fault.group]
-        rank.slow = fault, fault.amount * MS // 20
-
-        def catch_up() -> None:
-            if rank.slow is not None and rank.slow[0] is fault:
-                rank.slow = None
-
-        self._until(fault, catch_up)
-
 
 _DOWNWARD = frozenset(map(int, DOWN))
 _ON_PROCESSES: dict[str, Callable[[Nemesis, Fault], None]] = {
@@ -265,14 +229,4 @@ _ON_PROCESSES: dict[str, Callable[[Nemesis, Fault], None]] = {
     "lie": Nemesis._lie,
     "clock_jump": Nemesis._clock_jump,
     "clock_stall": Nemesis._clock_stall,
-}
-_ON_RANKS: dict[str, Callable[[Nemesis, Fault], None]] = {
-    "rank_drop": Nemesis._rank_frame,
-    "rank_duplicate": Nemesis._rank_frame,
-    "rank_delay": Nemesis._rank_frame,
-    "rank_reorder": Nemesis._rank_frame,
-    "rank_partition": Nemesis._rank_partition,
-    "rank_pause": Nemesis._pause,
-    "rank_restart": Nemesis._rank_restart,
-    "slow_rank": Nemesis._slow_rank,
 }

@@ -15,7 +15,6 @@ import dspark_proto.connection_state as state_module
 import dspark_proto.frame as frame_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
-from dspark.lab.rank_commit import Applied, Decision, FollowerState, RankFollower, RankLeader, Turn
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
@@ -259,17 +258,6 @@ def _rejected_taps() -> list[Change]:
     return [(Engine, "_commit_outcome", from_the_end)]
 
 
-def _abandoned_chunk() -> list[Change]:
-    abandon = Engine._abandon
-
-    def keep_chunks(self: Engine, event: Any) -> None:
-        for sequence, chunk in self.turn.batch.prefilling:
-            sequence.computed += chunk
-        abandon(self, event)
-
-    return [(Engine, "_abandon", keep_chunks)]
-
-
 def _waiting_stays() -> list[Change]:
     cancel = Engine._cancel
 
@@ -278,49 +266,6 @@ def _waiting_stays() -> list[Change]:
             cancel(self, request_id)
 
     return [(Engine, "_cancel", running_only)]
-
-
-# Ranks
-
-
-def _half_commit() -> list[Change]:
-    decide = RankLeader.decide
-
-    def hasty(self: RankLeader, items: Any, now_ns: int) -> Turn:
-        turn = decide(self, items, now_ns)
-        if not self.waiting or not isinstance(self.question, Decision):
-            return turn
-        self._move("resolve")
-        return replace(turn, resolved=self.question)
-
-    return [(RankLeader, "decide", hasty)]
-
-
-def _repeated_decision() -> list[Change]:
-    take = RankFollower._take_decision
-
-    def again(self: RankFollower, decision: Any) -> Turn:
-        if self.decision == decision and self.state is FollowerState.READY:
-            self.state = FollowerState.APPLYING
-            return Turn(apply=decision)
-        return take(self, decision)
-
-    return [(RankFollower, "_take_decision", again)]
-
-
-def _stale_confirmation() -> list[Change]:
-    receive = RankLeader.receive
-
-    def lax(self: RankLeader, message: Any, now_ns: int) -> Turn:
-        if isinstance(message, Applied):
-            message = Applied(self.group_epoch, self.sequence, message.rank, self.digest)
-        return receive(self, message, now_ns)
-
-    return [(RankLeader, "receive", lax)]
-
-
-def _ignored_veto() -> list[Change]:
-    return [(RankFollower, "_holds", lambda self, item: True)]
 
 
 PLANTS: dict[str, Plant] = {
@@ -346,10 +291,5 @@ PLANTS: dict[str, Plant] = {
     "no-audit": Plant("draws are not repeated, and a worker lies", _no_audit),
     "no-quarantine": Plant("a worker that was found out goes on", _no_quarantine),
     "rejected-taps": Plant("the engine keeps the taps of rejected drafts", _rejected_taps),
-    "abandoned-chunk": Plant("the engine counts a prompt's chunk of an abandoned turn as computed", _abandoned_chunk),
     "waiting-stays": Plant("the engine ignores the cancellation of a request that waits", _waiting_stays),
-    "half-commit": Plant("rank 0 commits before the other rank has confirmed", _half_commit),
-    "repeated-decision": Plant("a rank applies a repeated decision again", _repeated_decision),
-    "stale-confirmation": Plant("a confirmation of an older step counts for this one", _stale_confirmation),
-    "ignored-veto": Plant("a rank commits drafts that it does not hold", _ignored_veto),
 }

@@ -1,7 +1,7 @@
 """Feeds what a world's production connections do to the model's trace checker, event by event.
 
 The connections of a watched world get their public calls wrapped: after each, the ledger is compared with what it was.
-Every event must be one that the model of slots, blocks and ranks allows.
+Every event must be one that the model of slots and blocks allows.
 """
 
 from __future__ import annotations
@@ -73,18 +73,6 @@ class ModelWatch:
     def ended(self, session: int) -> None:
         """No key of this session is used any more."""
         self.feed(Event(Kind.ENDED, "", value=session))
-
-    def formed(self, place: str, epoch: int, ranks: int) -> None:
-        """A group of ranks begins an epoch."""
-        self.feed(Event(Kind.FORMED, place, generation=epoch, value=ranks))
-
-    def applied(self, place: str, rank: int, epoch: int, sequence: int, digest: int) -> None:
-        """A rank has committed a decision."""
-        self.feed(Event(Kind.APPLIED, place, rank, epoch, sequence, digest))
-
-    def resolved(self, place: str, epoch: int, sequence: int, digest: int) -> None:
-        """Rank 0 has committed a decision."""
-        self.feed(Event(Kind.RESOLVED, place, 0, epoch, sequence, digest))
 
     def _wrap(self, connection: Any, names: tuple[str, ...], events: Callable[[], list[Event]]) -> Callable[[], None]:
         def look() -> None:

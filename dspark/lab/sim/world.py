@@ -16,7 +16,6 @@ from hashlib import sha256
 from random import Random
 from typing import TextIO
 
-from dspark.lab.rank_commit import Decision, RankMessage
 from dspark.lab.sim.client import SimClient
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault, program
@@ -28,7 +27,6 @@ from dspark.lab.sim.network import Channel, Sink
 from dspark.lab.sim.options import Options, draw_options
 from dspark.lab.sim.oracle import Oracle
 from dspark.lab.sim.randomness import branch
-from dspark.lab.sim.ranks import Rank
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.watch import ModelWatch
@@ -40,7 +38,6 @@ from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
 from dspark_spark.drafting.pool_members import REST_MAX_S, Member
 
-RANK_DELAY_US = (20, 300)
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""
 SETTLE_MS = 4000
@@ -111,8 +108,7 @@ class World:
         self.program = whole if only is None else tuple(fault for fault in whole if fault.index in only)
         self.workers = [self._worker(index) for index in range(options.workers)]
         self.sparks = [self._spark(index) for index in range(options.groups)]
-        self.ranks = [self._rank(spark) for spark in self.sparks]
-        self.nemesis = Nemesis(self.clock, self.trace, self.program, self.sparks, self.workers, self.ranks)
+        self.nemesis = Nemesis(self.clock, self.trace, self.program, self.sparks, self.workers)
         self._join()
         if options.watched:
             self._watch()
@@ -176,24 +172,13 @@ class World:
             self.trace,
         )
 
-    def _rank(self, spark: Host) -> Rank:
-        def send(messages: list[RankMessage]) -> None:
-            self.nemesis.from_rank[spark.index].send(messages)
-
-        deadline_ns = 3 * self.options.rank_deadline_ms * MS
-        return Rank(f"g{spark.index}r1", self.clock, deadline_ns, send, spark.prefixes)
-
     def _join(self) -> None:
         """Channels between all processes, and the draft source of every group."""
         nemesis, delay_us = self.nemesis, self.options.delay_us
-        for spark, rank in zip(self.sparks, self.ranks, strict=True):
+        for spark in self.sparks:
             group = spark.index
             nemesis.up.append([self._up(group, worker, delay_us) for worker in self.workers])
             nemesis.down.append([self._down(spark, worker.index, delay_us) for worker in self.workers])
-            nemesis.to_rank.append(self._channel(("to_rank", group), RANK_DELAY_US, rank.receive))
-            nemesis.from_rank.append(self._channel(("from_rank", group), RANK_DELAY_US, spark.hear))
-            spark.leader.send = nemesis.to_rank[group].send
-            spark.on_resolved = self._resolved_by(spark, rank)
             spark.on_refused = nemesis.quarantined
             spark.clients = [self._client(spark, worker) for worker in self.workers]
             spark.source = self._source(spark)
@@ -249,28 +234,11 @@ class World:
         watch = ModelWatch(self.ledger)
         for worker in self.workers:
             worker.watch = watch
-        for spark, rank in zip(self.sparks, self.ranks, strict=True):
-            spark.leader.watch = watch
+        for spark in self.sparks:
             spark.traffic.on_ended.append(watch.ended)
-            rank.on_applied = _applied_by(spark.name, watch)
             for client in spark.clients:
                 assert client.staging_of is not None
                 spark.looks.append(watch.verifier(client.staging_of, f"{spark.name}>{len(spark.looks)}"))
-
-    def _resolved_by(self, spark: Host, rank: Rank) -> Callable[[Decision], None]:
-        """Check, at every resolved step, that the other rank stands where this one does."""
-
-        def check(decision: Decision) -> None:
-            if rank.follower.group_epoch != decision.group_epoch:
-                return  # it was restarted meanwhile, and knows nothing
-            texts = spark.prefixes()
-            for item in decision.items:
-                if item.session in texts and rank.texts.get(item.session) != texts[item.session]:
-                    self.ledger.violate(
-                        "half_commits", f"session {item.session} round {item.round}: the ranks hold different tokens"
-                    )
-
-        return check
 
     # Running
 
@@ -403,13 +371,6 @@ class World:
             self.clock.now_ns,
             self.trace.digest,
         )
-
-
-def _applied_by(name: str, watch: ModelWatch) -> Callable[[Decision], None]:
-    def tell(one: Decision) -> None:
-        watch.applied(name, 1, one.group_epoch, one.sequence, one.digest)
-
-    return tell
 
 
 def _held_by(spark: Host, slot_count: int) -> list[str]:

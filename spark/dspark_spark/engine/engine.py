@@ -3,8 +3,7 @@
     ADMIT -> ASK -> WAIT -> READ -> VERIFY -> JUDGE -> COMMIT -> RECORD
 
 `step` runs one stage. Its caller owns the clock, the thread and all waiting: `runner` in a server, the simulator in
-virtual time. A caller with several ranks has them agree between steps: on `turn.batch` before JUDGE, and on
-`turn.outcomes` before COMMIT.
+virtual time. Several ranks are one `Target` to the engine: see `ranks.group_target`.
 
 Prefill chunks and decode rows share the forward pass. A decoding request contributes its anchor and its drafts; without
 drafts (no worker, a discarded round, no budget left, k = 0) it contributes its anchor and samples from the target.
@@ -35,7 +34,7 @@ from dspark_spark.engine.api import Delta
 from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
-from dspark_spark.engine.events import Abandon, Cancel, Event, Stage, StepOutput, Submit, Veto
+from dspark_spark.engine.events import Cancel, Event, Stage, StepOutput, Submit
 from dspark_spark.engine.pacing.depth import DepthPlanner, TurnTimes
 from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
@@ -55,7 +54,7 @@ DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 
 @dataclass(frozen=True, slots=True)
 class EngineSettings:
-    """Sizes of the engine. Lengths in tokens; `queue_limit` bounds requests that wait for a slot.
+    """The defaults are those of `dspark serve`. Lengths in tokens; `queue_limit` bounds requests that wait for a slot.
 
     audit_rate: share of the drafted tokens whose draw is repeated, 0 to 1. adaptive_depth: choose depths by past
     acceptance and measured times, and stop rounds early by the worker's confidences. request_groups: 1 or 2 groups that
@@ -67,9 +66,9 @@ class EngineSettings:
     prefill_chunk: int = 256
     queue_limit: int = 128
     audit_rate: float = 1.0
-    adaptive_depth: bool = False
-    request_groups: int | None = 1
-    enable_prefix_caching: bool = False
+    adaptive_depth: bool = True
+    request_groups: int | None = None
+    enable_prefix_caching: bool = True
     kv_cache_tokens: int | None = None
 
     def __post_init__(self) -> None:
@@ -81,7 +80,10 @@ class EngineSettings:
 
 
 class Engine:
-    """Owns the target, its KV cache and the draft link. Not thread-safe."""
+    """Owns the target, its KV cache and the draft link. Not thread-safe.
+
+    pass_seconds: how long a pass over so many rows takes, for a caller whose clock is not the machine's.
+    """
 
     def __init__(
         self,
@@ -90,6 +92,7 @@ class Engine:
         settings: EngineSettings,
         drafter: ResolvedDrafter | None = None,
         link: DraftSource | None = None,
+        pass_seconds: Callable[[int], float] | None = None,
     ) -> None:
         slots, vocab, depth = settings.slots, model.config.vocab_size, drafter.depth if drafter else 0
         self.settings, self.model, self.drafter, self.link = settings, model, drafter, link
@@ -97,7 +100,8 @@ class Engine:
         self.stopwatch = Stopwatch()
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
         adaptive = settings.adaptive_depth and depth
-        self.planner = DepthPlanner(depth, slots * (depth + 1), forward_timer(model)) if adaptive else None
+        rows = slots * (depth + 1)
+        self.planner = DepthPlanner(depth, rows, pass_seconds or forward_timer(model)) if adaptive else None
         self.contexts: DraftContexts | None = None
         if drafter and link:
             most = slots * settings.max_context
@@ -118,7 +122,7 @@ class Engine:
         self._prefill = PrefillPlanner(settings.prefill_chunk, model.cut_invariant)
         self._logprobs = LogprobReader(vocab)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
-        self._arrived: deque[Submit | Cancel] = deque()
+        self._arrived: deque[Event] = deque()
         self._tally, self._output = Tally(), StepOutput()
         self._stages: dict[Stage, Callable[[], Stage]] = {
             Stage.ADMIT: self._admit,
@@ -139,13 +143,7 @@ class Engine:
     def step(self, events: Iterable[Event], now_ns: int) -> StepOutput:
         """Take the events and run one stage. The time from this step to the next counts as that stage's."""
         self.stopwatch.advance(now_ns / NS)
-        for event in events:
-            if isinstance(event, Veto):
-                self._veto(event)
-            elif isinstance(event, Abandon):
-                self._abandon(event)
-            else:
-                self._arrived.append(event)
+        self._arrived.extend(events)
         self.stage = self._output.stage = self._stages[self.stage]()
         output, self._output = self._output, StepOutput()
         return output
@@ -351,20 +349,6 @@ class Engine:
         self._output.deltas.append((sink, replace(end, stats=sequence.stats())))
 
     # The whole turn.
-
-    def _veto(self, veto: Veto) -> None:
-        if not Stage.VERIFY <= self.stage <= Stage.JUDGE or veto.slot not in self.turn.proposed():
-            raise ValueError(f"slot {veto.slot} has no proposal to veto before {self.stage.name}")
-        self.turn.vetoed += (veto.slot,)
-        self._tally.discards[veto.cause] += 1
-        self._tally.target_only["discarded"] += 1
-
-    def _abandon(self, abandon: Abandon) -> None:
-        if not Stage.VERIFY <= self.stage <= Stage.COMMIT:
-            raise ValueError(f"a turn cannot be abandoned before {self.stage.name}")
-        self._tally.discards[abandon.cause] += len(self.turn.proposed())
-        self._tally.target_only.clear()
-        self.stage, self.turn = Stage.RECORD, Turn(Batch([], []), [])
 
     def _report(self, laps: dict[str, float]) -> None:
         if self.link is not None and self.link.discards:

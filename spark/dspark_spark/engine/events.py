@@ -41,20 +41,7 @@ class Cancel(NamedTuple):
     request_id: str
 
 
-class Veto(NamedTuple):
-    """Before JUDGE: another rank lacks this slot's proposal, so the request samples from the target alone."""
-
-    slot: int
-    cause: str
-
-
-class Abandon(NamedTuple):
-    """After READ and before COMMIT: the ranks have not agreed, so the turn commits nothing. Its rounds are used up."""
-
-    cause: str
-
-
-Event: TypeAlias = Submit | Cancel | Veto | Abandon
+Event: TypeAlias = Submit | Cancel
 
 
 @dataclass(slots=True)

@@ -44,14 +44,13 @@ class Turn:
     """due: the rounds to verify. READ fills `batch.decoding` from them, VERIFY sets `result`, JUDGE `outcomes`.
 
     asked: whether any of these rounds asked for drafts. drafter_s: how long the workers say that they drafted.
-    vetoed: slots whose drafts are in the batch and must not be judged. verdicts: of a group's ranks, by slot.
+    verdicts: of a group's ranks, by slot.
     """
 
     batch: Batch
     due: list[GroupRound]
     asked: bool = False
     drafter_s: float = 0.0
-    vetoed: tuple[int, ...] = ()
     result: ForwardResult | None = None
     outcomes: list[Outcome] = field(default_factory=list)
     verdicts: dict[int, Verdict | None] = field(default_factory=dict)
@@ -59,10 +58,6 @@ class Turn:
     def awaited(self) -> list[DraftRound]:
         """Its rounds that still wait for a worker."""
         return [round_.replies for round_ in self.due if round_.replies is not None and round_.replies.waiting]
-
-    def proposed(self) -> list[int]:
-        """Slots that have a proposal to judge."""
-        return [s.slot for s, proposal in self.batch.decoding if proposal and s.slot not in self.vetoed]
 
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""
@@ -72,8 +67,7 @@ class Turn:
             self.verdicts = logits.judge(self._rounds(), method)
         for sequence, proposal in self.batch.decoding:
             end = row + width(proposal)
-            judged = None if sequence.slot in self.vetoed else proposal
-            self._decide(Outcome(sequence, judged, taps[row:end]), logits[row : row + width(judged)], method)
+            self._decide(Outcome(sequence, proposal, taps[row:end]), logits[row:end], method)
             row = end
         for sequence in self.batch.completing():
             self._decide(Outcome(sequence, None, None), logits[row : row + 1], method)
@@ -82,7 +76,7 @@ class Turn:
     def _rounds(self) -> list[Round]:
         rounds, row = [], 0
         for sequence, proposal in [*self.batch.decoding, *((s, None) for s in self.batch.completing())]:
-            rounds.append((sequence, None if sequence.slot in self.vetoed else proposal, row))
+            rounds.append((sequence, proposal, row))
             row += width(proposal)
         return rounds
 

@@ -24,18 +24,13 @@ CAUGHT = {
     "early-reuse": (20, "delay", "double_leases"),
     "shared-block": (14, "drop", "crashes,unexplained"),
     "late-generation": (11, "delay", "model_violations"),
-    "leak-at-close": (0, "drop", "leaked,not_live"),
+    "leak-at-close": (2, "drop", "leaked,not_live"),
     "unsent-close": (0, "drop", "not_live"),
     "context-gap": (0, "drop,reorder", "wrong_context"),
     "no-audit": (0, "lie", "corrupt_accepted"),
     "no-quarantine": (0, "lie", "quarantined_used"),
     "rejected-taps": (0, "drop", "wrong_context"),
-    "abandoned-chunk": (0, "rank_restart", "wrong_context"),
     "waiting-stays": (0, "drop", "wrong_tokens"),
-    "half-commit": (0, "rank_delay", "half_commits"),
-    "repeated-decision": (0, "rank_duplicate,rank_delay", "half_commits"),
-    "stale-confirmation": (6, "rank_duplicate,rank_delay", "half_commits"),
-    "ignored-veto": (0, "rank_drop,rank_reorder", "half_commits"),
 }
 """World, kinds of faults, violations: a world of the seed that shows the bug, in 300 rounds of that kind of faults."""
 

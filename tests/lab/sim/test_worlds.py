@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from dspark.lab.sim import campaign
-from dspark.lab.sim.faults import KINDS
+from dspark.lab.sim.faults import KINDS, RANK_KINDS
 from dspark.lab.sim.world import World
 from dspark_spark.engine.sequence import Sequence
 
@@ -39,7 +39,7 @@ def test_a_short_swarm_is_clean_and_every_fault_is_verified() -> None:
     assert tally.liveness_ms
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in RANK_KINDS])
 def test_every_kind_of_fault_takes_hold_and_does_no_harm(kind: str) -> None:
     """World 0 of this seed has ratio requests, two workers and no other faults than these."""
     result = World(SEED, 0, 150, kinds=(kind,)).run()

@@ -14,8 +14,7 @@ from dspark_proto import ErrorCode, LocalProtocolError, MessageType, SlotState
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.link import handshake
-from dspark_spark.engine.engine import EngineSettings
-from tests.rig import CLOCK, Parts, Reader, Rig, build_rig, type_of
+from tests.rig import CLOCK, Parts, Reader, Rig, build_rig, plain_settings, type_of
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -515,7 +514,7 @@ def test_fewer_rounds_in_flight_than_requests(parts: Parts) -> None:
 
 def test_more_requests_than_one_step_frame_holds(parts: Parts) -> None:
     count = 35  # a STEP has at most 32 items
-    settings = EngineSettings(slots=count, max_context=64, prefill_chunk=256, queue_limit=4)
+    settings = plain_settings(slots=count, max_context=64, prefill_chunk=256, queue_limit=4)
     worker = parts.worker(slots=count, max_slots=count, max_in_flight=count)
     rig = build_rig(parts, worker=worker, settings=settings)
     readers = [rig.ask([i, i + 1, i + 2], max_tokens=8) for i in range(count)]

@@ -12,9 +12,8 @@ from dspark_proto import MessageType
 from dspark_spark.drafting import pool_members
 from dspark_spark.drafting.draft_pool import SEED_ROWS
 from dspark_spark.drafting.leases import DraftRequest
-from dspark_spark.engine.engine import EngineSettings
 from tests.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
-from tests.rig import CLOCK, LENGTH, Parts, Wire, build_pool_rig, build_rig, type_of
+from tests.rig import CLOCK, LENGTH, Parts, Wire, build_pool_rig, build_rig, plain_settings, type_of
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -47,7 +46,7 @@ def test_requests_are_shared_out_and_stay_where_they_are(parts: Parts, undisturb
 
 def test_shares_follow_capacity(parts: Parts) -> None:
     workers = [parts.worker(slots=n, max_slots=n, step_deadline_ms=600_000) for n in (2, 6)]
-    settings = EngineSettings(slots=8, max_context=LENGTH, prefill_chunk=64, queue_limit=8)
+    settings = plain_settings(slots=8, max_context=LENGTH, prefill_chunk=64, queue_limit=8)
     rig = build_pool_rig(parts, workers, settings=settings)
     readers = start(rig, 8, max_tokens=20)
     assert rig.leases() == [2, 6]

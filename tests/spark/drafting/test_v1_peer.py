@@ -23,10 +23,9 @@ from dspark_proto.registry import Representation
 from dspark_proto.transports import Security
 from dspark_spark.build import SparkSettings, build
 from dspark_spark.drafting.draft_link import DraftLink
-from dspark_spark.engine.engine import EngineSettings
 from dspark_workers import server
 from tests.conftest import TinyPair
-from tests.rig import Parts, Rig, build_rig
+from tests.rig import Parts, Rig, build_rig, plain_settings
 
 at_once = pytest.mark.usefixtures("retry_at_once")
 
@@ -235,7 +234,7 @@ def spark_settings(pair: TinyPair, endpoint: str, **changes: Any) -> SparkSettin
         speculative=speculative.parse(pair.speculative(4)),
         threads=1,
         draft_deadline_ms=5000,
-        engine=EngineSettings(slots=2, max_context=128),
+        engine=plain_settings(slots=2, max_context=128),
         **changes,
     )
 

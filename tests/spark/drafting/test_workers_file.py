@@ -17,8 +17,8 @@ from dspark_spark.drafting import workers_file
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.workers_file import WorkerLine, WorkersWatch, parse, read
-from dspark_spark.engine.engine import EngineSettings
 from tests.conftest import TinyPair
+from tests.rig import plain_settings
 
 PATH = Path("/etc/dspark/workers")
 
@@ -163,7 +163,7 @@ def build_with(pair: TinyPair, path: Path | None, worker: Sequence[str] = ()) ->
             workers_file=path,
             speculative=speculative.parse(pair.speculative(3)),
             threads=1,
-            engine=EngineSettings(slots=2, max_context=128),
+            engine=plain_settings(slots=2, max_context=128),
         )
     )
 

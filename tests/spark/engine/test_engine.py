@@ -18,11 +18,11 @@ from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import MessageType
 from dspark_spark.engine.api import EngineBusyError, GenerateRequest, SamplingParams
-from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from tests.conftest import TinyPair
-from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
+from tests.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 
@@ -39,7 +39,7 @@ def rig(parts: Parts) -> Rig:
 
 def alone(parts: Parts, prompt: Sequence[int], **params: Any) -> Reader:
     """The answer of an engine that has no drafter at all."""
-    core = Engine(parts.model, parts.tokenizer, EngineSettings(2, 256, 64))
+    core = Engine(parts.model, parts.tokenizer, plain_settings(2, 256, 64))
     engine = EngineRunner(core, Metrics(0))
     reader = Reader()
     values: dict[str, Any] = {"temperature": 0.0, "max_tokens": 24, "ignore_eos": True, **params}

@@ -14,13 +14,13 @@ from dspark.sampling.philox import Domain, Keys
 from dspark_proto import Lane, MessageType
 from dspark_spark.drafting import reply_reader
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
-from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.lanes import LANES, choose_lane
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.chain import Proposal
 from tests.conftest import TinyPair
-from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
+from tests.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -50,7 +50,7 @@ def answer(rig: Rig, lane: str, **options: Any) -> Reader:
 
 def without_a_drafter(parts: Parts, lane: str, **options: Any) -> list[int]:
     """The answer of an engine that knows no drafter and no link."""
-    core = Engine(parts.model, parts.tokenizer, EngineSettings(2, 256, 32))
+    core = Engine(parts.model, parts.tokenizer, plain_settings(2, 256, 32))
     alone = EngineRunner(core, Metrics(0))
     reader = Reader()
     alone.submit(request("only", lane, **options), reader.deltas.append)
@@ -237,7 +237,7 @@ def test_a_long_prompt_beside_others_gives_the_same_text(rig: Rig, parts: Parts)
 
 @pytest.mark.parametrize("groups", [1, 2])
 def test_request_groups_do_not_change_the_text(parts: Parts, groups: int) -> None:
-    rig = build_rig(parts, settings=EngineSettings(slots=4, max_context=256, prefill_chunk=32, request_groups=groups))
+    rig = build_rig(parts, settings=plain_settings(slots=4, max_context=256, prefill_chunk=32, request_groups=groups))
     readers = [ask(rig, "auto", seed=seed) for seed in range(4)]
     rig.finish(*readers)
     for seed, reader in enumerate(readers):

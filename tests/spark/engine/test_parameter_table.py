@@ -19,8 +19,7 @@ from dspark.models.segments import Segment
 from dspark.sampling import block_verification, guidance
 from dspark.sampling.grammar import GrammarSpec, with_json_layout
 from dspark.sampling.tickets import pick
-from dspark_spark.engine.engine import EngineSettings
-from tests.rig import LENGTH, build_rig
+from tests.rig import LENGTH, build_rig, plain_settings
 
 VOCAB, EOS, TOKENS, ALPHA = 288, 257, 32, 1e-6
 CLOSE = ord("}") - 33  # its id; the tiny target would answer "{}"
@@ -72,7 +71,7 @@ compiler_of = cache(guidance.GrammarCompiler)
 
 def generate(parts, name, lane, count, speculate):
     """Prompts and readers. The prompts share a prefix, so most start from the cache."""
-    settings = EngineSettings(slots=4, max_context=LENGTH, prefill_chunk=32, enable_prefix_caching=True)
+    settings = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, enable_prefix_caching=True)
     rig = build_rig(parts, settings=settings, deadline_ms=600_000)
     params = {"temperature": 0.0 if lane == "greedy" else 0.9, "max_tokens": TOKENS, **PARAMETERS[name]}
     if "grammar" in params:

@@ -9,7 +9,7 @@ import pytest
 from dspark.errors import UserError
 from dspark_spark.engine.engine import EngineSettings
 from dspark_spark.engine.sequence import Sequence
-from tests.rig import LENGTH, build_rig
+from tests.rig import LENGTH, build_rig, plain_settings
 
 
 def text(seed, length):
@@ -20,7 +20,7 @@ LONG = text(0, 100)
 
 
 def rig_of(parts, **changes):
-    settings = EngineSettings(slots=4, max_context=LENGTH, prefill_chunk=32, enable_prefix_caching=True)
+    settings = plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, enable_prefix_caching=True)
     rig = build_rig(parts, settings=replace(settings, **changes), deadline_ms=600_000)
     rig.answer([1], max_tokens=3)  # the link is up behind this
     return rig

@@ -6,7 +6,7 @@ import pytest
 
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.async_engine import EngineBridge
-from dspark_spark.engine.events import Abandon, Cancel, Stage, Veto
+from dspark_spark.engine.events import Cancel, Stage
 from tests.rig import build_rig
 
 PROMPT = (5, 6, 7, 8)
@@ -56,22 +56,6 @@ def test_a_stage_lasts_until_the_time_of_the_next_step(rig, reader):
     laps = dict(output.record.stage_seconds)
     assert laps.pop("drafter") + laps.pop("link") == pytest.approx(100)
     assert laps == {"send": 2, "validate": 4, "verify": 5, "sample": 13}
-
-
-@pytest.mark.parametrize(
-    ("stage", "event", "tokens"),
-    [(Stage.JUDGE, Veto(0, "rank"), 1), (Stage.VERIFY, Abandon("rank"), 0), (Stage.COMMIT, Abandon("rank"), 0)],
-)
-def test_what_the_ranks_refuse_is_counted_and_changes_no_text(rig, reader, stage, event, tokens):
-    before = len(reader.ids)
-    with pytest.raises(ValueError, match="before ADMIT"):
-        rig.engine.core.step([event], 0)
-    run_to(rig, stage)
-    record = run_to(rig, Stage.ADMIT, event).record
-    assert (record.discards, record.verified_tokens, len(reader.ids) - before) == ({"rank": 1}, 0, tokens)
-    rig.finish(reader)
-    assert reader.ids == rig.answer(PROMPT, speculate=False, max_tokens=40).ids
-    rig.check_idle()
 
 
 def test_a_cancellation_waits_for_the_end_of_the_turn(rig, reader):
