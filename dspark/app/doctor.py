@@ -86,7 +86,6 @@ def _check_torch(report: Report) -> None:
     import torch
 
     from dspark.models.on_torch import fp32_products
-    from dspark.models.on_torch.linear import packed_fp32_works
     from dspark.models.packed import step_library
     from dspark.models.packed.weights import best_instructions
 
@@ -96,7 +95,7 @@ def _check_torch(report: Report) -> None:
         "cuda_devices": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if cuda else [],
         "target_pass": best_instructions() if step_library.library() else "torch",
         "decode_kernels": "native" if fp32_products.works() else "torch",
-        "packed_fp32_products": packed_fp32_works(),
+        "packed_fp32_products": fp32_products.works(),
     }
     if not fp32_products.works():
         report.findings.append(

@@ -32,7 +32,7 @@ def library(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         pytest.skip("no C compiler")
     options = [] if request.param == "this CPU" else ["-DDSPARK_NO_CLONES"]
     path = compiled(tmp_path_factory.mktemp("native"), *options)
-    chosen = native.Choice(native.open_library(path), request.param)
+    chosen = native.Choice(native.ROWS.open(path), request.param)
     with native.using(chosen):
         yield chosen
 

@@ -6,15 +6,17 @@ import ctypes
 import os
 import subprocess
 import sys
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
 
 from dspark import native
+from dspark.native import loader
 
 from .compiler import COMPILER, NATIVE, ROOT, compiled, extension, package_sources
 
-NAME = f"_rows{native.EXTENSION_SUFFIXES[0]}"
+NAME = f"_rows{EXTENSION_SUFFIXES[0]}"
 needs_compiler = pytest.mark.skipif(COMPILER is None, reason="no C compiler")
 
 
@@ -65,7 +67,7 @@ def test_a_library_that_fits_is_used(tmp_path: Path) -> None:
     chosen = native.choose(tmp_path, {})
     assert isinstance(chosen.library, ctypes.PyDLL)
     assert str(chosen) == f"native ({path})"
-    assert native.choose(tmp_path, {native.VARIABLE: "0"}).library is None
+    assert native.choose(tmp_path, {loader.VARIABLE: "0"}).library is None
 
 
 def test_the_build_is_optional_and_gives_the_same_results_on_every_cpu() -> None:

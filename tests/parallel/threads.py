@@ -9,6 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from dspark.models.packed import step_library
+from dspark.native import loader
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
 
@@ -71,7 +72,6 @@ def last_to_finish(work, group_of):
 def own_library(folder):
     """A library runs one pass at a time, so each rank loads its model with a copy."""
     folder.mkdir()
-    for file in step_library.FOLDER.glob("_step*"):
+    for file in loader.FOLDER.glob("_step*"):
         shutil.copy(file, folder)
-    with patch.object(step_library, "FOLDER", folder):
-        return patch.object(step_library, "library", return_value=step_library.library.__wrapped__())
+    return patch.object(step_library, "library", return_value=step_library.STEP.load(folder))

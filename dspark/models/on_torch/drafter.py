@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Protocol
 
 import numpy as np
 import torch
@@ -27,7 +26,7 @@ from torch.nn import functional as F
 
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter
-from dspark.models.on_torch.drafter_contexts import TorchContexts
+from dspark.models.on_torch.drafter_contexts import BlockAttention, TorchContexts
 from dspark.models.on_torch.linear import Linear
 from dspark.models.on_torch.loading import as_tensor
 from dspark.models.on_torch.rotation import RopeTable, rotate
@@ -35,12 +34,6 @@ from dspark.models.shapes import EMBED, MARKOV_MIXERS, check_drafter
 from dspark.models.shares import Share
 
 _Product = Callable[[Tensor], Tensor]
-
-
-class BlockAttention(Protocol):
-    """Attention of block rows over context and block. q [..., heads, hd], k and v [..., kv_heads, hd]."""
-
-    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor: ...
 
 
 class _DraftLayer:

@@ -9,24 +9,44 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-if TYPE_CHECKING:
-    from dspark.models.on_torch.drafter import DrafterNetwork
+from dspark.models.drafters.drafter_config import DrafterConfig
 
 Place = tuple[int, int, int]
 """A block to draft: its slot, where the slot's context ends, and the anchor, which stands there."""
 
 
+class BlockAttention(Protocol):
+    """Attention of block rows over context and block. q [..., heads, hd], k and v [..., kv_heads, hd]."""
+
+    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor: ...
+
+
+class Network(Protocol):
+    """What contexts need of a drafter's network, which has no state of its own."""
+
+    config: DrafterConfig
+    embed: Tensor
+
+    def context_rows(self, taps: Tensor) -> Tensor: ...
+
+    def context_kv(self, layer: int, context: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]: ...
+
+    def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor: ...
+
+    def base_logits(self, hidden: Tensor) -> Tensor: ...
+
+
 class TorchContexts:
     """Context KV of every slot, allocated once: for each layer [slots, kv_heads, kept rows + block, head_dim]."""
 
-    def __init__(self, network: DrafterNetwork, slots: int, length: int) -> None:
+    def __init__(self, network: Network, slots: int, length: int) -> None:
         c = network.config
         self._network = network
         self._kept = [min(window or length, length) for window in c.windows or (0,) * c.layers]

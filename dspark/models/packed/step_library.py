@@ -9,12 +9,9 @@ from __future__ import annotations
 import ctypes
 import os
 from functools import cache
-from importlib.machinery import EXTENSION_SUFFIXES
-from pathlib import Path
 
-import dspark
+from dspark.native.loader import Library, Signatures
 
-FOLDER = Path(dspark.__file__).resolve().parent / "native"
 INTERFACE = 5
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
@@ -106,7 +103,7 @@ class Product(ctypes.Structure):
     ]
 
 
-_SIGNATURES: dict[str, tuple[tuple[object, ...], object]] = {
+_SIGNATURES: Signatures = {
     "dspark_step_interface": ((), _INT),
     "dspark_step_instructions": ((), _INT),
     "dspark_step_matrix_bytes": ((_INT, _LONG, _LONG), _LONG),
@@ -120,22 +117,13 @@ _SIGNATURES: dict[str, tuple[tuple[object, ...], object]] = {
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, ctypes.POINTER(Product), _INT), _SIZE),
 }
+STEP = Library("step", INTERFACE, _SIGNATURES)
 
 
 @cache
 def library() -> ctypes.CDLL | None:
     """The library with its signatures, or None. Calls release the interpreter lock: the endpoint goes on meanwhile."""
-    paths = [p for suffix in EXTENSION_SUFFIXES if (p := FOLDER / f"_step{suffix}").is_file()]
-    if not paths or os.environ.get("DSPARK_NATIVE") == "0":
-        return None
-    try:
-        native = ctypes.CDLL(str(paths[0]))
-        for name, (arguments, result) in _SIGNATURES.items():
-            function = getattr(native, name)
-            function.argtypes, function.restype = arguments, result
-    except (OSError, AttributeError):
-        return None
-    return native if native.dspark_step_interface() == INTERFACE else None
+    return STEP.load()
 
 
 def padded(count: int) -> int:

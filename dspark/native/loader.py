@@ -1,0 +1,67 @@
+"""Finds and opens the compiled libraries: the one place that decides whether C is used.
+
+A library lies beside this file, in an editable install as in a wheel, under a suffix of this interpreter. One with
+another interface number is not called: after an update without a rebuild its arguments would mean something else.
+``DSPARK_NATIVE=0`` in the environment forbids all of them. Nothing is ever built here.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from importlib.machinery import EXTENSION_SUFFIXES
+from pathlib import Path
+
+VARIABLE = "DSPARK_NATIVE"
+FOLDER = Path(__file__).resolve().parent
+
+Signatures = Mapping[str, tuple[tuple[object, ...], object]]
+"""By a function's name, the types of its arguments and of its result."""
+
+
+class LibraryError(Exception):
+    """No shared object can be used; the message says why."""
+
+
+@dataclass(frozen=True, slots=True)
+class Library:
+    """What this code expects of the shared object `_NAME`, whose `dspark_NAME_interface()` must return `interface`.
+
+    opener: `ctypes.CDLL` releases the interpreter lock during a call, `ctypes.PyDLL` keeps it.
+    """
+
+    name: str
+    interface: int
+    signatures: Signatures
+    opener: type[ctypes.CDLL] = ctypes.CDLL
+
+    def find(self, folder: Path = FOLDER, environment: Mapping[str, str] = os.environ) -> Path:
+        """Raises LibraryError when it is not built, or forbidden."""
+        if environment.get(VARIABLE) == "0":
+            raise LibraryError(f"{VARIABLE}=0")
+        for suffix in EXTENSION_SUFFIXES:
+            if (path := folder / f"_{self.name}{suffix}").is_file():
+                return path
+        raise LibraryError("not built: no C compiler was there when dspark was installed")
+
+    def open(self, path: Path) -> ctypes.CDLL:
+        """Load it and declare its functions. Raises LibraryError when it does not load or is of other sources."""
+        try:
+            library = self.opener(str(path))
+            for name, (arguments, result) in self.signatures.items():
+                function = getattr(library, name)
+                function.argtypes, function.restype = arguments, result
+        except (OSError, AttributeError) as error:
+            raise LibraryError(f"{path.name} does not load: {error}") from error
+        if getattr(library, f"dspark_{self.name}_interface")() != self.interface:
+            raise LibraryError(f"{path.name} was built from other sources; install dspark again to rebuild it")
+        return library
+
+    def load(self, folder: Path = FOLDER) -> ctypes.CDLL | None:
+        """The opened library, or None where it cannot be used."""
+        try:
+            return self.open(self.find(folder))
+        except LibraryError:
+            return None
