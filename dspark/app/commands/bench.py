@@ -44,6 +44,8 @@ class PromptSet(StrEnum):
 
     SELF = "self"
     PEOPLE = "people"
+    CODE = "code"
+    EDIT = "edit"
 
 
 def bench_spec(
@@ -55,7 +57,8 @@ def bench_spec(
     threads: Threads = None,
     prompts: Annotated[int, typer.Option(min=1, help="Held-out prompts to use, in order.")] = 24,
     prompt_set: Annotated[
-        PromptSet, typer.Option(help="'self': held-out instructions of the training corpus; 'people': everyday tasks.")
+        PromptSet,
+        typer.Option(help="'self': held out from the drafter's corpus; 'people': chat; new 'code'; an 'edit'."),
     ] = PromptSet.SELF,
     max_tokens: Annotated[int, typer.Option(min=8, help="Tokens per answer.")] = 128,
     max_context: MaxContext = 1024,
@@ -169,7 +172,7 @@ def bench_acceptance(
     speculative: Speculative = DEFAULT_SPECULATIVE,
     threads: Threads = None,
     prompts: Annotated[int, typer.Option(min=1, help="Held-out prompts to use, in order.")] = 20,
-    prompt_set: Annotated[PromptSet, typer.Option(help="'self' or 'people', as in `bench spec`.")] = PromptSet.SELF,
+    prompt_set: Annotated[PromptSet, typer.Option(help="As in `bench spec`.")] = PromptSet.SELF,
     max_tokens: Annotated[int, typer.Option(min=8, help="Tokens per answer.")] = 128,
     as_json: Json = False,
 ) -> None:

@@ -17,6 +17,8 @@ class PromptSet(StrEnum):
 
     SELF = "self"
     PEOPLE = "people"
+    CODE = "code"
+    EDIT = "edit"
 
 
 def peers(

@@ -2,10 +2,13 @@
 
 `SELF_WRITTEN` are held-out instructions of the drafter's own corpus: the target wrote them, like those that it was
 trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are model-written
-after what people ask, which is another distribution and the harder one.
+after what people ask, which is another distribution and the harder one. The sets `code` and `edit` are in
+`code_prompts`.
 """
 
 from __future__ import annotations
+
+from dspark.lab.bench.code_prompts import EDITS, NEW_CODE
 
 PROMPTS = (
     "Explain why the sky is blue to a ten-year-old.",
@@ -113,4 +116,6 @@ SELF_WRITTEN = (
     "I am a millionaire.",
 )
 
-PROMPT_SETS = {"self": SELF_WRITTEN, "people": PROMPTS}
+PROMPT_SETS = {"self": SELF_WRITTEN, "people": PROMPTS, "code": NEW_CODE, "edit": tuple(edit.prompt for edit in EDITS)}
+PREDICTIONS = {edit.prompt: edit.file for edit in EDITS}
+"""For the prompts that have one: the text that a client expects the answer to keep most of."""
