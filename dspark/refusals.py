@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dspark_proto import ErrorCode
+from dspark_proto.negotiation import DRAFTER_NEEDS_2_1, VERIFIER_NEEDS_2_1
 
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
@@ -34,6 +35,8 @@ class ModelNames:
 
 def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames) -> str:
     """The remedy first, then the protocol's code and values in brackets."""
+    if code is ErrorCode.BAD_VERSION and (remedy := _without_taps(here, there, names)):
+        return f"{remedy} ({code.counter})"
     if code in _REMEDIES:
         return f"{_REMEDIES[code]} ({code.counter})"
     if field in _OF_TARGET:
@@ -47,5 +50,23 @@ def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelName
         remedy = "their terms differ: run the same release on both"
     if field.endswith("_identity"):
         remedy += ", and give --digest-whole-files to both or to neither"
-    values = f" is {here[:_SHOWN]} here, {there[:_SHOWN]} there" if here or there else ""
+    values = f" is {here[:_SHOWN] or 'none'} here, {there[:_SHOWN] or 'none'} there" if here or there else ""
     return f"{remedy} ({code.counter}: {field}{values})"
+
+
+def _without_taps(here: str, there: str, names: ModelNames) -> str:
+    """Why there is no common version when one end drafts without taps; empty when neither does."""
+    drafter = names.drafter or "this drafter"
+    if here == VERIFIER_NEEDS_2_1:
+        return (
+            f"{drafter} reads no taps, which needs wire 2.1, and the worker does not speak it: "
+            "upgrade the worker, and give both the same drafter"
+        )
+    if here == DRAFTER_NEEDS_2_1:
+        return (
+            f"{drafter} reads no taps, which needs wire 2.1, and the verifier asked for {there}: "
+            "upgrade the verifier if it is an older release, and give both the same drafter"
+        )
+    if there == DRAFTER_NEEDS_2_1:
+        return f"its drafter reads no taps and {names.drafter or 'ours'} does: give both the same drafter"
+    return ""

@@ -178,7 +178,7 @@ def _facts(probe: Probe, names: ModelNames | None) -> dict[str, object]:
     times, loads = zip(*(probe.ping() for _ in range(PINGS)), strict=True)
     shown = ("target_identity", "draft_identity", "tokenizer_hash", "token_map_hash", "vocab_size", "tap_layers")
     return {
-        "wire_version": f"{terms.version.major}.0",
+        "wire_version": terms.version.text,
         "epoch": f"{terms.peer_epoch:016x}",
         "round_trip_ms": round(median(times), 3),
         "slots": terms.max_slots,

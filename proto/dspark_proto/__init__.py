@@ -19,6 +19,8 @@ One request, from the first frame to the last::
     ProposalReady    <-- ROW, COMPLETION ---    reply()           drafts, and the rows they were drawn from
     close()          --- CLOSE ------------>    SlotClosed
 
+A drafter that is a language model of its own reads no taps (version 2.1): CONTEXT and STEP then carry token ids.
+
 The frames of a round carry its *key*: slot, generation and round number. The verifier never waits for the drafter to
 agree that a round is over. When a deadline passes or a request is cancelled it raises the slot's generation, and drops
 whatever still comes with the old key after reading only the prefix. A reply lands in a block of staging that was leased
@@ -76,7 +78,7 @@ from .frame import Frame, decode_frame, encode_frame, encode_frame_into
 from .hello import Compatibility
 from .limits import CONFIDENCE_MAX, NO_COMMIT, SLOT_NONE
 from .messages import StepItem
-from .negotiation import HelloParameters, Mismatch, Negotiated
+from .negotiation import HelloParameters, Mismatch, Negotiated, spoken_versions
 from .prefix import MAJOR, MINOR, WIRE_VERSION, Key, Prefix, read_prefix
 from .registry import (
     Capability,
@@ -179,4 +181,5 @@ __all__ = (
     "extend_digest",
     "prefix_digest",
     "read_prefix",
+    "spoken_versions",
 )

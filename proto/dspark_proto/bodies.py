@@ -8,13 +8,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import ClassVar
+from struct import unpack
+from typing import ClassVar, Final
 
 from .buffers import Buffer
 from .checksums import BODY_CHECKSUM_BYTES, NO_CHECKSUM, body_checksum
 from .fields import Field, Record, UInt, compiled, enum_field, fixed_bin
 from .limits import BODY_BYTES_MAX, CONTEXT_CHUNK_ROWS_MAX
-from .registry import BodyKind, Checksum, Dtype
+from .registry import DTYPE_BYTES, BodyKind, Checksum, Dtype
+
+TOKEN_BYTES: Final = DTYPE_BYTES[Dtype.INT32]
 
 
 @compiled
@@ -45,6 +48,16 @@ class BodyDescriptor(Record):
     def shape(self) -> tuple[BodyKind, Dtype, int, int, int]:
         """Everything but the checksum."""
         return self.kind, self.dtype, self.rows, self.entries, self.body_bytes
+
+
+def tokens_shape(rows: int) -> tuple[BodyKind, Dtype, int, int, int]:
+    """The shape of the TOKENS body of ``rows`` positions."""
+    return BodyKind.TOKENS, Dtype.INT32, rows, 1, rows * TOKEN_BYTES
+
+
+def tokens_of(body: Buffer) -> tuple[int, ...]:
+    """The ids of a TOKENS body, unsigned as the digest takes them: a negative one is beyond every vocabulary."""
+    return unpack(f"<{len(body) // TOKEN_BYTES}I", body)
 
 
 def have_shapes(bodies: Sequence[BodyDescriptor], shapes: Sequence[tuple[BodyKind, Dtype, int, int, int]]) -> bool:

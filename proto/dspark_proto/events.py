@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from .digest import EMPTY_DIGEST
 from .messages import Stats, StepItem
 from .native import maker
 from .negotiation import Mismatch, Negotiated
@@ -183,6 +184,8 @@ class SlotOpened:
     """A session took a slot. ``seed`` is signed 64-bit; temperature is in millionths, 0 = greedy.
 
     ``lane`` says what the rows are for: in MATCH and GREEDY each has one entry, whatever ``support`` is.
+    ``start_digest`` is the prefix digest before ``context_start``. The two name a scope: what was computed for an equal
+    prefix may be used again only between contexts that agree in both.
     """
 
     slot: int
@@ -197,13 +200,15 @@ class SlotOpened:
     processor_version: int
     grammar_version: int
     stop_version: int
+    start_digest: bytes = EMPTY_DIGEST
 
 
 @dataclass(frozen=True, slots=True)
 class ContextArrived:
     """Taps of ``rows`` positions from ``first_position``: raw rows of the negotiated tap dtype.
 
-    ``token_ids`` is int32 [rows] as bytes, or None. After use call ``context_consumed(rows)``.
+    ``token_ids`` is int32 [rows] as bytes, or None. On a connection without taps ``taps`` is empty, and ``token_ids``
+    is there and below the vocabulary size. After use call ``context_consumed(rows)``.
     """
 
     slot: int
@@ -240,13 +245,17 @@ class SlotCommitted:
 
 @dataclass(frozen=True, slots=True)
 class SlotReset:
-    """Everything of the slot's older generation is dead; context restarts empty at ``context_start``."""
+    """Everything of the slot's older generation is dead; context restarts empty at ``context_start``.
+
+    ``start_digest``: as in :class:`SlotOpened`.
+    """
 
     slot: int
     session: int
     generation: int
     cause: Cause
     context_start: int
+    start_digest: bytes = EMPTY_DIGEST
 
 
 @dataclass(frozen=True, slots=True)

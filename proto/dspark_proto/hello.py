@@ -71,7 +71,8 @@ class Compatibility(Record):
 
     ``token_map_hash`` and ``tokenizer_hash`` are SHA-256 digests; identities are short ASCII names that
     include a content digest; ``tap_layers`` are 0-based target layer indices whose outputs are concatenated;
-    ``tap_width`` is the width of one tap in elements; ``lanes`` is a mask of ``1 << (lane - 1)``.
+    ``tap_width`` is the width of one tap in elements; ``lanes`` is a mask of ``1 << (lane - 1)``. A drafter
+    that reads token ids alone (version 2.1) has no tap layers, width 0 and dtype BF16.
     """
 
     vocab_size: int
@@ -97,9 +98,9 @@ class Compatibility(Record):
         Text("draft_identity"),
         Text("target_identity"),
         fixed_bin("tokenizer_hash", HASH_BYTES),
-        UInts("tap_layers", U16_MAX, TAP_LAYERS_MAX, 1),
+        UInts("tap_layers", U16_MAX, TAP_LAYERS_MAX),
         enum_field("tap_dtype", Dtype),
-        UInt("tap_width", TAP_WIDTH_MAX, 1),
+        UInt("tap_width", TAP_WIDTH_MAX),
         enum_field("draft_layout", DraftLayout),
         enum_field("semantic_id", SemanticId),
         enum_field("verifier_id", VerifierId),
@@ -113,6 +114,16 @@ class Compatibility(Record):
         Record.__post_init__(self)
         if self.tap_dtype not in (Dtype.BF16, Dtype.FP32):
             raise LocalProtocolError(ErrorCode.BAD_FIELD, f"{self.NAME}.tap_dtype", "must be BF16 or FP32")
+        if self.tap_layers and not self.tap_width:
+            raise LocalProtocolError(ErrorCode.BAD_FIELD, f"{self.NAME}.tap_width", "must be 1 or more with tap layers")
+        if not self.tap_layers and (self.tap_width or self.tap_dtype is not Dtype.BF16):
+            remedy = "name a layer, or for a drafter without taps give tap_width 0 and tap_dtype BF16"
+            raise LocalProtocolError(ErrorCode.BAD_FIELD, f"{self.NAME}.tap_layers", remedy)
+
+    @property
+    def reads_taps(self) -> bool:
+        """Whether the drafter reads the target's hidden states; if not, token ids travel in their place."""
+        return bool(self.tap_layers)
 
     @property
     def tap_row_bytes(self) -> int:

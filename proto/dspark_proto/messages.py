@@ -96,7 +96,7 @@ class Open(Message):
 @compiled
 @dataclass(frozen=True, slots=True)
 class Context(Message):
-    """Target taps of positions ``first_position .. first_position + rows``; optionally their token ids."""
+    """Target taps of positions ``first_position .. first_position + rows``, their token ids, or both."""
 
     session: int
     first_position: int
@@ -119,9 +119,10 @@ class StepItem(Record):
     """One request's part of a STEP.
 
     ``taps`` holds the raw little-endian rows [tap_rows, tap layers * tap width] of positions ``tap_first ..
-    tap_first + tap_rows``; it travels as a body and takes no part in comparisons. A commit of the slot's
-    previous replied round is ``accepted_count`` (``NO_COMMIT`` for none) and ``commit_token``, the correction
-    or bonus that follows the accepted drafts.
+    tap_first + tap_rows``; it travels as a body and takes no part in comparisons. On a connection without taps it is
+    empty and ``token_ids``, raw int32 [tap_rows] of the same positions, travels in its place; on no other. A commit of
+    the slot's previous replied round is ``accepted_count`` (``NO_COMMIT`` for none) and ``commit_token``, the
+    correction or bonus that follows the accepted drafts.
     """
 
     session: int
@@ -139,6 +140,7 @@ class StepItem(Record):
     tap_first: int = 0
     tap_rows: int = 0
     taps: Buffer = field(default=b"", compare=False, repr=False)
+    token_ids: Buffer = field(default=b"", compare=False, repr=False)
 
     NAME: ClassVar[str] = "STEP"
     LAYOUT: ClassVar[tuple[Field, ...]] = (
@@ -161,16 +163,22 @@ class StepItem(Record):
     def with_taps(self, taps: Buffer) -> StepItem:
         """The same item with other tap rows. The fields, checked already, are not checked again."""
         if self.TABLE is None:
-            return replace(self, taps=taps)
+            return replace(self, taps=taps, token_ids=b"")
         twin: StepItem = self.TABLE.twin(self)
         object.__setattr__(twin, "taps", taps)  # nobody else has it yet
+        return twin
+
+    def with_token_ids(self, token_ids: Buffer) -> StepItem:
+        """The same item with token ids in place of tap rows."""
+        twin = self.with_taps(b"")
+        object.__setattr__(twin, "token_ids", token_ids)
         return twin
 
 
 @compiled
 @dataclass(frozen=True, slots=True)
 class Step(Message):
-    """Draft requests, batched. ``bodies`` are the TAPS of the items with ``tap_rows > 0``, in item order."""
+    """Draft requests, batched. ``bodies`` are the TAPS or TOKENS of the items with ``tap_rows > 0``, in item order."""
 
     items: tuple[StepItem, ...]
     bodies: tuple[BodyDescriptor, ...]

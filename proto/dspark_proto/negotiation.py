@@ -16,10 +16,26 @@ from .canonical import decode_canonical
 from .errors import LocalProtocolError, RemoteProtocolError
 from .hello import CAPACITIES, Accept, Compatibility, Hello
 from .limits import BODY_BYTES_MAX, TEXT_BYTES_MAX
-from .registry import CHECKSUMS_ALL, Capability, Checksum, Dtype, ErrorCode, Lane, SupportPolicy, WireVersion
+from .registry import (
+    CHECKSUMS_ALL,
+    Capability,
+    Checksum,
+    Dtype,
+    ErrorCode,
+    Lane,
+    SupportPolicy,
+    WireVersion,
+    version_text,
+)
 from .rows import ReplyLayout
 
 _GREEDY: Final = 1 << (Lane.GREEDY - 1)
+
+DRAFTER_NEEDS_2_1: Final = "2.1 only: this drafter reads no taps; upgrade the verifier and name the same drafter there"
+"""The drafter's value in its REJECT BAD_VERSION. It holds the remedy, because a verifier of 2.0 cannot know it."""
+
+VERIFIER_NEEDS_2_1: Final = "2.1 only: this verifier sends no taps"
+"""The local value of a ``Rejected`` with BAD_VERSION, which a drafter of 2.0 leaves empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +53,8 @@ class HelloParameters:
 
     ``dense_rows``: replies may have rows over the whole vocabulary, for which each reply needs memory (both
     sides: ``max_depth * vocab_size * 4`` bytes, times ``max_in_flight`` here, times ``max_slots`` there).
-    ``versions``: those that this side speaks; a verifier asks for the first unless its caller names another.
+    ``versions``: those that this side speaks; a verifier asks for the first unless its caller names another. See
+    :func:`spoken_versions`.
     ``authentication``: with it, no connection comes about with a peer that cannot prove the same secret.
     """
 
@@ -58,6 +75,8 @@ class HelloParameters:
     def __post_init__(self) -> None:
         if not self.versions or not all(isinstance(one, WireVersion) for one in self.versions):
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "name one WireVersion or more")
+        if not self.compatibility.reads_taps and set(self.versions) != {WireVersion.V2_1}:
+            raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "without taps, name V2_1 alone")
         hello_message(self, 0)
         if WireVersion.V1_0 in self.versions and not self.compatibility.lanes & _GREEDY:
             raise LocalProtocolError(ErrorCode.LANE_MISMATCH, "HELLO.compat", "version 1 is the greedy lane")
@@ -98,6 +117,11 @@ class Negotiated:
         """Version 1: replies name tokens and nothing else."""
         return self.version is WireVersion.V1_0
 
+    @property
+    def reads_taps(self) -> bool:
+        """Whether CONTEXT and STEP carry taps; if not, they carry token ids."""
+        return self.tap_row_bytes > 0
+
     def takes(self, support: SupportPolicy) -> bool:
         """Whether a session may ask for rows of this policy."""
         if self.tokens_only:
@@ -117,9 +141,21 @@ def _dense_row(vocab_size: int) -> ReplyLayout:
     return ReplyLayout(1, SupportPolicy.DENSE, vocab_size)
 
 
+def spoken_versions(compatibility: Compatibility, *, drafter: bool, allow_v1: bool = False) -> tuple[WireVersion, ...]:
+    """The ``versions`` of a drafter's or a verifier's :class:`HelloParameters`.
+
+    Only 2.1 does without taps. With taps a verifier asks for 2.0, which every drafter knows; a drafter speaks 2.1 too,
+    so that it can tell a verifier without taps which field differs.
+    """
+    if not compatibility.reads_taps:
+        return (WireVersion.V2_1,)
+    versions = (WireVersion.V2_0, WireVersion.V2_1) if drafter else (WireVersion.V2_0,)
+    return (*versions, WireVersion.V1_0) if allow_v1 else versions
+
+
 def compatibility_for(compatibility: Compatibility, version: WireVersion) -> Compatibility:
     """What must be equal for an exchange of ``version``; version 1 has the greedy lane alone."""
-    if version is WireVersion.V2_0:
+    if version is not WireVersion.V1_0:
         return compatibility
     return replace(compatibility, lanes=_GREEDY, wire_major=version.major)
 
@@ -144,7 +180,7 @@ def hello_message(
     Raises :class:`LocalProtocolError` for a value out of range.
     """
     version = version or parameters.versions[0]
-    dense = parameters.dense_rows and version is WireVersion.V2_0
+    dense = parameters.dense_rows and version is not WireVersion.V1_0
     depth, support = parameters.max_depth, parameters.max_support
     compat = compatibility_for(parameters.compatibility, version).encoded()
     return Hello(
@@ -182,12 +218,17 @@ def compatibility_of(hello: Hello) -> Compatibility:
         error.as_remote()
 
 
-def first_mismatch(local: Compatibility, hello: Hello) -> Mismatch | None:
-    """The first field in which ``hello`` differs from ``local``; None when the hashes are equal."""
+def first_mismatch(local: Compatibility, hello: Hello, version: WireVersion = WireVersion.V2_0) -> Mismatch | None:
+    """The first field in which ``hello`` differs from ``local``; None when the hashes are equal.
+
+    Raises :class:`RemoteProtocolError` when its contents are no compatibility fields of ``version``.
+    """
     encoded = local.encoded()
     if hello.compat_hash == sha256(encoded).digest() and hello.compat == encoded:
         return None
     peer = compatibility_of(hello)
+    if not peer.reads_taps and version < WireVersion.V2_1:
+        raise RemoteProtocolError(ErrorCode.BAD_FIELD, f"{peer.NAME}.tap_layers")
     values = ((field.name, getattr(local, field.name), getattr(peer, field.name)) for field in fields(local))
     name, ours, theirs = next(found for found in values if found[1] != found[2])
     return Mismatch(name, _shown(ours), _shown(theirs))
@@ -213,12 +254,19 @@ def common_version(local: HelloParameters, hello: Hello) -> WireVersion:
     return max(common)
 
 
+def refusal_values(local: HelloParameters, hello: Hello, error: RemoteProtocolError) -> Mismatch:
+    """The text fields of the REJECT for ``error``. Drafter side."""
+    if error.code is ErrorCode.BAD_VERSION and not local.compatibility.reads_taps:
+        return Mismatch(error.where, DRAFTER_NEEDS_2_1, ",".join(map(version_text, hello.wire_versions)))
+    return Mismatch(error.where, "", "")
+
+
 def negotiate(local: HelloParameters, hello: Hello, version: WireVersion = WireVersion.V2_0) -> Negotiated:
     """Apply the minimum rule to both sides' capacities. Drafter side.
 
     Raises :class:`RemoteProtocolError` NO_COMMON_CHECKSUM or BAD_NEGOTIATION.
     """
-    dense = version is WireVersion.V2_0 and bool(hello.capabilities & Capability.DENSE_ROWS.mask)
+    dense = version is not WireVersion.V1_0 and bool(hello.capabilities & Capability.DENSE_ROWS.mask)
     vocab_size = local.compatibility.vocab_size
     if hello.reply_bytes != largest_reply(hello.max_depth, hello.max_support, dense, vocab_size, version):
         raise RemoteProtocolError(ErrorCode.BAD_NEGOTIATION, "HELLO.reply_bytes")
@@ -292,7 +340,7 @@ def accepted_terms(local: HelloParameters, accept: Accept, version: WireVersion)
             raise RemoteProtocolError(ErrorCode.BAD_NEGOTIATION, f"ACCEPT.{name}")
     if not local.checksums & 1 << (accept.checksum_kind - 1):
         raise RemoteProtocolError(ErrorCode.NO_COMMON_CHECKSUM, "ACCEPT.checksum_kind")
-    if accept.capabilities & ~_capabilities(local.dense_rows and version is WireVersion.V2_0):
+    if accept.capabilities & ~_capabilities(local.dense_rows and version is not WireVersion.V1_0):
         raise RemoteProtocolError(ErrorCode.BAD_NEGOTIATION, "ACCEPT.capabilities")
     dense = bool(accept.capabilities)
     agreed = _negotiated(local, capacities, accept.checksum_kind, accept.epoch, dense, version)

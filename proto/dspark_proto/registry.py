@@ -39,11 +39,22 @@ class WireVersion(IntEnum):
 
     V1_0 = 0x0100
     V2_0 = 0x0200
+    V2_1 = 0x0201
 
     @property
     def major(self) -> int:
         """What the compatibility fields show."""
         return self >> 8
+
+    @property
+    def text(self) -> str:
+        """As people write it: ``2.1``."""
+        return version_text(self)
+
+
+def version_text(number: int) -> str:
+    """``major.minor`` of a version in HELLO or ACCEPT, known or not."""
+    return f"{number >> 8}.{number & 0xFF}"
 
 
 class Scope(IntEnum):

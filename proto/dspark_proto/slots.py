@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from .bodies import TOKEN_BYTES, tokens_of
 from .buffers import Buffer
 from .digest import EMPTY_DIGEST
 from .errors import LocalProtocolError
@@ -97,7 +98,7 @@ class Slot:
         self.replied = self.committed = False
 
     def is_retry(self, item: StepItem, tap_checksum: bytes) -> bool:
-        """Whether ``item`` repeats the last STEP item, taps included."""
+        """Whether ``item`` repeats the last STEP item, its body included."""
         return self.item == item and self.tap_checksum == tap_checksum
 
 
@@ -212,3 +213,13 @@ def check_taps(taps: Buffer, rows: int, terms: Negotiated, where: str) -> None:
     expected = rows * terms.tap_row_bytes
     if len(taps) != expected:
         raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.taps", f"{rows} rows are {expected} bytes")
+
+
+def checked_tokens(token_ids: Buffer, rows: int, terms: Negotiated, where: str) -> tuple[int, ...]:
+    """The ids that stand in place of ``rows`` tap rows: exactly so many, each below the vocabulary size."""
+    if len(token_ids) != rows * TOKEN_BYTES:
+        raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.token_ids", "without taps, give int32 [rows] as bytes")
+    tokens = tokens_of(token_ids)
+    if tokens and max(tokens) >= terms.vocab_size:
+        raise LocalProtocolError(ErrorCode.TOKEN_OUT_OF_RANGE, f"{where}.token_ids")
+    return tokens

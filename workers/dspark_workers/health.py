@@ -106,7 +106,7 @@ class Health:
             "target": names.target,
             "drafter": names.drafter,
             "epoch": f"{parameters.epoch:016x}",
-            "wire_versions": [f"{version.major}.0" for version in parameters.versions],
+            "wire_versions": [version.text for version in parameters.versions],
             "verifiers": _verifiers(self.worker),
         }
 
@@ -117,7 +117,7 @@ def _verifiers(worker: Worker) -> list[dict[str, Any]]:
         {
             "host": peer.host,
             "epoch": f"{terms.peer_epoch:016x}",
-            "wire_version": f"{terms.version.major}.0",
+            "wire_version": terms.version.text,
             "slots": sum(lease.state_slot is not None for lease in peer.leases.copy().values()),
         }
         for peer in worker.peers.copy().values()

@@ -6,9 +6,9 @@ and its window would stay smaller for ever. Spec: SPEC.md, section "CONTEXT".
 
 from __future__ import annotations
 
-from struct import Struct
 from typing import Final
 
+from ..bodies import tokens_of, tokens_shape
 from ..connection_state import ConnectionState
 from ..digest import prefix_digest
 from ..errors import ProtocolError
@@ -25,10 +25,10 @@ from ..negotiation import (
 )
 from ..prefix import Prefix
 from ..registry import DTYPE_BYTES, BodyKind, Dtype, ErrorCode
-from ..slots import DrafterSlot, check_context, check_owner, require
+from ..slots import DrafterSlot, check_context, check_owner, checked_tokens, require
 from ..states import DrafterState
 
-_TOKEN: Final = Struct("<I")
+_NO_TAPS: Final = memoryview(b"")
 
 _CREDIT_STEPS: Final = 4
 """A credit update is sent when this fraction of the window has been consumed since the last one."""
@@ -88,8 +88,14 @@ class ContextCredit:
         shapes = self._context_shapes(message.rows, with_tokens)
         require(tuple(body.shape for body in message.bodies) == shapes, ErrorCode.BAD_DESCRIPTOR, "CONTEXT.bodies")
         bodies = checked_bodies(prefix, message, view)
-        token_ids = bodies[1] if with_tokens else None
-        slot.digest = _extended(slot.digest, token_ids)
+        terms = self._shared.terms()
+        if terms.reads_taps:
+            taps, token_ids = bodies[0], bodies[1] if with_tokens else None
+            tokens = None if token_ids is None else tokens_of(token_ids)
+        else:
+            taps, token_ids = _NO_TAPS, bodies[0]
+            tokens = checked_tokens(token_ids, message.rows, terms, "CONTEXT")
+        slot.digest = None if slot.digest is None or tokens is None else prefix_digest(tokens, slot.digest)
         slot.known_tokens = ()
         slot.context_end += message.rows
         self.rows_received += message.rows
@@ -100,22 +106,18 @@ class ContextCredit:
                 slot.generation,
                 message.first_position,
                 message.rows,
-                bodies[0],
+                taps,
                 token_ids,
             )
         ]
 
     def _context_shapes(self, rows: int, with_tokens: bool) -> tuple[tuple[BodyKind, Dtype, int, int, int], ...]:
+        if not self._shared.terms().reads_taps:
+            return (tokens_shape(rows),)
         taps = self._tap_shape(rows)
-        return (taps, (BodyKind.TOKENS, Dtype.INT32, rows, 1, rows * _TOKEN.size)) if with_tokens else (taps,)
+        return (taps, tokens_shape(rows)) if with_tokens else (taps,)
 
     def _tap_shape(self, rows: int) -> tuple[BodyKind, Dtype, int, int, int]:
         terms = self._shared.terms()
         entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]
         return BodyKind.TAPS, terms.tap_dtype, rows, entries, rows * terms.tap_row_bytes
-
-
-def _extended(digest: bytes | None, token_ids: memoryview | None) -> bytes | None:
-    if digest is None or token_ids is None:
-        return None
-    return prefix_digest((token for (token,) in _TOKEN.iter_unpack(token_ids)), digest)

@@ -28,6 +28,7 @@ from ..negotiation import (
     compatibility_for,
     first_mismatch,
     negotiate,
+    refusal_values,
 )
 from ..registry import ErrorCode, MessageType, Scope
 from ..states import DrafterState
@@ -55,13 +56,14 @@ class Handshake:
             if not self._authenticate(message):
                 return []
             version = common_version(self._shared.parameters, message)
-            mismatch = first_mismatch(compatibility_for(self._shared.parameters.compatibility, version), message)
+            ours = compatibility_for(self._shared.parameters.compatibility, version)
+            mismatch = first_mismatch(ours, message, version)
             if mismatch is None:
                 self._offer = negotiate(self._shared.parameters, message, version)
                 return [HelloReceived(None, None, self._offer)]
             code = ErrorCode.INCOMPATIBLE
         except RemoteProtocolError as error:
-            code, mismatch = error.code, Mismatch(error.where, "", "")
+            code, mismatch = error.code, refusal_values(self._shared.parameters, message, error)
         self._shared.count(code)
         self._refusal = code, mismatch
         return [HelloReceived(code, mismatch, None)]

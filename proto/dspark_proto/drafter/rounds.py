@@ -1,6 +1,6 @@
 """The drafter's rounds: STEP starts one, and COMMIT or the next STEP tells what survived of it.
 
-Invariants: nothing is drafted twice under one key, since a repeated STEP gets the cached reply; a prefix digest is
+Invariants: a key has one reply, since a repeated STEP gets the cached reply; a prefix digest is
 checked wherever the tokens are known. Spec: SPEC.md, sections "Prefix digest", "STEP" and "COMMIT".
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ..bodies import BodyDescriptor
+from ..bodies import BodyDescriptor, tokens_shape
 from ..buffers import aligned
 from ..connection_state import ConnectionState
 from ..digest import prefix_digest
@@ -32,7 +32,7 @@ from ..negotiation import (
 )
 from ..prefix import NO_KEY, Key, Prefix
 from ..registry import DTYPE_BYTES, BodyKind, ErrorCode
-from ..slots import DrafterSlot, check_commit, check_owner, check_step, require
+from ..slots import DrafterSlot, check_commit, check_owner, check_step, checked_tokens, require
 from ..states import DrafterState, SlotState
 from .slot_table import SlotTable
 
@@ -121,21 +121,31 @@ class Rounds:
             return None
         terms = self._shared.terms()
         check_step(slot, item, terms)
-        taps = _NO_TAPS
-        if body:
-            if not _are_taps(body[0], item.tap_rows, terms):
-                raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
-            taps = check_body(*body)
-        self._follow(slot, item)
+        tokens = None
+        if not body:
+            taken = item.with_taps(_NO_TAPS)
+        elif _are_taps(body[0], item.tap_rows, terms):
+            taken = item.with_taps(check_body(*body))
+        elif not terms.reads_taps and body[0].shape == tokens_shape(item.tap_rows):
+            taken = item.with_token_ids(check_body(*body))
+            tokens = checked_tokens(taken.token_ids, item.tap_rows, terms, "STEP")
+        else:
+            raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
+        self._follow(slot, item, tokens)
         slot.start_round(item, checksum)
         slot.reply_frames = ()
-        return item.with_taps(taps)
+        return taken
 
-    def _follow(self, slot: DrafterSlot, item: StepItem) -> None:
-        """Check the item's prefix digest as far as the tokens are known, then adopt it."""
+    def _follow(self, slot: DrafterSlot, item: StepItem, tokens: tuple[int, ...] | None) -> None:
+        """Check the item's prefix digest as far as the tokens are known, then adopt it. ``tokens``: of its body."""
         known = slot.known_tokens
         if known and item.accepted_count != NO_COMMIT:
             known = (*known[:1], *slot.drafted[: item.accepted_count], item.commit_token)
+        if tokens is not None:
+            # A drafter keeps what it computed for accepted drafts, so the body must not tell another story.
+            if tokens[: len(known)] != known[: len(tokens)]:
+                raise RemoteProtocolError(ErrorCode.DIGEST_MISMATCH, "STEP.token_ids")
+            known = tokens
         if len(known) >= item.tap_rows:
             self._check_digest(slot, known[: item.tap_rows], item.prefix_digest, "STEP.prefix_digest")
         slot.digest = item.prefix_digest
@@ -149,11 +159,11 @@ class Rounds:
 
 
 def _are_taps(body: BodyDescriptor, rows: int, terms: Negotiated) -> bool:
-    """Whether the body has the shape of ``rows`` tap rows."""
+    """Whether the body has the shape of ``rows`` tap rows; on a connection without taps none has."""
     return (
         body.kind is BodyKind.TAPS
         and body.dtype is terms.tap_dtype
         and body.rows == rows
         and body.entries * DTYPE_BYTES[body.dtype] == terms.tap_row_bytes
-        and body.body_bytes == rows * terms.tap_row_bytes
+        and body.body_bytes == rows * terms.tap_row_bytes > 0
     )

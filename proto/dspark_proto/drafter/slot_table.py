@@ -155,6 +155,7 @@ class SlotTable:
                 message.processor_version,
                 message.grammar_version,
                 message.stop_version,
+                message.start_digest,
             )
         ]
 
@@ -163,7 +164,8 @@ class SlotTable:
         check_session(slot, message.session, "RESET")
         slot.move("reset", "RESET")
         _begin(slot, prefix.generation, message.context_start, message.start_digest)
-        return [SlotReset(slot.index, slot.session, slot.generation, message.cause, message.context_start)]
+        start = message.context_start, message.start_digest
+        return [SlotReset(slot.index, slot.session, slot.generation, message.cause, *start)]
 
     def on_cancel(self, slot: DrafterSlot, prefix: Prefix, message: Cancel) -> list[DrafterEvent]:
         """The session keeps the slot, which is dormant until RESET or CLOSE."""

@@ -153,7 +153,8 @@ class VerifierConnection:
         """Lease ``slot`` to ``session`` with a new generation (see :meth:`generation`).
 
         ``seed`` is a signed 64-bit integer. ``context_start`` is the first position whose taps will be sent
-        and ``start_digest`` the prefix digest before it.
+        and ``start_digest`` the prefix digest before it. In 2.1 any 8 bytes may stand before position 0: they name the
+        scope within which the drafter may use an equal prefix again, and the digests start from them.
         """
         terms = self._handshake.require_complete()
         require(self.state is not VerifierState.DRAINING, ErrorCode.DRAINING, "OPEN", "use another worker")
@@ -188,7 +189,8 @@ class VerifierConnection:
         """Send target taps of committed positions, chunked, as far as the worker's credit allows.
 
         ``taps`` is raw [rows, tap layers * tap width] of the negotiated dtype, ``token_ids`` raw int32
-        [rows]. Offer the remaining rows again after a ``CreditGranted`` event.
+        [rows]. Without taps ``taps`` is empty and ``token_ids`` is needed. Offer the remaining rows again after a
+        ``CreditGranted`` event.
         """
         self._handshake.require_complete()
         return self._credit.send(self._slots.get(slot), first_position, rows, taps, token_ids)

@@ -1,4 +1,4 @@
-"""The verifier's context credit: how many rows of taps it may send, and the CONTEXT frames that spend it.
+"""The verifier's context credit: how many rows of context it may send, and the CONTEXT frames that spend it.
 
 Invariants: both figures count rows of all slots since ACCEPT, and the limit only grows, so a PONG that is lost, late or
 repeated does no harm. Spec: SPEC.md, section "CONTEXT".
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ..bodies import describe
+from ..bodies import TOKEN_BYTES, describe
 from ..buffers import Buffer, byte_view
 from ..connection_state import ConnectionState
 from ..events import (
@@ -37,11 +37,10 @@ from ..slots import (
     check_owner,
     check_session,
     check_taps,
+    checked_tokens,
     require,
 )
 from ..states import VerifierState
-
-_TOKEN_BYTES = DTYPE_BYTES[Dtype.INT32]
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +83,15 @@ class ContextCredit:
         tokens_view = None if token_ids is None else byte_view(token_ids)
         if tokens_view is not None:
             require(
-                len(tokens_view) == rows * _TOKEN_BYTES,
+                len(tokens_view) == rows * TOKEN_BYTES,
                 ErrorCode.WRONG_SIZE,
                 "CONTEXT.token_ids",
                 "int32 [rows]",
             )
         allowed = min(rows, self.limit - self.rows_sent)
-        chunk = max(1, min(CONTEXT_CHUNK_ROWS_MAX, CONTEXT_CHUNK_BYTES // terms.tap_row_bytes))
+        if not terms.reads_taps:
+            checked_tokens(tokens_view or b"", rows, terms, "CONTEXT")
+        chunk = max(1, min(CONTEXT_CHUNK_ROWS_MAX, CONTEXT_CHUNK_BYTES // (terms.tap_row_bytes or TOKEN_BYTES)))
         frames = [
             self._context_frame(slot, start, min(chunk, allowed - start), taps_view, tokens_view)
             for start in range(0, allowed, chunk)
@@ -104,11 +105,13 @@ class ContextCredit:
     ) -> memoryview:
         terms = self._shared.terms()
         width = terms.tap_row_bytes
-        parts = [taps[start * width : (start + rows) * width]]
-        entries = width // DTYPE_BYTES[terms.tap_dtype]
-        bodies = [describe(BodyKind.TAPS, terms.tap_dtype, rows, entries, parts[0], terms.checksum)]
+        parts, bodies = [], []
+        if terms.reads_taps:
+            parts.append(taps[start * width : (start + rows) * width])
+            entries = width // DTYPE_BYTES[terms.tap_dtype]
+            bodies.append(describe(BodyKind.TAPS, terms.tap_dtype, rows, entries, parts[-1], terms.checksum))
         if token_ids is not None:
-            parts.append(token_ids[start * _TOKEN_BYTES : (start + rows) * _TOKEN_BYTES])
-            bodies.append(describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, parts[1], terms.checksum))
+            parts.append(token_ids[start * TOKEN_BYTES : (start + rows) * TOKEN_BYTES])
+            bodies.append(describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, parts[-1], terms.checksum))
         message = Context(slot.session, slot.context_end + start, rows, tuple(bodies))
         return encode_frame(message, Key(slot.index, slot.generation), parts)

@@ -21,7 +21,7 @@ from ..limits import (
     HANDSHAKE_DEADLINE_MS,
     NANOSECONDS_PER_MS,
 )
-from ..negotiation import Negotiated, accepted_terms, hello_message
+from ..negotiation import VERIFIER_NEEDS_2_1, Negotiated, accepted_terms, hello_message
 from ..registry import (
     ErrorCode,
     WireVersion,
@@ -99,7 +99,9 @@ class Handshake:
         """The drafter refuses: the connection is idle again."""
         self._check_hello_echo(message.verifier_epoch, message.serial)
         self._shared.move("reject")
-        return [Rejected(message.code, message.field, message.verifier_value, message.drafter_value)]
+        needs_2_1 = message.code is ErrorCode.BAD_VERSION and not self._shared.parameters.compatibility.reads_taps
+        ours = VERIFIER_NEEDS_2_1 if needs_2_1 else message.verifier_value
+        return [Rejected(message.code, message.field, ours, message.drafter_value)]
 
     def _check_hello_echo(self, epoch: int, serial: int) -> None:
         if (epoch, serial) != (self._shared.parameters.epoch, self.serial):

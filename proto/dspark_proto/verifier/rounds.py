@@ -41,6 +41,7 @@ from ..prefix import NO_KEY, Prefix, make_key, read_prefix
 from ..registry import (
     DTYPE_BYTES,
     BodyKind,
+    Dtype,
     ErrorCode,
     MessageType,
     Scope,
@@ -53,6 +54,7 @@ from ..slots import (
     check_owner,
     check_step,
     check_taps,
+    checked_tokens,
     require,
 )
 from ..staging import LeaseState
@@ -79,7 +81,7 @@ class Rounds:
         slots = [self._table.get(item.slot) for item in items]
         if len(slots) > 1 and len({slot.index for slot in slots}) < len(slots):
             raise LocalProtocolError(ErrorCode.ROUND_UNRESOLVED, "STEP.items", "twice")
-        bodies = [_unsealed_taps(item, terms) for item in items]
+        bodies = [_unsealed_body(item, terms) for item in items]
         fresh = []
         for slot, item, body in zip(slots, items, bodies, strict=True):
             if slot.state is SlotState.AWAITING and _is_retry(slot, item, body):
@@ -261,11 +263,15 @@ class Rounds:
 
 def step_room(items: Sequence[StepItem]) -> int:
     """Bytes that hold the frame of ``items``: what ``out`` of :meth:`VerifierConnection.step` needs at most."""
-    return aligned(PREFIX_BYTES + CONTROL_BYTES_MAX) + sum([aligned(len(item.taps)) for item in items])
+    return aligned(PREFIX_BYTES + CONTROL_BYTES_MAX) + sum(
+        [aligned(len(item.taps) or len(item.token_ids)) for item in items]
+    )
 
 
-def _unsealed_taps(item: StepItem, terms: Negotiated) -> BodyDescriptor | None:
+def _unsealed_body(item: StepItem, terms: Negotiated) -> BodyDescriptor | None:
     check_taps(item.taps, item.tap_rows, terms, "STEP")
+    if not terms.tap_row_bytes and checked_tokens(item.token_ids, item.tap_rows, terms, "STEP"):
+        return unsealed(BodyKind.TOKENS, Dtype.INT32, item.tap_rows, 1, len(item.token_ids), terms.checksum)
     if not item.tap_rows:
         return None
     entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]
@@ -281,9 +287,9 @@ def _expected(slot: VerifierSlot, layout: ReplyLayout, terms: Negotiated) -> Exp
 
 
 def _is_retry(slot: VerifierSlot, item: StepItem, body: BodyDescriptor | None) -> bool:
-    """Whether ``item`` repeats the slot's unresolved one, taps included."""
+    """Whether ``item`` repeats the slot's unresolved one, its body included."""
     if body is not None:
-        seal(body, item.taps)
+        seal(body, item.taps if len(item.taps) else item.token_ids)
     return slot.is_retry(item, body.checksum if body else b"")
 
 
@@ -292,13 +298,13 @@ def _step_frame(
 ) -> memoryview:
     """The frame; seals the bodies' descriptors."""
     described = tuple([body for body in bodies if body is not None])
-    taps = [item.taps for item in items if item.tap_rows]
+    parts = [item.taps if len(item.taps) else item.token_ids for item in items if item.tap_rows]
     key = make_key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
     if out is not None:
-        return out[: encode_sealing_into(out, Step, key, (tuple(items), described), taps)]
-    for body, its_taps in zip(described, taps, strict=True):
-        seal(body, its_taps)
-    return encode_frame(Step(tuple(items), described), key, taps)
+        return out[: encode_sealing_into(out, Step, key, (tuple(items), described), parts)]
+    for body, part in zip(described, parts, strict=True):
+        seal(body, part)
+    return encode_frame(Step(tuple(items), described), key, parts)
 
 
 def _status_code(status: int) -> ErrorCode:

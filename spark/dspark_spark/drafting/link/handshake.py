@@ -94,7 +94,7 @@ class Handshake:
             return False
         self._channel.up, self._channel.last_error = True, None
         if (terms := self._channel.connection.negotiated) is not None:
-            self._channel.health.far_end = f"{terms.version.major}.0", terms.max_slots, f"{terms.peer_epoch:016x}"
+            self._channel.health.far_end = terms.version.text, terms.max_slots, f"{terms.peer_epoch:016x}"
             self._channel.journal.joined(terms)
         self._channel.counts.reconnects += self._was_up
         self._was_up = True

@@ -39,7 +39,7 @@ class Journal:
 
     def joined(self, terms: Negotiated) -> None:
         """The worker has accepted."""
-        offer = f"wire {terms.version.major}.0, {terms.max_slots} slots, depth {terms.max_depth}"
+        offer = f"wire {terms.version.text}, {terms.max_slots} slots, depth {terms.max_depth}"
         if self._epoch is None:
             self._say(logging.INFO, "joined", "accepted", f"joined: {offer}")
         else:
