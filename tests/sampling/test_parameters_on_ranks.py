@@ -1,0 +1,82 @@
+"""Every declared sampling parameter changes a target row, and changes it alike on one rank and on two."""
+
+from dataclasses import fields
+from functools import reduce
+from itertools import combinations
+
+import msgspec
+import numpy as np
+import pytest
+
+from dspark.sampling.grammar import TokenAutomaton
+from dspark.sampling.logit_edits import BlockStates, EditState, LogitEdits, first_state
+from dspark.sampling.processors import SamplingPolicy, target_row
+from dspark.sampling.target_shards import Shards, target_part
+from dspark_spark.ranks.judging import _Edits
+from tests.parallel.threads import groups_of, on_all
+
+VOCAB = 64
+SHARDS = Shards.even(VOCAB, 2)
+LOGITS = np.random.default_rng(0).standard_normal(VOCAB).astype(np.float32)
+PROMPT, GENERATED = (3, 40), (5, 50, 50)
+DECLARED = [field.name for declaration in (SamplingPolicy, LogitEdits) for field in fields(declaration)]
+VALUES = {
+    "temperature": 0.7,
+    "top_k": 9,
+    "top_p": 0.6,
+    "min_p": 0.3,
+    "logit_bias": {7: 1.5, 60: -2.0},
+    "presence_penalty": 0.5,
+    "frequency_penalty": 0.25,
+    "repetition_penalty": 1.3,
+    "min_tokens": 9,
+    "ending_ids": (1, 33),
+    "bad_words": ((50, 2), (41,)),
+    "allowed_token_ids": tuple(range(0, VOCAB, 5)),
+    "grammar": TokenAutomaton([dict.fromkeys(range(4, 56), 0)], VOCAB),
+}
+"""For each parameter a value that bites on the row above."""
+NEEDS = {"min_tokens": ["ending_ids"], "ending_ids": ["min_tokens"]}
+
+
+@pytest.fixture(scope="module")
+def ranks():
+    with groups_of(2, "tcp") as groups:
+        yield groups
+
+
+def asked(names):
+    policy, edits = (
+        declaration(**{field.name: VALUES[field.name] for field in fields(declaration) if field.name in names})
+        for declaration in (SamplingPolicy, LogitEdits)
+    )
+    state = first_state(edits, PROMPT, VOCAB)
+    return policy, state and reduce(EditState.after, GENERATED, state)
+
+
+def on_one_rank(names):
+    return target_row(LOGITS, *asked(names)).tolist()
+
+
+def on_two_ranks(ranks, names):
+    """As a group does it: the policy travels in a plan, and only rank 0 has the edits."""
+    policy, state = asked(names)
+    policy = msgspec.msgpack.decode(msgspec.msgpack.encode(policy), type=SamplingPolicy)
+
+    def part(group):
+        edits = state and _Edits(group, BlockStates(state, []) if group.rank == 0 else None, 0)
+        return target_part(group, SHARDS, LOGITS[SHARDS.of(group.rank)], policy, edits)
+
+    return np.concatenate(on_all(ranks, part)).tolist()
+
+
+@pytest.mark.parametrize("name", DECLARED)
+def test_a_parameter_is_honoured_on_two_ranks_as_on_one(ranks, name):
+    assert name in VALUES, f"add a value of {name} that changes the row to VALUES"
+    beside = NEEDS.get(name, [])
+    assert on_one_rank([name, *beside]) != on_one_rank(beside), "one rank ignores it, or its value does not bite"
+    assert on_two_ranks(ranks, [name, *beside]) == on_one_rank([name, *beside]), "see target_shards.py and ranks/judging.py"
+
+
+def test_no_shortcut_of_one_parameter_skips_another(ranks):
+    assert [pair for pair in combinations(DECLARED, 2) if on_two_ranks(ranks, pair) != on_one_rank(pair)] == []
