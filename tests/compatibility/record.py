@@ -3,6 +3,8 @@
     mkdir OLD; git archive 83edc55 | tar x -C OLD; cd OLD
     DSPARK_NATIVE=0 PYTHONPATH=.:proto:spark:workers:tests/proto python /path/to/record.py OUTPUT
 
+Beside it must lie the `surface.py` of commit 4975fc1, whose imports that version has.
+
 No program writes workers files, secrets and API keys: for these it records what that version read from them.
 The keys protect nothing.
 """

@@ -1,7 +1,7 @@
-"""Runs a worker and a verifier as processes, each of the release or of this checkout.
+"""Runs a worker and a verifier as processes, each of a release or of this checkout.
 
-`python -m tests.compatibility.record_wire` wrote `0.1.0/serving.dspcap`: both were of the release, and so was the
-recorder between them.
+`python -m tests.compatibility.record_wire` wrote `0.1.0/serving.dspcap`: both were of the first release, and so was
+the recorder between them.
 """
 
 import os
@@ -16,15 +16,15 @@ import httpx
 
 from tests.conftest import TinyPair
 
-COMMIT = "83edc55"
+RELEASES = ("83edc55", "4975fc1")
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).parent / "0.1.0"
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")
 MACHINE = ("--target", PAIR.target, "--dtype", "fp32", "--threads", "1", "--slots", "4", "--max-context", "128")
 
 
-def unpack_release(folder):
-    archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, capture_output=True, check=True)
+def unpack_release(folder, commit=RELEASES[0]):
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "x", "-C", folder], input=archive.stdout, check=True)
     return Path(folder)
 
@@ -51,7 +51,8 @@ def serve(worker_tree, verifier_tree, capture=None):
             recorder = ("conformance", "capture", "--to", address, "--output", capture)
             address = stack.enter_context(started(worker_tree, *recorder))
         drafting = ("--worker", address, "--speculative-config", PAIR.speculative(), "--draft-deadline-ms", "60000")
-        depth = ("--fixed-depth",) if verifier_tree == ROOT else ()
+        has_option = (verifier_tree / "dspark" / "app" / "settings.py").exists()  # the first release always drafts
+        depth = ("--fixed-depth",) if has_option else ()
         url = stack.enter_context(started(verifier_tree, "spark", *MACHINE, "--port", "0", *drafting, *depth))
         client = stack.enter_context(httpx.Client(base_url=url, timeout=300, trust_env=False))
         body = {"prompt": "hello hello", "max_tokens": 12, "ignore_eos": True}

@@ -18,7 +18,7 @@ from dspark_proto.limits import NO_COMMIT
 from dspark_proto.messages import Close, Context, Open, Ping, Step
 from dspark_proto.transports import open_client
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
-from tests.compatibility.record_wire import MACHINE, PAIR, RELEASED, ROOT, serve, started, unpack_release
+from tests.compatibility.record_wire import MACHINE, PAIR, RELEASED, RELEASES, ROOT, serve, started, unpack_release
 
 ENTRIES = read_frames(RELEASED / "serving.dspcap")
 FRAMES = [decode_frame(entry.content) for entry in ENTRIES]
@@ -92,9 +92,10 @@ def test_todays_worker_drafts_for_the_released_verifier():
 
 
 @pytest.mark.slow
-def test_released_processes_and_todays_serve_together(tmp_path):
+@pytest.mark.parametrize("commit", RELEASES)
+def test_released_processes_and_todays_serve_together(tmp_path, commit):
     try:
-        release = unpack_release(tmp_path)
+        release = unpack_release(tmp_path, commit)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("this checkout lacks the released commit")
     old_worker, old_verifier = serve(release, ROOT), serve(ROOT, release)

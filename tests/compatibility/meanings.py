@@ -1,0 +1,106 @@
+"""What a version makes of files and requests, as plain data.
+
+`record_4975fc1.py` runs this in that release and the tests in the present one, so it imports only what both have.
+"""
+
+import dataclasses
+import json
+import re
+import typing
+from pathlib import Path
+
+import typer
+from pydantic import BaseModel
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.app.launcher import cluster_file
+from dspark_spark.http import schema
+from dspark_spark.http.responses.request import ResponseRequest
+
+CHAT = [{"role": "user", "content": "hello"}]
+BODIES = {
+    "/v1/chat/completions": {
+        "messages": CHAT,
+        "max_tokens": 4,
+        "ignore_eos": True,
+        "logprobs": True,
+        "top_logprobs": 1,
+    },
+    "/v1/completions": {"prompt": "hello", "max_tokens": 16, "ignore_eos": True, "temperature": 0},
+    "/v1/responses": {"input": "hello", "max_output_tokens": 16, "temperature": 0},
+    "/tokenize": {"prompt": "hello"},
+    "/detokenize": {"tokens": [1, 2]},
+}
+
+
+def plain(value):
+    return json.loads(json.dumps(value, default=str))
+
+
+def request_fields():
+    def below(annotation, path):
+        if isinstance(annotation, type) and issubclass(annotation, BaseModel):
+            for name, field in annotation.model_fields.items():
+                yield f"{path}.{field.alias or name}"
+                yield from below(field.annotation, f"{path}.{field.alias or name}")
+        for part in typing.get_args(annotation):
+            yield from below(part, path)
+
+    models = (schema.ChatRequest, schema.CompletionRequest, schema.TokenizeRequest, schema.DetokenizeRequest)
+    return sorted({path for model in (*models, ResponseRequest) for path in below(model, model.__name__)})
+
+
+def field_paths(value, path=""):
+    for part in value if isinstance(value, list) else ():
+        yield from field_paths(part, f"{path}[]")
+    for name, part in value.items() if isinstance(value, dict) else ():
+        yield f"{path}.{name}"
+        yield from field_paths(part, f"{path}.{name}")
+
+
+def answer(client, route):
+    """The media type of a route's answer, and its fields."""
+    method, path = route.split()
+    answered = client.request(method, path, json=BODIES.get(path)).raise_for_status()
+    kind = answered.headers["content-type"].partition(";")[0]
+    has_fields = kind == "application/json" and path not in ("/openapi.json", "/trace")
+    return [kind, *sorted(set(field_paths(answered.json() if has_fields else None)))]
+
+
+def metrics(text):
+    """`name type` of every metric in Prometheus text, and `name{label}` for each of its labels."""
+    names = re.findall(r"^# TYPE (dspark\S+ \w+)", text, re.M)
+    for name, labels in re.findall(r"^(dspark[\w:]+)\{(.*)\}", text, re.M):
+        names += [f"{name}{{{label}}}" for label in re.findall(r'(\w+)="', labels)]
+    return sorted({name for name in names if "_created" not in name})
+
+
+def cluster(path):
+    """Without what depends on where the file and the interpreter lie."""
+    read = plain(dataclasses.asdict(cluster_file.read(typer.Context(typer.main.get_command(app)), path)))
+    del read["file"]
+    for host in read["hosts"].values() if read["backend"] == "local" else ():
+        del host["python"], host["directory"]
+    return read
+
+
+def options(command, path):
+    """The value of each parameter that a `--config` file sets."""
+    context = typer.main.get_command(app).commands[command].make_context(command, ["--config", str(path)])
+    given = [name for name in context.params if context.get_parameter_source(name).name == "DEFAULT_MAP"]
+    return plain({name: context.params[name] for name in given})
+
+
+def launcher_view(state: Path):
+    """What `dspark status` and `dspark logs` show of the cluster whose folder lies below `state`."""
+
+    def printed(*words):
+        return CliRunner().invoke(app, words, env={"XDG_STATE_HOME": str(state)}, catch_exceptions=False).stdout
+
+    return {"status": json.loads(printed("status", "--json")), "logs": printed("logs", "pool").splitlines()}
+
+
+def weighted_sum(tensor):
+    """Changes with every value, and with their order."""
+    return sum(place * value for place, value in enumerate(tensor.flatten().tolist(), 1))
