@@ -1,4 +1,4 @@
-"""The entry point `dspark`; its commands are in `dspark.app`."""
+"""`python -m dspark.cli`, through which child processes start. The command `dspark` enters at `dspark.app.cli`."""
 
 from dspark.app.cli import app, main
 

@@ -75,7 +75,9 @@ def test_a_parameter_is_honoured_on_two_ranks_as_on_one(ranks, name):
     assert name in VALUES, f"add a value of {name} that changes the row to VALUES"
     beside = NEEDS.get(name, [])
     assert on_one_rank([name, *beside]) != on_one_rank(beside), "one rank ignores it, or its value does not bite"
-    assert on_two_ranks(ranks, [name, *beside]) == on_one_rank([name, *beside]), "see target_shards.py and ranks/judging.py"
+    assert on_two_ranks(ranks, [name, *beside]) == on_one_rank([name, *beside]), (
+        "see target_shards.py and ranks/judging.py"
+    )
 
 
 def test_no_shortcut_of_one_parameter_skips_another(ranks):

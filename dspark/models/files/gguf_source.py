@@ -1,4 +1,4 @@
-"""Read a GGUF: configuration, weights (dequantised to fp32) and tokenizer metadata.
+"""Read a GGUF: configuration, weights (as they are stored, or dequantised to fp32) and tokenizer metadata.
 
 Some families store q and k rows as llama.cpp's interleaved rotary wants them; they are put back to the half-split
 order here. Uses the `gguf` library for the container and the dequantisation; nothing is executed from the file.
