@@ -1,0 +1,32 @@
+"""An entry of the gallery."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from ..as_codec import Codec
+from ..peers import PeerMachine
+from ..record import Role
+
+
+@dataclass(frozen=True)
+class Mutant:
+    """One bug. ``make`` builds a fresh one: a `PeerMachine`, or a `Codec`. ``secret``: it asks for a proof."""
+
+    name: str
+    role: Role
+    bug: str
+    make: Callable[[], Any] = field(repr=False)
+    secret: bool = False
+
+    def machine(self) -> PeerMachine:
+        """A network peer."""
+        machine: PeerMachine = self.make()
+        return machine
+
+    def codec(self) -> Codec:
+        """A decoder."""
+        codec: Codec = self.make()
+        return codec
