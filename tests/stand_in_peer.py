@@ -33,6 +33,8 @@ def options() -> argparse.Namespace:
     parser.add_argument("-fa", choices=["on"], required=True)
     parser.add_argument("-np", type=int, required=True)
     parser.add_argument("-c", type=int, required=True)
+    parser.add_argument("--spec-type")
+    parser.add_argument("-md", type=Path)
     parser.add_argument("--die-at", type=int, default=0)
     for flag in ("--short", "--spin", "--cached"):
         parser.add_argument(flag, action="store_true")

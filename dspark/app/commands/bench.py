@@ -1,8 +1,9 @@
-"""`dspark bench`: what measures in this process or beside one worker."""
+"""`dspark bench`: what measures one machine: in this process, beside one worker, or with servers of its own."""
 
 from __future__ import annotations
 
 import json
+import shlex
 import sys
 from enum import StrEnum
 from typing import Annotated
@@ -24,7 +25,6 @@ from dspark.app.options import (
     Target,
     Threads,
 )
-from dspark.app.settings import Decoding
 
 
 def register(app: typer.Typer) -> None:
@@ -48,6 +48,19 @@ class PromptSet(StrEnum):
     EDIT = "edit"
 
 
+Cases = Annotated[
+    list[str] | None,
+    typer.Option(
+        help="What to measure; repeatable. Set of prompts, requests at once and temperature, as in people_16_t0, "
+        "code_t0.7 or t1; or a prompt's tokens, as in prefill_1000."
+    ),
+]
+
+
+def _progress(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
 def bench_spec(
     target: Target = "embedded",
     speculative: Speculative = DEFAULT_SPECULATIVE,
@@ -60,27 +73,41 @@ def bench_spec(
         PromptSet,
         typer.Option(help="'self': held out from the drafter's corpus; 'people': chat; new 'code'; an 'edit'."),
     ] = PromptSet.SELF,
+    case: Cases = None,
+    turns: Annotated[int, typer.Option(min=1, help="Turns of a case with several requests or a long prompt.")] = 3,
     max_tokens: Annotated[int, typer.Option(min=8, help="Tokens per answer.")] = 128,
     max_context: MaxContext = 1024,
     copy: Copy = True,
     adaptive_depth: Annotated[
         bool, typer.Option("--adaptive-depth/--fixed-depth", help="Depths as `dspark serve` chooses them, or full.")
-    ] = False,
+    ] = True,
+    serve_args: Annotated[str, typer.Option(help="More options for `dspark serve` and `spark`, in one string.")] = "",
     as_json: Json = False,
 ) -> None:
-    """Speculative against target-only decoding: same engine, interleaved, warm, T = 0 and T = 1."""
-    machine = roles.prepare_machine(target, device, dtype, threads, 2, max_context, quantization)
-    from dspark.lab.bench import speculation as benchmark
+    """Speculative against target-only decoding: one server, through HTTP, interleaved, warm; by default T = 0 and 1."""
+    from dspark.lab.bench import speculation, speculation_report
+    from dspark.lab.bench.cases import named_case
+    from dspark.speculative import parse
 
-    log = (lambda text: print(text, file=sys.stderr, flush=True)) if as_json else roles.say
-    with roles.one_local_worker(machine, speculative, restart=False, log=log, copy=copy) as worker:
-        if worker is None:
-            raise typer.BadParameter("without a drafter there is nothing to compare")
-        decoding = Decoding(speculative, 5000, adaptive_depth=adaptive_depth)
-        built = roles.load_spark(machine, decoding, worker=worker.endpoint)
-        worker.wait_ready()
-        result = benchmark.run(built, benchmark.BenchOptions(prompts, max_tokens, prompt_set.value), log)
-    typer.echo(json.dumps(result, indent=1) if as_json else benchmark.as_table(result))
+    cases = [named_case(name) for name in dict.fromkeys(case or ())]
+    if not parse(speculative).enabled:
+        raise typer.BadParameter("without a drafter there is nothing to compare")
+    machine, drafting = ["--device", device, "--dtype", dtype], ["--copy" if copy else "--no-copy"]
+    depth = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
+    options = speculation.BenchOptions(
+        target,
+        speculative,
+        prompts,
+        max_tokens,
+        prompt_set.value,
+        cases or speculation.CASES,
+        turns,
+        max_context,
+        arguments=[*machine, "--quantization", quantization, depth, *shlex.split(serve_args)],
+        local_arguments=[*drafting, *(["--threads", str(threads)] if threads else [])],
+    )
+    result = speculation.run(options, _progress)
+    typer.echo(json.dumps(result, indent=1) if as_json else speculation_report.as_table(result))
 
 
 def bench_step(
@@ -135,9 +162,7 @@ def bench_wire(
     chosen = transports.split(",")
     if set(chosen) - set(wire_benchmark.SCHEMES):
         raise typer.BadParameter("use zmq, tcp, ucx, memory", param_hint="--transports")
-    result = wire_benchmark.run(
-        turns, chosen, trace=trace_allocations, log=lambda text: print(text, file=sys.stderr, flush=True)
-    )
+    result = wire_benchmark.run(turns, chosen, trace=trace_allocations, log=_progress)
     typer.echo(json.dumps(result, indent=1) if as_json else wire_benchmark.as_table(result))
 
 
@@ -153,16 +178,13 @@ def bench_overlap(
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 8, 512)
     from dspark.lab.bench import overlap
 
-    def log(text: str) -> None:
-        print(text, file=sys.stderr, flush=True)
-
-    with roles.one_local_worker(machine, speculative, restart=False, log=log) as worker:
+    with roles.one_local_worker(machine, speculative, restart=False, log=_progress) as worker:
         if worker is None:
-            raise typer.BadParameter("without a drafter there is nothing to overlap")
+            raise typer.BadParameter("without a drafter in a worker there is nothing to overlap")
         worker.wait_ready()
         options = overlap.OverlapOptions(repetitions=repetitions, max_tokens=max_tokens)
         result = overlap.run(
-            lambda address: roles.build_spark(machine, speculative, address, 5000), worker.endpoint, options, log
+            lambda address: roles.build_spark(machine, speculative, address, 5000), worker.endpoint, options, _progress
         )
     typer.echo(json.dumps(result, indent=1) if as_json else overlap.as_table(result))
 
@@ -180,7 +202,7 @@ def bench_acceptance(
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 1, 16)
     from dspark.lab.bench import acceptance as acceptance_curve
 
-    log = (lambda text: print(text, file=sys.stderr, flush=True)) if as_json else roles.say
+    log = _progress if as_json else roles.say
     options = acceptance_curve.CurveOptions(prompts, max_tokens, prompt_set.value)
     result = acceptance_curve.run(acceptance_curve.load_pair(machine.target, speculative), options, log)
     typer.echo(json.dumps(result, indent=1) if as_json else acceptance_curve.as_table(result))

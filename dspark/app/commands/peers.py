@@ -5,20 +5,13 @@ from __future__ import annotations
 import json
 import shlex
 import sys
-from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-
-class PromptSet(StrEnum):
-    """Names of `dspark.lab.bench.held_out.PROMPT_SETS`."""
-
-    SELF = "self"
-    PEOPLE = "people"
-    CODE = "code"
-    EDIT = "edit"
+from dspark.app.commands.bench import Cases, PromptSet
+from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
 
 
 def peers(
@@ -28,21 +21,27 @@ def peers(
         list[Path] | None,
         typer.Option(help="The same model in another GGUF format, for the peer alone; repeatable: the fastest counts."),
     ] = None,
-    speculative: Annotated[
-        str, typer.Option("--speculative-config", help="As `dspark serve` takes it.")
-    ] = '{"method": "dspark"}',
+    peer_draft_model: Annotated[
+        Path | None, typer.Option(help="A draft model's GGUF: the peer is also tried with it, and with n-grams.")
+    ] = None,
+    peer_spec: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="A way to speculate that the peer is tried with: its --spec-type and further options, in one string; "
+            "repeatable. With a draft model, default: draft-simple, ngram-simple and ngram-mod."
+        ),
+    ] = None,
+    speculative: Speculative = DEFAULT_SPECULATIVE,
     turns: Annotated[int, typer.Option(min=1, help="Interleaved turns of each case; medians are over these.")] = 8,
     max_tokens: Annotated[int, typer.Option(min=2, help="Tokens per answer.")] = 128,
     slots: Annotated[int, typer.Option(min=1, max=256, help="Requests at once, on both sides.")] = 16,
     max_context: Annotated[int, typer.Option(min=16, help="Longest prompt plus answer, on both sides.")] = 2048,
     prompt_set: Annotated[PromptSet, typer.Option(help="As in `dspark bench spec`.")] = PromptSet.SELF,
-    case: Annotated[
-        list[str] | None, typer.Option(help="1_t0, 1_t1, 4_t0, 16_t0, prefill or target_only; repeatable.")
-    ] = None,
+    case: Cases = None,
     peer_threads: Annotated[int | None, typer.Option(min=1, help="Default: one for each physical core.")] = None,
     peer_args: Annotated[str, typer.Option(help="More options for llama-server, in one string.")] = "",
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve`, in one string.")] = "",
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of a table.")] = False,
+    as_json: Json = False,
 ) -> None:
     """`dspark serve` against llama.cpp's server: same model, same prompts, both through HTTP, in turns."""
     from dspark.lab.bench import peers as peers_benchmark
@@ -63,6 +62,7 @@ def peers(
         cases=peers_benchmark.chosen_cases(case or ()),
         serve_arguments=shlex.split(serve_args),
         peer_arguments=shlex.split(peer_args),
+        peer_modes=peers_benchmark.peer_modes(peer_spec or (), peer_draft_model),
     )
     result = peers_benchmark.run(options, lambda text: print(text, file=sys.stderr, flush=True))
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))

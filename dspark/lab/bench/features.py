@@ -19,8 +19,8 @@ from typing import Any
 from dspark.errors import UserError
 from dspark.finish_reasons import FINISH_ERROR
 from dspark.lab.bench.held_out import PROMPT_SETS
+from dspark.lab.bench.overlap import await_link
 from dspark.lab.bench.report import three_quartiles
-from dspark.lab.bench.speculation import await_link
 from dspark.lab.chaos.processes import rss_kib
 from dspark.sampling.guidance import GrammarCompiler
 from dspark_spark.build import Spark

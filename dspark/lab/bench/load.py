@@ -16,11 +16,10 @@ from typing import Any
 import numpy as np
 
 from dspark.lab.bench.held_out import PROMPT_SETS
-from dspark.lab.bench.peer_servers import DsparkServer, Room
+from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, Room
 from dspark.lab.bench.streamed_completions import Answer, RequestFailed, ask
 from dspark.models.files.source import open_target
 
-NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
 FEWEST_REQUESTS = 8
 _LATENCIES = {"first_token_ms": "first token", "gap_ms": "between chunks", "per_token_ms": "per token"}
 

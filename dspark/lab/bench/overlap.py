@@ -83,7 +83,7 @@ def run(
         spark = build(link.endpoint)
         spark.engine.start()
         try:
-            _await_link(spark)
+            await_link(spark)
             cells = [
                 _measure(spark, link, Cell(delay, requests), options, log)
                 for delay in options.delays_ms
@@ -94,11 +94,11 @@ def run(
     return _result(spark, cells, options, relay_hop_us())
 
 
-def _await_link(spark: Spark) -> None:
+def await_link(spark: Spark) -> None:
+    """Wait for the worker, where the drafts come from one."""
     link = spark.engine.link
-    if link is None or not link.wait_up(LINK_TIMEOUT_S):
-        error = "there is no link" if link is None else link.last_error
-        raise RuntimeError(f"the drafter worker did not come up in {LINK_TIMEOUT_S:.0f} s: {error}")
+    if link is not None and not link.wait_up(LINK_TIMEOUT_S):
+        raise RuntimeError(f"the drafter worker did not come up in {LINK_TIMEOUT_S:.0f} s: {link.last_error}")
 
 
 def _measure(spark: Spark, link: DelayedLink, cell: Cell, options: OverlapOptions, log: Callable[[str], None]) -> Cell:

@@ -1,4 +1,4 @@
-"""The servers that `dspark bench peers` compares, as its children: `dspark serve`, and llama.cpp's `llama-server`.
+"""The servers that benchmarks compare, as their children: `dspark serve`, and llama.cpp's `llama-server`.
 
 Each listens on a loopback port of its own, is waited for with a deadline, and is ended by its process id. What it
 printed last is in the error when it does not start, or ends while it answers.
@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 import time
+import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,10 +19,12 @@ from dspark.app import cores
 from dspark.app.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, RequestFailed, ask_together, call
+from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.processes import Child, cpu_seconds, family, rss_kib
 
 START_TIMEOUT_S = 300.0
 CPU_TOPOLOGY = Path("/sys/devices/system/cpu")
+NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
 NEVER = "\0"
 """A ready line that no process prints."""
 
@@ -66,6 +69,10 @@ class Server:
         """The request in this server's own terms."""
         return body
 
+    def counters(self) -> dict[str, float]:
+        """The series of its `/metrics`, where it is ours. Raises UserError."""
+        return {}
+
     def resident_mib(self) -> list[float]:
         """Resident memory of the process that listens, then of its descendants."""
         return [round(rss_kib(pid) / 1024, 1) for pid in family(self._child.pid)]
@@ -82,24 +89,51 @@ class Server:
 class DsparkServer(Server):
     """`dspark serve` with its defaults, but for the room, no prefix cache, and `arguments`, which come last and win."""
 
+    ROLE = "serve"
+
     def __init__(self, name: str, target: str, speculative: str, room: Room, arguments: Sequence[str] = ()) -> None:
-        command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--target", target]
-        command += ["--speculative-config", speculative, "--no-enable-prefix-caching"]
-        command += ["--slots", str(room.slots), "--max-context", str(room.context), *arguments]
-        super().__init__(name, Child(name, command, "ready: ", Path(os.devnull)))
+        words = [self.ROLE, "--port", "0", "--speculative-config", speculative, "--no-enable-prefix-caching"]
+        super().__init__(name, dspark_child(name, [*words, *arguments], target, room, "ready: "))
+
+    def _adapted(self, body: Mapping[str, object]) -> Mapping[str, object]:
+        """With a salt of its own, a request gets nothing from an earlier one, in the drafter either."""
+        return {**body, "cache_salt": uuid.uuid4().hex}
+
+    def counters(self) -> dict[str, float]:
+        return counters_at(self.url)
+
+
+def dspark_child(name: str, words: Sequence[str], target: str, room: Room, ready_prefix: str) -> Child:
+    """A role of ours. words: its command and further options."""
+    command = [sys.executable, "-m", "dspark.cli", words[0], "--target", target]
+    command += ["--slots", str(room.slots), "--max-context", str(room.context), *words[1:]]
+    return Child(name, command, ready_prefix, Path(os.devnull))
+
+
+def counters_at(url: str) -> dict[str, float]:
+    """Raises RequestFailed."""
+    try:
+        return EndpointView(url).metrics().series
+    except OSError as error:
+        raise RequestFailed(f"{url}/metrics: {error}") from None
 
 
 class LlamaServer(Server):
-    """llama.cpp's server with one model file, set up for speed; `arguments` come last and win."""
+    """llama.cpp's server with one model file, set up for speed; `arguments` come last and win.
 
-    def __init__(self, program: str, model: Path, threads: int, room: Room, arguments: Sequence[str] = ()) -> None:
+    mode: what tells it from others with the same file, in its name.
+    """
+
+    def __init__(
+        self, program: str, model: Path, threads: int, room: Room, arguments: Sequence[str] = (), mode: str = ""
+    ) -> None:
         port = free_port()
         command = [program, "--model", str(model), "--host", "127.0.0.1", "--port", str(port)]
         command += ["--threads", str(threads), "-fa", "on"]
         command += ["-np", str(room.slots), "-c", str(room.slots * room.context), *arguments]
         # Finished prompts would be copied into a store that no request here may use. Versions without it ignore this.
         no_store = {"LLAMA_ARG_CACHE_RAM": "0"}
-        name = f"llama-server with {model.name}"
+        name = f"llama-server with {model.name}" + (f", {mode}" if mode else "")
         super().__init__(name, Child(name, command, NEVER, Path(os.devnull), environment=no_store))
         self.url = f"http://127.0.0.1:{port}"
 
@@ -138,11 +172,19 @@ def program_path(name: str) -> str:
     return found
 
 
+def cores_by_siblings() -> list[tuple[int, ...]]:
+    """The CPUs that this process may use, those of one physical core together."""
+    found: dict[str, tuple[int, ...]] = {}
+    for cpu in cores.choose(environment={}).cores:
+        core = _text(CPU_TOPOLOGY / f"cpu{cpu}/topology/thread_siblings_list") or str(cpu)
+        found[core] = (*found.get(core, ()), cpu)
+    return list(found.values())
+
+
 def physical_cores() -> int:
     """Cores that this process may use, siblings of one core counted once."""
-    chosen = cores.choose(environment={})
-    siblings = {_text(CPU_TOPOLOGY / f"cpu{cpu}/topology/thread_siblings_list") or str(cpu) for cpu in chosen.cores}
-    return min(len(siblings), cores.cpu_quota() or len(siblings))
+    count = len(cores_by_siblings())
+    return min(count, cores.cpu_quota() or count)
 
 
 def _text(path: Path) -> str:

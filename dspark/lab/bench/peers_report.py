@@ -1,53 +1,16 @@
-"""What `dspark bench peers` measured, and the ratios, keys and table that it makes of that."""
+"""The ratios, keys and table that `dspark bench peers` makes of what it measured."""
 
 from __future__ import annotations
 
 import statistics
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from typing import Any
 
+from dspark.lab.bench.record import Record, Turn, median, ratios, remarks, shown
 from dspark.lab.bench.report import spread
 
-OWN, OWN_ALONE = "dspark", "dspark, target alone"
-NOTABLE_CORES = 0.1
-"""Cores that an idle server, or other programs, may take before the table says so."""
-
-
-@dataclass(frozen=True, slots=True)
-class Turn:
-    """One server's part of a turn: tokens a second (read ones in a prefill), median seconds to the first token."""
-
-    rate: float
-    first_s: float
-
-
-@dataclass
-class Cores:
-    """Processor seconds, and the seconds in which they were used."""
-
-    cpu_s: float = 0.0
-    wall_s: float = 0.0
-
-    def add(self, cpu_s: float, wall_s: float) -> None:
-        self.cpu_s += cpu_s
-        self.wall_s += wall_s
-
-    @property
-    def used(self) -> float:
-        """Cores in use, on average."""
-        return round(max(0.0, self.cpu_s) / self.wall_s, 3) if self.wall_s else 0.0
-
-
-@dataclass
-class Record:
-    """turns: by case and server; idle: of servers while another one worked; others: of programs that are no part of
-    the benchmark; memory: MiB of each process of a server, the one that listens first.
-    """
-
-    turns: dict[str, dict[str, list[Turn]]] = field(default_factory=dict)
-    idle: dict[str, Cores] = field(default_factory=dict)
-    others: Cores = field(default_factory=Cores)
-    memory: dict[str, list[float]] = field(default_factory=dict)
+OWN, OWN_ALONE, OWN_PREDICTED = "dspark", "dspark, target alone", "dspark with prediction"
+_LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
 
 def result_of(record: Record) -> dict[str, object]:
@@ -66,80 +29,57 @@ def result_of(record: Record) -> dict[str, object]:
         "ratio_memory": round(own[0] / min(peers), 3),
         "quartiles": quartiles,
         "memory_mib": record.memory,
-        "idle_cores": {name: cores.used for name, cores in record.idle.items()},
-        "other_programs_cores": record.others.used,
-        "raw": {
-            case: {
-                name: {
-                    "tok_s": [round(turn.rate, 2) for turn in found],
-                    "ttft_ms": [round(1000 * turn.first_s, 1) for turn in found],
-                }
-                for name, found in turns.items()
-            }
-            for case, turns in record.turns.items()
-        },
+        **record.shared_keys(),
     }
 
 
 def _add_case(
-    result: dict[str, object], quartiles: dict[str, list[float]], case: str, turns: Mapping[str, Sequence[Turn]]
+    result: dict[str, Any], quartiles: dict[str, list[float]], case: str, turns: Mapping[str, Sequence[Turn]]
 ) -> None:
-    """Our median and that of the fastest peer, and the median of the ratios inside the turns."""
-    own, *peers = turns
-    best = max(peers, key=lambda name: _median_rate(turns[name]))
-    ratios = [ours.rate / theirs.rate for ours, theirs in zip(turns[own], turns[best], strict=True)]
-    result[f"ratio_{case}"] = round(statistics.median(ratios), 3)
-    quartiles[f"ratio_{case}"] = spread(ratios)
+    """Our median and that of the fastest peer, and the median of the ratios inside the turns; the same of every arm."""
+    own, *peers = (name for name in turns if name != OWN_PREDICTED)
+    best = max(peers, key=lambda name: _median(turns[name], "rate"))
+    best_decoding = max(peers, key=lambda name: _median(turns[name], "decode_rate"))
+    arms = result.setdefault("arms", {})[case] = {
+        name: {
+            "tok_s": round(_median(found, "rate"), 2),
+            "ratio": median(ratios(found, turns[best], "rate")),
+            "decode_tok_s": round(_median(found, "decode_rate"), 2) or None,
+            "decode_ratio": median(ratios(found, turns[best_decoding], "decode_rate")),
+            "ttft_ms": round(1000 * _median(found, "first_s"), 1),
+        }
+        for name, found in turns.items()
+    }
+    result[f"ratio_{case}"], result[f"decode_ratio_{case}"] = arms[own]["ratio"], arms[own]["decode_ratio"]
+    quartiles[f"ratio_{case}"] = spread(ratios(turns[own], turns[best], "rate"))
     for prefix, name in (("", own), ("peer_", best)):
-        result[f"{prefix}tok_s_{case}"] = round(_median_rate(turns[name]), 2)
-        result[f"{prefix}ttft_ms_{case}"] = round(1000 * statistics.median(turn.first_s for turn in turns[name]), 1)
+        result |= {f"{prefix}{key}_{case}": arms[name][key] for key in ("tok_s", "ttft_ms")}
     result[f"peer_{case}"] = best
 
 
-def _median_rate(turns: Sequence[Turn]) -> float:
-    return statistics.median(turn.rate for turn in turns)
+def _median(turns: Sequence[Turn], figure: str) -> float:
+    return float(statistics.median(getattr(turn, figure) for turn in turns))
 
 
-def as_table(result: Mapping[str, object]) -> str:
-    """The same figures for people: one line for each case, then memory and what disturbed."""
-    raw, quartiles, memory = result["raw"], result["quartiles"], result["memory_mib"]
-    assert isinstance(raw, dict)
-    assert isinstance(quartiles, dict)
-    assert isinstance(memory, dict)
+def as_table(result: Mapping[str, Any]) -> str:
+    """The same figures for people: every arm of every case, then memory, texts and what disturbed."""
     lines = [
-        f"{result['target']} on {result['cores']} cores ({' '.join(_texts(result['instruction_sets']))}), "
-        f"{result['turns']} turns, answers of {result['max_tokens']} tokens; medians",
+        f"{result['target']} on {result['cores']} cores ({' '.join(result['instruction_sets'])}), "
+        f"{result['turns']} turns, answers of {result['max_tokens']} tokens; medians, ratios to the fastest peer",
         f"llama-server {result['peer_version']}, {result['peer_threads']} threads; "
-        f"models: {', '.join(_texts(result['peer_models']))}",
+        f"models: {', '.join(result['peer_models'])}",
         "",
-        f"{'':14}{'dspark':>9}{'peer':>9}{'ratio':>7}{'quartiles':>15}{'first token, ms':>18}  fastest peer",
+        f"{'from sending':>17}{'behind the first':>18}",
+        _LINE("tok/s", "ratio", "tok/s", "ratio", "first token, ms", "").rstrip(),
     ]
-    for case in raw:
-        spread = " .. ".join(f"{quartile:.2f}" for quartile in quartiles[f"ratio_{case}"])
-        first = f"{result[f'ttft_ms_{case}']:.0f} / {result[f'peer_ttft_ms_{case}']:.0f}"
-        lines.append(
-            f"{case:14}{result[f'tok_s_{case}']:>9.1f}{result[f'peer_tok_s_{case}']:>9.1f}"
-            f"{result[f'ratio_{case}']:>7.2f}{spread:>15}{first:>18}  {result[f'peer_{case}']}"
-        )
+    for case, arms in result["arms"].items():
+        quartiles = " .. ".join(map(shown, result["quartiles"][f"ratio_{case}"]))
+        lines.append(f"{case}: ratio {result[f'ratio_{case}']:.2f} ({quartiles}) to {result[f'peer_{case}']}")
+        for name, arm in arms.items():
+            whole = shown(arm["tok_s"], 1), shown(arm["ratio"])
+            behind = shown(arm["decode_tok_s"], 1), shown(arm["decode_ratio"])
+            lines.append(_LINE(*whole, *behind, shown(arm["ttft_ms"], 0), name))
     lines += ["", f"resident memory, ratio {result['ratio_memory']:.2f}:"]
-    lines += [f"  {name}: {' + '.join(f'{size:.0f}' for size in sizes)} MiB" for name, sizes in memory.items()]
-    return "\n".join([*lines, *_disturbances(result)])
-
-
-def _texts(value: object) -> list[str]:
-    assert isinstance(value, list)
-    return value
-
-
-def _disturbances(result: Mapping[str, object]) -> list[str]:
-    idle, others = result["idle_cores"], result["other_programs_cores"]
-    assert isinstance(idle, dict)
-    assert isinstance(others, float)
-    found = [
-        f"{name} used {cores:.2f} cores while it had nothing to do: the other side was slowed down"
-        for name, cores in idle.items()
-        if cores > NOTABLE_CORES
-    ]
-    if others > NOTABLE_CORES:
-        found.append(f"other programs used {others:.2f} cores meanwhile: repeat this on a quiet machine")
-    return found
+    for name, sizes in result["memory_mib"].items():
+        lines.append(f"  {name}: {' + '.join(f'{size:.0f}' for size in sizes)} MiB")
+    return "\n".join([*lines, *remarks(result)])

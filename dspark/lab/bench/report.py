@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 
 def three_quartiles(values: Sequence[float]) -> list[float]:
-    """First quartile, median and third quartile, rounded for a report; a single value is all three."""
-    cuts = statistics.quantiles(values, n=4) if len(values) > 1 else [*values] * 3
+    """First quartile, median and third quartile, rounded for a report; none lies outside the values."""
+    cuts = statistics.quantiles(values, n=4, method="inclusive") if len(values) > 1 else [*values] * 3
     return [round(cut, 3) for cut in cuts]
 
 

@@ -1,4 +1,4 @@
-"""Timed completions over HTTP: the same request to any server that speaks OpenAI's `/v1/completions` as a stream.
+"""Timed completions over HTTP: the same request to any server that speaks OpenAI's completions or chat as a stream.
 
 What arrives is stored with its time and read after the clock has stopped, so that a client on the servers' own cores
 takes as little from them as it can. Nothing is retried.
@@ -11,7 +11,7 @@ import json
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 from urllib.parse import urlsplit
@@ -30,7 +30,8 @@ class RequestFailed(UserError):
 class Answer:
     """Seconds from the request to the first token and to the end; tokens as the server counts them.
 
-    gaps_s: between the arrivals of tokens.
+    gaps_s: between the arrivals of tokens. predicted_tokens: accepted from the request's `prediction`.
+    speculation: what a dspark server says of its drafts.
     """
 
     first_s: float
@@ -39,6 +40,9 @@ class Answer:
     completion_tokens: int
     cached_tokens: int
     gaps_s: tuple[float, ...] = ()
+    text: str = ""
+    predicted_tokens: int = 0
+    speculation: Mapping[str, Any] = field(default_factory=dict)
 
 
 def call(url: str, path: str, body: Mapping[str, object] | None = None, timeout_s: float = 10.0) -> Any:
@@ -80,8 +84,8 @@ def ask_together(url: str, bodies: Sequence[Mapping[str, object]]) -> tuple[floa
 
 
 def ask(url: str, body: Mapping[str, object]) -> Answer:
-    """One completion, streamed. Raises RequestFailed."""
-    path = "/v1/completions"
+    """One completion, or one chat where `body` has messages, streamed. Raises RequestFailed."""
+    path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
     connection = _connection(url, SILENCE_S)
     pieces: list[tuple[float, bytes]] = []
     began = time.perf_counter()
@@ -135,6 +139,9 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
         completion_tokens=usage["completion_tokens"],
         cached_tokens=(usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0),
         gaps_s=tuple(later - earlier for earlier, later in pairwise(arrivals)),
+        text="".join(_text(choice) for event in events for choice in event.get("choices") or ()),
+        predicted_tokens=(usage.get("completion_tokens_details") or {}).get("accepted_prediction_tokens", 0),
+        speculation=events[-1].get("speculation") or {},
     )
 
 
@@ -147,4 +154,8 @@ def _events(text: bytes) -> list[dict[str, Any]]:
 
 def _has_token(event: Mapping[str, Any]) -> bool:
     """Text, or the end of a choice whose only token shows none."""
-    return any(choice.get("text") or choice.get("finish_reason") for choice in event.get("choices") or ())
+    return any(_text(choice) or choice.get("finish_reason") for choice in event.get("choices") or ())
+
+
+def _text(choice: Mapping[str, Any]) -> str:
+    return choice.get("text") or (choice.get("delta") or {}).get("content") or ""

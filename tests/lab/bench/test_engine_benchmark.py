@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 
-from dspark.app import roles
-from dspark.app.local_worker import LocalWorker
-from dspark.lab.bench import speculation
-from dspark.lab.bench.held_out import PROMPTS
+from dspark.errors import UserError
+from dspark.lab.bench import speculation, speculation_report
+from dspark.lab.bench.cases import Case, Prompts, named_case
+from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS
+from dspark.lab.bench.record import Record, Turn
 from dspark.lab.bench.speculation import BenchOptions
+from dspark.lab.bench.streamed_completions import Answer
 from dspark_spark.engine.stopwatch import Stopwatch
 from tests.conftest import TinyPair
 
@@ -20,51 +23,93 @@ KEYS = {f"{key}_{t}" for key in PER_TEMPERATURE for t in ("t0", "t1")} | {"draft
 STAGES = {"send", "drafter", "link", "validate", "verify", "sample"}
 
 
-def test_two_prompts(tiny_pair: TinyPair, tiny_worker: LocalWorker) -> None:
-    machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 2, 256)
-    spark = roles.build_spark(machine, tiny_pair.speculative(), tiny_worker.endpoint, 5000)
+def options_for(pair, *cases, **others):
+    chosen = [named_case(name) for name in cases]
+    one_thread = ["--threads", "1"]
+    options = BenchOptions(str(pair.target), pair.speculative(), 2, 24, cases=chosen, turns=1, max_context=256)
+    return replace(options, arguments=["--fixed-depth"], local_arguments=one_thread, **others)
+
+
+@pytest.mark.system
+def test_two_prompts(packed_pair: TinyPair) -> None:
     log: list[str] = []
-    result = speculation.run(spark, BenchOptions(2, 24), log.append)
+    result = speculation.run(options_for(packed_pair, "t0", "t1", "people_3_t0", "prefill_300"), log.append)
     assert set(result) >= KEYS
     assert json.loads(json.dumps(result)) == result
     drafted, verified, accepted = (result[k] for k in ("drafted", "verified", "accepted"))
-    assert 0 < accepted <= verified <= drafted  # type: ignore[operator]
+    assert 0 < accepted <= verified <= drafted
     for name in ("t0", "t1"):
-        per_position: list[float] = result[f"acceptance_per_position_{name}"]  # type: ignore[assignment]
-        assert all(1 >= a >= b > 0 for a, b in pairwise(per_position))
-        assert 1 <= result[f"tokens_per_step_{name}"] <= 5  # type: ignore[operator]
-        speedup = result[f"tok_s_{name}"] / result[f"target_only_tok_s_{name}"]  # type: ignore[operator]
+        assert all(1 >= a >= b > 0 for a, b in pairwise(result[f"acceptance_per_position_{name}"]))
+        assert 1 <= result[f"tokens_per_step_{name}"] <= 5
+        speedup = result[f"tok_s_{name}"] / result[f"target_only_tok_s_{name}"]
         assert result[f"speedup_{name}"] == pytest.approx(speedup, rel=0.02)
-        stages: dict[str, float] = result["round_ms"][name]  # type: ignore[index]
+        stages = result["round_ms"][name]
         assert set(stages) == {*STAGES, "total"}
         assert stages["total"] == pytest.approx(sum(v for k, v in stages.items() if k != "total"), abs=0.01)
-        assert result[f"target_only_step_ms_{name}"] > 0  # type: ignore[operator]
-    assert [line.partition(":")[0] for line in log] == ["prompt 1/2", "prompt 2/2"]
-    table = speculation.as_table(result)
-    assert f"drafted {drafted}, verified {verified}, accepted {accepted}" in table
-    assert not spark.engine.alive
+        assert result[f"target_only_step_ms_{name}"] > 0
+    assert result["acceptance_per_position_t1"]
+    assert [arms["alone"]["drafted"] for arms in result["arms"].values()] == [0] * 4
+    assert result["drafted_prefill_300"] > 0, "the drafter has to take the long prompt in"
+    assert (result["greedy_texts_compared"], result["text_differences"]) == (2 + 3 + 1, [])
+    assert [line.partition(", tokens/s")[0] for line in log[1:3]] == ["t0, turn 1/2", "t0, turn 2/2"]
+    assert f"drafted {drafted}, verified {verified}, accepted {accepted}" in speculation_report.as_table(result)
+
+
+def turn(seconds, text="abc", rounds=0, accepted=0, counts=None, first_s=1.0):
+    """One answer of seven tokens."""
+    said = {"rounds": rounds, "drafted": 4 * rounds, "verified": 4 * rounds, "accepted": accepted}
+    said["target_only_steps"] = 6 - rounds - accepted
+    return Turn.of(
+        seconds, [Answer(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts or {}, prefill=False
+    )
 
 
 def test_figures_count_decode_steps_only() -> None:
-    """The first delta is the prefill's token; tokens per step and positions come from the others."""
-    from dspark_spark.engine.api import Delta, SpeculationStats
-
-    arm = speculation.ArmTotals()
-    stats = SpeculationStats("greedy", rounds=2, drafted=8, verified=8, accepted=3, target_only_steps=1)
-    steps = [
-        Delta(token_ids=(1,), from_draft=(False,)),
-        Delta(token_ids=(1, 2, 3), from_draft=(True, True, False)),
-        Delta(token_ids=(4,), from_draft=(False,)),
-        Delta(token_ids=(5, 6), from_draft=(True, False), finish_reason="length", stats=stats),
-    ]
-    speculation._add(arm, steps, 2.0, 4, {"verify": 1.0})
-    assert (arm.tokens, arm.steps, arm.accepted_at) == (7, 3, [2, 1])
-    assert speculation._tokens_per_step(arm, 1) == 2.0
-    assert arm.tok_s == 3.5
+    """The first token is the prefill's; tokens per step, positions and the rate behind it come from the others."""
+    counts = {f'spec_decode_num_accepted_tokens_per_pos_total{{position="{at}"}}': n for at, n in enumerate((2, 1, 0))}
+    arms = {"alone": [turn(7.0)], "speculative": [turn(3.5, rounds=2, accepted=3, counts=counts, first_s=1.5)]}
+    result = speculation_report.result_of(Record({"t0": arms}), {})
+    assert (result["tokens_per_step_t0"], result["acceptance_per_position_t0"]) == (2.0, [1.0, 0.5])
+    assert (result["tok_s_t0"], result["speedup_t0"]) == (2.0, 2.0)
+    assert (result["decode_speedup_t0"], result["ttft_ratio_t0"]) == (3.0, 1.5)
 
 
-def test_the_held_out_prompts_are_different_and_enough() -> None:
-    assert len(set(PROMPTS)) == len(PROMPTS) >= 20
+def test_a_greedy_text_that_differs_is_reported() -> None:
+    record = Record({"t0": {"alone": [turn(2)], "speculative": [turn(2, "abd")], "cut": [turn(2, "a")]}})
+    record.turns["t0"]["same"] = [turn(2)]
+    record.compare_texts("t0")
+    facts = dict.fromkeys(["model", "dtype", "device", "speculative_config", "num_speculative_tokens"], "x")
+    result = {**facts, "max_tokens": 7, "prompt_set": "self", **speculation_report.result_of(record, {})}
+    assert [(one["arm"], one["at"]) for one in result["text_differences"]] == [("speculative", 2), ("cut", 1)]
+    table = speculation_report.as_table(result)
+    assert "3 compared, 2 differ" in table
+    assert "nothing was drafted" in table
+
+
+def test_the_names_of_cases() -> None:
+    assert named_case("code_t0.7") == Case("code_t0.7", 1, 0.7, prompt_set="code")
+    assert named_case("16_t0") == Case("16_t0", 16)
+    assert named_case("prefill_1000") == Case("prefill_1000", 1, prefill=1000)
+    for name in ("", "chat_t0", "0_t0", "257_t0", "t3", "t-1", "prefill_0", "code"):
+        with pytest.raises(UserError, match=f"--case {name}: write"):
+            named_case(name)
+
+
+def test_only_edits_have_a_prediction_and_it_is_their_file(monkeypatch) -> None:
+    monkeypatch.setattr("dspark.lab.bench.cases._tokenize", lambda url, text: list(text.encode()))
+    prompts = Prompts("", PROMPT_SETS["edit"], 8, ignore_eos=False)
+    names = ("t0", "edit_t0", "code_t0", "prefill_9")
+    assert [prompts.have_predictions(named_case(name)) for name in names] == [True, True, False, False]
+    body = prompts.requests(named_case("edit_t0"), 1)[0].body(predicted=True)
+    question = PROMPT_SETS["edit"][1]
+    assert body["messages"] == [{"role": "user", "content": question}]
+    assert body["prediction"] == {"type": "content", "content": PREDICTIONS[question]}
+    assert question.endswith(f"\n{PREDICTIONS[question]}```")
+
+
+@pytest.mark.parametrize(("name", "fewest"), [("self", 20), ("people", 20), ("code", 16), ("edit", 8)])
+def test_the_held_out_prompts_are_different_and_enough(name, fewest) -> None:
+    assert len(set(PROMPT_SETS[name])) == len(PROMPT_SETS[name]) >= fewest
 
 
 def test_stopwatch_splits_and_takes() -> None:

@@ -6,7 +6,6 @@ import json
 import signal
 import subprocess
 import sys
-from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,9 +15,10 @@ from dspark.errors import UserError
 from dspark.lab.bench import peers as peers_benchmark
 from dspark.lab.bench import peers_report
 from dspark.lab.bench.peer_servers import LlamaServer, Room, program_path
-from dspark.lab.bench.peers import CASES, PeersOptions, chosen_cases, peer_files
-from dspark.lab.bench.peers_report import Cores, Record, Turn
+from dspark.lab.bench.peers import CASES, PeersOptions, chosen_cases, peer_files, peer_modes
+from dspark.lab.bench.record import Cores, Record, Turn
 from dspark.lab.bench.streamed_completions import _read
+from dspark.lab.bench.turns import Turns
 from dspark.lab.chaos.processes import process_state
 from tests.conftest import TinyPair
 from tests.stand_in_peer import stand_in
@@ -55,7 +55,8 @@ def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, ggu
     lines: list[str] = []
     other = gguf.with_name("other.gguf")
     other.write_bytes(b"GGUF")
-    result = peers_benchmark.run(replace(options, peer_models=[gguf, other]), lines.append)
+    modes = peer_modes(["draft-simple"], other)
+    result = peers_benchmark.run(replace(options, peer_models=[gguf, other], peer_modes=modes), lines.append)
     peers = ["llama-server with tiny.gguf", "llama-server with other.gguf"]
     assert json.loads(json.dumps(result)) == result
     raw, memory, idle = result["raw"], result["memory_mib"], result["idle_cores"]
@@ -64,14 +65,17 @@ def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, ggu
     assert isinstance(idle, dict)
     assert list(raw) == ["1_t0", "4_t0", "prefill_330", "target_only"]
     for case, servers in raw.items():
-        assert list(servers) == ["dspark, target alone" if case == "target_only" else "dspark", *peers]
+        drafting = [f"{peer}, draft-simple" for peer in peers if case.endswith("_t0")]
+        assert list(servers) == ["dspark, target alone" if case == "target_only" else "dspark", *peers, *drafting]
         assert {len(values) for figures in servers.values() for values in figures.values()} == {2}
-        assert min(value for figures in servers.values() for values in figures.values() for value in values) > 0
-        assert result[f"peer_{case}"] in peers
+        assert min(value for figures in servers.values() for key in ("tok_s", "ttft_ms") for value in figures[key]) > 0
+        assert (result[f"decode_ratio_{case}"] is None) == (case == "prefill_330")
+        assert result[f"peer_{case}"] in [*peers, *drafting]
         assert isinstance(result[f"ratio_{case}"], float)
     assert result["ratio_prefill"] == result["ratio_prefill_330"]
     assert (len(memory["dspark"]), len(memory["dspark, target alone"]), len(memory[peers[0]])) == (2, 1, 1)
     assert idle.keys() == memory.keys()
+    assert {one["arm"] for one in result["text_differences"]} >= set(peers), "the stand-in writes nothing but x"
     assert result["peer_version"] == "b1-straw"
     table = peers_report.as_table(result).splitlines()
     for case in raw:
@@ -97,6 +101,34 @@ def test_ratios_are_taken_inside_a_turn_and_against_the_fastest_format() -> None
     assert (result["ratio_prefill_330"], result["ratio_prefill_1250"], result["ratio_prefill"]) == (1.5, 0.5, 0.5)
     assert result["peer_prefill_1250"] == "slow"
     assert result["ratio_memory"] == 2
+
+
+def test_our_prediction_is_no_peer_and_each_rate_has_its_own_fastest() -> None:
+    turns = {
+        "dspark": [Turn(30, 1, 60)],
+        "alone": [Turn(15, 1, 16)],
+        "drafting": [Turn(10, 2, 20)],
+        "dspark with prediction": [Turn(45, 1, 100)],
+    }
+    result = peers_report.result_of(Record({"t0": turns}, memory={"dspark": [1], "alone": [1]}))
+    assert (result["peer_t0"], result["ratio_t0"], result["decode_ratio_t0"]) == ("alone", 2, 3)
+    assert result["arms"]["t0"]["dspark with prediction"]["decode_ratio"] == 5
+
+
+def test_the_peer_s_ways_to_speculate(gguf: Path) -> None:
+    assert peer_modes([], None) == {}
+    assert list(peer_modes([], gguf)) == ["draft-simple", "ngram-simple", "ngram-mod"]
+    assert list(peer_modes(["ngram-mod", "draft-simple --spec-draft-n-max 7"], gguf).values()) == [
+        ["--spec-type", "ngram-mod"],
+        ["--spec-type", "draft-simple", "--spec-draft-n-max", "7", "-md", str(gguf)],
+    ]
+    for named, file, message in (
+        (["draft-simple"], None, "needs a draft model"),
+        ([""], gguf, "begin with a --spec-type"),
+        ([], gguf.with_name("none"), "no such file"),
+    ):
+        with pytest.raises(UserError, match=message):
+            peer_modes(named, file)
 
 
 def test_the_table_names_what_disturbed() -> None:
@@ -132,13 +164,13 @@ def test_a_peer_that_cannot_be_compared(
     options: PeersOptions, arguments: list[str], message: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started: list[int] = []
-    original = peers_benchmark._start
+    original = Turns.start
 
-    def start(stack: object, server: object, log: Callable[[str], None]) -> None:
-        original(stack, server, log)  # type: ignore[arg-type]
-        started.append(server._child.pid)  # type: ignore[attr-defined]
+    def start(turns, server):
+        original(turns, server)
+        started.append(server._child.pid)
 
-    monkeypatch.setattr(peers_benchmark, "_start", start)
+    monkeypatch.setattr(Turns, "start", start)
     with pytest.raises(UserError, match=message):
         peers_benchmark.run(replace(options, peer_arguments=arguments, cases=CASES[6:]), lambda line: None)
     assert [process_state(pid) for pid in started] == [""] * len(started)
@@ -166,9 +198,9 @@ def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, packed_pair
     assert peer_files(str(packed_pair.target), [gguf]) == [gguf]
     with pytest.raises(UserError, match="the same name"):
         peer_files(str(gguf), [gguf])
-    with pytest.raises(UserError, match="--case 2_t0: use one of 16_t0, 1_t0"):
-        chosen_cases(["1_t0", "2_t0"])
-    assert [case.name for case in chosen_cases(["prefill", "1_t1"])] == ["1_t1", "prefill_330", "prefill_1250"]
+    with pytest.raises(UserError, match="--case 2_t: write"):
+        chosen_cases(["1_t0", "2_t"])
+    assert [case.name for case in chosen_cases(["1_t1", "prefill", "1_t1"])] == ["1_t1", "prefill_330", "prefill_1250"]
     assert chosen_cases([]) == list(CASES)
 
 

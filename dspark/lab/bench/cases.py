@@ -1,0 +1,112 @@
+"""What `dspark bench spec` and `dspark bench peers` ask for: the names of cases, and the requests of each turn."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+
+from dspark.errors import UserError
+from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS
+from dspark.lab.bench.streamed_completions import call
+
+WHOLE_LAW = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
+"""No server may put the model's recommended defaults in place of what is compared."""
+WARM_UP_TOKENS = 16
+"""Of a warm-up's prompt, and of its answer."""
+MOST_STREAMS, HOTTEST = 256, 2.0
+_ANSWERS = re.compile(rf"(?:({'|'.join(PROMPT_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
+_PREFILL = re.compile(r"prefill_([1-9][0-9]{0,5})")
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """Requests at once, and what they ask for.
+
+    prefill: tokens of a prompt whose reading is what counts; 0 for answers. prompt_set: None is the run's own.
+    """
+
+    name: str
+    streams: int
+    temperature: float = 0.0
+    prefill: int = 0
+    alone: bool = False
+    prompt_set: str | None = None
+
+
+def named_case(name: str) -> Case:
+    """`[SET_][REQUESTS_]tTEMPERATURE` or `prefill_TOKENS`. Raises UserError."""
+    if found := _PREFILL.fullmatch(name):
+        return Case(name, 1, prefill=int(found[1]))
+    found = _ANSWERS.fullmatch(name)
+    if not found or int(found[2] or 1) > MOST_STREAMS or float(found[3]) > HOTTEST:
+        raise UserError(
+            f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
+            f"prefill_TOKENS; the sets are {', '.join(PROMPT_SETS)}, with at most {MOST_STREAMS} requests and a "
+            f"temperature of at most {HOTTEST:g}"
+        )
+    return Case(name, int(found[2] or 1), float(found[3]), prompt_set=found[1])
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """tokens: the prompt, which every server gets as it is. question: the text that they were made from."""
+
+    tokens: Sequence[int]
+    max_tokens: int
+    temperature: float
+    ignore_eos: bool
+    question: str = ""
+
+    def body(self, predicted: bool) -> dict[str, object]:
+        """A completion; with its prediction a chat, the route that has the field."""
+        prompt: dict[str, object] = {"prompt": self.tokens}
+        if predicted:
+            prompt = {**_chat(self.question), "prediction": {"type": "content", "content": PREDICTIONS[self.question]}}
+        sampling = {"max_tokens": self.max_tokens, "temperature": self.temperature, "ignore_eos": self.ignore_eos}
+        return {**prompt, **sampling, **WHOLE_LAW}
+
+
+class Prompts:
+    """The requests of a run."""
+
+    def __init__(
+        self, url: str, texts: Sequence[str], max_tokens: int, *, ignore_eos: bool, after_prefill: int = 1
+    ) -> None:
+        """url: the dspark server that tokenizes, with its chat template. texts: for cases that name no set.
+        after_prefill: tokens that answer a prompt whose reading is measured.
+        """
+        self._texts, self._max_tokens, self._ignore_eos = texts, max_tokens, ignore_eos
+        self._after_prefill = after_prefill
+        self._tokens = cache(partial(_tokenize, url))
+
+    def texts(self, case: Case) -> Sequence[str]:
+        return PROMPT_SETS[case.prompt_set] if case.prompt_set else self._texts
+
+    def have_predictions(self, case: Case) -> bool:
+        return not case.prefill and all(text in PREDICTIONS for text in self.texts(case))
+
+    def requests(self, case: Case, turn: int) -> list[Request]:
+        """The requests of one turn; no two turns begin alike, as far as there are prompts."""
+        texts = self.texts(case)
+        if case.prefill:
+            whole = [token for text in texts for token in self._tokens(text)]
+            excerpt = [whole[at % len(whole)] for at in range(61 * turn, 61 * turn + case.prefill)]
+            return [Request(excerpt, self._after_prefill, case.temperature, ignore_eos=True)]
+        chosen = [texts[number % len(texts)] for number in range(turn * case.streams, (turn + 1) * case.streams)]
+        return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t) for t in chosen]
+
+    def warm_up(self, case: Case) -> list[Request]:
+        """The ends of the chat prompts that are measured last: a large model takes long over whole ones."""
+        texts, tokens = PROMPT_SETS["people"], min(WARM_UP_TOKENS, self._max_tokens)
+        ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]
+        return [Request(end, tokens, case.temperature, ignore_eos=True) for end in ends]
+
+
+def _chat(question: str) -> dict[str, object]:
+    return {"messages": [{"role": "user", "content": question}]}
+
+
+def _tokenize(url: str, question: str) -> list[int]:
+    return list(call(url, "/tokenize", _chat(question))["tokens"])

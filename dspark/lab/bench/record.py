@@ -1,0 +1,130 @@
+"""What the turns of a benchmark through HTTP measured, and the figures that every report makes of it."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import zip_longest
+from typing import Any
+
+from dspark.lab.bench.streamed_completions import Answer
+
+NOTABLE_CORES = 0.1
+"""Cores that an idle server, or other programs, may take before the table says so."""
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """One arm's part of a turn.
+
+    rate: tokens a second from sending to the end; in a prefill, tokens read until the first was written.
+    first_s: median seconds to the first token. decode_rate: tokens a second behind the first; 0 without any.
+    counts: by how much the series of the server's `/metrics` grew.
+    """
+
+    rate: float
+    first_s: float
+    decode_rate: float = 0.0
+    seconds: float = 0.0
+    answers: Sequence[Answer] = ()
+    counts: Mapping[str, float] = field(default_factory=dict)
+
+    @staticmethod
+    def of(seconds: float, answers: Sequence[Answer], counts: Mapping[str, float], *, prefill: bool) -> Turn:
+        written, firsts = sum(answer.completion_tokens for answer in answers), [answer.first_s for answer in answers]
+        rate = sum(answer.prompt_tokens for answer in answers) / max(firsts) if prefill else written / seconds
+        decode_rate = (written - len(answers)) / (seconds - min(firsts))
+        return Turn(rate, statistics.median(firsts), decode_rate, seconds, answers, counts)
+
+
+@dataclass
+class Cores:
+    """Processor seconds, and the seconds in which they were used."""
+
+    cpu_s: float = 0.0
+    wall_s: float = 0.0
+
+    def add(self, cpu_s: float, wall_s: float) -> None:
+        self.cpu_s += cpu_s
+        self.wall_s += wall_s
+
+    @property
+    def used(self) -> float:
+        """Cores in use, on average."""
+        return round(max(0.0, self.cpu_s) / self.wall_s, 3) if self.wall_s else 0.0
+
+
+@dataclass
+class Record:
+    """turns: by case and arm; idle: of servers while another one worked; others: of programs that are no part of
+    the benchmark; memory: MiB of each process of a server, the one that listens first; differences: greedy answers
+    that are not those of their case's first arm.
+    """
+
+    turns: dict[str, dict[str, list[Turn]]] = field(default_factory=dict)
+    idle: dict[str, Cores] = field(default_factory=dict)
+    others: Cores = field(default_factory=Cores)
+    memory: dict[str, list[float]] = field(default_factory=dict)
+    compared: int = 0
+    differences: list[dict[str, object]] = field(default_factory=list)
+
+    def compare_texts(self, case: str) -> None:
+        """Hold the answers of a case's last turn against those of its first arm."""
+        (first, expected), *others = self.turns[case].items()
+        for arm, turns in others:
+            for ours, theirs in zip(expected[-1].answers, turns[-1].answers, strict=True):
+                self.compared += 1
+                # Some tokenizers begin a completion with a space, and a chat's answer without.
+                texts = [ours.text.lstrip(), theirs.text.lstrip()]
+                if texts[0] != texts[1]:
+                    at = next(at for at, (a, b) in enumerate(zip_longest(*texts)) if a != b)
+                    self.differences.append({"case": case, "turn": len(turns), "arm": arm, "from": first, "at": at})
+
+    def shared_keys(self) -> dict[str, object]:
+        """What every result has: texts, what disturbed, and every turn."""
+        return {
+            "greedy_texts_compared": self.compared,
+            "text_differences": self.differences,
+            "idle_cores": {name: cores.used for name, cores in self.idle.items()},
+            "other_programs_cores": self.others.used,
+            "raw": {case: {arm: _raw(turns) for arm, turns in arms.items()} for case, arms in self.turns.items()},
+        }
+
+
+def _raw(turns: Sequence[Turn]) -> dict[str, list[float]]:
+    return {
+        "tok_s": [round(turn.rate, 2) for turn in turns],
+        "decode_tok_s": [round(turn.decode_rate, 2) for turn in turns],
+        "ttft_ms": [round(1000 * turn.first_s, 1) for turn in turns],
+    }
+
+
+def ratios(ours: Sequence[Turn], theirs: Sequence[Turn], figure: str) -> list[float]:
+    """Of a field of `Turn`, inside each turn in which both sides have one."""
+    pairs = ((getattr(a, figure), getattr(b, figure)) for a, b in zip(ours, theirs, strict=True))
+    return [a / b for a, b in pairs if a and b]
+
+
+def median(values: Sequence[float]) -> float | None:
+    """Rounded for a report; None of nothing."""
+    return round(statistics.median(values), 3) if values else None
+
+
+def shown(value: float | None, digits: int = 2) -> str:
+    return "-" if value is None else f"{value:.{digits}f}"
+
+
+def remarks(result: Mapping[str, Any]) -> list[str]:
+    """The lines for people about `Record.shared_keys`."""
+    differences, others = result["text_differences"], result["other_programs_cores"]
+    found = [f"greedy texts: {result['greedy_texts_compared']} compared, {len(differences)} differ"]
+    found += ["  {case}, turn {turn}: '{arm}' leaves '{from}' at character {at}".format(**one) for one in differences]
+    found += [
+        f"{name} used {cores:.2f} cores while it had nothing to do: the other side was slowed down"
+        for name, cores in result["idle_cores"].items()
+        if cores > NOTABLE_CORES
+    ]
+    if others > NOTABLE_CORES:
+        found.append(f"other programs used {others:.2f} cores meanwhile: repeat this on a quiet machine")
+    return found

@@ -1,0 +1,137 @@
+"""The keys and the table that `dspark bench spec` makes of what it measured."""
+
+from __future__ import annotations
+
+import re
+import statistics
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from dspark.lab.bench.record import Record, Turn, median, ratios, remarks, shown
+from dspark.lab.bench.report import three_quartiles
+from dspark.lab.chaos.endpoint_view import Metrics
+
+ALONE, SPECULATIVE = "alone", "speculative"
+DRAFT_COUNTS = ("drafted", "verified", "accepted")
+_STAGE = re.compile(r'round_stage_seconds_sum\{.*stage="(\w+)"')
+_LINE = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
+
+
+def result_of(record: Record, versus: Mapping[str, str]) -> dict[str, Any]:
+    """The measured part of the result object. versus: arms that are also held against another than `ALONE`."""
+    arms = {
+        case: {name: _figures(name, of_case, versus.get(name)) for name in of_case}
+        for case, of_case in record.turns.items()
+    }
+    result: dict[str, Any] = {}
+    for case, figures in arms.items():
+        result |= {f"{key}_{case}": value for key, value in figures[SPECULATIVE].items() if value is not None}
+        result[f"target_only_tok_s_{case}"] = figures[ALONE]["tok_s"]
+        result[f"target_only_step_ms_{case}"] = figures[ALONE]["round_ms"]["total"]
+    result |= {key: sum(figures[SPECULATIVE][key] for figures in arms.values()) for key in DRAFT_COUNTS}
+    result["round_ms"] = {case: figures[SPECULATIVE]["round_ms"] for case, figures in arms.items()}
+    return {**result, "arms": arms, **record.shared_keys()}
+
+
+def _figures(name: str, of_case: Mapping[str, Sequence[Turn]], versus: str | None) -> dict[str, Any]:
+    turns, alone = of_case[name], of_case[ALONE]
+    speedups = ratios(turns, alone, "rate")
+    figures = {
+        "tok_s": round(_pooled_rate(turns), 2),
+        "speedup": round(_pooled_rate(turns) / _pooled_rate(alone), 3),
+        "speedup_median": median(speedups),
+        "speedup_quartiles": three_quartiles(speedups),
+        "decode_tok_s": median([turn.decode_rate for turn in turns if turn.decode_rate]),
+        "decode_speedup": median(ratios(turns, alone, "decode_rate")),
+        "ttft_ms": round(1000 * statistics.median(turn.first_s for turn in turns), 1),
+        "ttft_ratio": median(ratios(turns, alone, "first_s")),
+        **_drafts(turns),
+    }
+    if versus:
+        figures["versus"] = {
+            "arm": versus,
+            "speedup_median": median(ratios(turns, of_case[versus], "rate")),
+            "decode_speedup": median(ratios(turns, of_case[versus], "decode_rate")),
+        }
+    return figures
+
+
+def _pooled_rate(turns: Sequence[Turn]) -> float:
+    return statistics.fmean([turn.rate for turn in turns], [turn.seconds for turn in turns])
+
+
+def _drafts(turns: Sequence[Turn]) -> dict[str, Any]:
+    """What the answers and the server's metrics say of speculation. An answer's first token comes from its prefill."""
+    answers = [answer for turn in turns for answer in turn.answers]
+    said = {key: sum(a.speculation[key] for a in answers) for key in (*DRAFT_COUNTS, "rounds", "target_only_steps")}
+    steps = said["rounds"] + said["target_only_steps"]
+    counts: Counter[str] = Counter()
+    for turn in turns:
+        counts.update(turn.counts)
+    grown = Metrics(dict(counts))
+    accepted_at: list[float] = []
+    while count := grown.total("spec_decode_num_accepted_tokens_per_pos_total", position=str(len(accepted_at))):
+        accepted_at.append(round(count / max(1, said["rounds"]), 3))
+    hits, misses = grown.total("worker_ahead_hits_total"), grown.total("worker_ahead_misses_total")
+    return {
+        **{key: said[key] for key in DRAFT_COUNTS},
+        "tokens_per_step": round(sum(a.completion_tokens - 1 for a in answers) / max(1, steps), 3),
+        "acceptance_per_position": accepted_at,
+        "accepted_prediction_tokens": sum(answer.predicted_tokens for answer in answers),
+        "ahead_hit_share": round(hits / (hits + misses), 3) if hits + misses else None,
+        "round_ms": _stages_ms(grown),
+    }
+
+
+def _stages_ms(grown: Metrics) -> dict[str, float]:
+    """Mean milliseconds of each stage per pass of the target; `total` is their sum."""
+    passes = max(1, grown.total("round_stage_seconds_count", stage="verify"))
+    found = ((_STAGE.match(series), seconds) for series, seconds in grown.series.items())
+    stages = {stage[1]: round(1000 * seconds / passes, 3) for stage, seconds in found if stage}
+    return {**stages, "total": round(sum(stages.values()), 3)}
+
+
+def as_table(result: Mapping[str, Any]) -> str:
+    """The same figures for people."""
+    lines = [
+        f"{result['model']} ({result['dtype']}, {result['device']}), {result['speculative_config']}, "
+        f"depth {result['num_speculative_tokens']}, answers of up to {result['max_tokens']} tokens, through HTTP",
+        f"cases that name no set of prompts take '{result['prompt_set']}'; ratios are over '{ALONE}'",
+        "",
+        f"{'':24}{'from sending to the end':>31}{'behind the first':>19}{'':17}{'first token':>16}",
+        _LINE("", "tok/s", "speedup", "quartiles", "tok/s", "speedup", "tokens per step", "ms", "ratio", ""),
+    ]
+    for case, arms in result["arms"].items():
+        lines += [case, *(_row(name, figures) for name, figures in arms.items())]
+    lines += ["", "drafted {drafted}, verified {verified}, accepted {accepted}".format(**result)]
+    if not result["drafted"]:
+        lines.append("nothing was drafted: both arms ran the target alone")
+    for case, stages in result["round_ms"].items():
+        shares = " ".join(f"{share:.2f}" for share in result[f"acceptance_per_position_{case}"])
+        lines.append(f"{case}: accepted per drafted position: {shares or 'none'}")
+        lines.append(f"{case}: round, ms: " + ", ".join(f"{stage} {ms:.2f}" for stage, ms in stages.items()))
+    return "\n".join(line.rstrip() for line in [*lines, *remarks(result)])
+
+
+def _row(name: str, figures: Mapping[str, Any]) -> str:
+    notes = []
+    if versus := figures.get("versus"):
+        whole, behind = shown(versus["speedup_median"]), shown(versus["decode_speedup"])
+        notes.append(f"over '{versus['arm']}' {whole}, behind the first {behind}")
+    if figures["ahead_hit_share"] is not None:
+        notes.append(f"{figures['ahead_hit_share']:.0%} hits")
+    if figures["accepted_prediction_tokens"]:
+        notes.append(f"{figures['accepted_prediction_tokens']} predicted tokens accepted")
+    return _LINE(
+        f"  {name}",
+        shown(figures["tok_s"], 1),
+        shown(figures["speedup"]),
+        " .. ".join(map(shown, figures["speedup_quartiles"][::2])),
+        shown(figures["decode_tok_s"], 1),
+        shown(figures["decode_speedup"]),
+        shown(figures["tokens_per_step"]),
+        shown(figures["ttft_ms"], 0),
+        shown(figures["ttft_ratio"]),
+        "; ".join(notes),
+    )

@@ -1,0 +1,151 @@
+"""How benchmarks through HTTP measure: the arms of a comparison get the same requests, in turns.
+
+In every turn each arm answers, one after the other, in an order that rotates from turn to turn: ratios are taken inside
+a turn, so that drift of the machine cancels. Arms may share a server, and then differ in their requests alone. A server
+that has nothing to do must not take processor time from the one that works; what it took is recorded, and so is what
+other programs took.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import FrameType
+
+from dspark.errors import UserError
+from dspark.lab.bench.cases import Case, Prompts, Request
+from dspark.lab.bench.peer_servers import Server
+from dspark.lab.bench.record import Cores, Record, Turn
+from dspark.lab.bench.streamed_completions import Answer
+
+
+@dataclass(frozen=True, slots=True)
+class Arm:
+    """One side of a comparison.
+
+    fields: added to its requests. predicts: it sends the prompts' predictions, and is left out where they have none.
+    prepare: called before each of its turns. versus: the arm that differs from it in one thing, if not the first.
+    """
+
+    name: str
+    server: Server
+    fields: Mapping[str, object] = field(default_factory=dict)
+    predicts: bool = False
+    prepare: Callable[[], None] = lambda: None
+    versus: str | None = None
+
+
+class Turns:
+    """Starts servers, which end with `stack`, and measures their arms into `record`."""
+
+    def __init__(self, stack: ExitStack, log: Callable[[str], None]) -> None:
+        self.record = Record()
+        self._stack, self._log = stack, log
+        self._servers: list[Server] = []
+        self._warm: set[tuple[Server, int, bool]] = set()
+        stack.enter_context(_ended_by_sigterm())
+
+    def start(self, server: Server) -> None:
+        """Raises UserError."""
+        self._log(f"starting {server.name}")
+        self._stack.callback(server.stop)
+        server.start()
+        self._servers.append(server)
+
+    def stop(self, server: Server) -> None:
+        """End a server, and note its memory."""
+        self.record.memory[server.name] = server.resident_mib()
+        self._servers.remove(server)
+        server.stop()
+
+    def measure(self, case: Case, arms: Sequence[Arm], prompts: Prompts, turns: int) -> None:
+        """Raises UserError for a server that fails, and for answers that cannot be compared."""
+        arms = [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
+        self._warm_up(case, arms, prompts)
+        found = self.record.turns[case.name] = {arm.name: [] for arm in arms}
+        for turn in range(turns):
+            requests, first = prompts.requests(case, turn), turn % len(arms)
+            for arm in (*arms[first:], *arms[:first]):
+                found[arm.name].append(self._turn(case, arm, requests))
+            if not case.temperature:
+                self.record.compare_texts(case.name)
+            rates = ", ".join(f"{name} {of_arm[-1].rate:.1f}" for name, of_arm in found.items())
+            self._log(f"{case.name}, turn {turn + 1}/{turns}, tokens/s: {rates}")
+
+    def _warm_up(self, case: Case, arms: Sequence[Arm], prompts: Prompts) -> None:
+        """Each server answers once, with drafts, under every kind of load that its planner tells apart."""
+        for server in dict.fromkeys(arm.server for arm in arms):
+            kind = (server, case.streams, bool(case.temperature))
+            if kind not in self._warm:
+                self._warm.add(kind)
+                _ask(Arm("warm-up", server), prompts.warm_up(case))
+
+    def _turn(self, case: Case, arm: Arm, requests: Sequence[Request]) -> Turn:
+        arm.prepare()
+        before = arm.server.counters()
+        with self._cores_watched(arm.server):
+            seconds, answers = _ask(arm, requests)
+        counts = {name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()}
+        return Turn.of(seconds, answers, counts, prefill=bool(case.prefill))
+
+    @contextmanager
+    def _cores_watched(self, working: Server) -> Iterator[None]:
+        """Account the processor time that is used by anything but the server that works."""
+        began, machine = time.perf_counter(), _machine_cpu_seconds()
+        before = [server.cpu_seconds() for server in self._servers]
+        yield
+        used = [server.cpu_seconds() - earlier for server, earlier in zip(self._servers, before, strict=True)]
+        machine, seconds = _machine_cpu_seconds() - machine, time.perf_counter() - began
+        self.record.others.add(machine - sum(used), seconds)
+        for server, cpu_s in zip(self._servers, used, strict=True):
+            if server is not working:
+                self.record.idle.setdefault(server.name, Cores()).add(cpu_s, seconds)
+
+
+def _ask(arm: Arm, requests: Sequence[Request]) -> tuple[float, list[Answer]]:
+    """Raises UserError for answers that cannot be compared."""
+    seconds, answers = arm.server.ask([{**one.body(arm.predicts), **arm.fields} for one in requests])
+    for request, answer in zip(requests, answers, strict=True):
+        too_short = request.ignore_eos and answer.completion_tokens != request.max_tokens
+        if too_short or answer.prompt_tokens != len(request.tokens):
+            raise UserError(
+                f"{arm.server.name} read {answer.prompt_tokens} tokens and wrote {answer.completion_tokens}, where "
+                f"{len(request.tokens)} and {request.max_tokens} were asked for: nothing can be compared"
+            )
+        if answer.cached_tokens:
+            raise UserError(f"{arm.server.name} took {answer.cached_tokens} prompt tokens from a cache: switch it off")
+    return seconds, answers
+
+
+@contextmanager
+def _ended_by_sigterm() -> Iterator[None]:
+    """SIGTERM leaves the block as an interrupt does, so that the servers end with it."""
+
+    def leave(number: int, frame: FrameType | None) -> None:
+        raise SystemExit(128 + number)
+
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    before = signal.signal(signal.SIGTERM, leave)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+def _machine_cpu_seconds() -> float:
+    """Processor time used on the whole machine, without this process; 0 where Linux does not tell."""
+    try:
+        first = Path("/proc/stat").read_text("utf-8").partition("\n")[0]
+    except OSError:
+        return 0.0
+    user, nice, system, _idle, _waiting, hard, soft = map(int, first.split()[1:8])
+    own = os.times()
+    return (user + nice + system + hard + soft) / os.sysconf("SC_CLK_TCK") - own.user - own.system
