@@ -18,16 +18,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
+from pydantic_core import PydanticCustomError
 
-from dspark.foreign_drafter import ForeignDrafter, read_drafter
+from dspark.drafter_kinds.kind import DrafterSpec
+from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.drafters import drafter_config
-from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.files import hub
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.outline import open_outline
 from dspark_proto import SupportPolicy
+from dspark_proto.limits import DEPTH_MAX
 
 EMBEDDED_DRAFTER = Path(__file__).parent / "checkpoints" / "smollm2-135m-instruct"
 DEFAULT_DRAFTER = EMBEDDED_DRAFTER.with_name("smollm2-360m-instruct")
@@ -54,12 +54,19 @@ class SpeculativeConfig(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    method: Literal["dspark"]
+    method: str
     model: str | None = Field(default=None, min_length=1)
-    num_speculative_tokens: int | None = Field(default=None, ge=0, le=drafter_config.MAX_BLOCK)
+    num_speculative_tokens: int | None = Field(default=None, ge=0, le=DEPTH_MAX)
     draft_temperature: float | None = Field(default=None, ge=0.0, le=4.0)
     draft_support: Literal[16, 32, 64, 256, "dense"] | None = None
     rejection_sample_method: RejectionMethod = "block"
+
+    @field_validator("method")
+    @classmethod
+    def _known(cls, method: str) -> str:
+        if method not in METHODS:
+            raise PydanticCustomError("method", f"Input should be {' or '.join(map(repr, METHODS))}")
+        return method
 
     @property
     def enabled(self) -> bool:
@@ -68,17 +75,20 @@ class SpeculativeConfig(BaseModel):
 
 @dataclass(frozen=True, slots=True)
 class ResolvedDrafter:
-    """A drafter that fits the target: its directory, its config, and the depth to draft to.
+    """A drafter that fits the target: what the verifier knows of it, and the depth to draft to.
 
     draft_support: entries of a sampled row, 0 (`DENSE`) for rows over the whole vocabulary, None as it needs.
     """
 
-    directory: Path
-    config: DrafterConfig | ForeignDrafter
+    config: DrafterSpec
     depth: int
     draft_temperature: float | None
     draft_support: int | None
     rejection_sample_method: RejectionMethod = "block"
+
+    @property
+    def directory(self) -> Path:
+        return self.config.location
 
     @property
     def max_support(self) -> int:
@@ -137,23 +147,13 @@ def resolve(
     if not speculative.enabled:
         return None
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
-    directory = hub.locate_drafter(speculative.model) if speculative.model else shipped_drafter(target_name, option)
-    config = read_drafter(directory)
-    config.check_target(target)
-    if isinstance(config, ForeignDrafter):  # its limits are not known yet, and rows wider than it offers get no drafts
-        usual = {"num_speculative_tokens": config.USUAL_DEPTH, "draft_support": USUAL_SUPPORT}
-        speculative = speculative.model_copy(update=usual | speculative.model_dump(exclude_none=True))
-    depth = speculative.num_speculative_tokens or config.block_size
-    if depth > config.block_size:
+    where = speculative.model or str(shipped_drafter(target_name, option))
+    spec = kind_of(where, speculative.method).read(where, target)
+    depth = speculative.num_speculative_tokens or spec.usual_depth
+    if depth > spec.max_depth:
         raise ModelConfigError(
-            f"--speculative-config: num_speculative_tokens {depth} is larger than the drafter's block_size "
-            f"{config.block_size}: use {config.block_size} or less"
+            f"--speculative-config: num_speculative_tokens {depth} is more than this drafter drafts: "
+            f"use {spec.max_depth} or less"
         )
-    return ResolvedDrafter(
-        directory,
-        config,
-        depth,
-        speculative.draft_temperature,
-        DENSE if speculative.draft_support == "dense" else speculative.draft_support,
-        speculative.rejection_sample_method,
-    )
+    support = DENSE if speculative.draft_support == "dense" else speculative.draft_support or spec.usual_support
+    return ResolvedDrafter(spec, depth, speculative.draft_temperature, support, speculative.rejection_sample_method)

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from dspark import speculative
-from dspark.identity import compatibility
+from dspark.drafter_kinds.blocks.drafter import BlockDrafter
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.on_torch.loading import load_embedding, load_target
@@ -33,6 +33,7 @@ from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.worker import Worker
+from tests.drafts import compatibility
 
 LENGTH = 256
 TYPE_BYTE = 6  # of a frame's prefix
@@ -86,7 +87,8 @@ class Parts:
 
     def worker(self, slots: int = 4, length: int = LENGTH, **changes: object) -> Worker:
         """A worker process, as it were: new epoch, empty state."""
-        return Worker(self.network, self.draft_ids, self.parameters(**changes), slots=slots, length=length)
+        drafter = BlockDrafter(self.network, self.draft_ids, slots, length)
+        return Worker(drafter, self.parameters(**changes), slots=slots, length=length)
 
 
 def load_parts(target: Path, drafter: Path, depth: int = 4) -> Parts:
@@ -312,7 +314,7 @@ class PoolRig(Rig):
         for wire in self.wires:
             if wire.connected and not wire.frozen:
                 wire._turn()
-                assert wire.worker.free_slots == wire.worker._state.slots
+                assert wire.worker.free_slots == wire.worker._leases._state.slots
 
     def check_books(self) -> None:
         """Every proposal that was asked for was verified, discarded by cause, or belongs to a request that left."""

@@ -5,10 +5,9 @@ from __future__ import annotations
 import ast
 import re
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import cache
 from pathlib import Path
-
-import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = ("dspark", "proto", "workers", "spark")
@@ -18,14 +17,22 @@ LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ROOMS = {
     "dspark_proto": set(),
-    "dspark": {"dspark_proto", "dspark.models"},
+    "dspark": {"dspark_proto", "dspark.models", "dspark.drafter_kinds"},
+    "dspark.drafter_kinds": {"dspark_proto", "dspark", "dspark.models", "dspark.parallel", "dspark.sampling"},
     "dspark.native": {"dspark"},
     "dspark.sampling": {"dspark_proto", "dspark.native"},
     "dspark.models": {"dspark", "dspark.native"},
     "dspark.parallel": {"dspark", "dspark.models"},
     "dspark.training": {"dspark", "dspark.models"},
-    "dspark_workers": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models", "dspark.parallel"},
-    "dspark_spark.drafting": {"dspark_proto", "dspark", "dspark.sampling", "dspark.models"},
+    "dspark_workers": {
+        "dspark.drafter_kinds",
+        "dspark_proto",
+        "dspark",
+        "dspark.sampling",
+        "dspark.models",
+        "dspark.parallel",
+    },
+    "dspark_spark.drafting": {"dspark.drafter_kinds", "dspark_proto", "dspark", "dspark.sampling", "dspark.models"},
     "dspark_spark.ranks": {
         "dspark_proto",
         "dspark",
@@ -84,6 +91,30 @@ def name(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
+@cache
+def parsed(path: Path) -> ast.Module:
+    return ast.parse(path.read_text("utf-8"))
+
+
+def holds_for(paths: list[Path]) -> Callable[[Callable[[Path], None]], Callable[[], None]]:
+    """Makes one test of a rule for a file, which names every file that breaks it."""
+
+    def one_test(rule: Callable[[Path], None]) -> Callable[[], None]:
+        def test() -> None:
+            broken = []
+            for path in paths:
+                try:
+                    rule(path)
+                except AssertionError as error:
+                    broken.append(f"{name(path)}: {error}")
+            assert paths
+            assert not broken, "\n".join(broken)
+
+        return test
+
+    return one_test
+
+
 def imports(tree: ast.AST) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -92,7 +123,7 @@ def imports(tree: ast.AST) -> Iterator[str]:
             yield node.module.partition(".")[0]
 
 
-@pytest.mark.parametrize("path", ALL, ids=name)
+@holds_for(ALL)
 def test_files_are_tidy(path: Path) -> None:
     text = path.read_text("utf-8")
     lines = text.splitlines()
@@ -100,9 +131,9 @@ def test_files_are_tidy(path: Path) -> None:
     assert [i for i, line in enumerate(lines, 1) if "\t" in line or line != line.rstrip()] == []
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name)
+@holds_for(SOURCES)
 def test_functions_are_short_and_modules_say_what_they_are(path: Path) -> None:
-    tree = ast.parse(path.read_text("utf-8"))
+    tree = parsed(path)
     if tree.body:
         assert ast.get_docstring(tree), "a module head says what the module is for"
     functions = [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef)]
@@ -143,10 +174,9 @@ def test_classes_have_few_methods() -> None:
     assert large == {}, "give the class a part that owns some of its state; a parent class does not help"
 
 
-@pytest.mark.parametrize("path", ALL, ids=name)
+@holds_for(ALL)
 def test_nothing_deserialises_foreign_code(path: Path) -> None:
-    text = path.read_text("utf-8")
-    tree = ast.parse(text)
+    tree = parsed(path)
     assert FORBIDDEN_IMPORTS & set(imports(tree)) == set()
     calls = [n.func for n in ast.walk(tree) if isinstance(n, ast.Call)]
     assert [c.id for c in calls if isinstance(c, ast.Name) and c.id in ("eval", "exec")] == []
@@ -163,7 +193,7 @@ def room_of(module: str) -> str:
 
 def imported(path: Path) -> Iterator[tuple[str, bool]]:
     """Modules of ours that a file imports, and whether it does so before anything runs."""
-    tree = ast.parse(path.read_text("utf-8"))
+    tree = parsed(path)
     late = {n for f in ast.walk(tree) if isinstance(f, ast.FunctionDef | ast.AsyncFunctionDef) for n in ast.walk(f)}
     types = {n for i in ast.walk(tree) if isinstance(i, ast.If) and "TYPE_CHECKING" in ast.dump(i.test) for n in i.body}
     for node in ast.walk(tree):
@@ -174,7 +204,7 @@ def imported(path: Path) -> Iterator[tuple[str, bool]]:
             yield from ((alias.name, at_once) for alias in node.names if alias.name.split(".")[0] in PACKAGES)
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=name)
+@holds_for(SOURCES)
 def test_rooms_import_what_they_may(path: Path) -> None:
     if name(path) in OLD_NAMES:
         return
@@ -187,7 +217,7 @@ def test_rooms_import_what_they_may(path: Path) -> None:
     elif own != "dspark.lab":
         assert {room for room, _ in used} - {own} <= ROOMS[own]
     if own == "dspark_proto":
-        assert set(imports(ast.parse(path.read_text("utf-8")))) & {"torch", "numpy"} == set()
+        assert set(imports(parsed(path))) & {"torch", "numpy"} == set()
 
 
 def test_documents_link_to_files_that_exist() -> None:

@@ -5,10 +5,11 @@ import re
 
 import dspark_proto
 import dspark_proto.transports
-from dspark.identity import compatibility, tokenizer_hash
+from dspark.identity import tokenizer_hash
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark_spark.http import schema
+from tests.drafts import compatibility
 
 TRAINING = {
     "tokens": 700,

@@ -6,7 +6,6 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from dspark.identity import compatibility
 from dspark.models.drafters import drafter_config
 from dspark.models.files.source import open_target
 from dspark.sampling.audit import AuditPlan
@@ -19,6 +18,7 @@ from dspark_proto.messages import Close, Context, Open, Ping, Step
 from dspark_proto.transports import open_client
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from tests.compatibility.record_wire import MACHINE, PAIR, RELEASED, RELEASES, ROOT, serve, started, unpack_release
+from tests.drafts import compatibility
 
 ENTRIES = read_frames(RELEASED / "serving.dspcap")
 FRAMES = [decode_frame(entry.content) for entry in ENTRIES]

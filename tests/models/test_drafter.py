@@ -16,7 +16,6 @@ from dspark.models.families import from_hf
 from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.shapes import EMBED, check_drafter, drafter_shapes
 from dspark.training.export import write_checkpoint
-from dspark_workers.slots import DraftSlots
 
 TARGET = from_hf(hf_config())
 EMBEDDING = target_weights(TARGET)["model.embed_tokens.weight"]
@@ -233,7 +232,7 @@ def reference_block(weights: dict[str, Tensor], taps: Tensor, anchor: int) -> Te
 def test_a_block_equals_the_formula(context: int) -> None:
     ours, weights = network()
     taps = sample(context, 128)
-    state = DraftSlots(ours, 1, 16)
+    state = ours.new_contexts(1, 16)
     state.extend(0, 0, taps)
     expected = reference_block(weights, taps, 77)
-    torch.testing.assert_close(state.blocks([0], [77], [4])[0][1].double(), expected, rtol=1e-4, atol=1e-4)
+    torch.testing.assert_close(state.blocks([(0, context, 77)], [4])[0][1].double(), expected, rtol=1e-4, atol=1e-4)

@@ -7,8 +7,8 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from dspark.drafter_kinds.kind import DraftPolicy
 from dspark.errors import UserError
-from dspark.identity import compatibility
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_weights, write_target
 from dspark.models.drafters.drafter_config import from_json
 from dspark.models.drafters.stored_drafter import StoredDrafter, target_embedding, target_head
@@ -19,7 +19,7 @@ from dspark.models.serving import load_drafter
 from dspark.models.shapes import EMBED, HEAD
 from dspark.training import portable
 from dspark_proto import Lane
-from dspark_workers.chain import DraftPolicy, MarkovChain
+from tests.drafts import GivenBlocks, compatibility
 from tests.models.plain_drafter import plain_draft
 
 LAYERS = {
@@ -116,15 +116,9 @@ def publish(directory, raw, source):
     return {name: weight.double().numpy() for name, weight in (shared | own).items()}
 
 
-class WatchedChain(MarkovChain):
-    def _row(self, logits, policy, word):
-        self.logits.append(logits.copy())
-        return super()._row(logits, policy, word)
-
-
 def rounds(drafter, ids):
     """Rounds that fill a window, wrap around it, and jump over it: context end, tokens, logits, confidences."""
-    contexts, chain = drafter.new_contexts(2, 32), WatchedChain(drafter, ids)
+    contexts, chain = drafter.new_contexts(2, 32), GivenBlocks(drafter, ids)
     for first, end in ((0, 3), (3, 6), (6, 8), (8, 13), (13, 23)):
         contexts.extend(1, first, TAPS[first:end].view(torch.uint16).numpy())
         [(base, hidden)], chain.logits = contexts.blocks([(1, end, 5)], [7]), []

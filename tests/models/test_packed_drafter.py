@@ -66,8 +66,8 @@ def test_the_markov_head_and_the_confidence_are_those_of_the_network(
     base = generator.normal(size=CONFIG.draft_vocab_size).astype(np.float32)
     hidden = generator.normal(size=CONFIG.hidden_size).astype(np.float32)
     for previous in (0, 7, TARGET.vocab_size - 1):
-        wanted = network.step_logits(torch.from_numpy(base), previous)
-        assert np.abs(drafter.step_logits(base, previous) - wanted).max() < 0.05
+        wanted = network.draft_logits((torch.from_numpy(base)[None],) * 2, [previous])
+        assert np.abs(drafter.draft_logits((base[None],) * 2, [previous]) - wanted).max() < 0.05
         assert drafter.confidence_logit(hidden, previous) == pytest.approx(
             network.confidence_logit(torch.from_numpy(hidden), previous), abs=0.01
         )

@@ -10,14 +10,16 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.identity import compatibility, token_map_hash, tokenizer_hash
+from dspark.identity import token_map_hash, tokenizer_hash
 from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, write_drafter, write_target
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.families import from_hf
 from dspark.models.files.source import GgufSource, open_target
 from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.speculative import EMBEDDED_DRAFTER, SpeculativeConfig, parse, resolve
 from tests.conftest import TinyPair
+from tests.drafts import compatibility
 
 TARGET = from_hf(hf_config())
 
@@ -64,7 +66,7 @@ def config_for(pair: TinyPair, **fields: object) -> SpeculativeConfig:
 def test_the_default_depth_is_the_block(tiny_pair: TinyPair) -> None:
     resolved = resolve(config_for(tiny_pair), str(tiny_pair.target), TARGET)
     assert resolved is not None
-    assert resolved.depth == resolved.config.block_size == 4
+    assert resolved.depth == resolved.config.max_depth == 4
     assert resolved.directory == tiny_pair.drafter
     assert (resolved.draft_temperature, resolved.draft_support) == (None, None)
     assert [resolved.support(t) for t in (0, 0.3, 0.84, 0.85, 1.0, 2.0)] == [1, 32, 32, 256, 256, 256]
@@ -82,7 +84,9 @@ def test_a_depth_up_to_the_block(tiny_pair: TinyPair, depth: int) -> None:
 
 
 def test_a_depth_past_the_block_is_refused(tiny_pair: TinyPair) -> None:
-    with pytest.raises(ModelConfigError, match="num_speculative_tokens 5 is larger than the drafter's block_size 4"):
+    with pytest.raises(
+        ModelConfigError, match="num_speculative_tokens 5 is more than this drafter drafts: use 4 or less"
+    ):
         resolve(config_for(tiny_pair, num_speculative_tokens=5), str(tiny_pair.target), TARGET)
 
 
@@ -120,9 +124,9 @@ def test_the_embedded_target_has_a_drafter(embedded: GgufSource) -> None:
     resolved = resolve(parse('{"method": "dspark"}'), "embedded", embedded.config)
     assert resolved is not None
     assert resolved.directory == EMBEDDED_DRAFTER
-    assert resolved.depth == resolved.config.block_size
+    assert resolved.depth == resolved.config.max_depth
     checkpoint = DrafterCheckpoint(EMBEDDED_DRAFTER)
-    assert checkpoint.tensors["lm_head.weight"].shape == (resolved.config.draft_vocab_size, 576)
+    assert checkpoint.tensors["lm_head.weight"].shape == (resolved.config.network.draft_vocab_size, 576)
 
 
 def test_a_drafter_of_another_target_is_refused(tiny_pair: TinyPair) -> None:
@@ -159,18 +163,18 @@ def test_identity_separates_what_must_not_be_mixed(tiny_pair: TinyPair, tmp_path
 def test_the_token_map_hash_is_of_target_ids(tiny_pair: TinyPair, tmp_path: Path) -> None:
     checkpoint = DrafterCheckpoint(tiny_pair.drafter)
     (tmp_path / "config.json").write_text(json.dumps(checkpoint.config.to_json()))
-    before = token_map_hash(tiny_pair.drafter)
+    before = token_map_hash(StoredDrafter(tiny_pair.drafter).draft_ids)
     tensors = load_file(str(tiny_pair.drafter / "model.safetensors"))
     tensors["d2t"][-1] += 1
     save_file(tensors, str(tmp_path / "model.safetensors"))
-    assert token_map_hash(tmp_path) != before
+    assert token_map_hash(StoredDrafter(tmp_path).draft_ids) != before
     del tensors["d2t"]
     whole = {"vocab_size": 192, "mask_token_id": 0}
     (tmp_path / "config.json").write_text(json.dumps(checkpoint.config.to_json() | whole))
     save_file(tensors, str(tmp_path / "model.safetensors"))
-    identity = token_map_hash(tmp_path)
+    identity = token_map_hash(StoredDrafter(tmp_path).draft_ids)
     save_file(tensors | {"d2t": torch.zeros(192, dtype=torch.int64)}, str(tmp_path / "model.safetensors"))
-    assert token_map_hash(tmp_path) == identity
+    assert token_map_hash(StoredDrafter(tmp_path).draft_ids) == identity
 
 
 def test_the_tokenizer_hash_is_of_the_pieces(tiny_pair: TinyPair, tmp_path: Path) -> None:

@@ -6,6 +6,8 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
+from dspark.drafter_kinds.kind import DraftPolicy
 from dspark.lab.proof.tiny_pair import drafter_weights, write_drafter, write_target
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import open_target
@@ -15,8 +17,7 @@ from dspark.models.shares import Share
 from dspark.parallel.heartbeats import STOPPED
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
-from dspark_workers.chain import DraftPolicy, MarkovChain
-from dspark_workers.sharded import ShardedDrafter
+from tests.drafts import GivenBlocks
 from tests.parallel.threads import groups_of, last_to_finish, leading, needs_native, on_all, own_library
 
 POLICIES = [DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1, 1, Lane.MATCH)]
@@ -26,6 +27,9 @@ POLICIES += [DraftPolicy(1, 8, Lane.RATIO), DraftPolicy(1, 0, Lane.RATIO)]
 class Repeating:
     """A history that suggests a token of the last rank after every second draft."""
 
+    def record(self, _position, _tokens):
+        pass
+
     def tail(self, _position):
         return ()
 
@@ -34,14 +38,15 @@ class Repeating:
 
 
 def drafts(network, checkpoint):
-    contexts, chain = network.new_contexts(2, 32), MarkovChain(network, checkpoint.draft_ids)
+    contexts, chain = network.new_contexts(2, 32), GivenBlocks(network, checkpoint.draft_ids)
     taps = np.random.default_rng(0).standard_normal((9, network.config.tap_width), np.float32).view(np.uint16)[:, 1::2]
     contexts.extend(0, 0, taps[:4])
     contexts.extend(1, 0, taps[4:])
     with pytest.raises((ValueError, IndexError)):  # a verifier's mistake must not end the group
         contexts.blocks([(0, 4, 9999)], [1])
     blocks = contexts.blocks([(1, 5, 7), (0, 4, 7)], [4, 3])
-    made = [chain.sample(b, 7, 5, p, Keys(1, 0, 1), Repeating(), hidden=h) for b, h in blocks for p in POLICIES]
+    keys = Keys(1, 0, 1)
+    made = [chain.sample(b, 7, 5, p, keys, Repeating(), hidden=h, depth=len(h)) for b, h in blocks for p in POLICIES]
     rows = [np.bincount(row.ids, row.counts, 288) for one in made for row in one.rows]
     return [one.tokens for one in made], np.array(rows) / 2**24, np.concatenate([hidden for _, hidden in blocks])
 
@@ -67,7 +72,7 @@ def test_same_tokens_and_rows(tmp_path, size, dtype, head, within):
 
     def work(group):
         try:
-            network = ShardedDrafter(group, shares[group.rank], checkpoint.config)
+            network = ShardedNetwork(group, shares[group.rank], checkpoint.config)
             return network.follow() if group.rank else drafts(network, checkpoint)
         finally:
             group.close()
@@ -83,7 +88,7 @@ def test_same_tokens_and_rows(tmp_path, size, dtype, head, within):
 
 def test_a_peer_that_still_computes_when_its_leader_stops_has_not_failed(tiny_pair, monkeypatch):
     config = StoredDrafter(tiny_pair.drafter).config
-    monkeypatch.setattr(ShardedDrafter, "_run", last_to_finish(ShardedDrafter._run, lambda drafter: drafter._group))
-    with leading(2, lambda group: ShardedDrafter(group, Mock(), config).follow()) as group:
-        ShardedDrafter(group, Mock(), config).new_contexts(1, 8)
+    monkeypatch.setattr(ShardedNetwork, "_run", last_to_finish(ShardedNetwork._run, lambda drafter: drafter._group))
+    with leading(2, lambda group: ShardedNetwork(group, Mock(), config).follow()) as group:
+        ShardedNetwork(group, Mock(), config).new_contexts(1, 8)
     assert group.heartbeats.reason == STOPPED

@@ -23,6 +23,7 @@ from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import Options
 from dspark_vllm.proposer import Proposer
 from dspark_vllm.requests import new_request
+from tests.drafts import tamper
 from tests.rig import Wire, check_link_idle, load_parts, type_of
 
 SLOTS, DEPTH, VOCAB, SUPPORT = 4, 4, 288, 256
@@ -220,8 +221,7 @@ def test_a_token_outside_the_vocabulary_never_reaches_vllm(token):
 
 def test_every_rank_holds_the_workers_q_and_nothing_of_the_round_before(parts, monkeypatch):
     runner, sent = Runner(parts, rows=True), []
-    sample = runner.wire.worker._chain.sample
-    monkeypatch.setattr(runner.wire.worker._chain, "sample", lambda *a, **k: sent.append(sample(*a, **k)) or sent[-1])
+    tamper(monkeypatch, runner.wire.worker, lambda draft: sent.append(draft.proposal) or sent[-1])
     runner.add("a", 3, temperature=0.7)
     for number in (40, 0, 3):
         assert runner.step(a=number) == [sent[-1].tokens]

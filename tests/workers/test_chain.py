@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from dspark.drafter_kinds.kind import DraftPolicy
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
 from dspark.models.on_torch.drafter import DrafterNetwork
@@ -19,7 +20,8 @@ from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import MASS, draw, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, Lane
-from dspark_workers.chain import DraftPolicy, MarkovChain, Proposal
+from dspark_workers.chain import Proposal
+from tests.drafts import GivenBlocks
 
 ANCHOR, POSITION, DEPTH = 7, 20, 4
 VOCAB = 288
@@ -54,7 +56,7 @@ def drafted(
     *,
     head: bool = True,
 ) -> Proposal:
-    chain = MarkovChain(network, draft_ids(network.config))
+    chain = GivenBlocks(network, draft_ids(network.config))
     keys = Keys(seed=1, generation=0, round=round_)
     base = network.base_logits(hidden)
     return chain.sample(base, ANCHOR, POSITION, policy, keys, hidden=hidden if head else None)

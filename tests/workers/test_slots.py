@@ -6,12 +6,15 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from dspark.drafter_kinds.blocks.drafter import BlockDrafter
+from dspark.drafter_kinds.kind import Chain, DraftPolicy
 from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
 from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.shapes import EMBED
 from dspark.training.dataset import Batch
+from dspark_proto import Lane
 from dspark_workers.slots import ContextFullError, DraftSlots
 
 TARGET = from_hf(hf_config())
@@ -20,12 +23,14 @@ WEIGHTS = drafter_weights(CONFIG) | {EMBED: target_weights(TARGET)["model.embed_
 
 
 def serving(slots: int = 3, length: int = 32) -> DraftSlots:
-    return DraftSlots(DrafterNetwork(CONFIG, WEIGHTS), slots, length)
+    return DraftSlots(BlockDrafter(DrafterNetwork(CONFIG, WEIGHTS), [], slots, length), slots, length)
 
 
 def hidden(state: DraftSlots, slots: list[int], anchors: list[int]) -> torch.Tensor:
     """Hidden rows of a whole block for each slot [slots, B, d]."""
-    return torch.stack([rows for _, rows in state.blocks(slots, anchors, [CONFIG.block_size] * len(slots))])
+    drafter, policy = state._drafter, DraftPolicy(0, 1, Lane.GREEDY)
+    drafter.begin([Chain(s, CONFIG.block_size, policy, [a]) for s, a in zip(slots, anchors, strict=True)])
+    return torch.stack([drafter._blocks[slot][1] for slot in slots])
 
 
 def training_hidden(taps: torch.Tensor, anchors: list[int], tokens: list[int]) -> torch.Tensor:

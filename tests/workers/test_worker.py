@@ -265,18 +265,13 @@ def test_one_failing_request_does_not_cost_the_others(parts: Parts, monkeypatch:
     for slot in range(3):
         spark.open(slot, seed=slot)
     expected = drafts(spark.step(0, 1, 2))
-    original = worker._chain.sample
-
-    def fail_one(*arguments: Any, **more: Any) -> Any:
-        if arguments[-2].seed == 1:
-            raise ZeroDivisionError("planted")
-        return original(*arguments, **more)
 
     for slot in range(3):
         spark.tell(spark.connection.close(slot))
         spark.open(slot, seed=slot)
         spark.rounds[slot] = 0
-    monkeypatch.setattr(worker._chain, "sample", fail_one)
+    draw = worker._chains._draw
+    monkeypatch.setattr(worker._chains, "_draw", lambda d, outlook: 1 / 0 if d.keys.seed == 1 else draw(d, outlook))
     events = spark.step(0, 1, 2)
     assert drafts(events) == {0: expected[0], 2: expected[2]}
     (failed,) = [e for e in events if isinstance(e, StepFailed)]
@@ -290,7 +285,7 @@ def test_a_failing_batch_is_refused_whole_and_the_worker_goes_on(parts: Parts, m
     for slot in range(2):
         spark.open(slot)
     with monkeypatch.context() as patch:
-        patch.setattr(worker._state, "blocks", lambda *_: 1 / 0)
+        patch.setattr(worker._chains._drafter._contexts, "blocks", lambda *_: 1 / 0)
         events = spark.step(0, 1)
     assert [type(e) for e in events] == [StepFailed] * 2
     for slot in range(2):
@@ -336,7 +331,7 @@ def test_a_context_far_away_takes_no_memory_for_what_is_missing(parts: Parts) ->
     ids = memoryview(bytes(8))
     spark.tell(*spark.connection.context(0, 2**30, 2, taps, ids).frames)
     (lease,) = worker.peers[spark.name].leases.values()
-    assert lease.history._tokens == [0, 0]
+    assert worker._chains._drafter._histories[lease.state_slot]._tokens == [0, 0]
 
 
 def test_another_model_is_rejected_with_the_field(parts: Parts) -> None:
@@ -535,9 +530,9 @@ def test_a_reset_forgets_the_text(parts: Parts) -> None:
     spark.open(0)
     spark.step(0)
     lease = worker.peers[spark.name].leases[0]
-    assert lease.history is not None
-    assert lease.history._tokens[-1] == 7  # the anchor
+    histories = worker._chains._drafter._histories
+    assert histories[lease.state_slot]._tokens[-1] == 7  # the anchor
     assert lease.drafted[1]
     spark.tell(spark.connection.reset(0, Cause.ROUND_TIMED_OUT))
-    assert lease.history._tokens == []
+    assert histories[lease.state_slot]._tokens == []
     assert lease.drafted == (0, [])

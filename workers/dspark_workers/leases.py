@@ -6,16 +6,12 @@ has none until its next RESET, and no other lease suffers from that.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-
 import numpy as np
 
 from dspark_proto import (
     Buffer,
-    DrafterConnection,
 )
-from dspark_workers.chain import DraftPolicy
-from dspark_workers.history import TokenHistory
+from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import WorkerCounters, logger
 from dspark_workers.slots import ContextFullError, DraftSlots
 
@@ -23,42 +19,13 @@ STALE_NS = 5_000_000_000
 """A verifier silent for this long (it pings every second) loses its state slots when another one needs them."""
 
 
-@dataclass(slots=True)
-class Lease:
-    """What a live wire slot maps to: how its request drafts, its text, and the state slot that it owns, if it has one.
-
-    history: the committed tokens, None when copying is off. drafted: position of the first draft of the last round, and
-    its drafts. Without a state slot (none was free, or the context outgrew it) steps are refused; RESET tries again.
-    """
-
-    policy: DraftPolicy
-    seed: int
-    choice: int
-    history: TokenHistory | None = None
-    state_slot: int | None = None
-    drafted: tuple[int, list[int]] = (0, [])
-
-
-@dataclass(slots=True)
-class Peer:
-    """One verifier: its connection, its leases by wire slot, and when it was heard last."""
-
-    name: bytes
-    connection: DrafterConnection
-    heard_ns: int
-    leases: dict[int, Lease] = field(default_factory=dict)
-    host: str = "local"
-    is_probe: bool = False  # `dspark check`
-
-
 class Leases:
-    """Shares the slots of `state` among the leases of `peers`. `copy`: leases keep a history of their tokens."""
+    """Shares the slots of `state` among the leases of `peers`."""
 
-    def __init__(self, state: DraftSlots, peers: dict[bytes, Peer], counters: WorkerCounters, copy: bool) -> None:
+    def __init__(self, state: DraftSlots, peers: dict[bytes, Peer], counters: WorkerCounters) -> None:
         self._state = state
         self._peers = peers
         self._counters = counters
-        self.copy = copy
         self.free = list(range(state.slots))
 
     def load_permille(self, now_ns: int) -> int:
@@ -79,7 +46,7 @@ class Leases:
         lease = peer.leases.get(slot)
         if lease is None:
             return
-        lease.history, lease.drafted = TokenHistory(context_start) if self.copy else None, (0, [])
+        lease.drafted = (0, [])
         if lease.state_slot is None:
             if not self.free:
                 self._steal(now_ns)
@@ -89,7 +56,7 @@ class Leases:
         if lease.state_slot is not None:
             self._state.open(lease.state_slot, context_start)
 
-    def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer) -> bool:
+    def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer, token_ids: Buffer | None) -> bool:
         """Append context rows; a slot that cannot take them is given up (its steps are refused until RESET)."""
         lease = peer.leases.get(slot)
         if lease is None or lease.state_slot is None:
@@ -99,6 +66,8 @@ class Leases:
         try:
             values = np.frombuffer(taps, dtype="<u2").reshape(rows, -1)
             self._state.extend(lease.state_slot, first, values)
+            if token_ids:
+                self._state.tell(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())
         except ContextFullError as error:
             logger.warning("verifier %s: %s", peer.host, error)
         except Exception:  # see the invariants: a failing request costs itself only
@@ -109,9 +78,17 @@ class Leases:
         self.vacate(lease)
         return False
 
+    def commit(self, peer: Peer, slot: int, accepted: int) -> None:
+        """The first drafts of the last round have survived. Where taps travel, a STEP does not repeat their ids."""
+        lease = peer.leases.get(slot)
+        if lease is not None and lease.state_slot is not None:
+            first, drafts = lease.drafted
+            self._state.tell(lease.state_slot, first, drafts[:accepted])
+
     def vacate(self, lease: Lease) -> None:
         """Free the lease's state slot; the lease stays."""
         if lease.state_slot is not None:
+            self._state.close(lease.state_slot)
             self.free.append(lease.state_slot)
             lease.state_slot = None
 

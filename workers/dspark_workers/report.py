@@ -6,16 +6,13 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from dspark import logs
 from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain
 from dspark_proto import ErrorCode
 from dspark_proto.negotiation import Mismatch
 from dspark_proto.transports.base import KnowsHosts, PeerFrame, ServerTransport
-
-if TYPE_CHECKING:
-    from dspark_workers.leases import Peer
+from dspark_workers.peers import Peer
 
 logger = logging.getLogger(__name__)
 # The conformance harness is refused hundreds of times, and sets up no log.

@@ -17,13 +17,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark import certificates, logs
+from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
+from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
-from dspark.identity import compatibility
-from dspark.models.drafters.stored_drafter import StoredDrafter
-from dspark.models.files.hub import locate_drafter
+from dspark.identity import tokenizer_hash
 from dspark.models.outline import TargetOutline, open_outline
-from dspark.models.serving import load_drafter
-from dspark.models.shares import Share
 from dspark.parallel.group import RankGroup
 from dspark.refusals import ModelNames
 from dspark.speculative import shipped_drafter
@@ -33,9 +31,7 @@ from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
-from dspark_workers.drafter import Drafter
 from dspark_workers.health import Health, served
-from dspark_workers.sharded import ShardedDrafter
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -74,43 +70,36 @@ class WorkerSettings:
     group: RankGroup | None = None
 
 
-def open_pair(settings: WorkerSettings) -> tuple[TargetOutline, StoredDrafter]:
-    """Target and drafter on disk. Raises ModelConfigError unless they fit."""
-    source = open_outline(settings.target, settings.digest_whole_files)
-    drafter = settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint")
-    checkpoint = StoredDrafter(locate_drafter(drafter))
-    checkpoint.config.check_target(source.config)
-    return source, checkpoint
-
-
-def _load(settings: WorkerSettings, source: TargetOutline, checkpoint: StoredDrafter) -> tuple[Drafter, int]:
-    """The drafter, and its longest context."""
-    length, group = min(settings.length, checkpoint.config.max_context), settings.group
-    share = Share.of(checkpoint.config, group) if group else None
-    network = load_drafter(
-        checkpoint, source, device=settings.device, dtype=settings.dtype, max_positions=length, share=share
+def _find(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
+    """Target and drafter, and how to load it. Raises ModelConfigError unless they fit."""
+    target = open_outline(settings.target, settings.digest_whole_files)
+    where = str(settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint"))
+    kind = kind_of(where)
+    spec = kind.read(where, target.config)
+    length = min(settings.length, spec.max_context)
+    loading = Loading(
+        settings.device, settings.dtype, settings.slots, length, settings.threads, settings.copy, settings.group
     )
-    return ShardedDrafter(group, network, checkpoint.config) if group else network, length
+    return target, kind, spec, loading
 
 
 def follow(settings: WorkerSettings) -> None:
     """Be a peer of a sharded worker until its leader stops. Raises GroupBrokenError."""
     assert settings.group is not None
     with settings.group.following():  # the leader may be stopped while this rank loads
-        network, _ = _load(settings, *open_pair(settings))
-        assert isinstance(network, ShardedDrafter)
-        network.follow()
+        target, kind, spec, loading = _find(settings)
+        kind.follow(spec.location, target, loading)
 
 
 def build(settings: WorkerSettings) -> Worker:
-    """Load the checkpoint and the target's embedding. Raises ModelConfigError before anything listens."""
-    source, checkpoint = open_pair(settings)
+    """Load the drafter. Raises ModelConfigError before anything listens."""
+    target, kind, spec, loading = _find(settings)
     versions = (WireVersion.V2_0, WireVersion.V1_0)
     parameters = HelloParameters(
-        compatibility(source, source.tokenizer(), checkpoint.directory, checkpoint.config),
+        spec.compatibility(target, tokenizer_hash(target.tokenizer())),
         epoch=secrets.randbits(64),
         max_slots=settings.slots,
-        max_depth=checkpoint.config.block_size,
+        max_depth=spec.max_depth,
         max_support=MAX_SUPPORT,
         max_in_flight=max(IN_FLIGHT_MIN, settings.slots),
         dense_rows=True,
@@ -119,9 +108,8 @@ def build(settings: WorkerSettings) -> Worker:
         versions=versions if settings.allow_v1 else versions[:1],
         authentication=_authentication(settings),
     )
-    network, length = _load(settings, source, checkpoint)
-    worker = Worker(network, checkpoint.draft_ids, parameters, slots=settings.slots, length=length, copy=settings.copy)
-    worker.log.names = ModelNames(source.name, str(checkpoint.directory))
+    worker = Worker(kind.load(spec.location, target, loading), parameters, slots=loading.slots, length=loading.length)
+    worker.log.names = ModelNames(target.name, str(spec.location))
     return worker
 
 

@@ -15,10 +15,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from functools import singledispatchmethod
-from typing import Any
 
 import numpy as np
 
+from dspark.drafter_kinds.kind import Chain, Drafter, DraftPolicy
 from dspark.sampling.dense import pack_dense_rows
 from dspark.sampling.dyadic import Row, pack_rows
 from dspark.sampling.philox import Keys
@@ -40,14 +40,12 @@ from dspark_proto import (
     StepItem,
 )
 from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
-from dspark_workers.chain import DraftPolicy, MarkovChain, Proposal
-from dspark_workers.drafter import Drafter
-from dspark_workers.leases import Lease, Leases, Peer
+from dspark_workers.chain import ChainSampler, Draft, Proposal
+from dspark_workers.leases import Leases
+from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import VerifierLog, WorkerCounters, logger
 from dspark_workers.slots import DraftSlots
 
-Block = tuple[Any, Any]
-"""Base logits and hidden rows of one request, in the drafter's own arrays."""
 MICRO = 1_000_000
 STRANGER_NS = 60_000_000_000
 """A peer that holds no accepted connection is forgotten after this time without a frame."""
@@ -56,25 +54,14 @@ STRANGER_NS = 60_000_000_000
 class Worker:
     """Drafts for any number of verifiers. Single-threaded; `now_ns` comes from the caller."""
 
-    def __init__(
-        self,
-        network: Drafter,
-        draft_ids: Any,
-        parameters: HelloParameters,
-        *,
-        slots: int,
-        length: int,
-        copy: bool = True,
-    ) -> None:
-        """`copy`: continue what a request's text has said before (see `history`)."""
+    def __init__(self, drafter: Drafter, parameters: HelloParameters, *, slots: int, length: int) -> None:
+        """slots, length: what the drafter has memory for."""
         self.parameters = parameters
         self.counters = WorkerCounters()
         self.log = VerifierLog(self.counters)
         self.peers: dict[bytes, Peer] = {}
-        self._state = DraftSlots(network, slots, length)
-        self._chain = MarkovChain(network, draft_ids)
-        self._network = network
-        self._leases = Leases(self._state, self.peers, self.counters, copy)
+        self._chains = ChainSampler(drafter, parameters.compatibility.vocab_size)
+        self._leases = Leases(DraftSlots(drafter, slots, length), self.peers, self.counters)
         self._pending: list[tuple[Peer, StepItem]] = []
         self._started_ns = 0
         self._draining = False
@@ -125,22 +112,20 @@ class Worker:
     def drafting(self) -> Iterator[None]:
         """`draft_pending`, with a pause each time that the outbox holds enough for a send of its own.
 
-        Whoever empties it then has large replies travel while the rest of them, and other steps' drafts, are made.
+        Whoever empties it then has large replies travel while the rest of them, and other steps' replies, are written.
         """
         pending, self._pending = self._pending, []
-        live = [(p, i, s) for p, i in pending if (s := self._leases.state_slot(p, i.slot)) is not None]
+        live = [(p, i, _draft(p, i, s)) for p, i in pending if (s := self._leases.state_slot(p, i.slot)) is not None]
         if not live:
             return
         try:
-            items = [item for _, item, _ in live]
-            anchors, depths = [item.anchor_token for item in items], [item.depth for item in items]
-            blocks = self._state.blocks([slot for *_, slot in live], anchors, depths)
+            self._chains.sample([draft for *_, draft in live])
         except Exception:  # whatever it was, the verifiers must hear of it: see the invariants
             for peer, item, _ in live:
                 self._fail(peer, item)
         else:
-            for block, (peer, item, _) in zip(blocks, live, strict=True):
-                for _pause in self._answer(peer, item, block):
+            for peer, item, draft in live:
+                for _pause in self._answer(peer, item, draft):
                     paused_ns = time.perf_counter_ns()
                     yield
                     self._started_ns += time.perf_counter_ns() - paused_ns
@@ -174,11 +159,14 @@ class Worker:
 
     # -- drafting ----------------------------------------------------------------------------------------------
 
-    def _answer(self, peer: Peer, item: StepItem, block: Block) -> Iterator[None]:
+    def _answer(self, peer: Peer, item: StepItem, draft: Draft) -> Iterator[None]:
         """Reply to one step, see `drafting`; whatever fails in it fails it alone, and is never repaired."""
         is_large = False
         try:
-            for frame in self._reply(peer, item, self._draft(peer, item, block)):
+            if draft.error is not None:
+                raise draft.error
+            peer.leases[item.slot].drafted = (item.anchor_position + 1, draft.proposal.tokens)
+            for frame in self._reply(peer, item, draft.proposal):
                 self._send(peer, (frame,))
                 # Once part of a reply is sent, send the rest at once too: the verifier needs its COMPLETION.
                 is_large = is_large or self._outbox_bytes >= LARGE_SEND_BYTES
@@ -198,23 +186,6 @@ class Worker:
     def _refuse(self, peer: Peer, item: StepItem) -> None:
         self.counters.failed_steps += 1
         self._send(peer, peer.connection.fail(item, ErrorCode.DRAFT_FAILED))
-
-    def _draft(self, peer: Peer, item: StepItem, block: Block) -> Proposal:
-        lease = peer.leases[item.slot]
-        # No two draws share a key: rounds of a request only grow, and a lost generation raises the reset count.
-        keys = Keys(
-            seed=lease.seed,
-            generation=peer.connection.reset_count(item.slot),
-            round=item.round,
-            choice=lease.choice,
-        )
-        base, hidden = block
-        _tell(lease, item)
-        proposal = self._chain.sample(
-            base, item.anchor_token, item.anchor_position, lease.policy, keys, lease.history, hidden=hidden
-        )
-        lease.drafted = (item.anchor_position + 1, proposal.tokens)
-        return proposal
 
     def _reply(self, peer: Peer, item: StepItem, proposal: Proposal) -> Iterator[memoryview]:
         support = peer.leases[item.slot].policy.support
@@ -277,17 +248,16 @@ class Worker:
     @_on.register
     def _(self, event: ContextArrived, peer: Peer, now_ns: int) -> None:
         peer.connection.context_consumed(event.rows)
-        lease = peer.leases.get(event.slot)
-        if lease is not None and lease.history is not None and event.token_ids is not None:
-            lease.history.record(event.first_position, np.frombuffer(event.token_ids, dtype="<i4").tolist())
-        self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps)
+        self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps, event.token_ids)
 
     @_on.register
     def _(self, event: StepArrived, peer: Peer, now_ns: int) -> None:
         if not self._pending:
             self._started_ns = time.perf_counter_ns()
         for item in event.items:
-            if self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps):
+            if self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, None):
+                if item.accepted_count != NO_COMMIT:
+                    self._leases.commit(peer, item.slot, item.accepted_count)
                 self._pending.append((peer, item))
             else:
                 self._refuse(peer, item)
@@ -309,11 +279,8 @@ class Worker:
         self._leases.forget(peer)
 
 
-def _tell(lease: Lease, item: StepItem) -> None:
-    """Put what the STEP says about the text into the lease's history: surviving drafts, and the anchor."""
-    if lease.history is None:
-        return
-    if item.accepted_count != NO_COMMIT:
-        first, drafts = lease.drafted
-        lease.history.record(first, drafts[: item.accepted_count])
-    lease.history.record(item.anchor_position, [item.anchor_token])
+def _draft(peer: Peer, item: StepItem, state_slot: int) -> Draft:
+    lease, resets = peer.leases[item.slot], peer.connection.reset_count(item.slot)
+    # No two replies share a key: rounds of a request only grow, and a lost generation raises the reset count.
+    keys = Keys(seed=lease.seed, generation=resets, round=item.round, choice=lease.choice)
+    return Draft(Chain(state_slot, item.depth, lease.policy, [item.anchor_token]), item.anchor_position, keys)

@@ -53,7 +53,7 @@ def check(
 
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
-    from dspark.identity import compatibility
+    from dspark.identity import tokenizer_hash
     from dspark.models.outline import open_outline
     from dspark.refusals import ModelNames
     from dspark.speculative import SpeculativeConfig, resolve
@@ -62,7 +62,7 @@ def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tup
     found = resolve(SpeculativeConfig(method="dspark", model=drafter or None), target, source.config)
     assert found is not None
     names = ModelNames(source.name, str(found.directory))
-    return compatibility(source, source.tokenizer(), found.directory, found.config), names
+    return found.config.compatibility(source, tokenizer_hash(source.tokenizer())), names
 
 
 def soak(

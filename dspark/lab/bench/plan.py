@@ -75,7 +75,7 @@ def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafte
         "draft_request_ms": max(0, several.wait_ms - one.wait_ms) / (SEVERAL - 1),
         "acceptance": capacity.acceptance_for(several.tokens, drafter.depth),
         "depth": drafter.depth,
-        "tap_bytes": 2 * drafter.config.tap_width * len(drafter.config.target_layer_ids),
+        "tap_bytes": 2 * drafter.config.tap_width,
     }
     results = [
         compared(Setup(**inputs, sessions=requests, rtt_ms=ms), 1000 * requests * seen.tokens / seen.ms, seen.tokens)

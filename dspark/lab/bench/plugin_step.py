@@ -19,6 +19,7 @@ from typing import Any, cast
 import numpy as np
 import torch
 
+from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
 from dspark.lab.fake_vllm import input_batch, request_data
 from dspark.models.drafters import drafter_config
 from dspark.sampling.dyadic import MASS, Row, draw
@@ -73,7 +74,7 @@ def _reply(request: DraftRequest) -> Any:
 def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Iterator[float]:
     config = replace(drafter_config.read(EMBEDDED_DRAFTER), vocab_size=VOCAB)
     link, positions = _InstantLink(), requests * (WINDOW + 2 * BLOCK)
-    drafter = ResolvedDrafter(EMBEDDED_DRAFTER, config, DEPTH, None, USUAL_SUPPORT)
+    drafter = ResolvedDrafter(CheckpointSpec(EMBEDDED_DRAFTER, config), DEPTH, None, USUAL_SUPPORT)
     store = TapStore(positions, layers * hidden_size, positions)
     client = DraftClient(drafter, cast(DraftSource, link), store, window=WINDOW)
     logits = torch.full((requests, DEPTH, VOCAB), -math.inf) if rows else None

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
 from pathlib import Path
 
 import numpy as np
 
 from dspark import identity, speculative
+from dspark.drafter_kinds.foreign import ForeignSpec
+from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
-from dspark.foreign_drafter import ForeignDrafter, read_drafter
 from dspark.models.files.source import TargetSource
 from dspark_proto import Compatibility, Dtype, LocalProtocolError
 from dspark_proto.conformance import Facts, facts_to_json
@@ -20,9 +20,8 @@ QUIET_MS = 20
 def for_checkpoint(source: TargetSource, target: str, drafter: Path | None) -> str:
     """With a drafter of ours: `drafter`, or the one that ships for the target."""
     directory = drafter or speculative.shipped_drafter(target, "--drafter run/checkpoint; or give --draft-identity")
-    config = read_drafter(directory)
-    config.check_target(source.config)
-    return _file(identity.compatibility(source, source.tokenizer(), directory, config))
+    spec = kind_of(str(directory)).read(str(directory), source.config)
+    return _file(spec.compatibility(source, identity.tokenizer_hash(source.tokenizer())))
 
 
 def for_foreign(source: TargetSource, name: str, taps: str) -> str:
@@ -35,7 +34,7 @@ def for_foreign(source: TargetSource, name: str, taps: str) -> str:
     try:
         declared = Compatibility(
             vocab_size=config.vocab_size,
-            token_map_hash=hashlib.sha256(np.arange(config.vocab_size, dtype="<i4").tobytes()).digest(),
+            token_map_hash=identity.token_map_hash(np.arange(config.vocab_size)),
             draft_identity=name,
             target_identity=source.identity(),
             tokenizer_hash=identity.tokenizer_hash(source.tokenizer()),
@@ -46,7 +45,7 @@ def for_foreign(source: TargetSource, name: str, taps: str) -> str:
     except LocalProtocolError as error:
         option = "--draft-identity" if error.where.endswith("draft_identity") else "--taps"
         raise UserError(f"{option}: {error.remedy}") from None
-    ForeignDrafter("--taps", declared).check_target(config)
+    ForeignSpec(Path("--taps"), declared).check_target(config)
     return _file(declared)
 
 

@@ -9,6 +9,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Protocol
 
+from dspark.drafter_kinds.blocks.drafter import BlockDrafter
 from dspark_proto import HelloParameters, WireVersion
 from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee
 from dspark_proto.conformance.facts import REFERENCE_SECRET
@@ -77,12 +78,14 @@ class _Tiny:
             versions=(WireVersion.V2_0, WireVersion.V1_0),
             authentication=facts.authentication,
         )
-        return WorkerMachine(worker_class(self.network, self.draft_ids, parameters, slots=4, length=512))
+        drafter = BlockDrafter(self.network, self.draft_ids, slots=4, length=512)
+        return WorkerMachine(worker_class(drafter, parameters, slots=4, length=512))
 
 
 @lru_cache(maxsize=1)
 def _tiny() -> _Tiny:
-    from dspark.identity import compatibility
+    from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
+    from dspark.identity import tokenizer_hash
     from dspark.lab.proof.tiny_pair import write_drafter, write_target
     from dspark.models.files.source import open_target
     from dspark.models.on_torch.drafter import DrafterCheckpoint
@@ -94,7 +97,7 @@ def _tiny() -> _Tiny:
         drafter = write_drafter(root / "drafter", target)
         source, checkpoint = open_target(str(target)), DrafterCheckpoint(drafter)
         network = checkpoint.network(load_embedding(source), max_positions=512)
-        identity = compatibility(source, source.tokenizer(), drafter, checkpoint.config)
+        identity = CheckpointSpec(drafter, checkpoint.config).compatibility(source, tokenizer_hash(source.tokenizer()))
     return _Tiny(network, checkpoint.draft_ids, Facts(identity, version_1=True), checkpoint.config.block_size)
 
 

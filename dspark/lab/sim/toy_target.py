@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
@@ -105,4 +106,4 @@ def toy_drafter(options: Options) -> ResolvedDrafter:
         confidence_head=False,
         confidence_with_markov=False,
     )
-    return ResolvedDrafter(Path(), config, options.depth, None, int(options.support), options.rule)
+    return ResolvedDrafter(CheckpointSpec(Path(), config), options.depth, None, int(options.support), options.rule)

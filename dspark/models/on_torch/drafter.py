@@ -128,27 +128,28 @@ class DrafterNetwork:
         return TorchContexts(self, slots, length)
 
     @torch.inference_mode()
-    def step_logits(self, base: Tensor, previous: int) -> np.ndarray:
-        """Logits [draft vocab] of the draft after the token `previous`, from its row of base logits."""
-        bias = self.markov_bias(torch.tensor([previous], device=base.device))[0]
-        logits: np.ndarray = (base + bias).float().cpu().numpy()
+    def draft_logits(
+        self, block: tuple[Tensor, Tensor], previous: Sequence[int], best: int = 0, also: int = -1
+    ) -> np.ndarray:
+        """Logits [draft vocab] of the draft after `previous`, the anchor and the drafts so far."""
+        base, hidden = block
+        steered = self._steered(hidden[: len(previous)], previous)
+        logits: np.ndarray = (base[len(previous) - 1] + self._markov_w2(steered[None])[0]).float().cpu().numpy()
         return logits
 
-    @torch.inference_mode()
-    def steered_logits(self, base: Tensor, hidden: Tensor, previous: Sequence[int]) -> np.ndarray:
-        """`step_logits` of a gated or rnn head, from the block's hidden rows and previous tokens up to this draft."""
-        rows = self.markov_w1[torch.tensor(previous, device=base.device)]
+    def _steered(self, hidden: Tensor, previous: Sequence[int]) -> Tensor:
+        """What the Markov head makes of the previous tokens, for its product with W2."""
+        rows = self.markov_w1[torch.tensor(previous, device=hidden.device)]
+        if self.config.markov_head == "vanilla":
+            return rows[-1]
         if self.config.markov_head == "gated":
-            steered = rows[-1] * F.linear(torch.cat([hidden[-1], rows[-1]]), *self._mixer).sigmoid()
-        else:
-            # From the anchor each time, so that no state is kept: these products are tiny beside the one with W2.
-            state = torch.zeros_like(rows[0])
-            for row, h in zip(rows, hidden, strict=True):
-                gate, candidate, output = F.linear(torch.cat([state, row, h]), *self._mixer).chunk(3)
-                state = torch.lerp(candidate.tanh(), state, gate.sigmoid())
-            steered = output.tanh()
-        logits: np.ndarray = (base + self._markov_w2(steered[None])[0]).float().cpu().numpy()
-        return logits
+            return rows[-1] * F.linear(torch.cat([hidden[-1], rows[-1]]), *self._mixer).sigmoid()
+        # From the anchor each time, so that no state is kept: these products are tiny beside the one with W2.
+        state = torch.zeros_like(rows[0])
+        for row, h in zip(rows, hidden, strict=True):
+            gate, candidate, output = F.linear(torch.cat([state, row, h]), *self._mixer).chunk(3)
+            state = torch.lerp(candidate.tanh(), state, gate.sigmoid())
+        return output.tanh()
 
     @torch.inference_mode()
     def confidence_logit(self, hidden: Tensor, previous: int) -> float | None:

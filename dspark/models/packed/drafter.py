@@ -101,9 +101,11 @@ class PackedDrafter:
         parts = [slice(end - depth, end) for end, depth in zip(accumulate(depths), depths, strict=True)]
         return [(found.logits[part], found.hidden[part]) for part in parts]
 
-    def step_logits(self, base: np.ndarray, previous: int) -> np.ndarray:
-        """Logits of the draft after the token `previous`: a row of base logits with the Markov head's bias."""
-        return self._markov.logits(base, previous)
+    def draft_logits(
+        self, block: tuple[np.ndarray, np.ndarray], previous: Sequence[int], best: int = 0, also: int = -1
+    ) -> np.ndarray:
+        """Logits of the draft after the anchor and drafts `previous`: its base logits with the Markov head's bias."""
+        return self._markov.logits(block[0][len(previous) - 1], previous[-1])
 
     def confidence_logit(self, hidden: np.ndarray, previous: int) -> float | None:
         """Logit of the confidence that the draft at this hidden row is accepted; None without a confidence head."""

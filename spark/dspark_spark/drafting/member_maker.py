@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from dspark.drafter_kinds.kind import DrafterSpec
+from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
-from dspark.foreign_drafter import ForeignDrafter, read_drafter
-from dspark.identity import compatibility
-from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.identity import tokenizer_hash
 from dspark.models.outline import TargetOutline
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.speculative import ResolvedDrafter
@@ -46,13 +46,12 @@ class MemberMaker:
 
     def _member(self, line: WorkerLine) -> Member:
         config = self._checked_config(line)
-        directory = line.drafter or self.drafter.directory
         versions = (WireVersion.V2_0, WireVersion.V1_0)
         parameters = HelloParameters(
-            compatibility(self.source, self.tokenizer, directory, config),
+            config.compatibility(self.source, tokenizer_hash(self.tokenizer)),
             epoch=secrets.randbits(64),
             max_slots=self.slots,
-            max_depth=min(self.drafter.depth, config.block_size),
+            max_depth=min(self.drafter.depth, config.max_depth),
             max_support=self.drafter.max_support,
             max_in_flight=max(IN_FLIGHT_MIN, self.slots),
             step_deadline_ms=self.deadline_ms,
@@ -61,9 +60,9 @@ class MemberMaker:
             authentication=self._authentication(line.address),
         )
         connect = partial(open_client, line.address, self.security)
-        return Member(line.address, parameters, self.deadline_ms, connect, str(directory), self.source.name)
+        return Member(line.address, parameters, self.deadline_ms, connect, str(config.location), self.source.name)
 
-    def _checked_config(self, line: WorkerLine) -> DrafterConfig | ForeignDrafter:
+    def _checked_config(self, line: WorkerLine) -> DrafterSpec:
         """Of the checkpoint that this worker serves. What is wrong with the line is said with its place."""
         try:
             check_fits(line.address, self.security)
@@ -71,9 +70,8 @@ class MemberMaker:
         except (TransportError, UserError) as error:
             raise UserError(f"{line.where} {error}") from None
 
-    def _other_config(self, directory: Path) -> DrafterConfig | ForeignDrafter:
-        config = read_drafter(directory)
-        config.check_target(self.source.config)
+    def _other_config(self, directory: Path) -> DrafterSpec:
+        config = kind_of(str(directory)).read(str(directory), self.source.config)
         wanted = self.drafter.config.target_layer_ids
         if config.target_layer_ids != wanted:
             raise UserError(

@@ -95,7 +95,8 @@ def test_a_request_drafts_in_every_round_far_beyond_the_workers_context(parts):
 
 
 def test_a_drafter_with_sliding_windows_is_seeded_with_their_tail_only(parts):
-    drafter = replace(parts.drafter, config=replace(parts.drafter.config, windows=(20, 40)))
+    spec = parts.drafter.config
+    drafter = replace(parts.drafter, config=replace(spec, network=replace(spec.network, windows=(20, 40))))
     client, wire = connect(replace(parts, drafter=drafter))
     lease = prefill(client, 100)
     for position in range(100, 150, 5):

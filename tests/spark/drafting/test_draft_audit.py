@@ -14,6 +14,7 @@ from dspark_proto import MessageType
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
 from dspark_workers.chain import Proposal
+from tests.drafts import tamper
 from tests.rig import Parts, Reader, Rig, build_rig
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
@@ -118,11 +119,10 @@ def _moved_mass(proposal: Proposal) -> Proposal:
 def test_a_wrong_draw_quarantines_the_worker_until_another_process_answers(
     rig: Rig, monkeypatch: pytest.MonkeyPatch, lie: Lie, caplog: pytest.LogCaptureFixture
 ) -> None:
-    honest = rig.wire.worker._chain.sample
     reader = rig.ask(PROMPT, **HOT)
     rig.turns(4)
     passed = audits(rig)["passed"]
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", lambda *a, **k: lie(honest(*a, **k)))
+    tamper(monkeypatch, rig.wire.worker, lambda draft: lie(draft.proposal))
     rig.turns(1)
     assert not rig.link.up
     assert audits(rig) == {"passed": passed, "failed": 1}
@@ -164,16 +164,19 @@ def test_a_worker_with_another_key_is_found(rig: Rig, monkeypatch: pytest.Monkey
     assert reader.last.stats.accepted == 0
 
 
+def _lie_to_one(draft) -> Proposal:
+    return _another_token(draft.proposal) if draft.keys.seed == 2 else draft.proposal
+
+
 def test_a_stale_reply_is_found(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker that answers with the drafts of the round before: tokens and rows agree, every checksum is right."""
     made: list[Proposal] = []
-    honest = rig.wire.worker._chain.sample
 
-    def stale(*arguments: Any, **named: Any) -> Proposal:
-        made.append(honest(*arguments, **named))
+    def stale(draft) -> Proposal:
+        made.append(draft.proposal)
         return made[-2] if len(made) == 4 else made[-1]
 
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", stale)
+    tamper(monkeypatch, rig.wire.worker, stale)
     reader = rig.answer(PROMPT, **HOT)
     assert reader.last.stats.rounds == 3
     assert rig.labelled("proposal_discards_total") == {"audit_failed": 1}
@@ -182,8 +185,7 @@ def test_a_stale_reply_is_found(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> No
 def test_with_the_audit_off_a_wrong_draw_passes(parts: Parts, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     """The control: nothing else in the engine sees it."""
     rig = build_rig(parts, settings=replace(rig.engine.settings, audit_rate=0.0))
-    honest = rig.wire.worker._chain.sample
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", lambda *a, **k: _another_token(honest(*a, **k)))
+    tamper(monkeypatch, rig.wire.worker, lambda draft: _another_token(draft.proposal))
     reader = rig.answer(PROMPT, **HOT)
     assert rig.link.up
     assert reader.last.stats.verified > 0
@@ -203,14 +205,8 @@ def test_what_a_found_out_worker_sent_to_others_is_used_only_if_it_was_audited_w
         used.append(honest(*arguments))
         return used[-1]
 
-    def lie_to_one(*arguments: Any, **named: Any) -> Proposal:
-        proposal = sample(*arguments, **named)
-        (keys,) = [a for a in (*arguments, *named.values()) if isinstance(a, Keys)]
-        return _another_token(proposal) if keys.seed == 2 else proposal
-
-    sample = rig.wire.worker._chain.sample
     monkeypatch.setattr(rig.engine.core.contexts.client.reader, "read", read)
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", lie_to_one)
+    tamper(monkeypatch, rig.wire.worker, _lie_to_one)
     while rig.link.up:
         rig.turns(1)
     assert audits(rig)["failed"] == 1
@@ -221,14 +217,8 @@ def test_what_a_found_out_worker_sent_to_others_is_used_only_if_it_was_audited_w
 
 
 def test_the_others_of_the_batch_go_on(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    honest = rig.wire.worker._chain.sample
 
-    def lie_to_one(*arguments: Any, **named: Any) -> Proposal:
-        proposal = honest(*arguments, **named)
-        (keys,) = [a for a in (*arguments, *named.values()) if isinstance(a, Keys)]
-        return _another_token(proposal) if keys.seed == 2 else proposal
-
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", lie_to_one)
+    tamper(monkeypatch, rig.wire.worker, _lie_to_one)
     readers = [rig.ask(PROMPT, temperature=1.0, seed=seed, max_tokens=20) for seed in (1, 2, 3)]
     rig.finish(*readers)
     assert [r.finish for r in readers] == ["length"] * 3

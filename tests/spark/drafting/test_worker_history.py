@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from dspark_workers.chain import MarkovChain
-from dspark_workers.history import TokenHistory
+from tests.drafts import known_text, tamper
 from tests.rig import Rig
 
 PROMPT = [3, 14, 15, 92, 65, 35, 14, 15]
@@ -16,17 +13,13 @@ PROMPT = [3, 14, 15, 92, 65, 35, 14, 15]
 def watch(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], list[int]]]:
     """(the worker's tokens, the verifier's) at each draft of the one request that runs."""
     seen: list[tuple[list[int], list[int]]] = []
-    sample = MarkovChain.sample
 
-    def spy(
-        self: MarkovChain, base: Any, anchor: int, position: int, policy: Any, keys: Any, told: Any, *, hidden: Any
-    ) -> Any:
-        assert isinstance(told, TokenHistory)
+    def spy(draft):
         ((sequence, _),) = rig.engine.core.scheduler.running.values()
-        seen.append((list(told._tokens), sequence.tokens[: position + 1]))
-        return sample(self, base, anchor, position, policy, keys, told, hidden=hidden)
+        seen.append((known_text(rig.wire.worker, draft), sequence.tokens[: draft.anchor_position + 1]))
+        return draft.proposal
 
-    monkeypatch.setattr(MarkovChain, "sample", spy)
+    tamper(monkeypatch, rig.wire.worker, spy)
     return seen
 
 
@@ -42,9 +35,10 @@ def test_the_worker_knows_the_whole_text(rig: Rig, monkeypatch: pytest.MonkeyPat
 
 
 def test_without_copying_the_worker_keeps_no_text(rig: Rig) -> None:
-    rig.wire.worker._leases.copy = False
+    drafter = rig.wire.worker._chains._drafter
+    drafter._copy = False
     rig.ask(PROMPT)
     rig.turns(4)
     leases = list(rig.wire.worker.peers[rig.wire.peer].leases.values())
     assert leases
-    assert all(lease.history is None for lease in leases)
+    assert drafter._histories == {}

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import cast
 
 import pytest
 
@@ -21,6 +21,7 @@ from dspark_spark.engine.pacing.early_stop import cut_proposals, worth_verifying
 from dspark_spark.engine.sequence import Sequence as Request
 from dspark_workers.chain import Proposal as Drafted
 from tests.conftest import TinyPair
+from tests.drafts import known_text, tamper
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts
 
 PROMPT = [3, 14, 15, 92, 65, 35]
@@ -176,13 +177,12 @@ def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.
 
 def confident(rig: Rig, monkeypatch: pytest.MonkeyPatch, *values: float) -> None:
     """The worker's head says this, whatever it drafts."""
-    honest = rig.wire.worker._chain.sample
 
-    def sample(*arguments: Any, **named: Any) -> Drafted:
-        found = honest(*arguments, **named)
+    def sample(draft) -> Drafted:
+        found = draft.proposal
         return replace(found, confidences=[round(value * UNIT) for value in values[: len(found.tokens)]])
 
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", sample)
+    tamper(monkeypatch, rig.wire.worker, sample)
 
 
 def plain(parts: Parts, **params: object) -> Reader:
@@ -231,17 +231,16 @@ def test_drafts_behind_the_stop_decide_nothing(parts: Parts, monkeypatch: pytest
     def text(behind: int | None) -> list[int]:
         rig = adaptive(parts, sloped, monkeypatch)
         confident(rig, monkeypatch, *values)
-        honest = rig.wire.worker._chain.sample
 
-        def sample(*arguments: Any, **named: Any) -> Drafted:
-            found = honest(*arguments, **named)
+        def sample(draft) -> Drafted:
+            found = draft.proposal
             if behind is None:
                 return found
             lies = [behind] * len(found.tokens[kept:])
             rows = [greedy_row(behind)] * len(lies)
             return replace(found, tokens=[*found.tokens[:kept], *lies], rows=[*found.rows[:kept], *rows])
 
-        monkeypatch.setattr(rig.wire.worker._chain, "sample", sample)
+        tamper(monkeypatch, rig.wire.worker, sample)
         reader = rig.answer(PROMPT, temperature=1.0, seed=11, max_tokens=40)
         assert (reader.last.stats.accepted > 0) is (kept > 0)
         return reader.ids
@@ -254,14 +253,13 @@ def test_what_the_worker_believes_stays_what_was_committed(parts: Parts, monkeyp
     rig = adaptive(parts, sloped, monkeypatch)
     confident(rig, monkeypatch, 1.0, 1.0, 0.0, 0.0)
     seen: list[tuple[list[int], list[int]]] = []
-    honest = rig.wire.worker._chain.sample
 
-    def spy(*arguments: Any, **named: Any) -> Drafted:
+    def spy(draft) -> Drafted:
         ((sequence, _),) = rig.engine.core.scheduler.running.values()
-        seen.append((list(arguments[-1]._tokens), sequence.tokens[: arguments[2] + 1]))
-        return honest(*arguments, **named)
+        seen.append((known_text(rig.wire.worker, draft), sequence.tokens[: draft.anchor_position + 1]))
+        return draft.proposal
 
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", spy)
+    tamper(monkeypatch, rig.wire.worker, spy)
     rig.answer(PROMPT, temperature=1.0, seed=4, max_tokens=40)
     assert len(seen) > 5
     assert all(worker == verifier for worker, verifier in seen)
@@ -296,7 +294,7 @@ def test_without_the_option_confidences_decide_nothing(parts: Parts, monkeypatch
 
 def test_a_worker_without_a_head_is_taken_for_certain(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     rig = adaptive(parts, sloped, monkeypatch)
-    monkeypatch.setattr(rig.wire.worker._network, "_confidence_weight", None)
+    monkeypatch.setattr(parts.network, "_confidence_weight", None)
     stats = rig.answer(PROMPT, temperature=1.0, seed=3, max_tokens=40).last.stats
     assert stats.verified == stats.drafted > 0
 

@@ -20,6 +20,7 @@ from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.chain import Proposal
 from tests.conftest import TinyPair
+from tests.drafts import tamper
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
@@ -277,14 +278,13 @@ def test_resets_reconnects_and_lost_rounds_do_not_change_the_text(rig: Rig, part
 @pytest.mark.parametrize("trick", ["nonsense", "repeats"])
 def test_no_worker_can_change_the_text(rig: Rig, parts: Parts, monkeypatch: pytest.MonkeyPatch, trick: str) -> None:
     """Drafts that were drawn from nothing, under a declared row that says so of itself: slower, and nothing else."""
-    honest = rig.wire.worker._chain.sample
 
-    def lie(*arguments: Any, **named: Any) -> Proposal:
-        tokens = honest(*arguments, **named).tokens
+    def lie(draft) -> Proposal:
+        tokens = draft.proposal.tokens
         lies = [(t * 31 + 5) % 288 for t in tokens] if trick == "nonsense" else tokens[:1] * len(tokens)
         return Proposal(lies, [greedy_row(t) for t in lies], [0] * len(lies))
 
-    monkeypatch.setattr(rig.wire.worker._chain, "sample", lie)
+    tamper(monkeypatch, rig.wire.worker, lie)
     reader = answer(rig, "match")
     assert reader.last.stats.verified > 0
     assert reader.ids == without_a_drafter(parts, "match")

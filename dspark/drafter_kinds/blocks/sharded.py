@@ -7,20 +7,17 @@ the tokens that it has chosen so far, and gets the best logits of each rank.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeAlias, cast
+from typing import Any, TypeAlias
 
 import numpy as np
 from msgspec import Struct
 from msgspec.msgpack import Decoder
 
+from dspark.drafter_kinds.blocks.network import Block, BlockNetwork, Contexts
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.parallel.group import RankGroup
 from dspark.sampling.draft_shards import merge_best
 from dspark.sampling.target_shards import Shards
-from dspark_workers.drafter import Contexts, Drafter, SteeredDrafter
-
-Base: TypeAlias = tuple[int, int]
-"""Stands for a row of base logits, which stays on the ranks: its block, and its place there."""
 
 
 class _Plan(Struct, tag=True, array_like=True):
@@ -44,7 +41,7 @@ class _Blocks(_Plan):
 
 
 class _Step(_Plan):
-    base: Base
+    block: int
     previous: list[int]
     count: int
     also: int
@@ -53,18 +50,18 @@ class _Step(_Plan):
 _AnyPlan: TypeAlias = _NewContexts | _Extend | _Blocks | _Step
 
 
-class ShardedDrafter:
-    """On the leader a `Drafter` and its `Contexts`; a peer calls `follow`. share: this rank's part of the network.
+class ShardedNetwork:
+    """On the leader a `BlockNetwork` and its `Contexts`; a peer calls `follow`. share: this rank's part of the network.
 
     An exception within a plan ends the group, so what a verifier has sent is checked before.
     """
 
-    def __init__(self, group: RankGroup, share: Drafter, config: DrafterConfig) -> None:
+    def __init__(self, group: RankGroup, share: BlockNetwork, config: DrafterConfig) -> None:
         self.config, self._group, self._share = config, group, share
         self._shards = Shards.even(config.draft_vocab_size, group.size)
         self._logits = np.empty(config.draft_vocab_size, np.float32)
         self._contexts: Contexts
-        self._blocks: Sequence[tuple[Any, Any]] = ()
+        self._blocks: Sequence[Block] = ()
         group.start()
 
     def follow(self) -> None:
@@ -82,19 +79,17 @@ class ShardedDrafter:
             raise ValueError(f"taps {taps.shape} are not rows of {self.config.tap_width} values in bf16")
         self._lead(_Extend(slot, first, np.ascontiguousarray(taps).data.cast("B")))
 
-    def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[tuple[list[Base], Any]]:
+    def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[Block]:
+        """The base logits stay on the ranks: the number of a block stands for them."""
         if not all(0 <= anchor < self.config.vocab_size for _, _, anchor in places):
             raise ValueError("a token id is outside the vocabulary")
         self._lead(_Blocks(list(places), list(depths)))
-        return [([(n, j) for j in range(len(hidden))], hidden) for n, (_, hidden) in enumerate(self._blocks)]
+        return [(number, hidden) for number, (_, hidden) in enumerate(self._blocks)]
 
-    def best_logits(self, base: Base, previous: list[int], count: int, also: int) -> np.ndarray:
-        """See `draft_shards.merge_best`. previous: the anchor, and the drafts before this one."""
-        self._lead(_Step(base, previous, count, also))
+    def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> np.ndarray:
+        """See `draft_shards.merge_best`."""
+        self._lead(_Step(block[0], list(previous), best, also))
         return self._logits
-
-    def step_logits(self, base: Base, previous: int) -> np.ndarray:
-        return self.best_logits(base, [previous], 0, -1)
 
     def confidence_logit(self, hidden: Any, previous: int) -> float | None:
         return self._share.confidence_logit(hidden, previous)
@@ -112,10 +107,6 @@ class ShardedDrafter:
                 self._contexts.extend(slot, first, rows.reshape(-1, self.config.tap_width))
             case _Blocks(places, depths):
                 self._blocks = self._contexts.blocks(places, depths)
-            case _Step((block, j), previous, count, also):
-                base, hidden = self._blocks[block]
-                if self.config.markov_head == "vanilla":
-                    own = self._share.step_logits(base[j], previous[-1])
-                else:
-                    own = cast(SteeredDrafter, self._share).steered_logits(base[j], hidden[: j + 1], previous)
+            case _Step(block, previous, count, also):
+                own = self._share.draft_logits(self._blocks[block], previous)
                 merge_best(self._group, self._shards, own, count, also, self._logits)

@@ -2,8 +2,8 @@
 
 Texts repeat themselves: names, list items, phrases of the question, loops of a small model at temperature 0. A
 drafter of two layers learns that badly, a table does it for nothing: where the last tokens stood before, what followed
-them is a likely next token. `chain` adds it to the draft logits, as the Markov head adds its bigram bias; the row that
-is drawn from and sent is formed after that, so exactness is not touched.
+them is a likely next token. `drafter` adds it to the draft logits, as the Markov head adds its bigram bias; the row
+that is drawn from and sent is formed after that, so exactness is not touched.
 
 Invariants: the index is a function of the committed text alone (what later decisions may see); positions that the
 worker was never told (rounds without it) are gaps, and no match crosses one; memory is bounded by the context's length.
@@ -19,17 +19,16 @@ LONGEST = 3
 
 
 class TokenHistory:
-    """Committed tokens from position `start` on, and the latest continuation of every run of two and of three."""
+    """The committed tokens, and the latest continuation of every run of two and of three."""
 
-    def __init__(self, start: int = 0) -> None:
-        self._start = start
+    def __init__(self) -> None:
         self._tokens: list[int] = []
         self._following: dict[tuple[int, ...], int] = {}
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
         """Tokens at `position`, `position` + 1, ...; what is known already stays, what lies between is a gap."""
         for offset, token in enumerate(tokens):
-            self._append(position - self._start + offset, token)
+            self._append(position + offset, token)
 
     def _append(self, position: int, token: int) -> None:
         if position < len(self._tokens):
@@ -43,8 +42,7 @@ class TokenHistory:
 
     def tail(self, position: int) -> list[int]:
         """The tokens just before `position`, at most as many as a match needs."""
-        end = position - self._start
-        return self._tokens[max(0, end - LONGEST + 1) : end]
+        return self._tokens[max(0, position - LONGEST + 1) : position]
 
     def continuation(self, text: Sequence[int]) -> tuple[int, int] | None:
         """What followed the last tokens of `text` where they stood before, and how many of them matched.

@@ -1,0 +1,107 @@
+"""The kind `dspark`: a checkpoint of the dense DSpark network, in any trainer's layout."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.drafter_kinds.blocks.drafter import BlockDrafter
+from dspark.drafter_kinds.blocks.network import BlockNetwork
+from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
+from dspark.drafter_kinds.kind import Drafter, Loading
+from dspark.identity import token_map_hash
+from dspark.models.config import DecoderConfig, TargetSizes
+from dspark.models.drafters import drafter_config
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.files.hub import locate_drafter
+from dspark.models.files.source import file_digest
+from dspark.models.outline import TargetOutline
+from dspark.models.serving import load_drafter
+from dspark.models.shares import Share
+from dspark_proto import Compatibility, Dtype
+
+METHOD = "dspark"
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointSpec:
+    """A `DrafterSpec`. network: what the checkpoint's config.json says."""
+
+    location: Path
+    network: DrafterConfig
+    usual_support: None = None
+
+    @property
+    def vocab_size(self) -> int:
+        return self.network.vocab_size
+
+    @property
+    def target_layer_ids(self) -> tuple[int, ...]:
+        return self.network.target_layer_ids
+
+    @property
+    def tap_width(self) -> int:
+        return self.network.tap_width
+
+    @property
+    def max_depth(self) -> int:
+        return self.network.block_size
+
+    @property
+    def usual_depth(self) -> int:
+        return self.network.block_size
+
+    @property
+    def tail(self) -> int | None:
+        return self.network.tail
+
+    @property
+    def max_context(self) -> int:
+        return self.network.max_context
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        stored = StoredDrafter(self.location)
+        return Compatibility(
+            vocab_size=self.vocab_size,
+            token_map_hash=token_map_hash(stored.draft_ids),
+            draft_identity=file_digest(stored.files, target.digest_whole_files),
+            target_identity=target.identity(),
+            tokenizer_hash=tokenizer_hash,
+            tap_layers=self.target_layer_ids,
+            tap_dtype=Dtype.BF16,
+            tap_width=self.network.tap_size,
+        )
+
+
+def claims(where: str) -> bool:
+    return Path(where).expanduser().is_dir()
+
+
+def read(where: str, target: DecoderConfig | TargetSizes) -> CheckpointSpec:
+    directory = locate_drafter(where)
+    network = drafter_config.read(directory)
+    network.check_target(target)
+    return CheckpointSpec(directory, network)
+
+
+def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+    stored = StoredDrafter(location)
+    network = _network(stored, target, loading)
+    if loading.group is not None:
+        network = ShardedNetwork(loading.group, network, stored.config)
+    return BlockDrafter(network, stored.draft_ids, loading.slots, loading.length, copy=loading.copy)
+
+
+def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+    assert loading.group is not None
+    stored = StoredDrafter(location)
+    ShardedNetwork(loading.group, _network(stored, target, loading), stored.config).follow()
+
+
+def _network(stored: StoredDrafter, target: TargetOutline, loading: Loading) -> BlockNetwork:
+    """This rank's part of it."""
+    share = Share.of(stored.config, loading.group) if loading.group else None
+    return load_drafter(
+        stored, target, device=loading.device, dtype=loading.dtype, max_positions=loading.length, share=share
+    )

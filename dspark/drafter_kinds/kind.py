@@ -1,0 +1,181 @@
+"""What a kind of drafter offers: a `DrafterSpec` to the verifier, and a `Drafter` to the worker.
+
+A kind gives logits and a guess at their acceptance, and nothing more. It never sees a random number: rows, draws, the
+wire and the audit are the same for all kinds, so no kind can make the output inexact.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.models.config import DecoderConfig, TargetSizes
+from dspark.models.outline import TargetOutline
+from dspark.models.segments import Logits, Taps
+from dspark_proto import Compatibility, Lane
+
+if TYPE_CHECKING:
+    from dspark.parallel.group import RankGroup
+
+COLD = 0.5
+"""Below this temperature a text mostly takes the likeliest token."""
+MATCH_SUPPORT = 64
+"""Entries of the row behind an ids-only draft; it does not travel."""
+
+
+class DrafterSpec(Protocol):
+    """All that a verifier knows of a drafter."""
+
+    @property
+    def location(self) -> Path:
+        """What a worker's `--drafter` calls it."""
+
+    @property
+    def vocab_size(self) -> int:
+        """The target's."""
+
+    @property
+    def target_layer_ids(self) -> tuple[int, ...]:
+        """The layers whose outputs are its taps; none for a drafter that reads tokens."""
+
+    @property
+    def tap_width(self) -> int:
+        """Features of one row of concatenated taps."""
+
+    @property
+    def max_depth(self) -> int: ...
+
+    @property
+    def usual_depth(self) -> int:
+        """The depth of a config that names none."""
+
+    @property
+    def usual_support(self) -> int | None:
+        """Entries of a sampled row where the config names none; None for as many as the temperature needs."""
+
+    @property
+    def tail(self) -> int | None:
+        """How many of the last positions matter to a draft; None for all."""
+
+    @property
+    def max_context(self) -> int: ...
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        """Its identity: what both sides say in HELLO. Raises ModelConfigError."""
+
+
+@dataclass(frozen=True, slots=True)
+class DraftPolicy:
+    """How one request drafts, fixed when its slot is opened.
+
+    temperature: 0 is greedy (one-entry rows). support: entries of a row at most; 0 for rows over the whole draft
+    vocabulary. lane: what the rows are for.
+    """
+
+    temperature: float
+    support: int
+    lane: Lane
+
+    @property
+    def ids_only(self) -> bool:
+        """One-entry rows of tokens that are drawn: only the ratio lane looks at rows."""
+        return self.lane is not Lane.RATIO
+
+    @property
+    def cold(self) -> bool:
+        """The match lane drafts coldly for texts of any temperature."""
+        return self.temperature < COLD and self.lane is not Lane.MATCH
+
+    @property
+    def entries(self) -> int:
+        """How many of the best logits a row is made of; 0 for all."""
+        return 1 if self.temperature == 0 else MATCH_SUPPORT if self.ids_only else self.support
+
+
+@dataclass(slots=True)
+class Chain:
+    """One request's round. tokens: what follows the context of its slot: the anchor, then the drafts so far."""
+
+    slot: int
+    depth: int
+    policy: DraftPolicy
+    tokens: list[int]
+
+
+class Outlook(NamedTuple):
+    """What may follow a chain.
+
+    logits: by draft id, before the temperature; None drafts `token` outright. belief: logit of the chance that the
+    draft is accepted if those before it are; None is no opinion.
+    """
+
+    logits: Logits | None
+    belief: float | None
+    token: int = -1
+
+
+class Drafter(Protocol):
+    """A loaded drafter with the memory of all its slots. Positions count from the start of a slot's context.
+
+    draft_ids: the target's id of each logit, ascending.
+    """
+
+    draft_ids: NDArray[np.int32]
+
+    def open(self, slot: int, scope: Hashable) -> None:
+        """The slot has a new, empty context. Only contexts of one scope may share what was computed for them."""
+
+    def close(self, slot: int) -> None:
+        """Nobody holds the slot any more."""
+
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+        """Committed tokens; some may be known already. A drafter that reads taps may miss some."""
+
+    def add_taps(self, slot: int, first: int, taps: Taps) -> None:
+        """The next rows of the context [rows, tap width]."""
+
+    def begin(self, chains: Sequence[Chain]) -> None:
+        """A round of these requests starts; each chain holds its anchor."""
+
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
+        """The outlook of each of these chains, or None to end it. Each is valid until the next is taken."""
+
+
+@dataclass(frozen=True, slots=True)
+class Loading:
+    """How a worker wants its drafter. length: of a context. copy: favour what a text has said before."""
+
+    device: str
+    dtype: str
+    slots: int
+    length: int
+    threads: int | None = None
+    copy: bool = True
+    group: RankGroup | None = None
+
+
+class Kind(Protocol):
+    """A module of the register. All its functions raise ModelConfigError for what cannot be used.
+
+    METHOD: its name in `--speculative-config`; None for a kind that goes with any.
+    """
+
+    @property
+    def METHOD(self) -> str | None: ...
+
+    def claims(self, where: str) -> bool:
+        """Whether this is one of its drafters, by a look that downloads no weights."""
+
+    def read(self, where: str, target: DecoderConfig | TargetSizes) -> DrafterSpec:
+        """The drafter, checked against the target."""
+
+    def load(self, location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+        """On a worker's only rank, or its leader."""
+
+    def follow(self, location: Path, target: TargetOutline, loading: Loading) -> None:
+        """Compute for the leader of `loading.group` until it stops."""

@@ -1,0 +1,19 @@
+"""The register of the kinds of drafters. A new kind is a module that is a `Kind`, and a line here."""
+
+from __future__ import annotations
+
+from dspark.drafter_kinds import dspark_checkpoint, foreign
+from dspark.drafter_kinds.kind import Kind
+
+KINDS: tuple[Kind, ...] = (
+    foreign,
+    dspark_checkpoint,
+)
+"""In the order in which they are asked."""
+METHODS = tuple(dict.fromkeys(kind.METHOD for kind in KINDS if kind.METHOD))
+
+
+def kind_of(where: str, method: str | None = None) -> Kind:
+    """The first kind of that method that claims the drafter. The last takes the rest, and says what is wrong."""
+    *others, last = (kind for kind in KINDS if method is None or kind.METHOD in (method, None))
+    return next((kind for kind in others if kind.claims(where)), last)

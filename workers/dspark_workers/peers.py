@@ -1,0 +1,35 @@
+"""What a worker keeps of each verifier, and of each of its requests."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from dspark.drafter_kinds.kind import DraftPolicy
+from dspark_proto import DrafterConnection
+
+
+@dataclass(slots=True)
+class Lease:
+    """What a live wire slot maps to: how its request drafts, and the state slot that it owns, if it has one.
+
+    drafted: position of the first draft of the last round, and its drafts. Without a state slot (none was free, or the
+    context outgrew it) steps are refused; RESET tries again.
+    """
+
+    policy: DraftPolicy
+    seed: int
+    choice: int
+    state_slot: int | None = None
+    drafted: tuple[int, list[int]] = (0, [])
+
+
+@dataclass(slots=True)
+class Peer:
+    """One verifier: its connection, its leases by wire slot, and when it was heard last."""
+
+    name: bytes
+    connection: DrafterConnection
+    heard_ns: int
+    leases: dict[int, Lease] = field(default_factory=dict)
+    host: str = "local"
+    is_probe: bool = False  # `dspark check`
