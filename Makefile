@@ -7,6 +7,7 @@ DTYPE ?= auto
 TARGET ?=
 SPARK_TP ?= 1
 JOBS ?= 2
+SLOWEST ?= 5
 SPEC ?= {"method":"dspark"}
 # A bare number is the depth.
 SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"method":"dspark","num_speculative_tokens":$(SPEC)})
@@ -16,7 +17,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup serve chat test check format coverage ci bench installed prove clean
+.PHONY: setup serve chat test test-all test-slow check format coverage ci bench installed prove clean
 
 setup: $(READY)
 
@@ -31,8 +32,14 @@ chat: $(SERVABLE)
 	$(BIN)/dspark chat --url http://127.0.0.1:$(PORT)
 
 # Two processes share the test files; a file's tests stay together, because its servers are made once.
+PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST)
+
 test: setup
-	$(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder
+	$(PYTEST) -m "not system and not slow and not install"
+
+# After the quick tests, those that start processes, train, prove or run the commands of the docs.
+test-all: test
+	$(PYTEST) -m "system and not slow and not install"
 
 check: setup
 	$(BIN)/ruff check .
@@ -59,7 +66,7 @@ coverage: setup
 # What continuous integration runs. Checks and coverage take one core each.
 ci: setup
 	$(MAKE) -j $(JOBS) check coverage
-	$(MAKE) test
+	$(MAKE) test test-all SLOWEST=25
 
 bench: setup
 	$(BIN)/dspark bench spec
@@ -68,9 +75,12 @@ bench: setup
 installed: setup
 	$(BIN)/python -m pytest -m install
 
-# Minutes: greedy identity over 50 prompts and the two-token chi-square, through HTTP.
-prove: setup
+# The long tests: greedy identity over 50 prompts, the chi-squares, kernels under emulation, Slurm and Ray.
+test-slow: setup
 	$(BIN)/python -m pytest -m slow
+
+prove: setup
+	$(BIN)/dspark prove
 
 clean:
 	rm -rf $(VENV)

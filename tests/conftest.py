@@ -17,6 +17,21 @@ from dspark.lab.proof.tiny_pair import write_drafter, write_target
 torch.set_num_threads(1)
 
 
+SYSTEM = ("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "training", "test_docs.py")
+"""What starts processes, trains or proves: `make test` leaves it to `make test-all`, as it does tests that are
+marked."""
+SERVED_ANSWER = "test_embedded.py"
+"""The real model behind the real endpoint is part of every run."""
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    tests = Path(__file__).parent
+    for item in items:
+        if item.path.relative_to(tests).parts[0] in SYSTEM and item.path.name != SERVED_ANSWER:
+            item.add_marker(pytest.mark.system)
+
+
 def pytest_collection_finish() -> None:
     """Modules and test items live to the end: every full collection would walk them, and stop the servers' threads."""
     gc.collect()

@@ -121,6 +121,7 @@ def test_the_embedded_target_keeps_its_answers(embedded: GgufSource) -> None:
         assert float((wanted.exp() * (wanted - found)).sum(-1).mean()) < most
 
 
+@pytest.mark.system
 def test_the_reader_finds_what_the_library_finds(embedded: GgufSource) -> None:
     import gguf
 

@@ -61,6 +61,7 @@ def deaf(pair: Pair) -> Pair:
     return pair
 
 
+@pytest.mark.system
 def test_a_row_with_any_bit_turned_is_met_as_if_it_had_been_decoded() -> None:
     _, (row, completion) = asked()
     assert outcome(asked()[0], [row, completion])[0][0][0] == (7,) * 5

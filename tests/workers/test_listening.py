@@ -57,6 +57,7 @@ def test_the_endpoint_says_it_too(
 
 
 @pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+@pytest.mark.system
 def test_a_worker_on_native_passes_does_without_torch() -> None:
     """Importing it takes longer than all the rest of a start, and 200 MB."""
     script = (

@@ -226,6 +226,7 @@ def test_a_reply_to_the_last_tenant_of_a_slot_is_not_the_next_ones(parts: Parts,
 
 @pytest.mark.parametrize("turns", range(1, 7))
 @pytest.mark.parametrize("held", [False, True])
+@pytest.mark.system
 def test_a_request_that_is_cancelled_at_any_turn_costs_nobody_else_anything(
     parts: Parts, undisturbed: list[list[int]], turns: int, held: bool
 ) -> None:

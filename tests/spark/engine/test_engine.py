@@ -236,6 +236,7 @@ EDITS: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("name", EDITS)
+@pytest.mark.system
 def test_edited_greedy_text_does_not_change_with_speculation(rig: Rig, parts: Parts, name: str) -> None:
     accepted = 0
     for start in range(4):
@@ -272,6 +273,7 @@ def test_penalised_greedy_text_is_the_oracles(rig: Rig, parts: Parts) -> None:
     assert reader.ids == text
 
 
+@pytest.mark.system
 def test_a_banned_token_never_appears(rig: Rig) -> None:
     """The most frequent tokens and pairs of a free answer, banned in each way there is."""
     free = rig.answer(PROMPT, temperature=1.0, seed=3, max_tokens=80).ids

@@ -143,6 +143,7 @@ def wanted(
 @pytest.mark.parametrize("temperature", [0.0, 0.75, 1.5])
 @pytest.mark.parametrize("truncated", [False, True])
 @pytest.mark.parametrize("method", RULES)
+@pytest.mark.system
 def test_rounds_equal_the_oracle(case: str, temperature: float, truncated: bool, method: RejectionMethod) -> None:
     params, rules = CASES[case]
     chain = {"top_k": 6, "top_p": 0.9, "min_p": 0.05} if truncated else {}

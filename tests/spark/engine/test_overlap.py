@@ -69,6 +69,7 @@ def sizes(rig: Rig) -> list[int]:
 
 @pytest.mark.parametrize("groups", [1, 2, None])
 @pytest.mark.parametrize("count", [1, 3, 7])
+@pytest.mark.system
 def test_texts_do_not_depend_on_the_groups(parts: Parts, groups: int | None, count: int) -> None:
     """Greedy and sampled, with more requests than slots, of different lengths."""
     plain, rig = build_rig(parts), grouped(parts, groups)

@@ -170,6 +170,7 @@ def p_value(pairs):
     ("lane", "count"), [*((lane, 5) for lane in LANES), pytest.param("ratio", MANY, marks=pytest.mark.slow)]
 )
 @pytest.mark.parametrize("name", PARAMETERS)
+@pytest.mark.system
 def test_cell(packed, name, lane, count):
     count *= 4 if name == "choice" else 1  # its texts have two free tokens
     asked = generate(packed, name, lane, count, speculate=lane != "none")

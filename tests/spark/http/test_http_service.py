@@ -262,6 +262,7 @@ def test_first_signal_lets_running_requests_finish() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.system
 def test_second_signal_does_not_wait_and_leaves_one_line(number: signal.Signals) -> None:
     """This app pays no heed to its client's going."""
     with slow_server(30.0) as (process, _):
