@@ -12,7 +12,7 @@ import msgspec
 Message = TypeVar("Message")
 
 _HEADER = struct.Struct("<4sQQ")
-_MESSAGE, _ARRAY = b"dsrm", b"dsra"
+MESSAGE, ARRAY = b"dsrm", b"dsra"
 
 
 class OutOfStepError(OSError):
@@ -28,11 +28,11 @@ class Connection:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def send(self, message: object, step: int = 0) -> None:
-        self._write(_MESSAGE, step, memoryview(msgspec.msgpack.encode(message)))
+        self._write(MESSAGE, step, memoryview(msgspec.msgpack.encode(message)))
 
     def receive(self, decoder: msgspec.msgpack.Decoder[Message], step: int = 0, limit: int = 1 << 16) -> Message:
         """limit: of its bytes."""
-        length = self._read_header(_MESSAGE, step)
+        length = self._read_header(MESSAGE, step)
         if length > limit:
             raise OutOfStepError(f"it sent a message of {length} bytes")
         body = memoryview(bytearray(length))
@@ -43,10 +43,10 @@ class Connection:
             raise OutOfStepError(f"its message cannot be read: {error}") from None
 
     def send_array(self, data: memoryview, step: int) -> None:
-        self._write(_ARRAY, step, data)
+        self._write(ARRAY, step, data)
 
     def receive_array(self, into: memoryview, step: int) -> None:
-        if (length := self._read_header(_ARRAY, step)) != len(into):
+        if (length := self._read_header(ARRAY, step)) != len(into):
             raise OutOfStepError(f"it sent {length} bytes where {len(into)} are due")
         self._read(into)
 

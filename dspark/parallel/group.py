@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import ctypes
 import selectors
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -25,6 +24,7 @@ from dspark.parallel import shared_memory
 from dspark.parallel.connection import Connection, OutOfStepError
 from dspark.parallel.heartbeats import STOPPED, Heartbeats
 from dspark.parallel.rendezvous import Meeting
+from dspark.parallel.system import System
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -47,9 +47,12 @@ class RankGroup:
     leaving: set it to make `plans` end as soon as rank 0 has no work, unless rank 0 is draining and will end it.
     """
 
-    def __init__(self, meeting: Meeting, load_deadline_s: float, step_deadline_s: float) -> None:
+    def __init__(
+        self, meeting: Meeting, load_deadline_s: float, step_deadline_s: float, system: System | None = None
+    ) -> None:
         self.rank, self.size, self.epoch, self.hosts = meeting.rank, len(meeting.hosts), meeting.epoch, meeting.hosts
-        self.heartbeats = Heartbeats(meeting, load_deadline_s)
+        self._system = system or System()
+        self.heartbeats = Heartbeats(meeting, load_deadline_s, self._system)
         self.backend, self.step, self.leaving = "tcp", 0, False
         self.on_start: Callable[[], None] = lambda: None
         self._work, self._step_deadline_s = meeting.work, step_deadline_s
@@ -127,7 +130,7 @@ class RankGroup:
     def plans(self, decoder: Decoder[Plan]) -> Iterator[Plan]:
         """The plans of rank 0, within `following`."""
         (leader,) = self._work
-        with selectors.DefaultSelector() as selector:
+        with self._system.selector() as selector:
             selector.register(leader.socket, selectors.EVENT_READ)
             while (has_come := selector.select(_IDLE_S)) or not self.leaving or self.heartbeats.draining:
                 if has_come:
@@ -189,11 +192,11 @@ class RankGroup:
         return self.heartbeats.reason is not None
 
     def _on_torch(self, collective: Callable[[Any], Result], values: object) -> Result:
-        began = time.monotonic()
+        began = self._system.now_s()
         try:
             return collective(values)
         except RuntimeError as error:
-            self._await_reason(timed_out=time.monotonic() - began >= self._step_deadline_s)
+            self._await_reason(timed_out=self._system.now_s() - began >= self._step_deadline_s)
             self._break(self.rank, f"lost the others in {self.backend}: {error}")
 
     def _gather_over_tcp(self, parts: NDArray[Any]) -> None:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import selectors
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
 from dspark.parallel.connection import Connection
 from dspark.parallel.rendezvous import Meeting
+from dspark.parallel.system import System
 
 STOPPED = "rank 0 was stopped"
 """The one reason that is no failure."""
@@ -26,10 +26,10 @@ class Heartbeats:
     draining: rank 0 sets it once it is finishing its last requests, and the others learn it with the next beat.
     """
 
-    def __init__(self, meeting: Meeting, silence_s: float) -> None:
-        self.silence_s, self.draining = silence_s, False
+    def __init__(self, meeting: Meeting, silence_s: float, system: System) -> None:
+        self.silence_s, self.draining, self._system = silence_s, False, system
         self.reason: str | None = None
-        self.ended = threading.Event()
+        self.ended = system.flag()
         self._hosts, self._connections = meeting.hosts, meeting.heartbeats
         self._listeners: list[Callable[[str], None]] = []
         self._lock = threading.Lock()
@@ -37,15 +37,14 @@ class Heartbeats:
         self.expect_within(silence_s)
         for connection in self._connections:
             connection.socket.setblocking(False)
-        self._thread = threading.Thread(target=self._watch, name="dspark-heartbeats", daemon=True)
-        self._thread.start()
+        self._join = system.spawn(self._watch, "dspark-heartbeats")
 
     def name(self, rank: int) -> str:
         return f"rank {rank} on {self._hosts[rank]}"
 
     def expect_within(self, silence_s: float) -> None:
         """Count silence from now, up to this limit."""
-        self._heard = {connection.peer: time.monotonic() for connection in self._connections}
+        self._heard = {connection.peer: self._system.now_s() for connection in self._connections}
         self.silence_s = silence_s
 
     def on_end(self, listener: Callable[[str], None]) -> None:
@@ -69,7 +68,7 @@ class Heartbeats:
 
     def close(self) -> None:
         """After `end`."""
-        self._thread.join()
+        self._join()
         for connection in self._connections:
             connection.socket.close()
 
@@ -80,12 +79,12 @@ class Heartbeats:
 
     def _watch(self) -> None:
         due = 0.0
-        with selectors.DefaultSelector() as selector:
+        with self._system.selector() as selector:
             for connection in self._connections:
                 selector.register(connection.socket, selectors.EVENT_READ, (connection, bytearray()))
             while self.reason is None:
                 # The clock first: a rank that was itself stopped reads what has come before it blames another.
-                now = time.monotonic()
+                now = self._system.now_s()
                 if now >= due:
                     self._send(_DRAINING_BEAT if self.draining else _BEAT)
                     due = now + _BEAT_S
@@ -100,7 +99,7 @@ class Heartbeats:
         data = b""
         with suppress(OSError):
             data = connection.socket.recv(1 << 16)
-        self._heard[connection.peer] = time.monotonic()
+        self._heard[connection.peer] = self._system.now_s()
         if _DRAINING_BEAT in data:
             self.draining = True
         line += data if line else data.lstrip(_BEAT + _DRAINING_BEAT)

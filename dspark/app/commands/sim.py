@@ -108,14 +108,14 @@ def sim(
     plant: Annotated[str | None, typer.Option(help="Plant this bug first, to see it caught; `list` names all.")] = None,
     trace: Annotated[Path | None, typer.Option(dir_okay=False, help="Write every event as a line of JSON.")] = None,
 ) -> None:
-    """Run the wire protocol, draft pool and acceptance in simulated worlds full of faults; exit code 1 if one fails."""
+    """Run the engine, its ranks and the wire protocol in simulated worlds full of faults; exit code 1 if one fails."""
     from dspark.lab.sim import campaign, plants
     from dspark.lab.sim.world import World
 
     if plant == "list":
         typer.echo("\n".join(f"{name:24} {one.summary}" for name, one in plants.PLANTS.items()))
         raise typer.Exit(0)
-    if plant is not None and plant not in plants.PLANTS:
+    if plant is not None and plant not in (*plants.PLANTS, *plants.RENAMED):
         raise typer.BadParameter(f"no bug is called {plant!r}; `--plant list` names all", param_hint="--plant")
     kept, chosen = _indexes(faults), _known(kinds)
     if seed is None:

@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Any, TextIO
 
 from dspark.lab.sim.faults import KINDS
-from dspark.lab.sim.ledger import VIOLATIONS, Violation
+from dspark.lab.sim.ledger import EXERCISED, VIOLATIONS, Violation
 from dspark.lab.sim.randomness import branch
 from dspark.lab.sim.world import Result, World
 
@@ -23,6 +23,8 @@ WORLD_ROUNDS = (1000, 3000)
 AIMED = 20
 """A kind of fault that was set this often and never took hold is aimed at nothing: it counts as unverified."""
 KEPT = 20
+ENOUGH, ONE_IN = 5000, 200
+"""In so many rounds that allow it, a run must do a thing at least once in so many, or it has not checked that thing."""
 
 
 @dataclass
@@ -38,6 +40,7 @@ class Tally:
     verified: Counter[str] = field(default_factory=Counter)
     target_only: Counter[str] = field(default_factory=Counter)
     discards: Counter[str] = field(default_factory=Counter)
+    exercised: Counter[str] = field(default_factory=Counter)
     violations: Counter[str] = field(default_factory=Counter)
     liveness_ms: list[float] = field(default_factory=list)
     failures: list[tuple[int, int, Violation]] = field(default_factory=list)
@@ -54,6 +57,7 @@ class Tally:
         self.verified.update(fault.kind for fault in result.faults if fault.injected and fault.verified)
         self.target_only += result.target_only
         self.discards += result.discards
+        self.exercised += result.exercised
         self.violations.update(one.kind for one in result.violations)
         self.liveness_ms += result.liveness_ms
         self.hashes.update(result.trace_hash.encode())
@@ -67,9 +71,21 @@ class Tally:
         return missed + sum(self.set_up[kind] >= AIMED and not self.injected[kind] for kind in KINDS)
 
     @property
+    def unexercised(self) -> list[str]:
+        """What came about too rarely for the run to have checked it."""
+        done = self.exercised
+        chances = {
+            "verified_drafts": self.rounds,
+            "accepted_drafts": self.rounds,
+            "cut_drafts": done["adaptive_rounds"],
+            "cached_tokens": done["caching_rounds"],
+        }
+        return [name for name, rounds in chances.items() if rounds >= ENOUGH and done[name] * ONE_IN < rounds]
+
+    @property
     def clean(self) -> bool:
-        """Nothing that must not happen has happened, and every fault was seen to act."""
-        return not self.violations and not self.unverified
+        """Nothing that must not happen has happened, every fault was seen to act, and the run was not idle."""
+        return not self.violations and not self.unverified and not self.unexercised
 
 
 def world_rounds(seed: int, world: int) -> int:
@@ -104,6 +120,8 @@ def report(tally: Tally, seed: int, seconds: float) -> dict[str, Any]:
         "worlds": tally.worlds,
         "proposals": tally.proposals,
         "target_only_rounds": tally.rounds - tally.proposals,
+        **{name: tally.exercised[name] for name in EXERCISED},
+        "unexercised": ", ".join(tally.unexercised) or None,
         "virtual_hours": round(tally.virtual_ns / 3.6e12, 3),
         "faults": sum(tally.injected.values()),
         "faults_unverified": tally.unverified,

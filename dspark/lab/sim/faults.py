@@ -39,8 +39,8 @@ _AFTER_OPEN = frozenset(
 """What is forged: an on-path liar about slots. Who may connect is a matter of authentication."""
 
 
-_WEIGHTS = dict.fromkeys(FRAME_KINDS, 8) | dict.fromkeys(RANK_KINDS[:4], 3)
-"""A frame costs a round; a process or a path costs seconds in which nothing is drafted."""
+_WEIGHTS = dict.fromkeys(FRAME_KINDS, 8)
+"""A frame costs a round; a process, a path or a rank costs seconds in which nothing is drafted."""
 
 _AT_MOST = {"lie": 2, "forge": 60}
 """Each may cost a quarantine, after which a worker is asked again ever more rarely."""
@@ -80,7 +80,7 @@ def program(rng: Random, rounds: int, every: int, kinds: Sequence[str], groups: 
     kept = []
     for fault in made:
         seen[fault.kind] += 1
-        if fault.kind not in RANK_KINDS and seen[fault.kind] <= _AT_MOST.get(fault.kind, len(made)):
+        if seen[fault.kind] <= _AT_MOST.get(fault.kind, len(made)):
             kept.append(fault)
     return tuple(kept)
 

@@ -1,16 +1,17 @@
 """The process of rank 0: it steps the production `Engine` in virtual time, as `EngineRunner` does in a server.
 
-Between two steps it lets time pass, waits for drafts and for the other rank, and tells the ledger what it saw. It
+Between two steps it lets time pass, waits for drafts, and tells the ledger what it saw. It
 decides nothing about requests, depths or tokens.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from random import Random
-from typing import TypeAlias
 
+from dspark.errors import GroupBrokenError
+from dspark.finish_reasons import FINISH_ERROR
 from dspark.lab.sim.client import SimClient, poison
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault
@@ -18,23 +19,27 @@ from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.oracle import Consumed, Oracle
 from dspark.lab.sim.process import Process
+from dspark.lab.sim.ranks import Ranks
+from dspark.lab.sim.system import SimSystem
 from dspark.lab.sim.toy_models import ToyModels
 from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, toy_drafter
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.traffic import Traffic, session_of
 from dspark_spark.drafting.leases import DraftLease, DraftSource
+from dspark_spark.engine.api import Delta
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.events import Event, Stage, StepOutput
 
-Condition: TypeAlias = Callable[[], object]
 SESSIONS_PER_HOST = 10_000_000
+LONGEST_IDLE = 64
+"""Turns for which adaptive depth may ask for no draft at all: several of a world's longest rests."""
 
 
 class Host(Process):
     """Rank 0 of Spark group number `index`. `world` sets the fields without a value before it calls `begin`.
 
     asked, proposals: how many proposals were asked for, and consumed. progress_ns: when each slot consumed its last.
-    looks: called after the stages that release staging.
+    looks: called after the stages that release staging. ranks: None where one rank holds the whole target.
     """
 
     source: DraftSource
@@ -57,30 +62,21 @@ class Host(Process):
         self.traffic = Traffic(Random(rng.getrandbits(64)), options, oracle, ledger, trace)
         self.target_only: Counter[str] = Counter()
         self.discards: Counter[str] = Counter()
-        self.asked = self.proposals = 0
+        self.asked = self.proposals = self._idle_turns = 0
         self.progress_ns: dict[int, int] = {}
         self.looks: list[Callable[[], None]] = []
-        self._rng, self._options, self._models, self._ledger, self._trace = rng, options, models, ledger, trace
+        self._rng, self._options, self._ledger, self._trace = rng, options, ledger, trace
         self._asked_ns: dict[object, int] = {}  # of the rounds under way
-        self._conditions = self._turns()
-        self._condition: Condition = lambda: True
+        self._last_session = (index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
+        self.system = SimSystem(self)
+        self.target = ToyTarget(models, options.context_max, self.traffic.text, ledger)
+        self.ranks: Ranks | None = None
+        self.engine: Engine | None = None
 
     def begin(self) -> None:
-        """Build the engine, form the group, start the process's timer."""
-        options = self._options
-        settings = EngineSettings(
-            options.slots,
-            options.context_max,
-            options.prefill_chunk,
-            request_groups=options.request_groups,
-            adaptive_depth=False,
-            enable_prefix_caching=False,
-        )
-        target = ToyTarget(self._models, options.context_max, self.traffic.attend)
-        self.engine = Engine(target, ToyTokenizer(), settings, toy_drafter(options), self.source)
-        assert self.engine.contexts is not None
-        self.engine.contexts.client.last_session = (self.index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
+        """Start the engine's thread and the process's timer."""
         self._watch_quarantines()
+        self.system.spawn(self._serve, "engine")
         self._tick()
 
     def receive(self, worker: int, frames: list[bytes], fault: Fault | None) -> None:
@@ -92,75 +88,137 @@ class Host(Process):
         """Frames are there to be read."""
         self.run(self._pump)
 
-    def _turns(self) -> Iterator[Condition]:
-        """Step the engine for ever. Each yield names what must hold before the next step."""
-        engine, traffic, options = self.engine, self.traffic, self._options
+    def _serve(self) -> None:
+        """For ever: a group that breaks is started again. Unlike a server's, its links to the workers stay."""
         while True:
-            yield lambda: traffic.open or not traffic.closing
-            if self._step(Stage.ADMIT, traffic.events()).stage is Stage.ADMIT:
-                yield self._pause(options.forward_us)
-                continue
-            traffic.admitted(engine.scheduler.sequences())
-            self._ask()
-            if self._step(Stage.WAIT).awaited:
-                yield lambda: not engine.turn.awaited()
-                yield self._pause(options.read_us)
-            generations = self._read()
-            self._step(Stage.VERIFY)
-            yield self._pause(options.forward_us)
-            self._step(Stage.JUDGE)
-            self._commit(generations)
-            self._step(Stage.RECORD)
+            try:
+                engine = self.engine = self._new_engine()
+                while True:
+                    self._turn(engine)
+            except GroupBrokenError as error:
+                assert self.ranks is not None
+                if self.engine is not None:
+                    self._fail_requests(self.engine, error)
+                self.ranks.disband()
 
-    def _step(self, stage: Stage, events: Iterable[Event] = ()) -> StepOutput:
-        assert self.engine.stage is stage
-        output = self.engine.step(events, self.clock())
+    def _new_engine(self) -> Engine:
+        options = self._options
+        settings = EngineSettings(
+            options.slots,
+            options.context_max,
+            options.prefill_chunk,
+            adaptive_depth=options.adaptive_depth,
+            request_groups=options.request_groups,
+            enable_prefix_caching=options.prefix_caching,
+        )
+
+        def pass_seconds(rows: int) -> float:
+            return (options.forward_us[0] + rows * options.row_us) / 1e6
+
+        target = self.ranks.form() if self.ranks else self.target
+        engine = Engine(target, ToyTokenizer(), settings, toy_drafter(options), self.source, pass_seconds)
+        assert engine.contexts is not None
+        engine.contexts.client.last_session = self._last_session
+        return engine
+
+    def _fail_requests(self, engine: Engine, error: GroupBrokenError) -> None:
+        assert engine.contexts is not None
+        if engine.stage in (Stage.VERIFY, Stage.JUDGE):
+            self.discards["group_failed"] += sum(proposal is not None for _, proposal in engine.turn.batch.decoding)
+        running = engine.scheduler.sequences()
+        self.traffic.failing = True
+        self._deliver(engine.shut_down(Delta(finish_reason=FINISH_ERROR, error=str(error))))
+        self.traffic.failing = False
+        if self.traffic.open:
+            self._ledger.violate("leaked", f"requests {list(self.traffic.open)} outlive their group")
+        for sequence in running:
+            engine.contexts.end(sequence)
+        self.engine, self._last_session = None, engine.contexts.client.last_session
+
+    def _turn(self, engine: Engine) -> None:
+        traffic, options = self.traffic, self._options
+        self.system.wait(lambda: traffic.open or not traffic.closing)
+        if self._step(engine, Stage.ADMIT, traffic.events()).stage is Stage.ADMIT:
+            self._pause(options.forward_us)
+            return
+        traffic.admitted(engine.scheduler.sequences())
+        self._ask(engine)
+        if self._step(engine, Stage.WAIT).awaited:
+            self.system.wait(lambda: not engine.turn.awaited())
+            self._pause(options.read_us)
+        generations = self._read(engine)
+        self._step(engine, Stage.VERIFY)
+        self._pause(options.forward_us, engine.turn.batch.decode_rows() * options.row_us)
+        self._step(engine, Stage.JUDGE)
+        self._commit(engine, generations)
+        self._step(engine, Stage.RECORD)
+
+    def _step(self, engine: Engine, stage: Stage, events: Iterable[Event] = ()) -> StepOutput:
+        assert engine.stage is stage
+        output = engine.step(events, self.clock())
         if stage in (Stage.ADMIT, Stage.READ):
             for look in self.looks:
                 look()
+        return self._deliver(output)
+
+    def _deliver(self, output: StepOutput) -> StepOutput:
         for sink, delta in output.deltas:
             sink(delta)
         if output.record is not None:
             self.asked += output.record.drafts
+            self._ledger.counts["cached_tokens"] += output.record.prefix_hits
             self.discards.update(output.record.discards)
             self.target_only.update(output.record.target_only)
+            declined = bool(output.record.target_only.get("adaptive_depth"))
+            self._idle_turns = 0 if output.record.drafts else self._idle_turns + declined
+            if self._idle_turns > LONGEST_IDLE:
+                self._ledger.violate("not_live", f"{self.name}: adaptive depth does not try drafting again")
         return output
 
-    def _ask(self) -> None:
-        for sequence in self.engine.scheduler.sequences():
+    def _ask(self, engine: Engine) -> None:
+        for sequence in engine.scheduler.sequences():
             # The link would refuse such a STEP and start over, which costs drafts and shows in no token.
             if sequence.lease is not None and sequence.lease.known != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {session_of(sequence)}: taps and cache end apart")
-        self._step(Stage.ASK)
-        rounds = [round_ for round_ in (*self.engine.turn.due, *self.engine.rounds.under_way) if round_.asked]
+        self._step(engine, Stage.ASK)
+        rounds = [round_ for round_ in (*engine.turn.due, *engine.rounds.under_way) if round_.asked]
         self._asked_ns = {round_: self._asked_ns.get(round_, self._world_clock.now_ns) for round_ in rounds}
         if rounds:
             self.after(self._options.deadline_ms * MS + 1, self._pump)
 
-    def _read(self) -> dict[int, int]:
+    def _read(self, engine: Engine) -> dict[int, int]:
         """Let the engine read the replies, and overwrite their memory. Returns the generations of their keys."""
         generations, blocks = {}, []
-        for round_ in self.engine.turn.due:
+        for round_ in engine.turn.due:
             for slot, reply in round_.replies.ready.items() if round_.replies else ():
                 request = round_.asked[slot]
                 self._ledger.reads(self.index, request.lease.session, request.round, self._asked_ns[round_])
                 generations[slot] = self.source.proposal_keys(request).generation
                 blocks.append(reply.lease)
-        self._step(Stage.READ)
+        self._step(engine, Stage.READ)
         for block in blocks:
             poison(block)
         return generations
 
-    def _commit(self, generations: dict[int, int]) -> None:
+    def _commit(self, engine: Engine, generations: dict[int, int]) -> None:
         consumed = self.traffic.consumed = {}
-        for outcome in self.engine.turn.outcomes:
+        for outcome in engine.turn.outcomes:
             if outcome.proposal is not None:
                 slot = outcome.sequence.slot
                 rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in outcome.proposal.rows]
                 consumed[slot] = Consumed(generations[slot], outcome.proposal.tokens, rows)
                 self.progress_ns[slot] = self._world_clock.now_ns
         self.proposals += len(consumed)
-        self._step(Stage.COMMIT)
+        self._count_drafts(engine)
+        self._step(engine, Stage.COMMIT)
+
+    def _count_drafts(self, engine: Engine) -> None:
+        asked = {slot: request.depth for round_ in engine.turn.due for slot, request in round_.asked.items()}
+        for outcome in engine.turn.outcomes:
+            if outcome.proposal is not None:
+                verified = len(outcome.proposal.tokens)
+                cut = asked[outcome.sequence.slot] - verified
+                self._ledger.counts.update(verified_drafts=verified, accepted_drafts=outcome.accepted, cut_drafts=cut)
 
     def _watch_quarantines(self) -> None:
         quarantine = self.source.invalid
@@ -173,15 +231,8 @@ class Host(Process):
 
         self.source.invalid = invalid  # type: ignore[method-assign]
 
-    def _pause(self, range_us: tuple[int, int]) -> Condition:
-        pause_ns = self._rng.randint(*range_us) * 1000
-        until_ns = self._world_clock.now_ns + pause_ns
-        self.after(pause_ns, self._go_on)
-        return lambda: self._world_clock.now_ns >= until_ns
-
-    def _go_on(self) -> None:
-        while self._condition():
-            self._condition = next(self._conditions)
+    def _pause(self, range_us: tuple[int, int], more_us: int = 0) -> None:
+        self.system.sleep((self._rng.randint(*range_us) + more_us) / 1e6)
 
     def _tick(self) -> None:
         self._pump()
@@ -195,4 +246,4 @@ class Host(Process):
                 self.source.pump()
             client.settle()
             client.confirm_cancelled()
-        self._go_on()
+        self.system.wake()

@@ -25,7 +25,11 @@ VIOLATIONS = (
     "model_violations",
 )
 """Everything that must stay zero. wrong_context: a worker drafted from other tap rows than the committed ones, or the
-target attended to other tokens. unexplained: a worker was found out that had not lied, with nothing forged."""
+target attended to other tokens. half_commits: another rank than rank 0 did. unexplained: a worker was found out that
+had not lied, with nothing forged, or a group of ranks ended without a fault that is reason enough."""
+
+EXERCISED = ("verified_drafts", "accepted_drafts", "cut_drafts", "cached_tokens", "groups_ended")
+"""What is counted to show that a run has checked something."""
 
 _REMEMBERED = 8
 
@@ -55,7 +59,7 @@ class Violation:
 
 
 class Ledger:
-    """`rounds` is the number of completed rounds of the world, which times its faults."""
+    """`rounds` is the number of completed rounds of the world, which times its faults. `counts`: see `EXERCISED`."""
 
     def __init__(self, trace: Trace) -> None:
         self.rounds = 0

@@ -11,10 +11,11 @@ from functools import partial
 from random import Random
 
 from dspark.lab.sim.clock import MS, VirtualClock
-from dspark.lab.sim.faults import DOWN, Fault
+from dspark.lab.sim.faults import DOWN, RANK_KINDS, Fault
 from dspark.lab.sim.host import Host
 from dspark.lab.sim.network import Channel
 from dspark.lab.sim.process import Process
+from dspark.lab.sim.ranks import Ranks
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.worker import ToyWorker
 
@@ -22,7 +23,7 @@ _AGAIN_NS = 10 * MS
 
 
 class Nemesis:
-    """`up[g][w]`, `down[g][w]`, `to_rank[g]` and `from_rank[g]` are the channels of the world."""
+    """`up[g][w]` and `down[g][w]` are the channels between groups and workers."""
 
     def __init__(
         self,
@@ -37,6 +38,7 @@ class Nemesis:
         self.over = False
         self._clock, self._trace, self._program = clock, trace, program
         self._sparks, self._workers = sparks, workers
+        self._ranks = [spark.ranks for spark in sparks if spark.ranks]
         self._next = 0
 
     def advance(self, rounds: int) -> None:
@@ -50,15 +52,17 @@ class Nemesis:
     @property
     def channels(self) -> list[Channel]:
         """Every channel of the world, in a fixed order."""
-        rows = [*self.up, *self.down]
-        return [*(channel for row in rows for channel in row)]
+        rows = [*self.up, *self.down, *(ranks.channels for ranks in self._ranks)]
+        return [channel for row in rows for channel in row]
 
     def heal(self) -> None:
         """Whole network, running processes, honest workers."""
         self.over = True
         for channel in self.channels:
             channel.heal()
-        for process in [*self._sparks, *self._workers]:
+        for ranks in self._ranks:
+            ranks.slow = None
+        for process in [*self._sparks, *self._workers, *(ranks.follower for ranks in self._ranks)]:
             if process.paused:
                 process.resume()
         for worker in self._workers:
@@ -86,7 +90,9 @@ class Nemesis:
 
     def _act(self, fault: Fault) -> None:
         kind = fault.kind
-        if kind in _ON_PROCESSES:
+        if kind in RANK_KINDS:
+            self._on_ranks(fault, self._ranks[fault.group])
+        elif kind in _ON_PROCESSES:
             _ON_PROCESSES[kind](self, fault)
         else:
             row = self.down if fault.message in _DOWNWARD or (fault.message == 0 and fault.index % 2) else self.up
@@ -157,6 +163,7 @@ class Nemesis:
         if process.paused or not process.alive:
             return
         process.pause(fault.hit)
+        self._hinder(fault, process)
         incarnation = process.incarnation
 
         def go_on() -> None:
@@ -196,7 +203,11 @@ class Nemesis:
             worker.lie = fault
 
     def _bent(self, fault: Fault) -> Process:
-        return (self._workers[fault.worker], self._sparks[fault.group])[fault.index % 3 > 0]
+        follower = [self._ranks[fault.group].follower] if self._ranks else []
+        processes = [self._workers[fault.worker], self._sparks[fault.group], *follower]
+        process = processes[fault.index % len(processes)]
+        self._hinder(fault, process)
+        return process
 
     def _clock_jump(self, fault: Fault) -> None:
         process = self._bent(fault)
@@ -213,6 +224,34 @@ class Nemesis:
             fault.verified = process.clock.stands
 
         self._clock.after(fault.amount * MS // 2, check)
+
+    # Ranks
+
+    def _hinder(self, fault: Fault, process: Process | None = None) -> None:
+        """The fault holds its group up, unless it is aimed at a worker."""
+        if self._ranks and not isinstance(process, ToyWorker):
+            self._ranks[fault.group].hinder(fault.amount + _AGAIN_NS // MS)
+
+    def _on_ranks(self, fault: Fault, ranks: Ranks) -> None:
+        def catch_up() -> None:
+            if ranks.slow is fault:
+                ranks.slow = None
+
+        match fault.kind:
+            case "rank_drop" | "rank_duplicate" | "rank_reorder":
+                ranks.plans.armed.append(fault)
+            case "rank_delay" | "rank_partition":  # TCP sends again what was lost: all of it comes, late and in order
+                self._hinder(fault)
+                one_way = [ranks.plans if fault.index % 2 else ranks.answers]
+                for channel in one_way if fault.kind == "rank_delay" else ranks.channels:
+                    self._clog_one(fault, channel)
+            case "rank_pause":
+                self._stop(fault, ranks.follower)
+            case "rank_restart":
+                ranks.kill(fault)
+            case "slow_rank":
+                ranks.slow = fault
+                self._until(fault, catch_up)
 
 
 _DOWNWARD = frozenset(map(int, DOWN))

@@ -17,7 +17,7 @@ from dspark.lab.sim.forgery import corrupted, forged, truncated
 from dspark_proto import MessageType
 
 Frame = Any
-"""Bytes of a wire frame, or a value between ranks."""
+"""Bytes of a wire frame, or a packet between ranks."""
 
 Sink = Callable[[list[Frame], Fault | None], None]
 """Takes frames that arrived; with a fault it is one frame, damaged by it, whose refusal is to be checked."""
@@ -27,7 +27,10 @@ _TYPE_AT = 6
 
 
 class Channel:
-    """One direction. `taint` is `Forgeries.note`; `hurt` counts frames that did not come as sent, by type."""
+    """One direction. `taint` is `Forgeries.note`; `hurt` counts frames that did not come as sent, by type.
+
+    exposed: whether an armed fault may take a frame.
+    """
 
     def __init__(
         self,
@@ -40,6 +43,7 @@ class Channel:
         self.counts: Counter[str] = Counter()
         self.hurt: Counter[int] = Counter()
         self.armed: list[Fault] = []
+        self.exposed: Callable[[Frame], bool] = lambda _frame: True
         self.cut: Fault | None = None
         self.clog: Fault | None = None
         self._clock, self._rng = clock, rng
@@ -122,7 +126,7 @@ class Channel:
 
     def _afflict(self, frame: Frame) -> None:
         """Deliver one frame as the first armed fault that wants it has it."""
-        fault = self._taken(frame)
+        fault = self._taken(frame) if self.exposed(frame) else None
         if fault is None:
             self._deliver([frame])
             self._let_go()
@@ -208,7 +212,7 @@ class Channel:
 
 
 def _type(frame: Frame) -> int:
-    """The message type of a wire frame; 0 for a value between ranks."""
+    """The message type of a wire frame; 0 for a packet between ranks."""
     return frame[_TYPE_AT] if isinstance(frame, bytes) else 0
 
 

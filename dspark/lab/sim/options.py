@@ -12,11 +12,15 @@ from dspark.lab.sim import faults
 from dspark.lab.sim.randomness import branch
 from dspark.speculative import RejectionMethod
 from dspark_proto import SupportPolicy
+from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
 
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """One world. `groups` counts Spark groups; `request_groups` and `prefill_chunk` are settings of their engines.
+    """One world. `groups` counts Spark groups, each of `ranks` ranks (1 or 2) that split sampling by `sampler`.
+
+    `request_groups`, `prefill_chunk`, `adaptive_depth` and `prefix_caching` are settings of their engines; most worlds
+    have the served ones. A pass takes `forward_us`, and `row_us` more for each row that decodes.
 
     Delays are microseconds, lowest and highest. fault_every: rounds of the world per fault. refuses: a send to a dead
     worker fails at once, as on a socket whose peer has closed. direct: rows are written into staging by the transport.
@@ -27,7 +31,7 @@ class Options:
     workers: int
     ranks: int
     slots: int
-    request_groups: int
+    request_groups: int | None
     vocab: int
     depth: int
     support: SupportPolicy
@@ -51,6 +55,14 @@ class Options:
     watched: bool
     prefill_chunk: int
     priorities: int = 1
+    adaptive_depth: bool = True
+    prefix_caching: bool = True
+    sampler: str = VOCABULARY
+
+    @property
+    def row_us(self) -> int:
+        """Enough that some drafts are not worth their rows."""
+        return self.forward_us[0] // 25
 
     @property
     def context_max(self) -> int:
@@ -67,7 +79,11 @@ def draw_options(seed: int, world: int, kinds: tuple[str, ...] = ()) -> Options:
     drawn = _drawn(seed, world)
     # A forged OPEN can raise a worker's generation above its verifier's, which no honest trace does.
     drawn = replace(drawn, watched=drawn.watched and "forge" not in (kinds or drawn.kinds))
-    return replace(drawn, kinds=kinds, fault_every=DENSE_EVERY) if kinds else drawn
+    if kinds:
+        ranks = 2 if set(kinds) & set(faults.RANK_KINDS) else drawn.ranks
+        return replace(drawn, kinds=kinds, fault_every=DENSE_EVERY, ranks=ranks)
+    of_one_rank = tuple(kind for kind in drawn.kinds if kind not in faults.RANK_KINDS)
+    return replace(drawn, kinds=of_one_rank) if drawn.ranks == 1 and of_one_rank else replace(drawn, ranks=2)
 
 
 def _drawn(seed: int, world: int) -> Options:
@@ -75,11 +91,11 @@ def _drawn(seed: int, world: int) -> Options:
     deadline_ms = rng.choice((30, 100, 200, 500))
     forward_us = rng.choice(((10_000, 30_000), (50_000, 150_000), (100_000, 300_000)))
     slots = rng.choice((1, 3, 6, 8, 8, 12))
-    request_groups = min(slots, rng.choice((1, 1, 2)))
+    request_groups = rng.choice((None, None, min(slots, 2)))
     return Options(
         groups=rng.choice((1, 1, 2)),
         workers=rng.choice((1, 2, 2, 3)),
-        ranks=2,
+        ranks=2 if world % 4 == 3 else 1,
         slots=slots,
         request_groups=request_groups,
         vocab=rng.choice((8, 12, 16, 24, 32, 64)),
@@ -90,12 +106,12 @@ def _drawn(seed: int, world: int) -> Options:
         credit_rows=rng.choice((8 * slots, 128, 1024)),
         heartbeat_ms=rng.choice((100, 300, 1000)),
         deadline_ms=deadline_ms,
-        rank_deadline_ms=rng.choice((100, 500)) + 2 * forward_us[1] // 1000,
+        rank_deadline_ms=rng.choice((500, 1000)),
         delay_us=rng.choice(((20, 100), (50, 2000), (1000, 6000))),
         draft_us=rng.choice(((100, 400), (500, 3000))),
         forward_us=forward_us,
         read_us=rng.choice(((5, 20), (5, 20), (500, 4000))),
-        prompt_max=rng.choice((3, 12, 30)),
+        prompt_max=rng.choice((3, 40, 70)),
         tokens_max=rng.choice((30, 90, 200)),
         kinds=_kinds(rng),
         fault_every=rng.choice((4, 6, 10, 20)),
@@ -106,6 +122,9 @@ def _drawn(seed: int, world: int) -> Options:
         watched=rng.random() < 0.15,
         prefill_chunk=rng.choice((8, 32, 256)),
         priorities=3 if world % 5 == 2 else 1,
+        adaptive_depth=rng.random() < 0.8,
+        prefix_caching=rng.random() < 0.9,
+        sampler=rng.choice((VOCABULARY, VOCABULARY, REQUESTS, REPLICATED)),
     )
 
 

@@ -59,6 +59,7 @@ class Committed:
     seed: int
     lane: Lane
     tokens: list[int]
+    salt: int
     context: int = 0
     keys: set[int] = field(default_factory=set)
 
@@ -70,11 +71,11 @@ class Oracle:
         self.sessions: dict[int, Committed] = {}
         self._models, self._ledger, self._rule = models, ledger, rule
 
-    def opened(self, session: int, seed: int, lane: Lane, prompt: Sequence[int]) -> None:
+    def opened(self, session: int, seed: int, lane: Lane, prompt: Sequence[int], salt: int) -> None:
         """A request begins."""
-        one = Committed(session, seed, lane, list(prompt))
+        one = Committed(session, seed, lane, list(prompt), salt)
         for position in range(len(prompt) - 1):
-            one.context = crc32(tap_row(session, position, prompt[position]), one.context)
+            one.context = crc32(tap_row(salt, position, prompt[position]), one.context)
         self.sessions[session] = one
 
     def closed(self, session: int) -> None:
@@ -101,7 +102,7 @@ class Oracle:
         start = len(one.tokens) - 1
         one.tokens += run
         for position in range(start, len(one.tokens) - 1):
-            one.context = crc32(tap_row(one.session, position, one.tokens[position]), one.context)
+            one.context = crc32(tap_row(one.salt, position, one.tokens[position]), one.context)
 
     # Drafts
 
@@ -167,7 +168,7 @@ class Oracle:
             )
         if consumed is None:
             return [self._pick(self._target(one, []), one, TARGET_ONLY, len(one.tokens), round_)]
-        if self._rule == "block":
+        if self._rule == "block" and drafts:  # a proposal that was cut to nothing leaves the bonus token
             return self._block(one, round_, consumed)
         return self._one_by_one(one, round_, consumed)
 

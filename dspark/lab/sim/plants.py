@@ -15,6 +15,9 @@ import dspark_proto.connection_state as state_module
 import dspark_proto.frame as frame_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
+from dspark.parallel.connection import Connection
+from dspark.parallel.group import RankGroup
+from dspark.parallel.heartbeats import Heartbeats
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
@@ -27,9 +30,15 @@ from dspark_proto.verifier import rounds as verifier_rounds
 from dspark_proto.verifier.leases import Leases
 from dspark_proto.verifier.slot_table import SlotTable
 from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.proposals import Proposal
+from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.pacing.rest import DraftAccount
+from dspark_spark.engine.prefix_cache import PrefixCache, _Prefix
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.ranks.plans import CopyRows
+from dspark_spark.ranks.rank import Rank
 
 Change = tuple[Any, str, Any]
 """An owner, the name of one of its attributes or keys, and the value it has while the bug is planted."""
@@ -47,7 +56,7 @@ class Plant:
 def planted(name: str) -> Iterator[None]:
     """The bug is in the production classes while the context lasts. Raises KeyError for an unknown name."""
     with ExitStack() as undo:
-        for owner, attribute, value in PLANTS[name].changes():
+        for owner, attribute, value in PLANTS[RENAMED.get(name, name)].changes():
             if isinstance(owner, dict):
                 undo.callback(owner.__setitem__, attribute, owner[attribute])
                 owner[attribute] = value
@@ -268,6 +277,101 @@ def _waiting_stays() -> list[Change]:
     return [(Engine, "_cancel", running_only)]
 
 
+# Adaptive depth
+
+
+def _cut_front() -> list[Change]:
+    def last(self: Proposal, depth: int) -> Proposal:
+        first = len(self.tokens) - depth
+        return Proposal(self.tokens[first:], self.rows[first:], self.confidences[first:])
+
+    return [(Proposal, "cut", last)]
+
+
+def _endless_rest() -> list[Change]:
+    return [(DraftAccount, "pass_turn", lambda self: False)]
+
+
+# The prefix cache
+
+
+def _long_hit() -> list[Change]:
+    hit = PrefixCache._longest_hit
+
+    def one_more(self: PrefixCache, sequence: Sequence) -> tuple[int, int]:
+        source, count = hit(self, sequence)
+        return source, count + (0 < count < len(sequence.tokens) - 1)
+
+    return [(PrefixCache, "_longest_hit", one_more)]
+
+
+def _any_salt() -> list[Change]:
+    shared, find = _Prefix.shared, TapStore.find
+
+    def any_taps(self: TapStore, key: Any) -> int | None:
+        return next((find(self, other) for other in self._by_key if other[1] == key[1]), None)  # type: ignore[index]
+
+    return [
+        (_Prefix, "shared", lambda self, tokens, _salt, most, grain: shared(self, tokens, self.salt, most, grain)),
+        (TapStore, "find", any_taps),
+    ]
+
+
+def _unheld_taps() -> list[Change]:
+    def count_only(self: TapStore, block: int) -> None:
+        self._holders[block] += 1
+        if block in self._idle:
+            self._evict()
+
+    return [(TapStore, "hold", count_only)]
+
+
+# Ranks
+
+
+def _uncopied_rows() -> list[Change]:
+    change = Rank.change_cache
+
+    def on_rank_0(self: Rank, plan: Any) -> None:
+        if not (self.group.rank and isinstance(plan, CopyRows)):
+            change(self, plan)
+
+    return [(Rank, "change_cache", on_rank_0)]
+
+
+def _any_step() -> list[Change]:
+    write, read = Connection._write, Connection._read_header
+    return [
+        (Connection, "_write", lambda self, kind, _step, body: write(self, kind, 0, body)),
+        (Connection, "_read_header", lambda self, kind, _step: read(self, kind, 0)),
+    ]
+
+
+def _unheard_beats() -> list[Change]:
+    read = Heartbeats._read
+
+    def forgetful(self: Heartbeats, connection: Connection, line: bytearray) -> None:
+        heard = dict(self._heard)
+        read(self, connection, line)
+        self._heard = heard
+
+    return [(Heartbeats, "_read", forgetful)]
+
+
+def _ignored_loss() -> list[Change]:
+    def carry_on(self: RankGroup, _connection: Connection, transfer: Any, what: Any) -> Any:
+        try:
+            return transfer(what, self.step)
+        except OSError:
+            if self.rank:
+                self._break(0, "is lost")
+            if transfer.__name__ == "receive_array":
+                what[:] = bytes(len(what))  # whatever lay there would differ from run to run
+            return None
+
+    return [(RankGroup, "_over", carry_on), (RankGroup, "check", _nothing)]
+
+
 PLANTS: dict[str, Plant] = {
     "no-generation-check": Plant(
         "a reply of another generation is taken for the current one", lambda: _any_key("generation")
@@ -292,4 +396,22 @@ PLANTS: dict[str, Plant] = {
     "no-quarantine": Plant("a worker that was found out goes on", _no_quarantine),
     "rejected-taps": Plant("the engine keeps the taps of rejected drafts", _rejected_taps),
     "waiting-stays": Plant("the engine ignores the cancellation of a request that waits", _waiting_stays),
+    "cut-front": Plant("an early stop keeps the last drafts of a proposal, not the first", _cut_front),
+    "endless-rest": Plant("drafting that has come to rest is never tried again", _endless_rest),
+    "long-hit": Plant("a hit in the prefix cache is one token longer than the shared prefix", _long_hit),
+    "no-salt-check": Plant("requests of different cache salts share rows and taps", _any_salt),
+    "unheld-taps": Plant("cached taps are evicted although a request has just taken them", _unheld_taps),
+    "uncopied-rows": Plant("only rank 0 copies the rows of a cached prefix", _uncopied_rows),
+    "no-step-check": Plant("a rank takes a plan whatever its step number is", _any_step),
+    "unheard-beats": Plant("a heartbeat does not count as a sign of life", _unheard_beats),
+    "ignored-loss": Plant("rank 0 goes on computing without a rank that it has lost", _ignored_loss),
 }
+
+RENAMED = {
+    "abandoned-chunk": "long-hit",
+    "half-commit": "uncopied-rows",
+    "repeated-decision": "no-step-check",
+    "stale-confirmation": "unheard-beats",
+    "ignored-veto": "ignored-loss",
+}
+"""Released names of bugs in code that is gone, and the nearest bug of today's."""

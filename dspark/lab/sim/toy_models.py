@@ -25,10 +25,13 @@ _TAPS = Struct("<IIII")
 _WORD = 0xFFFFFFFF
 
 
-def tap_row(session: int, position: int, token: int) -> bytes:
-    """The taps of one position, 8 values of 16 bits: who, where and what, and a mix of them."""
-    mixed = (session * 0x9E3779B1 ^ position * 0x85EBCA77 ^ token * 0xC2B2AE3D) & _WORD
-    return _TAPS.pack(session & _WORD, position, token, mixed)
+def tap_row(salt: int, position: int, token: int) -> bytes:
+    """The taps of one position, 8 values of 16 bits: whose, where and what, and a mix of them.
+
+    salt: the request's `cache_salt`. Requests of one salt may share the taps of a prefix, others must not.
+    """
+    mixed = (salt * 0x9E3779B1 ^ position * 0x85EBCA77 ^ token * 0xC2B2AE3D) & _WORD
+    return _TAPS.pack(salt, position, token, mixed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +69,11 @@ class ToyModels:
         if context % 4:
             return self.target_index(previous, position)
         return (context + previous * 31 + position * 17) % ROWS
+
+    def confidence(self, context: int, previous: int, position: int) -> float:
+        """Of the draft at `position`, before it is drawn: mostly high where its row guesses the target's."""
+        guesses = self.draft_index(context, previous, position) == self.target_index(previous, position)
+        return (0.5 if guesses else 0.0) + (context + previous) % 7 / 14
 
 
 def _weights(rng: Random, vocab: int) -> list[int]:

@@ -3,36 +3,47 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from pathlib import Path
+from typing import cast
 
 import numpy as np
 
 from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
+from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
+from dspark.lab.sim.oracle import Committed
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.segments import ForwardResult, Segment
+from dspark.models.shares import Share
+from dspark.parallel.group import RankGroup
 from dspark.speculative import ResolvedDrafter
 
 _LAYERS = max(TAP_LAYERS) + 2
+_EMPTY = (-1, -1)
+
+Cache = list[list[tuple[int, int]]]
 
 
 class ToyTarget:
-    """A `Target` whose cache holds tokens in the place of keys and values.
+    """A `Target` whose cache holds a salt and a token in the place of keys and values.
 
-    attend: is shown a slot and the cached tokens that a segment follows; answers with the slot's session.
+    text: the oracle's text of a slot. What the cache holds before a segment must be the beginning of it.
     """
 
     cut_invariant = True
 
-    def __init__(self, models: ToyModels, max_context: int, attend: Callable[[int, list[int]], int]) -> None:
+    def __init__(
+        self, models: ToyModels, max_context: int, text: Callable[[int], Committed | None], ledger: Ledger
+    ) -> None:
         self.config = DecoderConfig(
             vocab_size=models.vocab,
             hidden_size=TAP_WIDTH,
             layers=_LAYERS,
-            heads=1,
-            kv_heads=1,
+            heads=2,
+            kv_heads=2,
             head_dim=TAP_WIDTH,
             intermediate_size=1,
             rms_eps=1.0,
@@ -41,20 +52,35 @@ class ToyTarget:
             tied_embeddings=True,
             qk_norm=False,
         )
-        self._models, self._attend = models, attend
+        self._models, self._text, self._ledger = models, text, ledger
+        self._rank, self._predicted = 0, slice(None)
+        self._is_stale: Callable[[], bool] = lambda: False
+        self._meet: Callable[[], None] = lambda: None
 
-    def new_cache(self, slots: int, length: int) -> list[list[int]]:
-        return [[-1] * length for _ in range(slots)]
+    def share(self, share: Share, compute: Callable[[int], None], is_stale: Callable[[], bool]) -> ToyTarget:
+        """One rank's part. compute: takes a rank's time. is_stale: rank 0 may have given up the pass, and its texts."""
+        part, group = copy(self), cast(RankGroup, share.ranks)
 
-    def copy_rows(self, cache: list[list[int]], source: int, slot: int, count: int) -> None:
+        def meet() -> None:
+            compute(group.rank)
+            group.all_gather(np.zeros(1))  # as the layers of a real model do
+
+        part._rank, part._predicted = group.rank, slice(share.predicted.start, share.predicted.stop)
+        part._is_stale, part._meet = is_stale, meet
+        return part
+
+    def new_cache(self, slots: int, length: int) -> Cache:
+        return [[_EMPTY] * length for _ in range(slots)]
+
+    def copy_rows(self, cache: Cache, source: int, slot: int, count: int) -> None:
         cache[slot][:count] = cache[source][:count]
 
-    def free_slot(self, cache: list[list[int]], slot: int) -> None:
-        cache[slot] = [-1] * len(cache[slot])
+    def free_slot(self, cache: Cache, slot: int) -> None:
+        cache[slot] = [_EMPTY] * len(cache[slot])
 
     def forward(
         self,
-        cache: list[list[int]],
+        cache: Cache,
         segments: Sequence[Segment],
         *,
         tap_layers: Sequence[int] = (),
@@ -63,13 +89,24 @@ class ToyTarget:
         rows, taps = [], []
         for segment in segments:
             cached = cache[segment.slot]
-            session = self._attend(segment.slot, cached[: segment.start])
+            salt = self._attend(segment.slot, cached[: segment.start])
             for position, token in enumerate(segment.tokens, segment.start):
-                cached[position] = token
+                cached[position] = salt, token
                 rows.append(self._models.target_index(token, position + 1))
-                taps.append(tap_row(session, position, token))
-        logits = self._models.logits[rows if logit_rows is None else [rows[row] for row in logit_rows]]
+                taps.append(tap_row(salt, position, token))
+        self._meet()
+        wanted = rows if logit_rows is None else [rows[row] for row in logit_rows]
+        logits = self._models.logits[wanted, self._predicted]
         return ForwardResult(logits, np.frombuffer(b"".join(taps), np.uint16).reshape(len(rows), -1))
+
+    def _attend(self, slot: int, cached: list[tuple[int, int]]) -> int:
+        """The salt of the slot's request. A group's first pass is of no request."""
+        text = self._text(slot)
+        tokens, salt = (text.tokens, text.salt) if text else ([], 0)
+        if cached != [(salt, token) for token in tokens[: len(cached)]] and not self._is_stale():
+            kind = "half_commits" if self._rank else "wrong_context"
+            self._ledger.violate(kind, f"slot {slot}: rank {self._rank} attends to {cached}")
+        return salt
 
 
 class ToyTokenizer:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from dspark.finish_reasons import FINISH_ABORT, FINISH_LENGTH
+from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.oracle import Committed, Consumed, Oracle
@@ -17,6 +18,7 @@ from dspark_spark.engine.events import Cancel, Event, Submit
 from dspark_spark.engine.sequence import NO_SLOT, Sequence
 
 _LANES = ("ratio",) * 8 + ("match", "greedy")
+_SALTS = (0,) * 7 + (1,)
 
 
 def session_of(sequence: Sequence) -> int:
@@ -25,16 +27,18 @@ def session_of(sequence: Sequence) -> int:
 
 
 class Traffic:
-    """Keeps one request more under way than the engine has slots, so that one waits.
+    """Keeps one request more under way than the engine has slots, so that one waits. Most prompts begin as the
+    text of a recent request does, so that they hit the prefix cache.
 
     open: ids of the requests that have not ended, each with its sequence once it has a slot. consumed: by slot, the
     proposals behind the deltas that are about to come. on_ended: told of every session that ends.
+    failing: the group of ranks has broken, so every request must end with an error.
     """
 
     def __init__(self, rng: Random, options: Options, oracle: Oracle, ledger: Ledger, trace: Trace) -> None:
         self.open: dict[str, Sequence | None] = {}
         self.consumed: dict[int, Consumed] = {}
-        self.closing = False
+        self.closing = self.failing = False
         self.first_tokens = 0
         self.on_ended: list[Callable[[int], None]] = [oracle.closed, ledger.forget]
         self._rng, self._options, self._oracle, self._ledger, self._trace = rng, options, oracle, ledger, trace
@@ -42,6 +46,7 @@ class Traffic:
         self._texts: dict[str, Committed] = {}  # the oracle's, of each request's last session
         self._cancelled: set[str] = set()
         self._count = 0
+        self._recent: deque[list[int]] = deque(maxlen=options.slots + 1)  # prompts, and texts that grow
 
     def events(self) -> list[Event]:
         """What users have done since the last turn. When the world closes they all leave."""
@@ -69,30 +74,37 @@ class Traffic:
                 session = self._sessions[sequence.slot] = session_of(sequence)
                 before = self._texts.get(request.request_id)
                 tokens = before.tokens if before else request.prompt_ids
-                self._oracle.opened(session, request.params.seed, Lane[request.lane.upper()], tokens)
+                lane, salt = Lane[request.lane.upper()], int(request.cache_salt)
+                self._oracle.opened(session, request.params.seed, lane, tokens, salt)
+                self._recent.append(self._oracle.sessions[session].tokens)
                 self._texts[request.request_id] = self._oracle.sessions[session]
                 self._oracle.sessions[session].keys.update(before.keys if before else ())
                 self._trace.emit("open", sequence.slot, session)
 
-    def attend(self, slot: int, cached: list[int]) -> int:
-        """The slot's session. What the target's cache holds before a segment must be committed tokens."""
-        session = self._sessions[slot]
-        committed = self._oracle.sessions.get(session)
-        if committed is None or cached != committed.tokens[: len(cached)]:
-            self._ledger.violate("wrong_context", f"session {session}: the target attends to {cached}")
-        return session
+    def text(self, slot: int) -> Committed | None:
+        """The oracle's text of the request that has this slot."""
+        return self._oracle.sessions.get(self._sessions.get(slot, -1))
+
+    def _prompt(self) -> tuple[int, ...]:
+        rng = self._rng
+        most, prompt = self._options.prompt_max, []
+        if self._recent and rng.randrange(4):
+            prompt = rng.choice(self._recent)[: rng.randint(most // 3, most - 1)]
+        prompt += [rng.randrange(self._options.vocab) for _ in range(rng.randint(not prompt, most - len(prompt)))]
+        self._recent.append(prompt)
+        return tuple(prompt)
 
     def _submit(self) -> Submit:
         rng, options = self._rng, self._options
         self._count += 1
         name, lane = str(self._count), rng.choice(_LANES)
-        prompt = tuple(rng.randrange(options.vocab) for _ in range(rng.randint(1, options.prompt_max)))
         params = SamplingParams(
             temperature=0.0 if lane == "greedy" else 1.0,
             seed=rng.getrandbits(64) - (1 << 63),
             max_tokens=rng.randint(2, options.tokens_max),
         )
-        request = GenerateRequest(name, prompt, params, lane=lane, priority=self._count % options.priorities)
+        priority, salt = self._count % options.priorities, str(rng.choice(_SALTS))
+        request = GenerateRequest(name, self._prompt(), params, lane=lane, priority=priority, cache_salt=salt)
         self.open[name] = None
         return Submit(request, partial(self._receive, request, []))
 
@@ -111,7 +123,7 @@ class Traffic:
             self._judge(sequence, list(delta.token_ids))
         complete = len(answer) >= request.params.max_tokens
         due = FINISH_ABORT if name in self._cancelled else FINISH_LENGTH if complete else None
-        if delta.finish_reason != due:
+        if delta.finish_reason != due and not (self.failing and delta.finish_reason == FINISH_ERROR):
             self._ledger.violate("wrong_tokens", f"request {name}: finish_reason {due} was due, not {delta}")
         if delta.finish_reason is not None:
             del self.open[name]

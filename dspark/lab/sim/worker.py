@@ -21,6 +21,7 @@ from dspark.lab.sim.watch import ModelWatch
 from dspark.sampling.dyadic import draw
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import (
+    CONFIDENCE_MAX,
     ContextArrived,
     DrafterConnection,
     DrafterState,
@@ -215,7 +216,10 @@ class ToyWorker(Process):
             drawn = Drafted(keys, self.epoch, item.generation, item.anchor_position, context, tuple(draft.tokens))
             if self.lie is not None:
                 self._tell_a_lie(self.lie, item, slot, draft, keys)
-            frames = connection.reply(item, draft.tokens, *self._packed(draft.sent, slot.support))
+            before = enumerate([item.anchor_token, *drawn.tokens[:-1]], item.anchor_position + 1)
+            confidences = [int(CONFIDENCE_MAX * self._models.confidence(context, token, at)) for at, token in before]
+            entries, ids, q = self._packed(draft.sent, slot.support)
+            frames = connection.reply(item, draft.tokens, entries, ids, q, confidences=confidences)
             if frames:
                 self._ledger.drafted(item.session, drawn)
             return frames

@@ -10,11 +10,12 @@ from __future__ import annotations
 import traceback
 from collections import Counter
 from collections.abc import Callable, Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from random import Random
 from typing import TextIO
+from unittest import mock
 
 from dspark.lab.sim.client import SimClient
 from dspark.lab.sim.clock import MS, VirtualClock
@@ -27,6 +28,7 @@ from dspark.lab.sim.network import Channel, Sink
 from dspark.lab.sim.options import Options, draw_options
 from dspark.lab.sim.oracle import Oracle
 from dspark.lab.sim.randomness import branch
+from dspark.lab.sim.ranks import Ranks
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.watch import ModelWatch
@@ -37,7 +39,12 @@ from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
 from dspark_spark.drafting.pool_members import REST_MAX_S, Member
+from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.pacing import rest
 
+RANK_DELAY_US = (20, 300)
+RESTS = {"FIRST_REST": 2, "LONGEST_REST": 8}
+"""Turns for which drafting rests where it does not pay. A served rest would outlast a world, and hide its faults."""
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""
 SETTLE_MS = 4000
@@ -45,7 +52,10 @@ SETTLE_MS = 4000
 
 @dataclass(slots=True)
 class Result:
-    """What became of a world. liveness_ms: from healing until each slot's next proposal, one figure per slot."""
+    """What became of a world. liveness_ms: from healing until each slot's next proposal, one figure per slot.
+
+    exercised: the counts of `ledger.EXERCISED`, and the rounds in which drafts could be cut and prompts cached.
+    """
 
     world: int
     rounds: int
@@ -57,7 +67,7 @@ class Result:
     liveness_ms: list[float]
     virtual_ns: int
     trace_hash: str
-    events: Counter[str] = field(default_factory=Counter)
+    exercised: Counter[str]
 
 
 def _same(client: SimClient) -> SimClient:
@@ -161,7 +171,7 @@ class World:
         )
 
     def _spark(self, index: int) -> Host:
-        return Host(
+        spark = Host(
             index,
             self.clock,
             self._branch("spark", index),
@@ -171,6 +181,15 @@ class World:
             self.oracle,
             self.trace,
         )
+
+        def channel(name: str, sink: Sink) -> Channel:
+            return self._channel((name, index), RANK_DELAY_US, sink)
+
+        if self.options.ranks > 1:
+            spark.ranks = Ranks(
+                spark.name, spark.system, self.clock, self.options, spark.target, channel, self.ledger, self.trace
+            )
+        return spark
 
     def _join(self) -> None:
         """Channels between all processes, and the draft source of every group."""
@@ -245,9 +264,14 @@ class World:
     def run(self) -> Result:
         """Run to the end, or to the first violation."""
         try:
-            self._run()
+            with mock.patch.multiple(rest, **RESTS):
+                self._run()
         except Exception:
             self.ledger.violate("crashes", traceback.format_exc(limit=-6))
+        for spark in self.sparks:
+            spark.system.stop()
+            if spark.ranks is not None:
+                spark.ranks.stop()
         return self._result()
 
     def _run(self) -> None:
@@ -359,6 +383,9 @@ class World:
             target_only += spark.target_only + Counter(first_token=spark.traffic.first_tokens)
             discards += spark.discards
         proposals = sum(spark.proposals for spark in self.sparks)
+        options, exercised = self.options, self.ledger.counts.copy()
+        exercised["adaptive_rounds"] = self.ledger.rounds * options.adaptive_depth
+        exercised["caching_rounds"] = self.ledger.rounds * (options.prefix_caching and options.prompt_max > BLOCK)
         return Result(
             self.number,
             self.ledger.rounds,
@@ -370,6 +397,7 @@ class World:
             self.liveness_ms,
             self.clock.now_ns,
             self.trace.digest,
+            exercised,
         )
 
 
@@ -385,6 +413,8 @@ def _held_by(spark: Host, slot_count: int) -> list[str]:
         found += [f"staging block {lease.state.value} for {lease.key}" for lease in busy]
         found += [f"slots {slots} are open"] if slots else []
     found += [f"request {name} has not ended" for name in spark.traffic.open]
+    if spark.engine is None:
+        return [*found, "its group of ranks has not formed again"]
     found += [f"a round of slots {list(round_.asked)} is under way" for round_ in spark.engine.rounds.under_way]
     if sorted(spark.engine.scheduler.free) != list(range(slot_count)):
         found.append(f"the engine's free slots are {spark.engine.scheduler.free}")

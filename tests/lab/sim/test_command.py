@@ -52,7 +52,7 @@ def test_a_log_file_gets_a_line_of_progress_a_minute(capsys: pytest.CaptureFixtu
 
 
 def test_a_failure_is_shrunk_and_shown_with_its_command() -> None:
-    asked = ("--seed", "2", "--rounds", "60", "--kinds", "corrupt", "--plant", "no-body-checksum", "--json")
+    asked = ("--seed", "1", "--rounds", "60", "--kinds", "corrupt", "--plant", "no-body-checksum", "--json")
     code, out, err = run(*asked)
     failure = json.loads(out)["failures"][0]
     assert code == 1

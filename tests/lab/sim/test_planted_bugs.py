@@ -18,7 +18,7 @@ CAUGHT = {
     "no-body-checksum": (0, "corrupt", "corrupt_accepted"),
     "no-reply-checksum": (1, "forge", "stale_accepted"),
     "no-control-checksum": (1, "corrupt", "corrupt_accepted"),
-    "redraw": (0, "duplicate", "keys_reused"),
+    "redraw": (2, "duplicate", "keys_reused"),
     "same-round": (0, "drop", "keys_reused"),
     "no-round-in-key": (0, "drop", "wrong_tokens"),
     "early-reuse": (20, "delay", "double_leases"),
@@ -31,6 +31,15 @@ CAUGHT = {
     "no-quarantine": (0, "lie", "quarantined_used"),
     "rejected-taps": (0, "drop", "wrong_context"),
     "waiting-stays": (0, "drop", "wrong_tokens"),
+    "cut-front": (1, "drop", "corrupt_accepted,stale_accepted"),
+    "endless-rest": (3, "drop", "not_live"),
+    "long-hit": (0, "drop", "wrong_context"),
+    "no-salt-check": (0, "drop", "wrong_context"),
+    "unheld-taps": (6, "drop", "wrong_context"),
+    "uncopied-rows": (0, "slow_rank", "half_commits"),
+    "no-step-check": (0, "rank_drop", "half_commits"),
+    "unheard-beats": (3, "drop", "unexplained"),
+    "ignored-loss": (0, "rank_restart", "wrong_tokens"),
 }
 """World, kinds of faults, violations: a world of the seed that shows the bug, in 300 rounds of that kind of faults."""
 
@@ -48,12 +57,19 @@ def test_a_planted_bug_is_caught(name: str) -> None:
     assert result.violations[0].kind in violation.split(",")
 
 
+@pytest.mark.parametrize("name", plants.RENAMED)
+def test_a_released_name_plants_a_bug_that_is_caught(name: str) -> None:
+    world, kinds, _ = CAUGHT[plants.RENAMED[name]]
+    with plants.planted(name):
+        assert World(SEED, world, 300, kinds=tuple(kinds.split(","))).run().violations
+
+
 def test_a_plant_is_gone_after_its_context() -> None:
     kinds = ("corrupt",)
-    clean = World(2, 0, 60, kinds=kinds).run()
+    clean = World(1, 0, 60, kinds=kinds).run()
     with plants.planted("no-body-checksum"):
-        assert World(2, 0, 60, kinds=kinds).run().violations
-    assert World(2, 0, 60, kinds=kinds).run().trace_hash == clean.trace_hash
+        assert World(1, 0, 60, kinds=kinds).run().violations
+    assert World(1, 0, 60, kinds=kinds).run().trace_hash == clean.trace_hash
     assert clean.violations == []
 
 

@@ -6,14 +6,19 @@ import json
 import os
 import subprocess
 import sys
+from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from dspark.lab.sim import campaign
 from dspark.lab.sim.faults import KINDS, RANK_KINDS
+from dspark.lab.sim.ledger import EXERCISED
+from dspark.lab.sim.options import draw_options
 from dspark.lab.sim.world import World
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
 
 SEED = 11
 FINDINGS = json.loads((Path(__file__).parent / "seeds.json").read_text("utf-8"))
@@ -21,7 +26,7 @@ FINDINGS = json.loads((Path(__file__).parent / "seeds.json").read_text("utf-8"))
 
 def test_without_faults_nothing_is_discarded_and_almost_everything_is_drafted() -> None:
     for number in (2, 5):
-        result = World(SEED, number, 300, []).run()
+        result = World(SEED, number, 300, [], options=replace(draw_options(SEED, number), adaptive_depth=False)).run()
         assert result.violations == []
         assert result.rounds >= 300
         assert not result.discards
@@ -39,7 +44,7 @@ def test_a_short_swarm_is_clean_and_every_fault_is_verified() -> None:
     assert tally.liveness_ms
 
 
-@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind not in RANK_KINDS])
+@pytest.mark.parametrize("kind", KINDS)
 def test_every_kind_of_fault_takes_hold_and_does_no_harm(kind: str) -> None:
     """World 0 of this seed has ratio requests, two workers and no other faults than these."""
     result = World(SEED, 0, 150, kinds=(kind,)).run()
@@ -50,8 +55,8 @@ def test_every_kind_of_fault_takes_hold_and_does_no_harm(kind: str) -> None:
 
 
 def test_the_same_seed_gives_the_same_trace_in_every_process() -> None:
-    """Hash randomisation orders sets and dictionaries of names differently there than here."""
-    code = f"from dspark.lab.sim.world import World; print(World({SEED}, 2, 200).run().trace_hash)"
+    """Hash randomisation orders sets and dictionaries of names differently there than here. It has two ranks."""
+    code = f"from dspark.lab.sim.world import World; print(World({SEED}, 3, 200).run().trace_hash)"
     salt = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
     elsewhere = subprocess.run(
         [sys.executable, "-c", code],
@@ -61,9 +66,9 @@ def test_the_same_seed_gives_the_same_trace_in_every_process() -> None:
         check=True,
         timeout=300,
     )
-    here = World(SEED, 2, 200).run().trace_hash
+    here = World(SEED, 3, 200).run().trace_hash
     assert elsewhere.stdout == here + "\n"
-    assert World(SEED, 3, 200).run().trace_hash != here
+    assert World(SEED, 4, 200).run().trace_hash != here
 
 
 def test_a_world_alone_is_the_world_of_the_run() -> None:
@@ -95,3 +100,25 @@ def test_preempted_requests_go_on_with_fresh_random_numbers(monkeypatch: pytest.
     suspend = Sequence.suspend
     monkeypatch.setattr(Sequence, "suspend", lambda self: (suspend(self), setattr(self, "round", 0)))
     assert World(1, 2, 300).run().violations[0].kind == "keys_reused"
+
+
+@pytest.mark.parametrize("sampler", [VOCABULARY, REQUESTS, REPLICATED])
+def test_two_ranks_cut_drafts_hit_the_cache_and_end_their_group_under_faults(sampler: str) -> None:
+    served = {"adaptive_depth": True, "prefix_caching": True, "request_groups": None}
+    options = replace(draw_options(SEED, 0, RANK_KINDS), sampler=sampler, prompt_max=70, depth=4, **served)
+    result = World(SEED, 0, 200, options=options).run()
+    assert result.violations == []
+    assert [name for name in EXERCISED if not result.exercised[name]] == []
+
+
+def test_a_run_that_has_not_met_a_feature_is_not_clean() -> None:
+    done = Counter(dict.fromkeys(EXERCISED, 1000), adaptive_rounds=10_000, caching_rounds=10_000)
+    assert campaign.Tally(rounds=10_000, exercised=done).clean
+    for name in ("verified_drafts", "accepted_drafts", "cut_drafts", "cached_tokens"):
+        idle = campaign.Tally(rounds=10_000, exercised=done - Counter({name: 990}))
+        assert (idle.unexercised, idle.clean) == ([name], False)
+
+
+def test_a_clock_that_stands_still_does_not_upset_the_choice_of_groups() -> None:
+    options = replace(draw_options(SEED, 0, ("clock_stall",)), request_groups=None, slots=3, max_in_flight=3)
+    assert World(SEED, 0, 300, options=options).run().violations == []

@@ -122,7 +122,7 @@ class GroupChoice:
         usual: it had no prefill, and all drafts that were asked for came.
         """
         seconds = self._now_s() - self._began_s
-        if self._using is None or not usual:
+        if self._using is None or not usual or seconds <= 0:  # a clock that stood still has measured nothing
             self._turns.clear()
             self._skip = max(self._skip, self._groups - 1)
         elif self._skip:

@@ -1,0 +1,199 @@
+"""Threads, waits and TCP sockets of a simulated process, for production code that blocks.
+
+A thread is a greenlet. It runs only when the world's clock hands it the turn, and gives the turn back when it waits, so
+a world stays one sequence of events. Invariant: without a fault a socket loses nothing and keeps order.
+"""
+
+from __future__ import annotations
+
+import selectors
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from greenlet import getcurrent, greenlet
+
+from dspark.lab.sim.process import Process
+from dspark.parallel.system import Flag, System
+
+Condition = Callable[[], object]
+
+
+class SimSystem(System):
+    """What a thread does not catch ends the world as a crash."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._waiting: dict[greenlet, Condition] = {}
+
+    def now_s(self) -> float:
+        return self._process.clock() / 1e9
+
+    def flag(self) -> Flag:
+        return _Flag(self)
+
+    def selector(self) -> selectors.BaseSelector:
+        return _Selector(self)
+
+    def spawn(self, work: Callable[[], None], name: str) -> Callable[[], object]:
+        ended = self.flag()
+
+        def run() -> None:
+            work()
+            ended.set()
+
+        self._process.after(0, lambda: greenlet(run).switch())
+        return ended.wait
+
+    def wait(self, condition: Condition, timeout_s: float | None = None) -> bool:
+        """In a thread: until the condition holds, or so much world time has passed. Returns whether it holds."""
+        if condition() or timeout_s == 0:
+            return bool(condition())
+        thread = getcurrent()
+
+        def awaited() -> object:
+            return condition()
+
+        def expire() -> None:
+            if self._waiting.get(thread) is awaited:  # not a later wait of the same thread
+                self._resume(thread)
+
+        if timeout_s is not None:
+            self._process.after(round(timeout_s * 1e9) + 1, expire)
+        self._waiting[thread] = awaited
+        assert thread.parent is not None
+        thread.parent.switch()
+        return bool(condition())
+
+    def sleep(self, seconds: float) -> None:
+        self.wait(lambda: False, seconds)
+
+    def wake(self) -> None:
+        """Outside of threads: let those run whose conditions hold."""
+        while thread := next((thread for thread, holds in self._waiting.items() if holds()), None):
+            self._resume(thread)
+
+    def changed(self) -> None:
+        """From anywhere: conditions are looked at again, at once unless the process is stopped."""
+        self._process.after(0, self.wake)
+
+    def stop(self) -> None:
+        """End all threads where they wait."""
+        waiting, self._waiting = self._waiting, {}
+        for thread in waiting:
+            thread.throw()
+
+    def _resume(self, thread: greenlet) -> None:
+        del self._waiting[thread]
+        thread.switch()
+
+
+class _Flag:
+    def __init__(self, system: SimSystem) -> None:
+        self._system, self._is_set = system, False
+
+    def set(self) -> None:
+        self._is_set = True
+        self._system.changed()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return self._system.wait(self.is_set, timeout)
+
+
+class _Selector(selectors.BaseSelector):
+    def __init__(self, system: SimSystem) -> None:
+        self._system = system
+        self._keys: dict[Any, selectors.SelectorKey] = {}
+
+    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        return self._keys.setdefault(fileobj, selectors.SelectorKey(fileobj, -1, events, data))
+
+    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
+        return self._keys.pop(fileobj)
+
+    def get_map(self) -> Mapping[Any, selectors.SelectorKey]:
+        return self._keys
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self._system.wait(self._ready, timeout)
+        return self._ready()
+
+    def _ready(self) -> list[tuple[selectors.SelectorKey, int]]:
+        return [(key, key.events) for socket, key in self._keys.items() if socket.readable()]
+
+
+class Packet(NamedTuple):
+    """What one call has sent to a socket; no bytes end the stream."""
+
+    to: SimSocket
+    data: bytes
+
+
+class SimSocket:
+    """What `dspark.parallel` uses of a connected TCP socket. `peer` is set before it is used."""
+
+    peer: SimSocket
+
+    def __init__(self, system: SimSystem, send: Callable[[list[Packet]], None]) -> None:
+        self._system, self._send = system, send
+        self._received = bytearray()
+        self._timeout_s: float | None = None
+        self._shut = self._at_end = False
+
+    def arrive(self, data: bytes) -> None:
+        """The kernel takes bytes in also while the process is stopped."""
+        if not self._shut:
+            self._received += data
+            self._at_end |= not data
+            self._system.changed()
+
+    def readable(self) -> bool:
+        return bool(self._received) or self._at_end
+
+    def setsockopt(self, *_option: int) -> None:
+        """Nothing is held back anyway."""
+
+    def settimeout(self, seconds: float | None) -> None:
+        self._timeout_s = seconds
+
+    def setblocking(self, blocking: bool) -> None:
+        self._timeout_s = None if blocking else 0
+
+    def getsockname(self) -> tuple[str, int]:
+        return "here", 0
+
+    def getpeername(self) -> tuple[str, int]:
+        return "there", 0
+
+    def send(self, data: bytes) -> int:
+        if self._shut:
+            raise BrokenPipeError("Broken pipe")
+        self._send([Packet(self.peer, data)])
+        return len(data)
+
+    def sendmsg(self, parts: Iterable[bytes]) -> int:
+        return self.send(b"".join(parts))
+
+    def recv(self, most: int) -> bytes:
+        if not self._system.wait(self.readable, self._timeout_s):
+            raise BlockingIOError if self._timeout_s == 0 else TimeoutError("timed out")
+        data = bytes(self._received[:most])
+        del self._received[:most]
+        return data
+
+    def recv_into(self, into: memoryview) -> int:
+        data = self.recv(len(into))
+        into[: len(data)] = data
+        return len(data)
+
+    def shutdown(self, _how: int) -> None:
+        self.close()
+
+    def close(self) -> None:
+        with suppress(BrokenPipeError):
+            self.send(b"")
+        self._shut = self._at_end = True
+        self._system.changed()

@@ -1,0 +1,38 @@
+"""What a group asks of the operating system besides its sockets: the time, a thread, and ways to wait."""
+
+from __future__ import annotations
+
+import selectors
+import threading
+import time
+from collections.abc import Callable
+from typing import Protocol
+
+
+class Flag(Protocol):
+    """What is used of `threading.Event`."""
+
+    def set(self) -> None: ...
+
+    def is_set(self) -> bool: ...
+
+    def wait(self, timeout: float | None = None) -> bool: ...
+
+
+class System:
+    """The real one. The simulator gives a group another, so that the same code runs in virtual time."""
+
+    def now_s(self) -> float:
+        return time.monotonic()
+
+    def flag(self) -> Flag:
+        return threading.Event()
+
+    def selector(self) -> selectors.BaseSelector:
+        return selectors.DefaultSelector()
+
+    def spawn(self, work: Callable[[], None], name: str) -> Callable[[], object]:
+        """Run `work` beside the caller; returns what waits for its end."""
+        thread = threading.Thread(target=work, name=name, daemon=True)
+        thread.start()
+        return thread.join
