@@ -130,16 +130,6 @@ def _non_decreasing(values: Sequence[Number]) -> list[Number]:
 
 
 @dataclass(frozen=True, slots=True)
-class FixedDepth:
-    """Verify ``depth`` drafts of every request."""
-
-    depth: int
-
-    def admits(self, visible: Visible) -> bool:
-        return visible.position <= self.depth
-
-
-@dataclass(frozen=True, slots=True)
 class FixedBudget:
     """The ``budget`` drafts of highest survival over all requests; the budget was fixed before the draws."""
 

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
+from dspark.lab.local_group import LocalGroup
 from dspark.sampling import target_shards
 from dspark.sampling.block_verification import verify_block
-from dspark.sampling.collectives import LocalGroup
 from dspark.sampling.dyadic import draw, sparse_row
 from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy, target_row

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dspark.sampling.collectives import Group, GroupError, LocalGroup, locate, split_sum
+from dspark.lab.local_group import GroupError, LocalGroup
+from dspark.sampling.collectives import Group, locate, split_sum
 
 SIZES = [1, 2, 3, 4]
 Result = TypeVar("Result")

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dspark.sampling.collectives import LocalGroup
+from dspark.lab.local_group import LocalGroup
 from dspark.sampling.draft_shards import merge_best
 from dspark.sampling.dyadic import RowError, sparse_row
 from dspark.sampling.target_shards import Shards

@@ -5,7 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from dspark.sampling.collectives import Group, GroupError, LocalGroup
+from dspark.lab.local_group import GroupError, LocalGroup
+from dspark.sampling.collectives import Group
 from dspark.sampling.dyadic import RowError, RowFault, draw, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.processors import LogitsError, SamplingPolicy, target_row

@@ -16,6 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark.lab import oracle
+from dspark.lab.fixed_depth import FixedDepth
 from dspark.lab.oracle import Prefix, SequenceLaw
 from dspark.lab.proof.admission_laws import (
     ALONE,
@@ -36,7 +37,6 @@ from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, proposals, verdict_l
 from dspark.sampling.stopping_rules import (
     EarlyStop,
     FixedBudget,
-    FixedDepth,
     Load,
     Number,
     PastRound,

@@ -13,10 +13,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark.lab import oracle
+from dspark.lab.local_group import GroupError, LocalGroup
 from dspark.lab.oracle import Prefix
 from dspark.lab.proof.toys import MEDIUM, SMALL, Case, Toy, joint_law
 from dspark.sampling import processors, verify
-from dspark.sampling.collectives import Group, GroupError, LocalGroup
+from dspark.sampling.collectives import Group
 from dspark.sampling.dyadic import Float32s, Int64s, Row, RowError, RowFault, greedy_row, sparse_row
 from dspark.sampling.logit_edits import LogitEdits, first_state
 from dspark.sampling.philox import Domain, Keys

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import Protocol
 
+from dspark.lab.local_group import GroupError
 from dspark.lab.oracle import Prefix, SequenceLaw
 from dspark.lab.proof.subject import Subject
-from dspark.sampling.collectives import GroupError
 from dspark.sampling.dyadic import RowError
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.tickets import ResidualIdentityError, TicketError

@@ -15,10 +15,11 @@ from functools import cache
 
 import numpy as np
 
+from dspark.lab.local_group import LocalGroup
 from dspark.lab.oracle import Prefix, SequenceLaw
 from dspark.lab.proof.toys import Case, Toy, joint_law
 from dspark.sampling import target_shards
-from dspark.sampling.collectives import Group, LocalGroup, locate
+from dspark.sampling.collectives import Group, locate
 from dspark.sampling.dyadic import Int64s
 from dspark.sampling.philox import Domain
 from dspark.sampling.target_shards import Shards, target_part, ticket_of

@@ -12,6 +12,7 @@ from fractions import Fraction
 from functools import partial
 
 from dspark.lab import oracle
+from dspark.lab.fixed_depth import FixedDepth
 from dspark.lab.oracle import Prefix, SequenceLaw
 from dspark.lab.proof.admission_laws import (
     A_CURVE,
@@ -41,7 +42,7 @@ from dspark.lab.proof.toys import MEDIUM, SMALL, Step, Toy, joint_law, proposals
 from dspark.lab.proof.worker_steps import FAULTY_DENSE, FAULTY_SPARSE, SOUND_DENSE, SOUND_SPARSE
 from dspark.sampling.dyadic import RowError, RowFault
 from dspark.sampling.processors import SamplingPolicy
-from dspark.sampling.stopping_rules import EarlyStop, FixedBudget, FixedDepth, StoppingRule
+from dspark.sampling.stopping_rules import EarlyStop, FixedBudget, StoppingRule
 from dspark.sampling.tickets import STANDARD
 
 PLAIN = Toy("draft misses a token", MEDIUM)

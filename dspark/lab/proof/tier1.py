@@ -16,13 +16,14 @@ import numpy as np
 
 from dspark import native
 from dspark.lab import oracle
+from dspark.lab.local_group import LocalGroup
 from dspark.lab.oracle import Prefix
 from dspark.lab.proof.claims import Claim, FactClaim, first_difference, parts
 from dspark.lab.proof.subject import Subject
 from dspark.lab.proof.toys import Case, Scripted, Toy
 from dspark.native import Choice
 from dspark.sampling.audit import audit_draw
-from dspark.sampling.collectives import Group, LocalGroup
+from dspark.sampling.collectives import Group
 from dspark.sampling.dense import dense_row, pack_dense_rows, validate_dense_reply
 from dspark.sampling.dyadic import (
     MASS,

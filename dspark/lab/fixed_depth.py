@@ -1,0 +1,17 @@
+"""The simplest stopping rule, which proofs compare the served ones with."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from dspark.sampling.stopping_rules import Visible
+
+
+@dataclass(frozen=True, slots=True)
+class FixedDepth:
+    """Verify ``depth`` drafts of every request."""
+
+    depth: int
+
+    def admits(self, visible: Visible) -> bool:
+        return visible.position <= self.depth
