@@ -21,8 +21,8 @@ def register(app: typer.Typer) -> None:
 
 
 def prove(
-    quick: Annotated[bool, typer.Option("--quick", help="Minutes instead of a quarter of an hour.")] = False,
-    seed: Annotated[int, typer.Option(min=0, max=10_000, help="Of all samples; the same seed is the same run.")] = 0,
+    quick: Annotated[bool, typer.Option("--quick", help="Smaller samples and fewer claims.")] = False,
+    seed: Annotated[int, typer.Option(min=0, max=10_000, help="Of all samples.")] = 0,
     report: Annotated[Path | None, typer.Option(help="Directory for losslessness.md and losslessness.html.")] = None,
     plant: Annotated[
         str | None, typer.Option(help="Put a mutant in the sampler's place, e.g. residual-from-p: the proof must fail.")

@@ -12,8 +12,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
-LAW_PROMPT = (3, 14, 15, 92, 65, 35)
+LAW_PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
+"""Longer than a block of the prefix cache, so that requests begin with a hit."""
 LAW_TOKENS, LAW_TOP_K, LAW_SEED = 3, 3, 1_000_000
+LONG_PROMPT = tuple(32 + i * 7 % 200 for i in range(272))
+"""Longer than a prefill chunk, which is the shortest hit where the target runs on torch."""
 
 PROMPTS = (
     "Explain why the sky is blue.",
@@ -37,7 +40,10 @@ class Lane(StrEnum):
 
 @dataclass(frozen=True)
 class Case:
-    """One request. chat: the prompt is a user's message; else it is completed as it stands."""
+    """One request. chat: the prompt is a user's message; else it is completed as it stands.
+
+    cache_salt: only requests of one salt share cached prefixes.
+    """
 
     key: str
     lane: Lane
@@ -45,11 +51,12 @@ class Case:
     max_tokens: int
     seed: int = 0
     chat: bool = False
+    cache_salt: str = "load"
 
     def body(self) -> dict[str, object]:
         """Fields beside prompt, model and stream. End-of-text is ignored, so that lengths are the same."""
         sampling: dict[str, object] = {"temperature": 0.0}
-        extra: dict[str, object] = {"ignore_eos": True, "dspark_token_origins": True}
+        extra: dict[str, object] = {"ignore_eos": True, "dspark_token_origins": True, "cache_salt": self.cache_salt}
         if self.lane is Lane.MATCH:
             sampling = {"temperature": 1.0, "seed": self.seed}
             extra["dspark_lane"] = "match"
@@ -66,7 +73,7 @@ def fixed_cases(max_tokens: int) -> list[Case]:
         chat = number % 2 == 1
         cases.append(Case(f"greedy-{number}", Lane.GREEDY, prompt, max_tokens, chat=chat))
         cases.append(Case(f"match-{number}", Lane.MATCH, prompt, max_tokens, seed=7 + number, chat=chat))
-    return cases
+    return [*cases, Case("greedy-long", Lane.GREEDY, LONG_PROMPT, min(max_tokens, 32))]
 
 
 def law_case(number: int) -> Case:

@@ -25,6 +25,7 @@ from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.pairs import Pair
 from dspark.lab.chaos.processes import Child
 from dspark.lab.chaos.proxy_handle import ProxyHandle
+from dspark.lab.proof.target_law import checked_dtype
 
 UP_S = 90.0
 
@@ -151,18 +152,19 @@ def _start_endpoint(pair: Pair, workers_file: Path, slots: int, report: Path, st
         "--slots": slots,
         **_common(pair),
         "--draft-deadline-ms": pair.draft_deadline_ms,
-        "--speculative-config": json.dumps({"method": "dspark", "model": str(pair.drafters[0])}),
+        "--speculative-config": json.dumps({"method": pair.method, "model": str(pair.drafters[0])}),
     }
-    endpoint = Child("endpoint", [*_command("spark", options), "--fixed-depth"], "ready: ", report / "endpoint.log")
+    endpoint = Child("endpoint", _command("spark", options), "ready: ", report / "endpoint.log")
     stack.callback(endpoint.stop)
     endpoint.start()
     return endpoint
 
 
 def _common(pair: Pair) -> dict[str, object]:
-    """One thread each: there are more processes than cores. fp32: the law of the tokens is computed in it."""
-    return {"--dtype": "fp32", "--threads": 1, "--max-context": pair.context}
+    """One thread each: there are more processes than cores. The law of the tokens is computed in this dtype."""
+    return {"--dtype": checked_dtype(), "--threads": 1, "--max-context": pair.context}
 
 
 def _command(role: str, options: dict[str, object]) -> list[str]:
-    return [sys.executable, "-m", "dspark.cli", role, *(str(part) for option in options.items() for part in option)]
+    module = "dspark.lab.chaos.endpoint" if role == "spark" else "dspark.cli"
+    return [sys.executable, "-m", module, role, *(str(part) for option in options.items() for part in option)]

@@ -68,6 +68,10 @@ class EndpointView:
         """Name of the served model. Raises OSError."""
         return str(json.loads(self._get("/v1/models"))["data"][0]["id"])
 
+    def dtype(self) -> str:
+        """What the target runs in. Raises OSError."""
+        return str(json.loads(self._get("/version"))["engine"]["dtype"])
+
     def workers(self) -> dict[str, dict[str, Any]]:
         """State, leases and last error of each worker, by address. Raises OSError."""
         engine = json.loads(self._get("/version"))["engine"]

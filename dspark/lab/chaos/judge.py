@@ -16,6 +16,14 @@ from dspark.lab.chaos.memory import MemoryRow
 from dspark.lab.chaos.nemesis import Injected
 
 SHOWN_PROBLEMS = 20
+EXERCISED = {
+    "verified_drafts": "spec_decode_num_verified_tokens_total",
+    "accepted_drafts": "spec_decode_num_accepted_tokens_total",
+    "cached_tokens": "prefix_cache_hits_total",
+}
+"""Keys of the result, and the endpoint's counters whose growth under the load they hold."""
+ONE_IN = 50
+"""A run shows nothing unless each of them has grown by one for so many tokens that were answered."""
 
 
 @dataclass(frozen=True)
@@ -32,6 +40,7 @@ class Findings:
     """All that is judged. leaks: what was still held after the end, in words.
 
     alarm: highest value of the acceptance alarm, None when the endpoint never reported one. deadline_s: of a request.
+    exercised: see `EXERCISED`.
     """
 
     answers: Sequence[Answer]
@@ -42,6 +51,7 @@ class Findings:
     memory: Sequence[MemoryRow]
     law: LawOutcome
     alarm: float | None
+    exercised: Mapping[str, int]
 
 
 @dataclass
@@ -149,5 +159,11 @@ def _judge_whole(findings: Findings, verdict: Verdict) -> None:
         verdict.problems.append(f"alarm: the acceptance alarm was {findings.alarm}, not 0")
     if not sum(drafted for answer in findings.answers for _, _, drafted in answer.arrivals):
         verdict.problems.append("nothing that was answered had been drafted: the run shows nothing")
+    tokens = sum(len(answer.ids) for answer in findings.answers)
+    for name, count in findings.exercised.items():
+        if count * ONE_IN < tokens:
+            verdict.problems.append(
+                f"{name}: only {count} for {tokens} tokens that were answered: the run shows little"
+            )
     if not findings.faults:
         verdict.problems.append("no fault was injected: the run shows nothing")

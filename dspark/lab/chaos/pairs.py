@@ -19,6 +19,7 @@ class Pair:
     """target: as `--target` takes it. drafters: directories of the two versions. max_tokens: of an answer.
 
     context: of endpoint and workers, in tokens. draft_deadline_ms: the watchdog of a round.
+    method: the source of drafts, as users name it.
     """
 
     target: str
@@ -26,13 +27,14 @@ class Pair:
     max_tokens: int
     context: int
     draft_deadline_ms: int
+    method: str = "dspark"
 
 
 def tiny_pair(directory: Path) -> Pair:
     """Random weights, the same in every run."""
-    from dspark.lab.proof.tiny_pair import write_drafter, write_target
+    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target
 
-    target = write_target(directory / "target", scale=0.04)
+    target = write_packable_target(directory / "target")
     first, second = (write_drafter(directory / f"drafter-{seed}", target, seed=seed) for seed in (1, 2))
     return Pair(str(target), (first, second), max_tokens=128, context=320, draft_deadline_ms=300)
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from dspark.lab.chaos.judge import COUNTS, SHOWN_PROBLEMS, Findings, Verdict
+from dspark.lab.chaos.judge import COUNTS, EXERCISED, SHOWN_PROBLEMS, Findings, Verdict
 from dspark.lab.chaos.latency import Window, inter_token_s, percentile, respeculation_s
 from dspark.lab.chaos.nemesis import Injected
 
@@ -23,6 +23,7 @@ def result(
     """Everything. facts: of the run (seed, minutes, ...). server: the endpoint's own re-speculation times."""
     return {
         **verdict.counts,
+        **findings.exercised,
         "ok": verdict.ok,
         "kinds": _kinds(findings.faults),
         "inter_token_ms": _inter_token(findings),
@@ -89,7 +90,7 @@ def as_json(values: Mapping[str, Any]) -> str:
 
 def as_text(values: Mapping[str, Any]) -> str:
     """Tables for people."""
-    lines = [f"{name:20} {values[name]:>10,}" for name in COUNTS]
+    lines = [f"{name:20} {values[name]:>10,}" for name in (*COUNTS, *EXERCISED)]
     lines += ["", f"{'fault':16}{'injected':>10}{'verified':>10}{'longest, s':>12}"]
     for kind, row in values["kinds"].items():
         lines.append(f"{kind:16}{row['injected']:>10}{row['verified']:>10}{row['window_s_max'] or '-':>12}")

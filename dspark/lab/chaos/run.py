@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -27,7 +27,7 @@ from dspark.lab.chaos.client import Answer, Client
 from dspark.lab.chaos.cluster import Cluster, running
 from dspark.lab.chaos.faults import FAULTS, Fault
 from dspark.lab.chaos.history import History
-from dspark.lab.chaos.judge import Findings, Reference, judge
+from dspark.lab.chaos.judge import EXERCISED, Findings, Reference, judge
 from dspark.lab.chaos.law import Law, exact_law, judge_law
 from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.nemesis import Nemesis
@@ -140,8 +140,9 @@ class _Run:
         minutes = (time.monotonic() - started) / 60
         held = leaks(self._cluster)
         sampler.finish()
-        findings = self._findings(load, nemesis, sampler, references, held)
         after = self._cluster.view.metrics()
+        exercised = {key: int(after.total(name) - before.total(name)) for key, name in EXERCISED.items()}
+        findings = self._findings(load, nemesis, sampler, references, held, exercised)
         name = "request_respeculate_seconds"
         count, total = (after.total(f"{name}_{part}") - before.total(f"{name}_{part}") for part in ("count", "sum"))
         server = {"n": count, "mean_ms": round(1000 * total / count, 1) if count else 0.0}
@@ -180,7 +181,13 @@ class _Run:
         interrupt.asked.wait(LEAD_S)
 
     def _findings(
-        self, load: Load, nemesis: Nemesis, sampler: Sampler, references: dict[str, Reference], held: Sequence[str]
+        self,
+        load: Load,
+        nemesis: Nemesis,
+        sampler: Sampler,
+        references: dict[str, Reference],
+        held: Sequence[str],
+        exercised: dict[str, int],
     ) -> Findings:
         whole = [a for a in load.answers if a.case.lane is Lane.LAW and len(a.ids) == a.case.max_tokens]
         return Findings(
@@ -192,6 +199,7 @@ class _Run:
             memory=sampler.memory.rows(),
             law=judge_law(whole, self._law),
             alarm=sampler.alarm,
+            exercised=exercised,
         )
 
     def _facts(self) -> dict[str, object]:
@@ -199,6 +207,7 @@ class _Run:
         return {
             "program": options.program,
             "pair": options.pair,
+            "dtype": self._cluster.view.dtype(),
             "seed": options.seed,
             "workers": options.workers,
             "concurrency": options.concurrency,
@@ -207,11 +216,11 @@ class _Run:
 
 
 def record(client: Client, cases: Sequence[Case]) -> dict[str, Reference]:
-    """What each case answers when nothing else goes on. Raises UserError when a request fails."""
+    """What each case answers when nothing else goes on and nothing is cached. Raises UserError when a request fails."""
     references = {}
     for case in cases:
         answer = Answer(case, False, time.monotonic())
-        client.ask(case, answer)
+        client.ask(replace(case, cache_salt=case.key), answer)
         if answer.error is not None or answer.usage is None or not answer.ids:
             raise UserError(f"the undisturbed request {case.key} failed: {answer.error or 'it was empty'}")
         references[case.key] = Reference(tuple(answer.ids), answer.text, answer.usage[0])

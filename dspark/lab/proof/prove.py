@@ -2,8 +2,8 @@
 
 Invariants:
 
-- The list of claims and tests is fixed before anything runs. A seed makes Tiers 0 to 2 the same run each time; the
-  faults of Tier 3 come by the clock.
+- The list of claims and tests is fixed before anything runs. A seed makes Tiers 0 and 1 the same run each time; in
+  Tiers 2 and 3 batches form, and faults come, by the clock.
 - It holds when every claim and test holds, every mutant is caught, and no equivalent is.
 - With a planted mutant the same suite runs on it, without the zoo, and has to fail.
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from dspark import __version__
 from dspark.errors import UserError
@@ -36,7 +37,7 @@ TITLES = {
 
 @dataclass(frozen=True, slots=True)
 class ProveOptions:
-    """quick: minutes instead of a quarter of an hour. seed: of all samples. plant: a mutant's name.
+    """quick: smaller samples and fewer claims. seed: of all samples. plant: a mutant's name.
 
     served: whether Tiers 2 and 3, which start a worker and an endpoint, are run.
 
@@ -116,9 +117,12 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
     log("tier 2: starting a worker and an endpoint on a tiny pair")
     started = time.monotonic()
     with tiny_pair() as pair, worker_process(pair) as worker:
-        drafts = {"draft_temperature": tier2.DRAFT_TEMPERATURE}
+        drafts: dict[str, Any] = {"draft_temperature": tier2.DRAFT_TEMPERATURE}
         with serve(pair, worker, observer, deadline_ms=tier2.DEADLINE_MS, **drafts) as served:
             tier2.run(served, sizes, options.seed, evidence, log)
+            proof.configuration = served.configuration()
+        with serve(pair, worker, observer, deadline_ms=tier2.DEADLINE_MS, adaptive_depth=False, **drafts) as served:
+            tier2.run_fixed(served, sizes, options.seed, evidence, log)
         between = time.monotonic()
         with serve(pair, worker, observer, deadline_ms=tier3.DEADLINE_MS, **drafts) as served:
             tier3.run(served, faulty, options.seed, evidence, log)

@@ -116,11 +116,16 @@ def _test_rows(proof: Proof) -> Rows:
 
 
 def _intro(proof: Proof) -> list[str]:
+    served = (
+        f"Tiers 2 and 3 served a tiny pair of random weights with {proof.configuration}. Depths were planned on "
+        "fixed step times, and the long texts of the token-by-token rule in Tier 2 were drafted at a fixed depth."
+    )
     return [
         f"**{_verdict(proof)}.**",
         f"`dspark {proof.version}`, `dspark prove{' --quick' if proof.mode == 'quick' else ''} --seed {proof.seed}`, "
         f"{proof.seconds:.0f} s. Tiers 0 and 1 compare fractions and integers with `==`; the tests of Tiers 2 and 3 "
         f"were fixed before the run and are judged together, by Holm's rule, at {ALPHA:g}.",
+        *([served] if proof.configuration else []),
         "A mutant is the sampler with one deliberate mistake: a suite that does not catch all of them proves nothing. "
         "Equivalents are other code with the same law, and must not be caught.",
     ]

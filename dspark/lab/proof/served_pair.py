@@ -26,14 +26,16 @@ from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from dspark.app import local_worker, roles
-from dspark.app.settings import Machine
+from dspark.app.settings import Decoding, Machine
 from dspark.lab.proof.observer import Observer
+from dspark.lab.proof.target_law import checked_dtype
 
 if TYPE_CHECKING:
     from dspark_spark.build import Spark
 
-PROMPT = (3, 14, 15, 92, 65, 35)
-SLOTS, CONTEXT, CLIENTS = 8, 256, 8
+PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
+"""Longer than a block of the prefix cache, so that requests begin with a hit."""
+SLOTS, CONTEXT, CLIENTS = 8, 384, 8
 WAIT_S = 90.0
 _LOCAL = "127.0.0.1"
 
@@ -44,26 +46,27 @@ class ServingError(RuntimeError):
 
 @dataclass(frozen=True)
 class Pair:
-    """Directories of a target and of a drafter that fits it."""
+    """Directories of a target and of a drafter that fits it. method: the source of drafts, as users name it."""
 
     target: Path
     drafter: Path
+    method: str = "dspark"
 
 
 @contextmanager
 def tiny_pair() -> Iterator[Pair]:
     """A pair of random weights (the same in every run), in a directory of its own."""
-    from dspark.lab.proof.tiny_pair import write_drafter, write_target
+    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target
 
     with tempfile.TemporaryDirectory(prefix="dspark-prove-") as name:
-        target = write_target(Path(name) / "target", scale=0.04)
+        target = write_packable_target(Path(name) / "target")
         yield Pair(target, write_drafter(Path(name) / "drafter", target))
 
 
 @contextmanager
 def worker_process(pair: Pair) -> Iterator[local_worker.LocalWorker]:
     """A drafter worker that is started again when it dies."""
-    options = {"target": pair.target, "drafter": pair.drafter, "dtype": "fp32", "threads": 1, "slots": SLOTS}
+    options = {"target": pair.target, "drafter": pair.drafter, "dtype": checked_dtype(), "threads": 1, "slots": SLOTS}
     arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
     worker = local_worker.LocalWorker(arguments, restart=True, log=lambda line: None)
     worker.start()
@@ -160,6 +163,16 @@ class Served:
         finally:
             engine.drafter = drafter
 
+    def configuration(self) -> str:
+        """What runs, in words."""
+        settings, facts = self.spark.engine.settings, self.spark.facts
+        return (
+            f"{self.pair.method} drafts, {facts['dtype']} weights ({facts['kernels']} kernels), "
+            f"{'an adaptive' if settings.adaptive_depth else 'a fixed'} depth, "
+            f"{'the' if settings.enable_prefix_caching else 'no'} prefix cache and "
+            f"{settings.request_groups or 'the measured choice of'} request groups"
+        )
+
     def wait_up(self) -> None:
         """Until drafts can come. Raises ServingError after ``WAIT_S`` seconds."""
         until = time.monotonic() + WAIT_S
@@ -201,18 +214,30 @@ class Served:
 
 @contextmanager
 def serve(
-    pair: Pair, worker: local_worker.LocalWorker, observer: Observer, *, deadline_ms: int, **speculative: object
+    pair: Pair,
+    worker: local_worker.LocalWorker,
+    observer: Observer,
+    *,
+    deadline_ms: int,
+    adaptive_depth: bool = Decoding().adaptive_depth,
+    **speculative: object,
 ) -> Iterator[Served]:
     """Engine and endpoint of this process, with the observer between engine and verification.
+
+    The settings are the served ones; see ``steady_depth`` for the times that adaptive depth goes by.
 
     speculative: fields of the speculative configuration, e.g. ``draft_temperature``. Proposals are judged token by
     token, unless it says otherwise or inside ``Served.block_rule``.
     """
-    usual = {"method": "dspark", "model": str(pair.drafter), "rejection_sample_method": "standard"}
+    from dspark.lab.steady_depth import steady_depth
+
+    usual = {"method": pair.method, "model": str(pair.drafter), "rejection_sample_method": "standard"}
     config = json.dumps({**usual, **speculative})
-    machine = Machine(str(pair.target), "cpu", "fp32", 1, SLOTS, CONTEXT)
+    machine = Machine(str(pair.target), "cpu", checked_dtype(), 1, SLOTS, CONTEXT)
     with ExitStack() as stack:
-        spark = roles.build_spark(machine, config, worker.endpoint, deadline_ms)
+        with steady_depth():
+            decoding = Decoding(config, deadline_ms, adaptive_depth=adaptive_depth)
+            spark = roles.load_spark(machine, decoding, worker=worker.endpoint)
         stack.enter_context(_observed(observer))
         stack.callback(spark.engine.stop)
         spark.engine.start()

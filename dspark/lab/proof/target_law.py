@@ -12,6 +12,10 @@ from pathlib import Path
 
 import numpy as np
 
+from dspark.app.cores import choose_dtype
+from dspark.models.files.source import open_target
+from dspark.models.segments import Segment
+from dspark.models.serving import PACKED, load_for_serving
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL
@@ -42,16 +46,16 @@ class Sampling:
         }
 
 
+def checked_dtype() -> str:
+    """The served one. Without the compiled pass it is fp32, not bf16, whose rounding depends on the batch."""
+    return PACKED if choose_dtype("auto", "cpu") == PACKED else "fp32"
+
+
 def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: int) -> TokenLaw:
-    """Joint law of the first ``length`` tokens behind a prompt."""
-    import torch
-
-    from dspark.models.files.source import open_target
-    from dspark.models.on_torch.loading import load_target
-    from dspark.models.segments import Segment
-
-    model = load_target(open_target(str(target)), device="cpu", dtype=torch.float32)
-    cache = model.new_cache(1, len(prompt) + length + 1)
+    """Joint law of the first ``length`` tokens behind a prompt, in ``checked_dtype``."""
+    dtype, positions = checked_dtype(), len(prompt) + length + 1
+    model, _ = load_for_serving(open_target(str(target)), device="cpu", dtype=dtype, max_positions=positions, threads=1)
+    cache = model.new_cache(1, positions)
     first = first_state(sampling.edits, prompt, model.config.vocab_size)
     law: dict[Tokens, tuple[float, EditState | None]] = {(): (1.0, first)}
     for _ in range(length):
@@ -59,7 +63,7 @@ def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: 
         for prefix, (mass, state) in law.items():
             row = [*prompt, *prefix]
             logits = model.forward(cache, [Segment(0, 0, row)], logit_rows=[len(row) - 1]).logits[0]
-            tickets = target_row(logits.numpy(), sampling.policy, state)
+            tickets = target_row(np.asarray(logits), sampling.policy, state)
             for token in np.flatnonzero(tickets).tolist():
                 share = mass * int(tickets[token]) / TOTAL
                 longer[*prefix, token] = share, None if state is None else state.after(token)

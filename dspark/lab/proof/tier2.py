@@ -1,14 +1,16 @@
 """Tier 2: the law of text that comes out of the real path: worker, wire, engine, HTTP.
 
-Invariants: the tests are ``DECLARED``; samples are seeded, so that a run at one seed is one figure; the expected laws
-come from ``target_law`` and from the target rows themselves, not from the path on trial. Part of the composition root,
-as ``served_pair``.
+Invariants: the tests are ``DECLARED``; samples are seeded, but adaptive depths follow the batches that happen to form,
+so only the figures of ``run_fixed`` repeat; every series must show that it was drafted for; the expected laws come
+from ``target_law`` and from the target rows themselves, not from the path on trial. Part of the composition root, as
+``served_pair``.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 
@@ -88,22 +90,54 @@ class Sizes:
 
 
 def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callable[[str], None]) -> None:
-    """All of Tier 2 on a running pair."""
+    """Tier 2 on a pair that runs with the served settings."""
     plain = target_law(served.pair.target, PROMPT, PLAIN, 3)
     log(f"tier 2: {sizes.short} requests over HTTP, ratio lane")
-    _ratio(served, plain, request_seeds(seed, 0, sizes.short), evidence)
+    with drafted(served, evidence, TIER, "ratio over HTTP", sizes.short):
+        _ratio(served, plain, request_seeds(seed, 0, sizes.short), evidence)
     log(f"tier 2: {sizes.short} requests over HTTP, all processors")
-    _processors(served, request_seeds(seed, 1, sizes.short), evidence)
+    with drafted(served, evidence, TIER, "processors over HTTP", sizes.short):
+        _processors(served, request_seeds(seed, 1, sizes.short), evidence)
     log(f"tier 2: {sizes.short} requests, match lane")
-    samples = firsts(served.many_in_lane("match", request_seeds(seed, 2, sizes.short), 4, 3), 3)
+    with drafted(served, evidence, TIER, "match lane", sizes.short):
+        samples = firsts(served.many_in_lane("match", request_seeds(seed, 2, sizes.short), 4, 3), 3)
     joint_tests(evidence, TIER, "match lane: ", samples, plain, ("chi2", "G"))
-    log(f"tier 2: {sizes.long} texts of {sizes.length} tokens")
-    _long(served, sizes, seed, evidence)
     log(f"tier 2: {sizes.short} requests and {sizes.long} texts under the block rule")
-    with served.block_rule():
+    with served.block_rule(), drafted(served, evidence, TIER, "block rule", sizes.short + sizes.long):
         _block(served, plain, sizes, seed, evidence)
     _numbers(seed, evidence)
     _facts(served, seed, evidence)
+    _cache_facts(served, seed, evidence)
+    depth_fact(served, evidence, TIER)
+
+
+def run_fixed(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callable[[str], None]) -> None:
+    """The part that needs a fixed depth: every place of a round must be reached, and a seed must give one text."""
+    log(f"tier 2: {sizes.long} texts of {sizes.length} tokens at a fixed depth")
+    _long(served, sizes, seed, evidence)
+    seeds = request_seeds(seed, 4, 3)
+    alone = [[served.tokens(seed=s, max_tokens=24, temperature=1.0) for s in seeds] for _ in range(2)]
+    name = "at a fixed depth the same seed gives the same text"
+    evidence.fact(TIER, name, alone[0] == alone[1], "3 seeds, 24 tokens each")
+
+
+@contextmanager
+def drafted(served: Served, evidence: Evidence, tier: str, series: str, requests: int) -> Iterator[None]:
+    """A series says nothing about speculation unless many drafts were accepted in it, and some rejected."""
+    names = ("spec_decode_num_verified_tokens_total", "spec_decode_num_accepted_tokens_total")
+    before = [served.count(name) for name in names]
+    yield
+    verified, accepted = (served.count(name) - start for name, start in zip(names, before, strict=True))
+    holds = accepted >= requests / 4 and verified - accepted >= requests / 20
+    detail = f"{accepted:.0f} of {verified:.0f} verified drafts accepted in {requests} requests"
+    evidence.fact(tier, f"{series}: drafts were accepted and rejected", holds, detail)
+
+
+def depth_fact(served: Served, evidence: Evidence, tier: str) -> None:
+    """Adaptive depth has acted: drafts that were asked for, and not lost, were left unverified."""
+    asked, verified = (served.count(f"spec_decode_num_{name}_tokens_total") for name in ("draft", "verified"))
+    cut = asked - verified - _DEPTH * served.count("proposal_discards_total")
+    evidence.fact(tier, "the early stop cut proposals", cut > 0, f"at least {cut:.0f} of {asked:.0f} drafts")
 
 
 def request_seeds(seed: int, series: int, count: int) -> list[int]:
@@ -218,8 +252,27 @@ def _facts(served: Served, seed: int, evidence: Evidence) -> None:
     name = "greedy text is the same with speculation on and off"
     evidence.fact(TIER, name, on == off, f"{len(prompts)} prompts, 24 tokens each")
     seeds = request_seeds(seed, 4, 8)
-    alone = [[served.tokens(seed=s, max_tokens=24, temperature=1.0) for s in seeds[:3]] for _ in range(2)]
-    evidence.fact(TIER, "the same seed gives the same text", alone[0] == alone[1], "3 seeds, 24 tokens each")
     stats = served.complete(max_tokens=48, temperature=1.0, seed=seeds[0])["speculation"]
-    drafted = stats["lane"] == "ratio" and 0 < stats["accepted"] < stats["verified"]
-    evidence.fact(TIER, "drafts were verified, and some but not all accepted", drafted, str(stats))
+    is_mixed = stats["lane"] == "ratio" and 0 < stats["accepted"] < stats["verified"]
+    evidence.fact(TIER, "drafts were verified, and some but not all accepted", is_mixed, str(stats))
+
+
+def _cache_facts(served: Served, seed: int, evidence: Evidence) -> None:
+    """Prompts that share more than a prefill chunk, so that they hit the cache on torch too."""
+    stem = [(seed + i * 7) % 256 for i in range(272)]
+
+    def answers(salt: Callable[[int], str]) -> list[tuple[object, object]]:
+        bodies = [{"prompt": [*stem, last], "cache_salt": salt(last)} for last in range(4)]
+        choices = [served.complete(**body, max_tokens=8, temperature=0.0, logprobs=1)["choices"][0] for body in bodies]
+        return [(one["dspark"]["token_ids"], one["logprobs"]["token_logprobs"][0]) for one in choices]
+
+    fresh = answers(lambda last: f"fresh {last}")
+    before = served.count("prefix_cache_hits_total")
+    cached = answers(lambda _: "shared")
+    hits = served.count("prefix_cache_hits_total")
+    name = "a cached prefix gives the tokens and the first logprob of a fresh one"
+    evidence.fact(TIER, name, cached == fresh and hits > before, f"{hits - before:.0f} tokens of 4 prompts were cached")
+    if served.spark.engine.core.model.cut_invariant:  # on torch a hit is at least a prefill chunk long
+        queries = served.count("prefix_cache_queries_total")
+        detail = f"{hits:.0f} of {queries:.0f} prompt tokens"
+        evidence.fact(TIER, "the sampled requests began from the prefix cache", hits > queries / 4, detail)

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import islice
 
 from dspark.lab.proof.observer import acceptance_test, likeness_test, neighbour_test, place_test
 from dspark.lab.proof.served_pair import PROMPT, Served
@@ -21,6 +22,7 @@ from dspark.lab.proof.trials import Evidence
 TIER = "3"
 DEADLINE_MS = 250
 _RUNNING_S, _STOPPED_S = 0.6, 0.4
+_MOST_SERIES = 50
 _LATE = "deadlines missed: "
 _KILLED = "worker killed and restarted: "
 _JOINT = "joint of tokens 1 to 3, chi2"
@@ -62,8 +64,18 @@ def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evid
     accepted = served.count("spec_decode_num_accepted_tokens_total")
     served.observer.clear()
     with served.stutter(_RUNNING_S, _STOPPED_S):
-        short = firsts(served.many(request_seeds(seed, 7, sizes.short), max_tokens=4, **PLAIN.body()), 3)
-        served.many(request_seeds(seed, 8, sizes.long), max_tokens=sizes.length, temperature=1.0)
+        with served.block_rule():
+            short = firsts(served.many(request_seeds(seed, 7, sizes.short), max_tokens=4, **PLAIN.body()), 3)
+        seeds = iter(request_seeds(seed, 8, 1_000_000))
+        # A quick machine ends a series between two stops, and a busy one may lose all its drafts: so go on until both
+        # have happened. That looks at no token.
+        for _ in range(_MOST_SERIES):
+            served.many(list(islice(seeds, sizes.long)), max_tokens=sizes.length, temperature=1.0)
+            if (
+                served.count("proposal_discards_total", reason="late") > before
+                and len(served.observer.judged) >= sizes.long
+            ):
+                break
     _tests(served, _LATE, short, law, evidence)
     late = served.count("proposal_discards_total", reason="late") - before
     evidence.fact(TIER, "deadlines were missed", late > 0, f"{late:.0f} proposals came late and were discarded")

@@ -117,6 +117,11 @@ def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes:
     return directory
 
 
+def write_packable_target(directory: Path) -> Path:
+    """The target of the checks: its sizes let the compiled pass run it and its drafter, as it does users' models."""
+    return write_target(directory, scale=0.04, head_dim=32)
+
+
 def drafter_config(target: DecoderConfig, **changes: object) -> DrafterConfig:
     """A drafter for a tiny target; the draft vocabulary misses every third token."""
     values: dict[str, object] = {

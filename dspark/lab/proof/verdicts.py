@@ -72,6 +72,7 @@ class Proof:
     seed: int
     planted: str | None
     version: str
+    configuration: str = ""  # of Tiers 2 and 3, in words
     seconds: float = 0.0
     tiers: list[TierResult] = field(default_factory=list)
     mutants: list[MutantResult] = field(default_factory=list)

@@ -20,7 +20,7 @@ from dspark.app.local_worker import READY_PREFIX
 from dspark.lab.chaos import cluster as clusters
 from dspark.lab.chaos import run as runs
 from dspark.lab.chaos.endpoint_view import Metrics
-from dspark.lab.chaos.judge import COUNTS
+from dspark.lab.chaos.judge import COUNTS, EXERCISED
 from dspark.lab.chaos.pairs import Pair
 from dspark.lab.chaos.processes import StartError, process_state
 from dspark.lab.chaos.proxy_handle import ProxyError
@@ -113,7 +113,7 @@ def test_a_start_that_fails_leaves_no_process_behind(tmp_path: Path, monkeypatch
 def result(ok: bool) -> dict[str, Any]:
     none = {"n": 0, "p50": None, "p99": None, "max": None}
     return {
-        **dict.fromkeys(COUNTS, 0),
+        **dict.fromkeys((*COUNTS, *EXERCISED), 0),
         "ok": ok,
         "kinds": {"kill": {"injected": 1, "verified": 1, "window_s_max": None}},
         "inter_token_ms": {"inside": none, "outside": {"n": 2, "p50": 1.5, "p99": 2.5, "max": 3.5}},

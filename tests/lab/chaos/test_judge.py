@@ -9,7 +9,7 @@ import pytest
 
 from dspark.lab.chaos.catalogue import LAW_PROMPT, LAW_TOKENS, Case, Lane, law_case
 from dspark.lab.chaos.client import Answer
-from dspark.lab.chaos.judge import COUNTS, Findings, Reference, judge
+from dspark.lab.chaos.judge import COUNTS, EXERCISED, Findings, Reference, judge
 from dspark.lab.chaos.law import LawOutcome, judge_law
 from dspark.lab.chaos.memory import MemoryRow, MemoryTable
 from dspark.lab.chaos.nemesis import Injected
@@ -46,7 +46,17 @@ def fault(**changes: object) -> Injected:
 def findings(*more: Answer, **changes: object) -> Findings:
     right = [answered(GREEDY), answered(MATCH), answered(law_case(1))]
     flat = MemoryRow("endpoint", 7, 600.0, 100.0, 101.0, 0.1, 1.0, 24.0)
-    found = Findings([*right, *more], REFERENCES, DEADLINE_S, [fault()], [], [flat], LawOutcome(400, 9.0, 8, 0.3), 0.0)
+    found = Findings(
+        [*right, *more],
+        REFERENCES,
+        DEADLINE_S,
+        [fault()],
+        [],
+        [flat],
+        LawOutcome(400, 9.0, 8, 0.3),
+        0.0,
+        dict.fromkeys(EXERCISED, 6),
+    )
     return replace(found, **changes)  # type: ignore[arg-type]
 
 
@@ -55,6 +65,12 @@ def test_a_run_without_a_fault_of_ours_is_all_right() -> None:
     assert verdict.ok, verdict.problems
     expected = {"requests": 4, "completed": 3, "cancelled": 1, "faults": 1}
     assert verdict.counts == dict.fromkeys(COUNTS, 0) | expected
+
+
+@pytest.mark.parametrize("name", EXERCISED)
+def test_a_run_without_drafts_or_cache_hits_fails(name: str) -> None:
+    verdict = judge(findings(exercised=dict.fromkeys(EXERCISED, 6) | {name: 0}))
+    assert [problem.partition(":")[0] for problem in verdict.problems] == [name]
 
 
 PLANTED: dict[str, tuple[str, int, Callable[[], Findings]]] = {
@@ -79,7 +95,7 @@ PLANTED: dict[str, tuple[str, int, Callable[[], Findings]]] = {
     "a short text of the ratio lane": (
         "wrong_tokens",
         1,
-        lambda: findings(answered(law_case(2), ids=[9] * LAW_TOKENS, usage=(6, 3, 9))),
+        lambda: findings(answered(law_case(2), ids=[9] * LAW_TOKENS, usage=(len(LAW_PROMPT), 3, len(LAW_PROMPT) + 3))),
     ),
     "a broken law": ("wrong_tokens", 1, lambda: findings(law=LawOutcome(400, 99.0, 8, 1e-9))),
     "an impossible text": ("wrong_tokens", 1, lambda: findings(law=LawOutcome(400, impossible="(1, 2, 3)"))),

@@ -112,7 +112,7 @@ def client(straw: Any, timeout_s: float = 30) -> Client:
 
 def verdict(*answers: Answer) -> Verdict:
     fault = Injected(Planned(0, 0.0, "kill", 0, 0), 0.0, 0.0, 0.0, 0.0)
-    return judge(Findings(answers, REFERENCES, DEADLINE_S, [fault], [], [], LawOutcome(0), 0.0))
+    return judge(Findings(answers, REFERENCES, DEADLINE_S, [fault], [], [], LawOutcome(0), 0.0, {}))
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from dspark.lab.chaos.processes import process_state
 from dspark.lab.chaos.programs import PROGRAMS, Program
 from dspark.lab.chaos.report import as_text
 from dspark.lab.chaos.schedule import Planned
+from dspark.lab.proof.target_law import checked_dtype
 
 KINDS = ("kill", "corrupt", "reset", "stop_proxy")
 
@@ -33,6 +34,7 @@ def test_a_short_run_on_real_processes(tmp_path: Path, monkeypatch: pytest.Monke
     values = runs.run(options, runs.Interrupt(), lambda text: None)
     assert values["problems"] == []
     assert values["ok"]
+    assert values["dtype"] == checked_dtype()
     assert {name: values[name] for name in COUNTS if name not in ("requests", "completed", "cancelled")} == {
         **dict.fromkeys(COUNTS[3:], 0),
         "faults": 4,

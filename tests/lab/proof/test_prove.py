@@ -42,6 +42,7 @@ from dspark.sampling.dyadic import MASS, Row
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.tickets import TOTAL
 from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only
+from dspark_spark.engine.prefix_cache import PrefixCache
 
 
 def silent(text: str) -> None:
@@ -309,10 +310,33 @@ def served() -> Iterator[Served]:
 def test_a_short_tier_2(served: Served) -> None:
     evidence = Evidence()
     tier2.run(served, tier2.Sizes(150, 16, 24), 0, evidence, silent)
+    drafts = {"draft_temperature": tier2.DRAFT_TEMPERATURE, "deadline_ms": tier2.DEADLINE_MS}
+    with serve(served.pair, served.worker, Observer(), adaptive_depth=False, **drafts) as fixed:
+        tier2.run_fixed(fixed, tier2.Sizes(150, 16, 24), 0, evidence, silent)
     tests = judge(in_declared_order(evidence.trials, tier2.DECLARED))
     assert [test.trial for test in tests if not test.passed] == []
     assert [fact for fact in evidence.facts if not fact.holds] == []
     assert len(evidence.rates) == 4
+
+
+def test_a_series_without_drafts_fails(served: Served) -> None:
+    evidence = Evidence()
+    with tier2.drafted(served, evidence, "2", "alone", 8):
+        served.many(range(8), max_tokens=4, dspark_speculate=False)
+    assert [fact.holds for fact in evidence.facts] == [False]
+
+
+def test_tier_2_sees_cached_rows_that_are_gone(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    take = PrefixCache.take
+
+    def forgetful(self: PrefixCache, sequence, thrifty: bool) -> None:
+        take(self, sequence, thrifty)
+        self._model.free_slot(self.rows, sequence.slot)
+
+    monkeypatch.setattr(PrefixCache, "take", forgetful)
+    evidence = Evidence()
+    tier2._cache_facts(served, 1, evidence)
+    assert not evidence.facts[0].holds
 
 
 def test_tier_2_sees_a_planted_residual(served: Served) -> None:

@@ -1,0 +1,33 @@
+"""Adaptive depth for checks on real processes: the served planner, on a fixed curve of step times.
+
+A server rests from drafting where it measures that the target is quicker alone. That is always so with a tiny pair, and
+on a busy machine with any, so a check would verify no drafts. Here depths still follow acceptance and the number of
+requests, and confidences still stop rounds early. The simulator checks measured times and rests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from unittest import mock
+
+from dspark_spark.engine import engine
+from dspark_spark.engine.pacing.depth import DepthPlanner, TurnTimes
+
+ROW_COST = 0.02
+"""Of an empty pass: low enough that most first drafts pay, high enough that unlikely ones are cut."""
+
+
+class SteadyPlanner(DepthPlanner):
+    def __init__(self, depth: int, most_rows: int, _measure: Callable[[int], float]) -> None:
+        super().__init__(depth, most_rows, lambda rows: 1 + ROW_COST * rows)
+
+    def timed(self, turn: TurnTimes) -> None:
+        """The machine's times are not looked at."""
+
+
+@contextmanager
+def steady_depth() -> Iterator[None]:
+    """Engines that are built inside get a `SteadyPlanner`."""
+    with mock.patch.object(engine, "DepthPlanner", SteadyPlanner):
+        yield
