@@ -60,7 +60,7 @@ class Fleet(World):
         self._run_while(lambda: self.ledger.rounds < until)
         if self.ledger.violations:
             raise RuntimeError(str(self.ledger.violations[0]))
-        tokens = sum(len(text) for spark in self.sparks for text in spark.prefixes().values())
+        tokens = sum(len(session.tokens) for session in self.oracle.sessions.values())
         return self.clock.now_ns, tokens, self.ledger.rounds
 
 
@@ -86,7 +86,10 @@ def simulate(setup: Setup, seed: int = 1) -> tuple[float, float]:
         credit_rows=4096,
         heartbeat_ms=1000,
         deadline_ms=1000,
-        rank_deadline_ms=10_000,
+        ranks=1,
+        adaptive_depth=False,
+        prefix_caching=False,
+        row_us=0,
         delay_us=(way_us, way_us),
         read_us=(0, 0),
         forward_us=(int(0.9 * pass_us), int(1.1 * pass_us)),
@@ -107,5 +110,6 @@ def simulate(setup: Setup, seed: int = 1) -> tuple[float, float]:
         spark.begin()
         fleet.clock.after(1000 * (4 * way_us + int(pass_us * (1 + spark.index / setup.groups))), partial(_open, spark))
     before, after = (fleet.run_rounds(rounds * setup.sessions) for rounds in (WARM_UP_ROUNDS, ROUNDS))
+    fleet.close()
     ns, tokens, rounds = (late - early for early, late in zip(before, after, strict=True))
     return 1e9 * tokens / ns, tokens / rounds

@@ -58,11 +58,7 @@ class Options:
     adaptive_depth: bool = True
     prefix_caching: bool = True
     sampler: str = VOCABULARY
-
-    @property
-    def row_us(self) -> int:
-        """Enough that some drafts are not worth their rows."""
-        return self.forward_us[0] // 25
+    row_us: int = 0
 
     @property
     def context_max(self) -> int:
@@ -124,6 +120,7 @@ def _drawn(seed: int, world: int) -> Options:
         priorities=3 if world % 5 == 2 else 1,
         adaptive_depth=rng.random() < 0.8,
         prefix_caching=rng.random() < 0.9,
+        row_us=forward_us[0] // 25,  # enough that some drafts are not worth their rows
         sampler=rng.choice((VOCABULARY, VOCABULARY, REQUESTS, REPLICATED)),
     )
 

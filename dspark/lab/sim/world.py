@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from random import Random
-from typing import TextIO
+from typing import Any, TextIO
 from unittest import mock
 
 from dspark.lab.sim.client import SimClient
@@ -43,7 +43,7 @@ from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.pacing import rest
 
 RANK_DELAY_US = (20, 300)
-RESTS = {"FIRST_REST": 2, "LONGEST_REST": 8}
+RESTS: dict[str, Any] = {"FIRST_REST": 2, "LONGEST_REST": 8}
 """Turns for which drafting rests where it does not pay. A served rest would outlast a world, and hide its faults."""
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""
@@ -268,11 +268,15 @@ class World:
                 self._run()
         except Exception:
             self.ledger.violate("crashes", traceback.format_exc(limit=-6))
+        self.close()
+        return self._result()
+
+    def close(self) -> None:
+        """End all threads: while they wait, the world's memory cannot be freed."""
         for spark in self.sparks:
             spark.system.stop()
             if spark.ranks is not None:
                 spark.ranks.stop()
-        return self._result()
 
     def _run(self) -> None:
         for spark in self.sparks:

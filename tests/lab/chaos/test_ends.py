@@ -14,7 +14,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import roles
+from dspark.app import cores
 from dspark.app.commands import chaos as command
 from dspark.app.local_worker import READY_PREFIX
 from dspark.lab.chaos import cluster as clusters
@@ -136,7 +136,7 @@ def test_the_command_prints_the_result_and_ends_with_its_verdict(
         return result(ok)
 
     monkeypatch.setattr(runs, "run", run)
-    monkeypatch.setattr(roles, "prepare_machine", lambda *_: None)  # only before torch is imported
+    monkeypatch.setattr(cores, "prepare", lambda *_: None)  # only before torch is imported
     app = typer.Typer()
     app.callback()(lambda: None)
     command.register(app)
