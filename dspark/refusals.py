@@ -67,6 +67,6 @@ def _without_taps(here: str, there: str, names: ModelNames) -> str:
             f"{drafter} reads no taps, which needs wire 2.1, and the verifier asked for {there}: "
             "upgrade the verifier if it is an older release, and give both the same drafter"
         )
-    if there == DRAFTER_NEEDS_2_1:
+    if there.startswith("2.1"):  # REQ-TOK-3: a drafter of another make has words of its own
         return f"its drafter reads no taps and {names.drafter or 'ours'} does: give both the same drafter"
     return ""

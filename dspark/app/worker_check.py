@@ -29,7 +29,7 @@ from dspark_proto import (
     PongReceived,
     Rejected,
     VerifierConnection,
-    WireVersion,
+    spoken_versions,
 )
 from dspark_proto.limits import DEPTH_MAX, IN_FLIGHT_MIN, SLOTS_MAX
 from dspark_proto.transports import ClientTransport, Security, TransportError, open_client
@@ -79,7 +79,12 @@ class Probe:
             answer = self._ask(self._connection.hello(time.monotonic_ns()), Accepted, Rejected)
             if isinstance(answer, Accepted):
                 return answer.negotiated
-            if answer.code is ErrorCode.BAD_VERSION and self.offer.versions[1:]:
+            if names is None and _needs_2_1(answer) and self.offer.compatibility.reads_taps:
+                tokens_only = replace(self.offer.compatibility, tap_layers=(), tap_width=0)
+                self.offer = replace(
+                    self.offer, compatibility=tokens_only, versions=spoken_versions(tokens_only, drafter=False)
+                )
+            elif answer.code is ErrorCode.BAD_VERSION and self.offer.versions[1:]:
                 self.offer = replace(self.offer, versions=self.offer.versions[1:])
             elif answer.code is ErrorCode.INCOMPATIBLE and names is None and answer.field not in learnt:
                 learnt.add(answer.field)
@@ -123,6 +128,11 @@ class Probe:
         return getattr(self._client, "trouble", None)
 
 
+def _needs_2_1(refusal: Rejected) -> bool:
+    """Whether a drafter without taps has said so (REQ-TOK-3)."""
+    return refusal.code is ErrorCode.BAD_VERSION and refusal.peer.startswith("2.1")
+
+
 def _parsed(text: str, like: Any) -> Any:
     """A value as a REJECT writes it."""
     if isinstance(like, bytes):
@@ -157,7 +167,7 @@ def check(
             max_slots=SLOTS_MAX,
             max_depth=DEPTH_MAX,
             max_in_flight=IN_FLIGHT_MIN,
-            versions=(WireVersion.V2_0, WireVersion.V1_0)[: 1 + allow_v1],
+            versions=spoken_versions(compatibility, drafter=False, allow_v1=allow_v1),
             authentication=security.authentication(address),
         )
         client = open_client(address, security)

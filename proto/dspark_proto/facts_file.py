@@ -19,7 +19,7 @@ from .auth import Authentication
 from .errors import ProtocolError
 from .hello import Compatibility
 from .limits import AUTH_BINDING_BYTES_MAX, AUTH_NONCE_BYTES, AUTH_SECRET_BYTES_MIN
-from .negotiation import HelloParameters
+from .negotiation import HelloParameters, spoken_versions
 from .registry import DraftLayout, Dtype, Precision, RngAbi, SemanticId, VerifierId
 from .transports.text_file import decode
 
@@ -70,6 +70,7 @@ class Facts:
             "context_credit_rows": 64,
             "heartbeat_ms": 1000,
             "step_deadline_ms": 1000,
+            "versions": spoken_versions(self.compatibility, drafter=False),
         }
         return HelloParameters(self.compatibility, epoch, **(values | changes))
 
@@ -83,7 +84,9 @@ def facts_from_file(path: Path) -> Facts:
     """Read a facts file. Raises ``ValueError``, whose text begins with the path."""
     document = _document(path)
     try:
-        return Facts(**_arguments(Facts, document, ""))
+        facts = Facts(**_arguments(Facts, document, ""))
+        _need(facts.compatibility.reads_taps or not facts.version_1, "version_1: must be false without tap layers")
+        return facts
     except ProtocolError as error:
         raise ValueError(f"{path}: {error.where.lower()}: {error.remedy.replace(' (no subclass)', '')}") from None
     except ValueError as error:

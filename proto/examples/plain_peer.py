@@ -1,8 +1,9 @@
 """A drafter in plain Python that shares no code with this package: how to implement a peer of proto/SPEC.md.
 
 It has no model: after token t it proposes t + 1, or t + 2 with a quarter of the mass. From top to bottom: rows and
-draws (sections 7.5, 10), one slot (7.1 to 7.8), one connection (6, 8, 11, 12), one socket (14). Explained in
-docs/guides/implement-a-peer.md; judged by tests/proto/test_example_peer.py. Loopback only, for it authenticates nobody.
+draws (sections 7.5, 10), one slot (7.1 to 7.8), one connection (6, 8, 11, 12), one socket (14). It takes taps, or token
+ids in their place (7.10). Explained in docs/guides/implement-a-peer.md; judged by tests/proto/test_example_peer.py.
+Loopback only, for it authenticates nobody.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from plain_codec import (
     unpack,
 )
 
-MASS, NO_COMMIT, RATIO, V2_0 = 2**24, 255, 1, 0x0200
+MASS, NO_COMMIT, RATIO, V2_0, V2_1 = 2**24, 255, 1, 0x0200, 0x0201
 CAPACITIES = 16, 8, 64, 16, 4096, 10_000, 600_000  # slots, depth, support, in flight, credit, heartbeat, deadline
 SCOPES = {row["name"]: row["id"] for row in REGISTRY["scope"]}
 SCOPE_OF = {row["name"]: max(SCOPES["SLOT"], SCOPES[row["scope"]]) for row in REGISTRY["error"]}
@@ -79,6 +80,21 @@ def pack_rows(drafts, support):
     return records, ids, q
 
 
+def is_compat(values, version):
+    """Whether these are compatibility fields. No taps has one form, and needs 2.1."""
+    if not record(*COMPAT.values())(values):
+        return False
+    layers, dtype, width = values[5:8]
+    return width > 0 if layers else (dtype, width, version) == (1, 0, V2_1)
+
+
+def shown(value):
+    """A compatibility value as REJECT writes it."""
+    if isinstance(value, list):
+        return ",".join(map(str, value))[:96]
+    return value.hex() if isinstance(value, bytes) else str(value)
+
+
 class Slot:
     """One session's place. The context ends before position `end`, and `digest` covers it, None where tokens are not
     known; `known` are the committed tokens from `end` on: the anchor, and what a commit added.
@@ -96,6 +112,11 @@ class Slot:
         require(self.committed is None and accepted <= len(self.drafted) > 0, "COMMIT_MISMATCH")
         require(position - (self.end + accepted + 1) in ahead, "COMMIT_MISMATCH")
         self.known = [*self.known[:1], *self.drafted[:accepted], token]
+
+    def take(self, tokens):
+        """The tokens of a STEP without taps, which begin with those that are known."""
+        require(tokens[: len(self.known)] == self.known[: len(tokens)], "DIGEST_MISMATCH")
+        self.known = tokens
 
     def check_digest(self, position, digest):
         """The declared digest must be that of the tokens before `position`, where they are all known."""
@@ -174,13 +195,17 @@ class Peer:
         checksums, reply_bytes, capabilities, auth = rest[7:]
         try:
             require(not auth, "AUTH_UNSUPPORTED")
-            require(V2_0 in versions, "BAD_VERSION")
-            if (compat_hash, compat) != (hashlib.sha256(ours).digest(), ours):
-                require(compat_hash == hashlib.sha256(compat).digest(), "BAD_FIELD")
-                theirs = unpack(compat)
-                require(record(*COMPAT.values())(theirs), "BAD_FIELD")
+            spoken = {V2_1} if self.compat and not unpack(self.compat)[5] else {V2_0, V2_1}
+            version = max(spoken.intersection(versions), default=None)
+            if version is None:
+                difference[1] = "" if V2_0 in spoken else "2.1 only: this drafter reads no taps"
+                raise Refused("BAD_VERSION")
+            require(compat_hash == hashlib.sha256(compat).digest(), "BAD_FIELD")
+            theirs = unpack(compat)
+            require(is_compat(theirs, version), "BAD_FIELD")
+            if compat != ours:
                 pairs = zip(COMPAT, unpack(ours), theirs, strict=True)
-                difference = [str(one)[:96] for one in next(pair for pair in pairs if pair[1] != pair[2])]
+                difference = [shown(one) for one in next(pair for pair in pairs if pair[1] != pair[2])]
                 raise Refused("INCOMPATIBLE")
             terms = dict(zip(COMPAT, unpack(ours), strict=True))
             width = max(8 * offered[2], 4 * terms["vocab_size"] if capabilities & 1 else 0)
@@ -195,7 +220,7 @@ class Peer:
         self.vocab, self.lanes, self.tap_dtype = terms["vocab_size"], terms["lanes"], terms["tap_dtype"]
         self.tap_entries, self.checksum = len(terms["tap_layers"]) * terms["tap_width"], 2 if checksums & 2 else 1
         sizes = [self.checksum, self.tap_shape(1)[4], self.depth * (16 + 8 * self.support), 0]
-        return encode("ACCEPT", NO_KEY, [V2_0, compat_hash, self.epoch, epoch, serial, *agreed, *sizes, b""])
+        return encode("ACCEPT", NO_KEY, [version, compat_hash, self.epoch, epoch, serial, *agreed, *sizes, b""])
 
     def answer(self, name, control):
         """PING, PONG, STATS and ERROR."""
@@ -256,20 +281,23 @@ class Peer:
     def context(self, slot, _key, frame, _session, first, rows, described):
         require(first == slot.end, "CONTEXT_GAP")
         require(rows <= self.credit, "CREDIT_EXCEEDED")  # all rows that came before have been taken in
-        shapes = [self.tap_shape(rows), [2, 3, rows, 1, 4 * rows]][: max(1, len(described))]
-        _taps, *token_ids = self.bodies(frame, described, shapes)
-        known = bool(token_ids) and slot.digest is not None
-        slot.digest = extend(slot.digest, struct.unpack(f"<{rows}I", token_ids[0])) if known else None
+        tokens = self.positions(frame, described, rows, both=len(described) == 2)
+        slot.digest = extend(slot.digest, tokens) if tokens and slot.digest is not None else None
         slot.known, slot.end = [], slot.end + rows
         return [self.pong(0)] if (self.credit + self.rows - self.announced) * 4 >= self.credit else []
 
     def tap_shape(self, rows):
         return [1, self.tap_dtype, rows, self.tap_entries, rows * self.tap_entries * {1: 2, 2: 4}[self.tap_dtype]]
 
-    def bodies(self, data, described, shapes):
-        """The checked bodies at the end of `data`, which have exactly these shapes."""
+    def positions(self, data, described, rows, both=False):
+        """Check the bodies at the end of `data`: TAPS, TOKENS in their place, or `both`. Returns the ids, if any."""
+        ids = [2, 3, rows, 1, 4 * rows]
+        shapes = [self.tap_shape(rows), ids][: 1 + both] if self.tap_entries else [ids]
         require([one[:6] for one in described] == [[*one, self.checksum] for one in shapes], "BAD_DESCRIPTOR")
-        return list(read_bodies(data, described))
+        bodies = list(read_bodies(data, described))  # a model would take them in
+        tokens = list(struct.unpack(f"<{rows}I", bodies[-1])) if ids in shapes else []
+        require(self.tap_entries or max(tokens) < self.vocab, "TOKEN_OUT_OF_RANGE")
+        return tokens
 
     def commit(self, slot, key, _frame, _session, accepted, token, position, digest):
         require(slot.committed is None or slot.committed != (accepted, token), "DUPLICATE")
@@ -311,7 +339,8 @@ class Peer:
         require(position == first + rows, "ANCHOR_MISMATCH")
         if accepted != NO_COMMIT:
             slot.follow(accepted, token, position, ahead=range(0 if anchor == token else 1, 2**31))
-        self.bodies(data, taps, [self.tap_shape(rows)] if rows else [])  # a model would take them in
+        if rows and (tokens := self.positions(data, taps, rows)):
+            slot.take(tokens)
         slot.check_digest(position, digest)
         slot.end, slot.digest, slot.known = position, digest, [anchor]
         slot.round, slot.item, slot.committed = key[2], (item, taps), None

@@ -147,6 +147,15 @@ def test_serve_says_that_it_cannot_start_such_a_drafter(tiny_pair, facts):
         pass
 
 
+def test_facts_without_taps(tiny_pair, tmp_path):
+    path = tmp_path / "facts.json"
+    path.write_text(facts_command(tiny_pair, "--draft-identity", "plain@1", "--taps", "none").stdout)
+    assert not facts_from_file(path).compatibility.reads_taps
+    path.write_text(path.read_text().replace('"version_1": false', '"version_1": true'))
+    with pytest.raises(ValueError, match="version_1: must be false without tap layers"):
+        facts_from_file(path)
+
+
 @pytest.mark.parametrize("options", ["--taps x", "--taps -1", "--taps 99", "--drafter run", "--draft-identity é"])
 def test_wrong_options_are_named(tiny_pair, options):
     result = facts_command(tiny_pair, "--draft-identity", "mine", *options.split())

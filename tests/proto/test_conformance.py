@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from dspark_proto import ErrorCode, ProposalReady, Scope
+from dspark_proto import ErrorCode, ProposalReady, Scope, WireVersion
 from dspark_proto.codec_pipe.dyadic import row_fault
 from dspark_proto.conformance import (
     Behaviour,
@@ -36,6 +36,7 @@ from dspark_proto.conformance.examples import examples
 from dspark_proto.conformance.facts import reference_facts, verifier_parameters
 from dspark_proto.conformance.filters import Filter, Shell, counted_as, fields, on
 from dspark_proto.conformance.record import Case, Level, Script
+from dspark_proto.conformance.reference_drafter import ReferenceDrafter
 from dspark_proto.conformance.reference_verifier import ReferenceVerifier
 from dspark_proto.conformance.requirements import REQUIREMENTS
 from dspark_proto.conformance.runner import run_case
@@ -195,12 +196,43 @@ PAIRS = (
     ("drafter-dormant-uncounted", "DSP2-CTX-016"),
     ("drafter-body-as-frame", "DSP2-VER-025"),
     ("verifier-no-nonce-0", "DSP2-LIV-106"),
+    ("drafter-stale-ahead", "DSP2-RNG-011"),
+    ("drafter-body-by-version", "DSP2-VER-027"),
+    ("drafter-new-limits", "DSP2-VER-029"),
 )
 
 
 @pytest.mark.parametrize(("mutant", "case"), PAIRS)
 def test_a_planted_bug_is_found(mutant: str, case: str) -> None:
     assert finds(CASES[case], MUTANTS[mutant])
+
+
+@pytest.mark.system
+def test_each_case_without_taps_finds_a_mutant_and_each_such_mutant_is_found() -> None:
+    cases, mutants = select(patterns=["TOK"]), [mutant for mutant in gallery() if not mutant.reads_taps]
+    assert {case.role for case in cases} == {Role.DRAFTER, Role.VERIFIER}
+    assert [c.id for c in cases if not any(finds(c, m) for m in mutants if m.role is c.role)] == []
+    assert [m.name for m in mutants if not any(finds(c, m) for c in cases if c.role is m.role)] == []
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("role", [Role.DRAFTER, Role.VERIFIER])
+def test_a_peer_without_taps_is_judged_by_the_other_cases_too(role: Role) -> None:
+    facts = reference_facts(reads_taps=False)
+    results = run(InProcess(role, facts, reference_factory(role, facts)), all_cases())
+    assert [(r.case.id, r.note) for r in results if not r.good] == []
+    assert sum(r.behaviour is Behaviour.PASS for r in results) >= 290
+
+
+@pytest.mark.parametrize("role", [Role.DRAFTER, Role.VERIFIER])
+def test_a_peer_of_2_0_alone_is_excused_from_2_1_with_a_reason(role: Role) -> None:
+    facts = replace(reference_facts(), version_1=False)
+    peer = ReferenceDrafter if role is Role.DRAFTER else ReferenceVerifier
+    testee = InProcess(role, facts, lambda: peer(facts.parameters(9, versions=(WireVersion.V2_0,))))
+    results = run(testee, select(patterns=["TOK", "VER"]))
+    assert [(r.case.id, r.note) for r in results if not r.good] == []
+    newer = [r for r in results if r.case.without_taps or r.case.id in ("DSP2-VER-026", "DSP2-VER-028")]
+    assert {(r.behaviour, "2.1" in r.note) for r in newer} == {(Behaviour.UNSUPPORTED, True)}
 
 
 def test_a_case_is_vouched_for_by_a_specific_mutant_only() -> None:

@@ -19,6 +19,8 @@ import numpy as np
 import pytest
 from wire_pairs import VOCAB, compatibility, parameters, taps, tokens_bytes
 
+from dspark.app.worker_check import check
+from dspark.refusals import ModelNames
 from dspark.sampling.dyadic import draw, validate_reply
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import (
@@ -42,13 +44,14 @@ from dspark_proto import (
     prefix_digest,
 )
 from dspark_proto.codec_pipe import run_vectors
-from dspark_proto.conformance import all_cases, reference_facts
+from dspark_proto.conformance import all_cases, facts_to_json, reference_facts
 from dspark_proto.conformance.as_codec import CodecAnswer
 from dspark_proto.conformance.record import Level, Role
 from dspark_proto.conformance.runner import run, run_codec
 from dspark_proto.conformance.testees import InProcess
 from dspark_proto.conformance.verdicts import Behaviour
 from dspark_proto.messages import Close, Stats
+from dspark_proto.transports import Security
 from dspark_proto.transports.zmq import ZmqClient
 
 EXAMPLES = Path(__file__).parents[2] / "proto" / "examples"
@@ -227,8 +230,9 @@ class PlainCodec:
         return CodecAnswer(None, self.codec.encode(name, key, control, bodies))
 
 
-def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType]) -> None:
-    facts = replace(reference_facts(), version_1=False)
+@pytest.mark.parametrize("reads_taps", [True, False])
+def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType], reads_taps: bool) -> None:
+    facts = replace(reference_facts(reads_taps=reads_taps), version_1=False, deterministic=True)
     testee = InProcess(Role.DRAFTER, facts, lambda: Machine(plain[1].Peer(7, facts.compatibility.encoded())))
     cases = [case for case in all_cases() if case.role is Role.DRAFTER]
     results = run(testee, cases)
@@ -236,6 +240,7 @@ def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType]) -> None
     skipped = {result.case.id for result in results if result.behaviour is Behaviour.UNSUPPORTED}
     assert {case.id for case in cases if case.needs_secret} <= skipped
     assert len(results) - len(skipped) >= 240
+    assert {case.id in skipped for case in cases if case.without_taps} == {reads_taps}
 
 
 def test_every_codec_case_passes(plain: tuple[ModuleType, ModuleType]) -> None:
@@ -448,6 +453,19 @@ def test_a_peer_with_its_own_compatibility_names_the_first_difference() -> None:
         connected(address).close()
     finally:
         end(process)
+
+
+@pytest.mark.system
+def test_dspark_check_learns_a_drafter_without_taps_from_its_facts_file(tmp_path: Path) -> None:
+    (tmp_path / "facts.json").write_text(facts_to_json(reference_facts(reads_taps=False)))
+    process, address = start("--facts", str(tmp_path / "facts.json"))
+    try:
+        learnt = check(address, Security(), 10)
+        refused = check(address, Security(), 10, (compatibility(), ModelNames("big", "small")))
+    finally:
+        end(process)
+    assert (learnt.problem, learnt.facts["wire_version"], learnt.facts["tap_layers"]) == (None, "2.1", [])
+    assert "its drafter reads no taps and small does" in refused.problem
 
 
 def test_it_listens_on_loopback_only() -> None:

@@ -73,6 +73,9 @@ STATES = {
     Stage.DRAINING: (VerifierState.DRAINING, DrafterState.DRAINING, SlotState.READY),
     Stage.CHALLENGED: (VerifierState.HELLO_SENT, DrafterState.CHALLENGED, None),
     Stage.PROOF_SENT: (VerifierState.PROOF_SENT, DrafterState.CHALLENGED, None),
+    Stage.TOKENS_HELLO_SENT: (VerifierState.HELLO_SENT, DrafterState.AWAITING_HELLO, None),
+    Stage.TOKENS_OPEN: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
+    Stage.TOKENS_REPLIED: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
     Stage.V1_OPEN: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
     Stage.V1_IN_FLIGHT: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.AWAITING),
     Stage.V1_REPLIED: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
@@ -91,6 +94,7 @@ def test_stages_are_what_they_are_called(stage: Stage) -> None:
     negotiated = pair.verifier.negotiated
     if negotiated is not None:
         assert (negotiated.version is WireVersion.V1_0) is stage.name.startswith("V1_")
+        assert negotiated.reads_taps is not stage.name.startswith("TOKENS_")
     assert expected_at(stage)
     trial = Trial(pair)
     trial.probe()

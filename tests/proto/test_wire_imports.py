@@ -26,6 +26,7 @@ ALLOWED = {
     "xxhash",
 }
 CORE = sorted(room + path.name for room in ("", "drafter/", "verifier/") for path in PACKAGE.glob(f"{room}*.py"))
+CORE.remove("facts_file.py")  # it reads files; no module of the core may import it
 
 
 def imported_roots(path: Path) -> set[str]:
@@ -48,6 +49,10 @@ def test_core_module_imports_only_what_is_allowed(module: str) -> None:
 def test_core_does_not_import_its_transports() -> None:
     for module in CORE:
         assert "transports" not in (PACKAGE / module).read_text().replace("dspark_proto.transports", "")
+
+
+def test_core_does_not_import_the_reader_of_facts_files() -> None:
+    assert [module for module in CORE if "facts_file" in (PACKAGE / module).read_text()] == []
 
 
 def test_transports_add_only_their_library_to_the_standard_one() -> None:

@@ -18,6 +18,8 @@ from dspark_proto import (
     encode_frame,
     prefix_digest,
 )
+from dspark_proto.capture import CaptureWriter, Direction, OwnDrafter, TransportKind, read_frames, replay
+from dspark_proto.capture.explain import explain_frame
 from dspark_proto.checksums import pieces_checksum
 from dspark_proto.messages import Row
 from dspark_proto.registry import Checksum
@@ -26,14 +28,15 @@ from dspark_proto.rows import RowRecords, check_reply
 ROOT = Path(__file__).parents[2] / "proto"
 
 
-def load(suite: str) -> list[dict[str, Any]]:
+def load(suite: str, version: str = "2.0") -> list[dict[str, Any]]:
     document = json.loads((ROOT / "vectors" / f"{suite}.json").read_text())
-    assert (document["suite"], document["wire_version"]) == (suite, "2.0")
+    assert (document["suite"], document["wire_version"]) == (suite, version)
     vectors: list[dict[str, Any]] = document["vectors"]
     return vectors
 
 
 FRAMES, REFUSALS, DIGESTS, ROWS = load("frames"), load("refusals"), load("digests"), load("rows")
+WITHOUT_TAPS = load("without_taps", "2.1")
 
 
 def shown(value: Any) -> Any:
@@ -43,7 +46,7 @@ def shown(value: Any) -> Any:
     return [shown(one) for one in value] if isinstance(value, list) else value
 
 
-@pytest.mark.parametrize("vector", FRAMES, ids=lambda vector: vector["id"])
+@pytest.mark.parametrize("vector", [*FRAMES, *WITHOUT_TAPS], ids=lambda vector: vector["id"])
 def test_frame_decodes_and_encodes_again(vector: dict[str, Any]) -> None:
     frame = decode_frame(bytes.fromhex(vector["frame_hex"]))
     prefix = frame.prefix
@@ -116,6 +119,23 @@ def test_rows_of_the_frame_vectors_are_a_reply(names: tuple[str, ...]) -> None:
     assert len(check_reply(block, layout, 1000).tokens) == message.depth
 
 
+def test_the_vectors_without_taps_are_a_connection_that_is_explained_and_replayed(tmp_path: Path) -> None:
+    with CaptureWriter(tmp_path / "a.dspcap") as writer:
+        for vector in WITHOUT_TAPS:
+            direction = Direction.DOWN if vector["type"] in ("ACCEPT", "ROW", "COMPLETION") else Direction.UP
+            writer.frame(direction, TransportKind.INPROC, 0, bytes.fromhex(vector["frame_hex"]))
+    entries = read_frames(tmp_path / "a.dspcap")
+    report = replay(entries, OwnDrafter(entries), timeout_ms=30)
+    assert (report.differences, report.identical) == ([], 2)
+    text = "\n".join(line for entry in entries for line in explain_frame(entry.content))
+    assert "compat.tap_layers ()" in text
+    assert "first [42, 8, 9, 10]" in text
+
+
+def test_the_scoped_digest_of_the_specification() -> None:
+    assert f"is `{prefix_digest([5, 6, 7], b'tenant-1').hex()}`" in (ROOT / "SPEC.md").read_text()
+
+
 def test_every_message_type_has_a_vector() -> None:
     assert {vector["type"] for vector in FRAMES} == {kind.name for kind in MessageType}
 
@@ -127,7 +147,7 @@ def test_each_refusal_names_a_bug_of_its_own() -> None:
 
 
 def test_ids_are_unique_and_requirements_exist_in_the_specification() -> None:
-    vectors = [*FRAMES, *REFUSALS, *DIGESTS, *ROWS]
+    vectors = [*FRAMES, *REFUSALS, *DIGESTS, *ROWS, *WITHOUT_TAPS]
     assert len({vector["id"] for vector in vectors}) == len(vectors)
     specification = (ROOT / "SPEC.md").read_text()
     for vector in vectors:

@@ -95,7 +95,9 @@ def _own_verifiers() -> Sequence[Peer]:
 def conformance_facts(
     target: Target,
     draft_identity: Annotated[str | None, typer.Option(help="Name of a drafter of your own, e.g. my-draft@1.")] = None,
-    taps: Annotated[str, typer.Option(help="Target layers that it wants, e.g. 2,14,26; default the middle one.")] = "",
+    taps: Annotated[
+        str, typer.Option(help="Target layers that it wants, e.g. 2,14,26, or none; default the middle one.")
+    ] = "",
     drafter: Annotated[
         Path | None, typer.Option(help="Instead: a checkpoint directory; default the one that ships for the target.")
     ] = None,

@@ -25,12 +25,12 @@ def for_checkpoint(source: TargetSource, target: str, drafter: Path | None) -> s
 
 
 def for_foreign(source: TargetSource, name: str, taps: str) -> str:
-    """With a drafter called `name`, which drafts over the target's whole vocabulary."""
+    """With a drafter called `name`, which drafts over the target's whole vocabulary. `taps`: layers, or `none`."""
     config = source.config
     try:
-        layers = tuple(int(part) for part in taps.split(",")) if taps else ((config.layers - 1) // 2,)
+        layers = () if taps == "none" else tuple(map(int, (taps or str((config.layers - 1) // 2)).split(",")))
     except ValueError:
-        raise UserError(f"--taps {taps!r}: give zero-based layer numbers, for example 2,14,26") from None
+        raise UserError(f"--taps {taps!r}: give zero-based layer numbers, for example 2,14,26, or none") from None
     try:
         declared = Compatibility(
             vocab_size=config.vocab_size,
@@ -40,12 +40,13 @@ def for_foreign(source: TargetSource, name: str, taps: str) -> str:
             tokenizer_hash=identity.tokenizer_hash(source.tokenizer()),
             tap_layers=layers,
             tap_dtype=Dtype.BF16,
-            tap_width=config.hidden_size,
+            tap_width=config.hidden_size if layers else 0,
         )
     except LocalProtocolError as error:
         option = "--draft-identity" if error.where.endswith("draft_identity") else "--taps"
         raise UserError(f"{option}: {error.remedy}") from None
-    ForeignSpec(Path("--taps"), declared).check_target(config)
+    if layers:
+        ForeignSpec(Path("--taps"), declared).check_target(config)
     return _file(declared)
 
 

@@ -18,7 +18,7 @@ from typing import Any, Protocol
 import numpy as np
 
 from dspark.sampling.dyadic import RowError
-from dspark_proto import EMPTY_DIGEST, HelloParameters, Lane, ProposalReady, WireVersion, prefix_digest
+from dspark_proto import EMPTY_DIGEST, HelloParameters, Lane, ProposalReady, prefix_digest, spoken_versions
 from dspark_proto.buffers import Buffer
 from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee, reference_facts
 from dspark_proto.conformance.facts import REFERENCE_SECRET, VERIFIER_EPOCH
@@ -64,7 +64,7 @@ def parameters(facts: Facts) -> HelloParameters:
         VERIFIER_EPOCH,
         step_deadline_ms=DEADLINE_MS,
         dense_rows=True,
-        versions=(WireVersion.V2_0, WireVersion.V1_0),
+        versions=spoken_versions(facts.compatibility, drafter=False, allow_v1=True),
         authentication=facts.authentication,
     )
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dspark.drafter_kinds.blocks.drafter import BlockDrafter
-from dspark_proto import HelloParameters, WireVersion
+from dspark_proto import HelloParameters, spoken_versions
 from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee
 from dspark_proto.conformance.facts import REFERENCE_SECRET
 from dspark_proto.transports import PeerFrame
@@ -75,7 +75,7 @@ class _Tiny:
             max_depth=self.depth,
             max_in_flight=4,
             dense_rows=True,
-            versions=(WireVersion.V2_0, WireVersion.V1_0),
+            versions=spoken_versions(facts.compatibility, drafter=True, allow_v1=True),
             authentication=facts.authentication,
         )
         drafter = BlockDrafter(self.network, self.draft_ids, slots=4, length=512)

@@ -18,7 +18,7 @@ from ..limits import VOCAB_MAX
 from ..messages import STATUS_OK, Completion, StepItem
 from ..negotiation import HelloParameters, compatibility_of
 from ..prefix import Key
-from ..registry import Capability, ErrorCode, Representation, WireVersion
+from ..registry import Capability, ErrorCode, Representation, WireVersion, version_text
 from ..rows import ENTRY_BYTES, ReplyLayout, check_reply, implied_entries
 from .answers import Answer, AnswerBuilder
 from .checks import examine
@@ -106,7 +106,7 @@ def _layout(answer: Answer) -> ReplyLayout | None:
 
 def _versions(accept: Accept) -> tuple[WireVersion, ...]:
     if accept.wire_version not in list(WireVersion):
-        raise CaptureError(f"the capture is of wire version {accept.wire_version >> 8}.{accept.wire_version & 255}")
+        raise CaptureError(f"the capture is of wire version {version_text(accept.wire_version)}")
     return (WireVersion(accept.wire_version),)
 
 

@@ -30,13 +30,13 @@ from ..events import (
 from ..facts_file import Facts
 from ..frame import Frame, decode_frame, encode_frame
 from ..hello import Accept, Hello
-from ..limits import NO_COMMIT
+from ..limits import DEPTH_MAX, NO_COMMIT
 from ..messages import Completion, ErrorMessage, Message, Ping, Pong, Row, StepItem
 from ..negotiation import HelloParameters, accept_message, common_version, compatibility_of, negotiate
 from ..prefix import NO_KEY, Key
 from ..registry import ErrorCode, MessageType, Scope, SupportPolicy, WireVersion
 from .clock import NS_PER_MS
-from .drafted_rows import TOTAL, DraftedRow, pack
+from .drafted_rows import TOTAL, DraftedRow, filler, pack
 from .links import Link
 from .verdicts import Remarks, TimedOut, Unmet, Unsupported
 
@@ -174,6 +174,8 @@ class StandInDrafter:
         """The harness's side: compatible with whatever the verifier says it is."""
         facts = replace(self.facts, compatibility=compatibility_of(hello))
         versions = tuple(version for version in WireVersion if version in hello.wire_versions)
+        if not facts.compatibility.reads_taps:
+            versions = (WireVersion.V2_1,)
         values: dict[str, Any] = {
             "step_deadline_ms": self.step_ms,
             "context_credit_rows": 4096,
@@ -382,6 +384,8 @@ class VerifierUnderTest(Remarks):
         self.peer = StandInDrafter(self.wire)
         self.credit = ContextCredit(self.wire, self.peer)
         self.suits: Callable[[StepItem], bool] = lambda item: True
+        self.real_rows = DEPTH_MAX
+        """Honest rows beyond so many are fillers."""
 
     # Answers
 
@@ -420,7 +424,7 @@ class VerifierUnderTest(Remarks):
             low = (item.anchor_position + index + shift) % (vocab_size - 1)
             one = DraftedRow((low,), (TOTAL,), low)
             two = DraftedRow((low, low + 1), (TOTAL // 4, TOTAL - TOTAL // 4), low + 1)
-            rows.append(one if support == 1 else two)
+            rows.append(filler(low) if index >= self.real_rows else one if support == 1 else two)
         return rows
 
     def support_of(self, item: StepItem) -> SupportPolicy:
@@ -434,8 +438,9 @@ class VerifierUnderTest(Remarks):
     def honest(self, item: StepItem, rows: Sequence[DraftedRow] | None = None) -> HonestReply:
         """A right reply to ``item``, booked as sent."""
         vocab_size, support = self._size(item)
-        packed = pack(rows or self.rows_for(item), support, vocab_size)
-        frames = self.peer.book.reply(item, packed.tokens, packed.entries, packed.ids, packed.q)
+        rows = rows or self.rows_for(item)
+        packed, confidences = pack(rows, support, vocab_size), [row.confidence for row in rows]
+        frames = self.peer.book.reply(item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences)
         if len(frames) != 2:
             raise Unsupported("the round ended before it was answered")
         self.peer.replied[item.slot] = Key(item.slot, item.generation, item.round)

@@ -16,7 +16,7 @@ from typing import Any
 from ..auth import Authentication
 from ..bodies import describe
 from ..buffers import Buffer
-from ..digest import prefix_digest
+from ..digest import EMPTY_DIGEST, prefix_digest
 from ..errors import ProtocolError
 from ..facts_file import Facts
 from ..frame import Frame, decode_frame, encode_frame
@@ -55,6 +55,7 @@ from ..registry import (
     WireVersion,
 )
 from .clock import NS_PER_MS
+from .forge import token_bytes_of
 from .judging import Reply, SlotBook, judged, same, shown
 from .links import Link, joined
 from .verdicts import Remarks, Skipped, TimedOut, Unmet, Unsupported, WrongCode
@@ -281,17 +282,25 @@ class MessageMaker:
         return prefix_digest([self.token_at(book, p) for p in range(book.start, end)], book.start_digest)
 
     def taps(self, rows: int, fill: int = 1) -> bytes:
-        """Raw tap rows: small, finite numbers."""
+        """Raw tap rows: small, finite numbers. For a drafter without taps, token ids of the value ``fill``."""
+        if not self.facts.compatibility.reads_taps:
+            return token_bytes_of([fill] * rows)
         return bytes([fill]) * (rows * self._handshake.terms.tap_row_bytes)
+
+    def _token_ids(self, book: SlotBook, rows: int) -> bytes:
+        return token_bytes_of([self.token_at(book, book.end + row) for row in range(rows)])
+
+    def _body(self, book: SlotBook, rows: int, fill: int) -> bytes:
+        """What the drafter reads of the next ``rows`` positions: their taps, or their token ids."""
+        return self.taps(rows, fill) if self.facts.compatibility.reads_taps else self._token_ids(book, rows)
 
     def context_frame(self, slot: int, rows: int, *, tokens: bool = True, fill: int = 1, **changes: Any) -> bytes:
         """A CONTEXT that continues the slot's context; the book is not touched."""
         book = self.slots[slot]
-        bodies: list[bytes] = [self.taps(rows, fill)]
+        bodies: list[bytes] = [self._body(book, rows, fill)]
         descriptors = [self.describe_taps(bodies[0], rows)]
-        if tokens:
-            ids = [self.token_at(book, book.end + row) for row in range(rows)]
-            bodies.append(b"".join(token.to_bytes(4, "little") for token in ids))
+        if tokens and self.facts.compatibility.reads_taps:
+            bodies.append(self._token_ids(book, rows))
             descriptors.append(
                 describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, bodies[1], self._handshake.terms.checksum_kind)
             )
@@ -305,13 +314,20 @@ class MessageMaker:
         return bytes(encode_frame(Context(**(values | changes)), key, bodies))
 
     def describe_taps(self, taps: Buffer, rows: int, checksum: Checksum | None = None) -> Any:
-        """Descriptor of a TAPS body."""
+        """Descriptor of a TAPS body, or of the TOKENS that stand in its place."""
+        if not self.facts.compatibility.reads_taps:
+            return describe(
+                BodyKind.TOKENS, Dtype.INT32, rows, 1, taps, checksum or self._handshake.terms.checksum_kind
+            )
         dtype = self.facts.compatibility.tap_dtype
         entries = self._handshake.terms.tap_row_bytes // DTYPE_BYTES[dtype]
         return describe(BodyKind.TAPS, dtype, rows, entries, taps, checksum or self._handshake.terms.checksum_kind)
 
     def item(self, slot: int = 0, *, accept: int | None = 0, fill: int = 1, **changes: Any) -> StepItem:
-        """The next STEP item of a slot. ``accept``: how many drafts of the last reply to commit, None for no commit."""
+        """The next STEP item of a slot. ``accept``: how many drafts of the last reply to commit, None for no commit.
+
+        Its body is in ``taps`` also where that is token ids, so that one case serves both kinds of drafter.
+        """
         book = self.slots[slot]
         accepted, token, rows = NO_COMMIT, 0, 1
         if book.reply is not None and accept is not None:
@@ -337,7 +353,7 @@ class MessageMaker:
             "commit_token": token,
             "tap_first": book.end,
             "tap_rows": rows,
-            "taps": self.taps(rows, fill),
+            "taps": self._body(book, rows, fill),
         }
         return StepItem(**(values | changes))
 
@@ -504,12 +520,19 @@ class DrafterUnderTest(Remarks):
         key = changes.pop("key", book.key)
         return self.wire.say(Commit(**(values | changes)), key)
 
-    def reset(self, slot: int = 0, *, prompt: int = PROMPT, cause: Cause = Cause.ROUND_TIMED_OUT) -> SlotBook:
+    def reset(
+        self,
+        slot: int = 0,
+        *,
+        prompt: int = PROMPT,
+        cause: Cause = Cause.ROUND_TIMED_OUT,
+        start_digest: bytes = EMPTY_DIGEST,
+    ) -> SlotBook:
         """RESET to a new generation, with a new prompt."""
         book = self.slots[slot]
         generation = self.make.new_generation()
-        self.wire.say(Reset(book.session, cause), Key(slot, generation))
-        fresh = SlotBook(slot, book.session, generation, book.support, book.lane)
+        self.wire.say(Reset(book.session, cause, 0, start_digest), Key(slot, generation))
+        fresh = SlotBook(slot, book.session, generation, book.support, book.lane, start_digest=start_digest)
         fresh.seed, fresh.choice, fresh.opened = book.seed, book.choice, book.opened
         self.slots[slot] = fresh
         if prompt:

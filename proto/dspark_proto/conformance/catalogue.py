@@ -21,6 +21,7 @@ from .cases import (
     drafter_rounds,
     drafter_silence,
     drafter_slots,
+    drafter_tokens,
     drafter_version,
     frame,
     verifier_auth,
@@ -32,6 +33,7 @@ from .cases import (
     verifier_ranks,
     verifier_reply,
     verifier_step,
+    verifier_tokens,
     verifier_traffic,
     verifier_version,
 )
@@ -62,6 +64,8 @@ _MODULES = (
     verifier_step,
     verifier_traffic,
     verifier_ranks,
+    drafter_tokens,
+    verifier_tokens,
 )
 
 

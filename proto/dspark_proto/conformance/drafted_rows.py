@@ -20,6 +20,7 @@ class DraftedRow:
     ids: tuple[int, ...]
     counts: tuple[int, ...]
     token: int
+    confidence: int = TOTAL
 
 
 @dataclass(frozen=True)
@@ -35,6 +36,11 @@ class RowArrays:
 def one_hot(token: int) -> DraftedRow:
     """All mass on ``token``."""
     return DraftedRow((token,), (TOTAL,), token)
+
+
+def filler(token: int) -> DraftedRow:
+    """A row after the end of a chain (REQ-FIL-1)."""
+    return DraftedRow((token,), (TOTAL,), token, confidence=0)
 
 
 def pack(rows: Sequence[DraftedRow], support: int, vocab_size: int) -> RowArrays:

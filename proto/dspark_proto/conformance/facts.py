@@ -6,8 +6,8 @@ from hashlib import sha256
 
 from ..facts_file import Facts
 from ..hello import Compatibility
-from ..negotiation import HelloParameters
-from ..registry import Dtype, WireVersion
+from ..negotiation import HelloParameters, spoken_versions
+from ..registry import Dtype
 
 DRAFTER_EPOCH = 0xD0
 VERIFIER_EPOCH = 0x5E
@@ -17,8 +17,8 @@ REFERENCE_SECRET = bytes(range(32))
 """Of the reference peers that have one."""
 
 
-def reference_facts(secret: bytes = b"") -> Facts:
-    """A small vocabulary and narrow taps."""
+def reference_facts(secret: bytes = b"", reads_taps: bool = True) -> Facts:
+    """A small vocabulary, and narrow taps or none."""
     return Facts(
         Compatibility(
             vocab_size=1000,
@@ -26,23 +26,23 @@ def reference_facts(secret: bytes = b"") -> Facts:
             draft_identity="reference-draft@1",
             target_identity="reference-target@1",
             tokenizer_hash=sha256(b"tokenizer").digest(),
-            tap_layers=(2, 14, 26),
+            tap_layers=(2, 14, 26) if reads_taps else (),
             tap_dtype=Dtype.BF16,
-            tap_width=8,
+            tap_width=8 if reads_taps else 0,
         ),
         deterministic=True,
         secret=secret,
-        version_1=True,
+        version_1=reads_taps,
     )
 
 
 def drafter_parameters(facts: Facts) -> HelloParameters:
-    """What the reference drafter brings to HELLO: both versions as the facts say, and dense rows for who asks."""
-    versions = (WireVersion.V2_0, WireVersion.V1_0) if facts.version_1 else (WireVersion.V2_0,)
+    """What the reference drafter brings to HELLO: version 1 as the facts say, and dense rows for who asks."""
+    versions = spoken_versions(facts.compatibility, drafter=True, allow_v1=facts.version_1)
     return facts.parameters(DRAFTER_EPOCH, dense_rows=True, versions=versions, authentication=facts.authentication)
 
 
 def verifier_parameters(facts: Facts) -> HelloParameters:
-    """What the reference verifier brings to HELLO: version 2 first, version 1 too, and dense rows."""
-    versions = (WireVersion.V2_0, WireVersion.V1_0)
+    """What the reference verifier brings to HELLO: version 2 first, with taps version 1 too, and dense rows."""
+    versions = spoken_versions(facts.compatibility, drafter=False, allow_v1=True)
     return facts.parameters(VERIFIER_EPOCH, dense_rows=True, versions=versions, authentication=facts.authentication)

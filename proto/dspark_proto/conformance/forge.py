@@ -67,6 +67,11 @@ def raw_frame(kind: int, control: bytes, key: Key = NO_KEY, bodies: Sequence[Buf
     )
 
 
+def token_bytes_of(tokens: Sequence[int]) -> bytes:
+    """A TOKENS body, of ids that need not be those of any vocabulary."""
+    return b"".join(token.to_bytes(4, "little") for token in tokens)
+
+
 def _padding(length: int) -> bytes:
     return bytes(aligned(length) - length)
 

@@ -17,7 +17,7 @@ from ..hello import Accept
 from ..messages import STATUS_OK, Completion, ErrorMessage, Row, StepItem
 from ..prefix import Key
 from ..registry import Lane, SupportPolicy, WireVersion
-from ..rows import ReplyLayout, check_reply
+from ..rows import ReplyLayout, RowRecords, check_reply
 from .verdicts import Unmet
 
 
@@ -31,6 +31,7 @@ class Reply:
     block: bytes = field(repr=False)
     frames: tuple[bytes, ...] = field(repr=False)
     completion: Completion = field(repr=False)
+    confidences: tuple[int, ...] = ()
 
 
 @dataclass
@@ -92,8 +93,8 @@ def judged(facts: Facts, terms: Accept, book: SlotBook, item: StepItem, frames: 
             block[start : start + length] = body
         received += row.row_count
     _check_completion(terms, completion, item, layout, received, bytes(block))
-    tokens, entries = _check_values(facts, block, layout, book)
-    return Reply(item, tokens, entries, bytes(block), tuple(raw for _, raw in frames), completion)
+    tokens, entries, confidences = _check_values(facts, block, layout, book)
+    return Reply(item, tokens, entries, bytes(block), tuple(raw for _, raw in frames), completion, confidences)
 
 
 def _check_row(terms: Accept, frame: Frame, raw: bytes, item: StepItem, layout: ReplyLayout, received: int) -> None:
@@ -125,9 +126,7 @@ def _check_completion(
     same("COMPLETION reply checksum", checksum, completion.reply_checksum.hex())
 
 
-def _check_values(
-    facts: Facts, block: memoryview, layout: ReplyLayout, book: SlotBook
-) -> tuple[tuple[int, ...], tuple[int, ...]]:
+def _check_values(facts: Facts, block: memoryview, layout: ReplyLayout, book: SlotBook) -> RowRecords:
     vocab_size = facts.compatibility.vocab_size
     try:
         records = check_reply(block, layout, vocab_size)
@@ -140,4 +139,14 @@ def _check_values(
         used = len(row.counts) - row.counts.count(0)
         if used != 1:
             raise Unmet(f"rows of one count in lane {book.lane.name}", f"{used} counts")
-    return records.tokens, records.entries
+    if not facts.compatibility.reads_taps and 0 in records.confidences:
+        _check_fillers(block, layout, records.confidences)
+    return records
+
+
+def _check_fillers(block: memoryview, layout: ReplyLayout, confidences: tuple[int, ...]) -> None:
+    first = confidences.index(0)
+    if any(confidences[first:]):
+        raise Unmet(f"fillers from row {first} to the end", f"confidences {confidences}")
+    for row in list(read_rows(block, layout))[first:]:
+        same("counts in a row of confidence 0:", 1, len(row.counts) - row.counts.count(0))

@@ -16,6 +16,9 @@ from .requirements import REQUIREMENTS
 
 _ID: Final = re.compile(r"DSP2-[A-Z]{3}-\d{3}")
 
+NO_TAPS: Final = "no-taps"
+"""Tag of the cases for peers that draft without taps."""
+
 
 class Level(StrEnum):
     """How binding the requirement is, in the words of RFC 2119."""
@@ -64,6 +67,11 @@ class Case:
     def needs_secret(self) -> bool:
         """Only a testee that asks for proofs can be judged."""
         return "secret" in self.tags
+
+    @property
+    def without_taps(self) -> bool:
+        """Only a testee whose compatibility fields have no taps can be judged."""
+        return NO_TAPS in self.tags
 
     @property
     def family(self) -> str:

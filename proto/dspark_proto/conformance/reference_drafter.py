@@ -2,7 +2,8 @@
 
 It draws every token from the row that it sends, by the key of the standard (`philox`), so that equal keys give equal
 proposals and a retry would show a second draw. As a real worker it takes every frame that has arrived before it drafts
-(in `expire`). Invariant: every STEP that arrives is answered. The mutants wrap it.
+(in `expire`). Invariant: every STEP that arrives is answered. Without taps it ends some chains early. The mutants wrap
+it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from ..messages import StepItem
 from ..negotiation import HelloParameters
 from ..philox import DrawKey, drawn
 from ..registry import Lane
-from .drafted_rows import TOTAL, DraftedRow, one_hot, pack
+from .drafted_rows import TOTAL, DraftedRow, filler, one_hot, pack
 
 _KEY = Struct("<QIIQQQ")
 
@@ -85,9 +86,15 @@ class ReferenceDrafter:
 
     def _draft(self, item: StepItem) -> list[memoryview]:
         policy = self._policies[item.slot]
-        rows = [self._row(item, policy, index) for index in range(item.depth)]
+        rows = self._rows(item, policy)
         packed = pack(rows, policy.support, self.connection.parameters.compatibility.vocab_size)
-        return self.connection.reply(item, packed.tokens, packed.entries, packed.ids, packed.q)
+        confidences = [row.confidence for row in rows]
+        return self.connection.reply(item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences)
+
+    def _rows(self, item: StepItem, policy: _Policy) -> list[DraftedRow]:
+        """Without taps, the anchor says after how many rows the fillers begin."""
+        real = item.depth if self.connection.parameters.compatibility.reads_taps else 1 + item.anchor_token % 8
+        return [self._row(item, policy, index) if index < real else filler(0) for index in range(item.depth)]
 
     def _row(self, item: StepItem, policy: _Policy, index: int) -> DraftedRow:
         """The row of one position, and a draw from it keyed by seed, position, round, generation and choice."""

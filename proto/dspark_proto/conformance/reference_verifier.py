@@ -4,7 +4,8 @@ What a third party's verifier must do while it is tested is what this one does: 
 stepping, commit accepted rounds, go on after a refused one, RESET after a lost generation, say HELLO again when the
 connection ends. Where the drafter refuses version 2 it asks for version 1, and goes back to version 2 after that
 connection; where dense rows were agreed on it asks for them. It accepts a varying number of drafts, checks that rows
-are dyadic before it uses one, and ends a session now and then. The mutants wrap it.
+are dyadic before it uses one, and ends a session now and then. Without taps each session has a scope of its own. The
+mutants wrap it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from ..codec_pipe.dyadic import row_fault
-from ..digest import prefix_digest
+from ..digest import EMPTY_DIGEST, prefix_digest
 from ..events import (
     Accepted,
     CreditGranted,
@@ -34,6 +35,7 @@ from ..staging import LeaseState
 from ..states import SlotState, VerifierState
 from ..verifier import VerifierConnection
 from .clock import NS_PER_MS
+from .forge import token_bytes_of
 
 SESSIONS = 2
 ROUNDS_PER_SESSION = 12
@@ -146,9 +148,18 @@ class ReferenceVerifier:
         support = _support(terms)
         temperature = 0 if lane is Lane.GREEDY else 1_000_000
         frame = self.connection.open(
-            slot, number, seed=-number, support=support, lane=lane, draft_temperature_micro=temperature
+            slot,
+            number,
+            seed=-number,
+            support=support,
+            lane=lane,
+            draft_temperature_micro=temperature,
+            start_digest=self._scope(number),
         )
         return [frame]
+
+    def _scope(self, session: int) -> bytes:
+        return EMPTY_DIGEST if self.connection.parameters.compatibility.reads_taps else session.to_bytes(8, "little")
 
     def _session(self, slot: int) -> _Session | None:
         return next((session for session in self._sessions if session.slot == slot), None)
@@ -159,7 +170,7 @@ class ReferenceVerifier:
         if session is None or self.connection.slot_state(slot) is not SlotState.DORMANT:
             return []
         session.tokens, session.prompted, session.accepted = [], False, None
-        return [self.connection.reset(slot, Cause.ROUND_TIMED_OUT)]
+        return [self.connection.reset(slot, Cause.ROUND_TIMED_OUT, 0, self._scope(session.number))]
 
     def _go_on_alone(self, slot: int) -> None:
         """The round is target-only: one token of our own follows the anchor."""
@@ -202,7 +213,7 @@ class ReferenceVerifier:
             return []
         session.tokens = [self._prompt_token(session, position) for position in range(PROMPT + 2)]
         first = self.connection.context_end(session.slot)
-        ids = b"".join(token.to_bytes(4, "little") for token in session.tokens[first:PROMPT])
+        ids = token_bytes_of(session.tokens[first:PROMPT])
         sent = self.connection.context(session.slot, first, PROMPT - first, self._taps(PROMPT - first), ids)
         session.prompted = first + sent.rows == PROMPT
         return list(sent.frames)
@@ -232,7 +243,7 @@ class ReferenceVerifier:
             session.round,
             session.tokens[anchor],
             anchor,
-            prefix_digest(session.tokens[:anchor]),
+            prefix_digest(session.tokens[:anchor], self._scope(session.number)),
             terms.max_depth,
             Lane.RATIO if terms.lanes & 1 << (Lane.RATIO - 1) else Lane.GREEDY,
             accepted_count=accepted,
@@ -240,6 +251,7 @@ class ReferenceVerifier:
             tap_first=first,
             tap_rows=anchor - first,
             taps=self._taps(anchor - first),
+            token_ids=b"" if terms.reads_taps else token_bytes_of(session.tokens[first:anchor]),
         )
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from ..errors import RemoteProtocolError
 from ..frame import encode_frame
-from ..negotiation import hello_message
+from ..negotiation import compatibility_of, hello_message
 from .as_codec import Codec, CodecUnderTest
 from .as_drafter import HELLO_MS, VerifierUnderTest
 from .as_verifier import DrafterUnderTest
@@ -213,6 +213,8 @@ def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
 
 def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
     try:
+        if case.without_taps and _reads_taps(handle):
+            raise Unsupported("drafting without taps (wire 2.1)")
         case.script(handle)
         findings.behaviour, findings.note = handle.behaviour, handle.note
         findings.code = Closure.RIGHT_CODE if handle.refused else None
@@ -231,6 +233,14 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
         findings.behaviour, findings.note = Behaviour.FAIL, f"the testee's bytes: {fault}"
     except Exception as fault:  # a bug of the harness must not hide the other results
         findings.behaviour, findings.note = Behaviour.ERROR, f"harness: {type(fault).__name__}: {fault}"
+
+
+def _reads_taps(handle: Remarks) -> bool:
+    """The facts tell it of a drafter, its HELLO of a verifier."""
+    if isinstance(handle, VerifierUnderTest):
+        return compatibility_of(handle.peer.hello or handle.peer.await_hello()).reads_taps
+    assert isinstance(handle, DrafterUnderTest)
+    return handle.facts.compatibility.reads_taps
 
 
 def _run_drafter_case(handle: DrafterUnderTest, case: Case, findings: _Findings) -> None:

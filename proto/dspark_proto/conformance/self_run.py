@@ -12,10 +12,9 @@ from ..facts_file import Facts
 from .as_codec import ReferenceCodec
 from .catalogue import all_cases
 from .doors import SCHEMES, unavailable
-from .facts import reference_facts
 from .record import Case, Role
 from .runner import Report, merged, run, run_codec
-from .selftest import PEERS, reference_factory
+from .selftest import PEERS, is_for, reference_factory
 from .testees import InProcess, MachineFactory, Testee
 from .verdicts import CaseResult
 
@@ -35,8 +34,7 @@ class Peer:
 
     def cases(self, cases: Iterable[Case], transport: str) -> list[Case]:
         """Those that it is asked over ``transport``."""
-        secret = bool(self.facts.secret)
-        return [c for c in cases if c.role is self.role and c.needs_secret == secret and transport in self.transports]
+        return [case for case in cases if is_for(case, self.role, self.facts) and transport in self.transports]
 
     def run(self, cases: Iterable[Case], transport: str, on_result: Callable[[CaseResult], None]) -> list[CaseResult]:
         """Its results on one transport. Raises `Unreachable`."""
@@ -51,10 +49,9 @@ class Peer:
 
 
 def reference_peers() -> tuple[Peer, ...]:
-    """The peers of this package: each role, with and without a secret."""
+    """The peers of this package: each role, plain, with a secret, and without taps."""
     found = []
-    for role, secret in PEERS:
-        facts = reference_facts(secret)
+    for role, facts in PEERS:
         make = reference_factory(role, facts)
         found.append(Peer(f"reference {role}", role, facts, _opener(role, make)))
     return tuple(found)

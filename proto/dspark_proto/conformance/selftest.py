@@ -22,8 +22,12 @@ from .runner import run_case, run_codec
 from .testees import InProcess, MachineFactory
 from .verdicts import Behaviour, CaseResult, Unreachable
 
-PEERS = tuple((role, secret) for role in (Role.DRAFTER, Role.VERIFIER) for secret in (b"", REFERENCE_SECRET))
-"""Role and secret of each reference peer; cases that need a secret are for the ones that have it."""
+PEERS = tuple(
+    (role, facts)
+    for role in (Role.DRAFTER, Role.VERIFIER)
+    for facts in (reference_facts(), reference_facts(REFERENCE_SECRET), reference_facts(reads_taps=False))
+)
+"""Role and facts of each reference peer: a plain one, one with a secret, and one without taps."""
 
 SAMPLE = 24
 """About how many cases of each role a mutant is judged specific by."""
@@ -60,14 +64,19 @@ def reference_factory(role: Role, facts: Facts) -> MachineFactory:
     return lambda: ReferenceVerifier(verifier_parameters(facts))
 
 
+def is_for(case: Case, role: Role, facts: Facts) -> bool:
+    """Of the peers of a role, each case goes to one: the one with a secret or without taps only if it needs that."""
+    kind = bool(facts.secret), not facts.compatibility.reads_taps
+    return case.role is role and (case.needs_secret, case.without_taps) == kind
+
+
 def reference_results(cases: Iterable[Case]) -> list[CaseResult]:
     """All cases against the reference peers, in process."""
     chosen = list(cases)
     results = run_codec(ReferenceCodec(), chosen)
-    for role, secret in PEERS:
-        facts = reference_facts(secret)
+    for role, facts in PEERS:
         testee = InProcess(role, facts, reference_factory(role, facts))
-        mine = [case for case in chosen if case.role is role and case.needs_secret == bool(secret)]
+        mine = [case for case in chosen if is_for(case, role, facts)]
         results += [run_case(testee, case) for case in mine]
     return results
 
@@ -81,15 +90,16 @@ def _passes(mutant: Mutant, case: Case) -> bool:
     if mutant.role is Role.CODEC:
         (result,) = run_codec(mutant.codec(), [case])
     else:
-        if case.needs_secret and not mutant.secret:
+        if (case.needs_secret and not mutant.secret) or (case.without_taps and mutant.reads_taps):
             return True
-        facts = reference_facts(REFERENCE_SECRET if mutant.secret else b"")
+        facts = reference_facts(REFERENCE_SECRET if mutant.secret else b"", mutant.reads_taps)
         try:
             result = run_case(InProcess(mutant.role, facts, mutant.machine), case)
         except Unreachable:
             return False
     assert result.behaviour is not Behaviour.ERROR, f"{mutant.name} {case.id}: {result.note}"
-    return result.good and result.behaviour is not Behaviour.UNSUPPORTED
+    # An honest peer without taps has an excuse for the cases about taps; one with taps has none.
+    return result.good and (result.behaviour is not Behaviour.UNSUPPORTED or not mutant.reads_taps)
 
 
 class _Matrix:

@@ -3,7 +3,7 @@
 ``conversation`` makes the calls of both callers and yields each frame; whoever drives it delivers the frame,
 or something else. Invariants: every message type but REJECT, CHALLENGE and ERROR occurs (``recorded`` adds those); slot
 BYSTANDER stays in the round that it enters at Stage IN_FLIGHT; with perfect delivery the bytes are always the
-same. A session may be under a shared secret, or of version 1; the script is one.
+same. A session may be under a shared secret, of version 1, or without taps; the script is one.
 """
 
 from __future__ import annotations
@@ -48,21 +48,27 @@ class Stage(Enum):
     V1_OPEN = "v1_open"
     V1_IN_FLIGHT = "v1_in_flight"
     V1_REPLIED = "v1_replied"
+    TOKENS_HELLO_SENT = "tokens_hello_sent"
+    TOKENS_OPEN = "tokens_open"
+    TOKENS_REPLIED = "tokens_replied"
 
     @property
     def terms(self) -> Terms:
         """What the two sides of a pair in this stage offer."""
         if self in (Stage.CHALLENGED, Stage.PROOF_SENT):
             return Terms.SECRET
-        return Terms.V1 if self in _IN_VERSION_1.values() else Terms.V2
+        return next((terms for terms, names in _CALLED.items() if self in names.values()), Terms.V2)
 
 
-_IN_VERSION_1: Final = {
-    Stage.OPEN: Stage.V1_OPEN,
-    Stage.IN_FLIGHT: Stage.V1_IN_FLIGHT,
-    Stage.REPLIED: Stage.V1_REPLIED,
+_CALLED: Final = {
+    Terms.V1: {Stage.OPEN: Stage.V1_OPEN, Stage.IN_FLIGHT: Stage.V1_IN_FLIGHT, Stage.REPLIED: Stage.V1_REPLIED},
+    Terms.TOKENS: {
+        Stage.HELLO_SENT: Stage.TOKENS_HELLO_SENT,
+        Stage.OPEN: Stage.TOKENS_OPEN,
+        Stage.REPLIED: Stage.TOKENS_REPLIED,
+    },
 }
-"""How a stage of the script is called in a session of version 1."""
+"""How a stage of the script is called in a session of version 1, and in one without taps."""
 
 
 STAGES: Final = (*Stage, Stage.OPEN, Stage.IN_FLIGHT, Stage.IN_FLIGHT, Stage.HALF_REPLY, Stage.SECOND_ROUND)
@@ -72,10 +78,7 @@ STAGES: Final = (*Stage, Stage.OPEN, Stage.IN_FLIGHT, Stage.IN_FLIGHT, Stage.HAL
 def conversation(pair: Pair) -> Iterator[Parcel | Stage]:
     """Every frame of a session in order, and a Stage where one is reached."""
     for step in _script(pair):
-        if isinstance(step, Stage) and pair.terms is Terms.V1:
-            yield _IN_VERSION_1.get(step, step)
-        else:
-            yield step
+        yield _CALLED.get(pair.terms, {}).get(step, step) if isinstance(step, Stage) else step
 
 
 def _script(pair: Pair) -> Iterator[Parcel | Stage]:

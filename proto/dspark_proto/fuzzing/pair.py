@@ -35,7 +35,7 @@ from ..events import (
 from ..hello import Compatibility
 from ..limits import NO_COMMIT
 from ..messages import StepItem
-from ..negotiation import HelloParameters
+from ..negotiation import HelloParameters, spoken_versions
 from ..registry import Dtype, ErrorCode, Lane, SupportPolicy, WireVersion
 from ..states import DrafterState
 from ..verifier import ContextSend, VerifierConnection
@@ -68,11 +68,12 @@ class Side(Enum):
 
 
 class Terms(Enum):
-    """What both sides offer: version 2, version 2 under a shared secret, or version 1."""
+    """What both sides offer: version 2, version 2 under a shared secret, version 1, or 2.1 without taps."""
 
     V2 = "v2"
     SECRET = "secret"
     V1 = "v1"
+    TOKENS = "tokens"
 
 
 class Parcel(NamedTuple):
@@ -92,9 +93,9 @@ def hello_parameters(epoch: int, terms: Terms = Terms.V2) -> HelloParameters:
         draft_identity="draft@1234",
         target_identity="target@5678",
         tokenizer_hash=hashlib.sha256(b"tokenizer").digest(),
-        tap_layers=(2, 14, 26),
+        tap_layers=() if terms is Terms.TOKENS else (2, 14, 26),
         tap_dtype=Dtype.BF16,
-        tap_width=8,
+        tap_width=0 if terms is Terms.TOKENS else 8,
     )
     return HelloParameters(
         compatibility,
@@ -104,7 +105,7 @@ def hello_parameters(epoch: int, terms: Terms = Terms.V2) -> HelloParameters:
         max_support=32,
         max_in_flight=4,
         dense_rows=terms is not Terms.V1,
-        versions=(WireVersion.V1_0 if terms is Terms.V1 else WireVersion.V2_0,),
+        versions=(WireVersion.V1_0,) if terms is Terms.V1 else spoken_versions(compatibility, drafter=False),
         authentication=secret if terms is Terms.SECRET else None,
     )
 
@@ -260,9 +261,12 @@ class Pair:
         """CONTEXT rows of ``tokens``, at the context's end."""
         start = len(self.history[slot])
         self.history[slot] += tokens
-        ids = array("i", tokens).tobytes() if with_tokens else None
-        taps = bytes([1]) * (len(tokens) * TAP_ROW_BYTES)
+        ids = array("i", tokens).tobytes() if with_tokens or self.terms is Terms.TOKENS else None
+        taps = self._taps(1, len(tokens))
         return self.send(Side.DRAFTER, self.verifier.context, slot, start, len(tokens), taps, ids)
+
+    def _taps(self, fill: int, rows: int) -> bytes:
+        return b"" if self.terms is Terms.TOKENS else bytes([fill]) * (rows * TAP_ROW_BYTES)
 
     def step(self, round_: int, *slots: int, accepted: int = NO_COMMIT) -> list[Parcel]:
         """One STEP for ``slots``; with ``accepted`` it commits their last round (see ``advance``)."""
@@ -289,7 +293,8 @@ class Pair:
             commit_token=0 if accepted == NO_COMMIT else anchor,
             tap_first=first,
             tap_rows=rows,
-            taps=bytes([2]) * (rows * TAP_ROW_BYTES),
+            taps=self._taps(2, rows),
+            token_ids=array("i", tokens[first:]).tobytes(),
         )
 
     def advance(self, slot: int, accepted: int, correction: int) -> None:

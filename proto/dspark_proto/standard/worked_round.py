@@ -16,7 +16,7 @@ from ..digest import prefix_digest
 from ..drafter import DrafterConnection
 from ..frame import decode_frame
 from ..hello import Compatibility
-from ..limits import PREFIX_BYTES, SLOT_NONE
+from ..limits import NO_COMMIT, PREFIX_BYTES, SLOT_NONE
 from ..messages import StepItem
 from ..negotiation import HelloParameters
 from ..registry import BodyKind, Dtype, Lane, SupportPolicy
@@ -54,7 +54,9 @@ def _taps(*positions: int) -> bytes:
     return b"".join(struct.pack("<4f", *(position + part / 4 for part in range(4))) for position in positions)
 
 
-def _item(round_: int, tokens: Sequence[int], anchor: int, first: int, **commit: int) -> StepItem:
+def _item(
+    round_: int, tokens: Sequence[int], anchor: int, first: int, accepted_count: int = NO_COMMIT, commit_token: int = 0
+) -> StepItem:
     """A STEP item: ``tokens`` stand before the anchor, and taps are sent from ``first`` on."""
     rows = len(tokens) - first
     taps = _taps(*range(first, len(tokens)))
@@ -71,7 +73,8 @@ def _item(round_: int, tokens: Sequence[int], anchor: int, first: int, **commit:
         tap_first=first,
         tap_rows=rows,
         taps=taps,
-        **commit,
+        accepted_count=accepted_count,
+        commit_token=commit_token,
     )
 
 

@@ -20,7 +20,8 @@ def test_the_worker_passes_every_case(testee: harness.Testee) -> None:
     results = harness.run(testee, harness.select(harness.Role.DRAFTER))
     assert len(results) >= 200
     assert [(r.case.id, r.note, r.expected, r.actual) for r in results if not r.good] == []
-    unsupported = [r for r in results if r.behaviour.value == "UNSUPPORTED" and not r.case.needs_secret]
+    own = [r for r in results if not r.case.needs_secret and not r.case.without_taps]
+    unsupported = [r for r in own if r.behaviour.value == "UNSUPPORTED"]
     assert len(unsupported) < len(results) // 20
 
 

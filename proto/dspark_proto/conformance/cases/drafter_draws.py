@@ -19,6 +19,8 @@ from .drafter_dense import connect_dense
 RNG = Family("RNG", Role.DRAFTER)
 _ROUNDS = 16
 """A wrong number often draws the right token: the likeliest. So many rounds leave no room for luck."""
+_PAUSE_MS = 100
+"""Time for a drafter to work ahead."""
 
 
 def repeat_draws(t: DrafterUnderTest, book: SlotBook, reply: Reply) -> int:
@@ -95,6 +97,20 @@ def batch(t: DrafterUnderTest) -> None:
         t.step(*items)
         choices += sum(repeat_draws(t, t.slots[reply.item.slot], reply) for reply in t.replies(*items))
     t.require(choices > 0, "rows of more than one entry")
+
+
+@RNG.case(11, "a pause changes no reply", "REQ-RNG-5", "work ahead under another key, or on another text")
+def after_a_pause(t: DrafterUnderTest) -> None:
+    t.require(t.facts.deterministic, "determinism")
+    t.hello()
+    blocks: dict[int, list[bytes]] = {0: [], _PAUSE_MS: []}
+    for pause_ms, found in blocks.items():
+        t.open(seed=31)
+        for accept in (0, 5, 5, 1, 0, 5):
+            t.wire.wait(pause_ms)
+            found.append(t.round(accept=accept).block)
+        t.close()
+    t.same_bytes(*blocks.values())
 
 
 @RNG.case(10, "dense rows are drawn from in the same way", "REQ-RNG-4", "another draw for dense rows")

@@ -135,7 +135,7 @@ def _busy_and_faulty(t: DrafterUnderTest, code: ErrorCode, **fault: Any) -> None
 def busy_and_lane(t: DrafterUnderTest) -> None:
     unused = [lane for lane in Lane if not t.facts.compatibility.lanes >> (lane - 1) & 1]
     t.require(bool(unused) or t.facts.version_1, "a connection on which a lane is not in use")
-    t.handshake.greet(hello_message(t.handshake.parameters(), 0, WireVersion.V2_0 if unused else WireVersion.V1_0))
+    t.handshake.greet(hello_message(t.handshake.parameters(), 0, None if unused else WireVersion.V1_0))
     _busy_and_faulty(t, E.LANE_MISMATCH, lane=unused[0] if unused else Lane.MATCH)
 
 

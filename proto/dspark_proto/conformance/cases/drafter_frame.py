@@ -123,7 +123,7 @@ def step_control(t: DrafterUnderTest) -> None:
 def step_body(t: DrafterUnderTest) -> None:
     frame, key = _live(t)
     start = len(frame) - field_of(frame, "body_length")
-    _hurts(E.BAD_BODY_CHECKSUM, flipped(frame, start + 5, 4), key, t)
+    _hurts(E.BAD_BODY_CHECKSUM, flipped(frame, start + 1, 4), key, t)
 
 
 @PFX.case(122, "CONTEXT with padding that is not zero", "REQ-FRM-3", "left-over memory in padding")
@@ -153,7 +153,10 @@ def _described(change: dict[str, Any], t: DrafterUnderTest) -> None:
     t.hello()
     book = t.open()
     taps = t.make.taps(2)
-    body = replace(t.make.describe_taps(taps, 2), **change)
+    right = t.make.describe_taps(taps, 2)
+    body = replace(right, **change)
+    if body == right:  # token ids are one int32 a row
+        body = replace(right, **{name: {"entries": 2, "dtype": Dtype.FP32}[name] for name in change})
     frame = encode_frame(Context(book.session, book.end, 2, (body,)), Key(0, book.generation), [taps])
     _hurts(E.BAD_DESCRIPTOR, bytes(frame), Key(0, book.generation), t)
 
@@ -187,6 +190,7 @@ def other_checksum(t: DrafterUnderTest) -> None:
 
 @PFX.case(130, "fewer bodies than descriptors", "REQ-FRM-4", "a body count that is not compared with control")
 def missing_body(t: DrafterUnderTest) -> None:
+    t.require(t.facts.compatibility.reads_taps, "drafting from taps")
     t.hello()
     book = t.open()
     frame = t.make.context_frame(0, 1)

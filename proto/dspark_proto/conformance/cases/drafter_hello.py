@@ -11,7 +11,7 @@ from hashlib import sha256
 from typing import Any
 
 from ...frame import encode_frame
-from ...hello import CAPACITIES, Compatibility, Hello, Reject
+from ...hello import CAPACITIES, Accept, Compatibility, Hello, Reject
 from ...messages import Completion, Drain, ErrorMessage, Ping, Row
 from ...negotiation import hello_message
 from ...prefix import Key
@@ -107,6 +107,8 @@ def _hello_with(t: DrafterUnderTest, compatibility: Compatibility) -> Hello:
 def _incompatible(name: str, t: DrafterUnderTest) -> None:
     """One field differs: REJECT names it and shows both values; the next good HELLO is accepted."""
     ours = t.facts.compatibility
+    if name.startswith("tap_"):
+        t.require(t.facts.compatibility.reads_taps, "drafting from taps")
     other = replace(ours, **{name: _OTHER[name](ours)})
     reject = t.rejected(_hello_with(t, other), E.INCOMPATIBLE)
     if reject.field != name or not reject.drafter_value or not reject.verifier_value:
@@ -333,7 +335,6 @@ def _versions(versions: tuple[int, ...], t: DrafterUnderTest) -> None:
 for _number, _title, _offered in (
     (1, "a version 1 verifier", (0x0100,)),
     (2, "a version 3 verifier", (0x0300,)),
-    (3, "a verifier of 2.1 only", (0x0201,)),
     (4, "8 unknown versions", tuple(range(0x0900, 0x0908))),
     (5, "version 0", (0,)),
 ):
@@ -342,9 +343,18 @@ for _number, _title, _offered in (
     )
 
 
+@VER.case(3, "a verifier of a later minor version only is rejected", "REQ-HEL-4", "a silent upgrade or downgrade")
+def later_minor(t: DrafterUnderTest) -> None:
+    """To a drafter of 2.0 alone that is 2.1."""
+    answer = t.handshake.answer_to(t.handshake.offer(wire_versions=(0x0201,)))
+    speaks_2_1 = isinstance(answer, Accept) and answer.wire_version == 0x0201
+    _versions((0x0202,) if speaks_2_1 else (0x0201,), t)
+
+
 @VER.case(6, "2.0 among others is chosen", "REQ-HEL-4", "a silent upgrade or downgrade")
 def among(t: DrafterUnderTest) -> None:
-    for versions in ((0x0300, 0x0200), (0x0200, 0x0100), (0x0100, 0x0200, 0x0201, 0x0300)):
+    t.require(t.facts.compatibility.reads_taps, "drafting from taps")
+    for versions in ((0x0300, 0x0200), (0x0200, 0x0100), (0x0100, 0x0200, 0x0202, 0x0300)):
         accept = t.hello(wire_versions=versions)
         if accept.wire_version != 0x0200:
             raise Unmet("version 0x0200", hex(accept.wire_version))

@@ -272,7 +272,7 @@ def no_taps(t: DrafterUnderTest) -> None:
 def large(t: DrafterUnderTest) -> None:
     t.hello(context_credit_rows=512)
     t.open(prompt=0)
-    rows = min(256, t.terms.context_credit_rows, 2**20 // t.terms.tap_row_bytes)
+    rows = min(256, t.terms.context_credit_rows, 2**20 // len(t.make.taps(1)))
     t.context(0, rows)
     t.round()
 
@@ -311,6 +311,7 @@ def later_digest(t: DrafterUnderTest) -> None:
 
 @CTX.case(22, "an unknown history is adopted", "REQ-DIG-2", "refusing what cannot be known")
 def adopted(t: DrafterUnderTest) -> None:
+    t.require(t.facts.compatibility.reads_taps, "drafting from taps")
     t.hello()
     book = t.open(prompt=0)
     t.context(0, 4, tokens=False)

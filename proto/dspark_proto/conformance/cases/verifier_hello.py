@@ -36,8 +36,14 @@ def right_hello(t: VerifierUnderTest) -> None:
         raise Unmet("the SHA-256 of compat", hello.compat_hash.hex(), actual_frame=t.peer.hello_frame)
     if compatibility_of(hello).encoded() != hello.compat:
         raise Unmet("canonical compat", hello.compat.hex())
-    if 0x0200 not in hello.wire_versions or (hello.auth and not t.facts.secret) or hello.capabilities >> 8:
-        raise Unmet("version 2.0, no auth, no unknown capabilities", f"{hello.wire_versions}, {hello.capabilities:x}")
+    if (
+        not {0x0200, 0x0201} & set(hello.wire_versions)
+        or (hello.auth and not t.facts.secret)
+        or hello.capabilities >> 8
+    ):
+        raise Unmet(
+            "version 2.0 or 2.1, no auth, no unknown capabilities", f"{hello.wire_versions}, {hello.capabilities:x}"
+        )
     if not hello.checksums & 0b01 and wanted.checksums & 0b01:
         raise Unmet("the mandatory CRC32C among the checksums", bin(hello.checksums))
     if len({version >> 8 for version in hello.wire_versions}) > 1:
@@ -139,7 +145,7 @@ HEL.add(
     "ACCEPT of another wire version",
     "REQ-HEL-4",
     "a silent upgrade",
-    partial(bad_accept, lambda accept, hello: {"wire_version": 0x0201}),
+    partial(bad_accept, lambda accept, hello: {"wire_version": max(hello.wire_versions) + 1}),
 )
 HEL.add(
     123,

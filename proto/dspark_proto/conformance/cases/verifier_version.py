@@ -189,7 +189,7 @@ def other_reasons(t: VerifierUnderTest) -> None:
     for code in (E.INCOMPATIBLE, E.NO_COMMON_CHECKSUM, E.BAD_NEGOTIATION):
         _reject(t, code)
         hello = t.peer.await_hello()
-        if V2 not in hello.wire_versions:
+        if max(hello.wire_versions) < V2:
             raise Unmet(f"HELLO of version 2 after REJECT {code.name}", f"{hello.wire_versions}")
     t.peer.connect()
     t.serves()

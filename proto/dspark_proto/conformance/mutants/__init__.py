@@ -9,6 +9,7 @@ from __future__ import annotations
 from .codec import codec_mutants
 from .drafter import drafter_mutants
 from .mutant import Mutant
+from .tokens import token_mutants
 from .verifier import verifier_mutants
 
 __all__ = ("Mutant", "gallery")
@@ -16,6 +17,6 @@ __all__ = ("Mutant", "gallery")
 
 def gallery() -> tuple[Mutant, ...]:
     """Every mutant."""
-    found = (*codec_mutants(), *drafter_mutants(), *verifier_mutants())
+    found = (*codec_mutants(), *drafter_mutants(), *verifier_mutants(), *token_mutants())
     assert len({mutant.name for mutant in found}) == len(found), "a mutant's name is used twice"
     return found

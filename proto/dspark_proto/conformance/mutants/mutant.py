@@ -13,13 +13,16 @@ from ..record import Role
 
 @dataclass(frozen=True)
 class Mutant:
-    """One bug. ``make`` builds a fresh one: a `PeerMachine`, or a `Codec`. ``secret``: it asks for a proof."""
+    """One bug. ``make`` builds a fresh one: a `PeerMachine`, or a `Codec`. ``secret``: it asks for a proof.
+    ``reads_taps``: as in its compatibility fields.
+    """
 
     name: str
     role: Role
     bug: str
     make: Callable[[], Any] = field(repr=False)
     secret: bool = False
+    reads_taps: bool = True
 
     def machine(self) -> PeerMachine:
         """A network peer."""

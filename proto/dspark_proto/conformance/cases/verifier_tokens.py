@@ -1,0 +1,110 @@
+"""TOK for verifiers that send no taps: the version that they ask for, their tokens, and what they make of fillers.
+
+The books refuse a body, an id or a digest that is wrong, so most cases only have to bring a situation about. A verifier
+whose HELLO names taps is UNSUPPORTED here. Spec: SPEC.md 7.10.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from ...buffers import Buffer
+from ...hello import Reject
+from ...registry import ErrorCode, WireVersion
+from ..as_drafter import HonestReply, VerifierUnderTest
+from ..forge import flipped
+from ..record import NO_TAPS, Family, Role
+from ..verdicts import TimedOut, Unmet
+from .verifier_hello import bad_accept
+
+TOK = Family("TOK", Role.VERIFIER, (NO_TAPS,))
+
+
+def _asks_for_2_1(t: VerifierUnderTest) -> None:
+    hello = t.peer.hello or t.peer.await_hello()
+    if min(hello.wire_versions) < WireVersion.V2_1:
+        raise Unmet("no version below 2.1", str(hello.wire_versions), actual_frame=t.peer.hello_frame)
+
+
+@TOK.case(100, "HELLO without taps", "REQ-TOK-2", "a compat that the version does not have")
+def right_hello(t: VerifierUnderTest) -> None:
+    _asks_for_2_1(t)
+    t.peer.connect()
+    t.serves()
+
+
+@TOK.case(101, "a drafter of 2.0 is no reason for a lower version", "REQ-TOK-2", "a fallback that cannot work")
+def no_fallback(t: VerifierUnderTest) -> None:
+    hello = t.peer.hello or t.peer.await_hello()
+    t.wire.say(Reject(t.peer.epoch, hello.epoch, hello.serial, ErrorCode.BAD_VERSION, "HELLO.wire_versions", "", ""))
+    try:
+        t.peer.await_hello()
+    except TimedOut:
+        t.inform("the verifier does not ask again")
+        return
+    right_hello(t)
+
+
+TOK.add(
+    102,
+    "ACCEPT with tap row bytes",
+    "REQ-TOK-1",
+    "a drafter that waits for taps",
+    partial(bad_accept, lambda accept, hello: {"tap_row_bytes": 4}),
+)
+TOK.add(
+    103,
+    "ACCEPT of 2.0",
+    "REQ-HEL-15",
+    "a silent downgrade",
+    partial(bad_accept, lambda accept, hello: {"wire_version": int(WireVersion.V2_0)}),
+)
+
+
+@TOK.case(104, "every STEP brings the committed tokens", "REQ-TOK-4", "a body that is not what was committed")
+def rounds(t: VerifierUnderTest) -> None:
+    t.peer.connect()
+    for _ in range(8):
+        t.serves()
+
+
+def _damaged(reply: HonestReply) -> Sequence[Buffer]:
+    return [flipped(reply.frames[0], -64), reply.frames[1]]
+
+
+@TOK.case(105, "tokens of a round without drafts arrive", "REQ-TOK-6", "a gap in the drafter's text")
+def after_refusal(t: VerifierUnderTest) -> None:
+    t.peer.connect()
+    t.serves()
+    t.refuses(_damaged)
+
+
+def _failed(reply: HonestReply) -> Sequence[Buffer]:
+    status = int(ErrorCode.DRAFT_FAILED)
+    return [reply.with_completion(status=status, row_count=0, reply_bytes=0, reply_checksum=bytes(8))]
+
+
+@TOK.case(106, "digests start from the scope of RESET", "REQ-SCP-1", "a scope that only OPEN names")
+def after_reset(t: VerifierUnderTest) -> None:
+    t.peer.connect()
+    t.serves()
+    t.kills(_failed)
+    for _ in range(3):
+        t.serves()
+
+
+@TOK.case(107, "token ids are paid for with credit", "REQ-CTX-4", "credit that counts bytes of taps")
+def credit(t: VerifierUnderTest) -> None:
+    t.credit.starve(2)
+    t.peer.grants_credit = True
+    t.credit.grant()
+    t.serves()
+
+
+@TOK.case(108, "replies that end in fillers", "REQ-FIL-3", "a filler that is taken for a fault")
+def fillers(t: VerifierUnderTest) -> None:
+    t.peer.connect()
+    for real in (2, 1):
+        t.real_rows = real
+        t.serves()
