@@ -23,7 +23,7 @@ ROOMS = {
     "dspark.sampling": {"dspark_proto", "dspark.native"},
     "dspark.models": {"dspark", "dspark.native"},
     "dspark.parallel": {"dspark", "dspark.models"},
-    "dspark.training": {"dspark", "dspark.models"},
+    "dspark.training": {"dspark_proto", "dspark", "dspark.models"},
     "dspark_workers": {
         "dspark.drafter_kinds",
         "dspark_proto",

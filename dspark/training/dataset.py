@@ -1,71 +1,71 @@
 """Read a corpus: sequences for training blocks, a held-out part, and the reduced draft vocabulary.
 
-Shards are memory-mapped, so a corpus larger than memory trains too. Whole sequences are held out, by position in
-the corpus, never single blocks of a training sequence.
+Shards are memory-mapped, so a corpus larger than memory trains too. Whole conversations are held out, never single
+blocks or turns, and no answer to a held-out prompt is trained on.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields
+from functools import cache
 from pathlib import Path
 
 import torch
-from safetensors import safe_open
 from torch import Tensor
 
 from dspark.errors import UserError
-from dspark.training.corpus import stored_taps, tap_columns
+from dspark.training.corpus import read_progress, stored_taps
+from dspark.training.shards import Conversation, read_shard, shard_path
 
-
-@dataclass(frozen=True, slots=True)
-class Conversation:
-    """One sequence: n positions fed to the target, n + 1 tokens (the last is only a label).
-
-    taps [n, taps * d] bf16; hidden [n, d] fp16 after the final norm; lse [n] fp32; answer tokens start at
-    `answer_start`; `temperature` is the one that the answer was sampled with.
-    """
-
-    tokens: Tensor
-    taps: Tensor
-    hidden: Tensor
-    lse: Tensor
-    answer_start: int
-    temperature: float
+UNMARKED_HOLD_EVERY = 50
+"""In shards of version 0.1.0, which do not say what is held out."""
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Blocks of several sequences, padded to the longest. S sequences, A anchors each, B = block size.
+    """Blocks of several sequences, padded to the longest. S sequences, A anchors each, B rows a block.
 
     taps [S, N, taps * d]; anchors [S, A] (positions); valid [S, A, B]; block_tokens [S, A, B + 1]: anchor and labels;
-    teacher_hidden [S, A, B, d] and teacher_lse [S, A, B]: target rows that predict the labels; greedy [S].
+    teacher_ids and teacher_probabilities [S, A, B, K]: the target's likeliest tokens in the labels' places; greedy [S].
     """
 
     taps: Tensor
     anchors: Tensor
     valid: Tensor
     block_tokens: Tensor
-    teacher_hidden: Tensor
-    teacher_lse: Tensor
+    teacher_ids: Tensor
+    teacher_probabilities: Tensor
     greedy: Tensor
+
+    def to(self, device: torch.device) -> Batch:
+        return Batch(*(getattr(self, part.name).to(device) for part in fields(self)))
 
 
 class Corpus:
-    """All sequences of a corpus directory; one in `holdout_every` is held out."""
+    """All sequences of a corpus directory. head: gives the target's, which only shards of version 0.1.0 need."""
 
-    def __init__(self, directory: Path, tap_layers: Sequence[int], holdout_every: int = 50) -> None:
-        files = sorted(directory.glob("shard-*.safetensors"))
-        stored = stored_taps(directory)
-        if not files or stored is None:
+    def __init__(self, directory: Path, tap_layers: Sequence[int], head: Callable[[], Tensor]) -> None:
+        self.progress, stored = read_progress(directory), stored_taps(directory)
+        if stored is None:
             raise UserError(f"{directory} holds no finished shard-*.safetensors: write a corpus first")
         missing = [t for t in tap_layers if t not in stored]
         if missing:
             raise UserError(f"tap layers {missing} are not in this corpus, which holds {list(stored)}")
-        sequences = [s for file in files for s in _read_shard(file, stored, tap_layers)]
-        self.held_out = sequences[::holdout_every]
-        self.training = [s for i, s in enumerate(sequences) if i % holdout_every]
+        files, head = [shard_path(directory, number) for number in range(self.progress.shards)], cache(head)
+        if lost := [file for file in files if not file.is_file()]:
+            raise UserError(f"{lost[0]} is missing: put it back, or use another --output")
+        sequences = [s for file in files for s in read_shard(file, stored, tap_layers, head)]
+        held = [i % UNMARKED_HOLD_EVERY == 0 if s.held_out is None else s.held_out for i, s in enumerate(sequences)]
+        held[0] |= not any(held)  # a corpus so small that no held-out conversation is finished yet
+        self.held_out = [s for s, out in zip(sequences, held, strict=True) if out]
+        asked = {_prompt(s) for s in self.held_out}
+        self.training = [
+            s
+            for s, out in zip(sequences, held, strict=True)
+            if not out and (s.held_out is None or _prompt(s) not in asked)
+        ]
         if not self.training:
             raise UserError(f"{directory} holds {len(sequences)} sequence(s), none to train on: write a larger corpus")
 
@@ -89,57 +89,43 @@ class Corpus:
         answers = torch.cat([s.tokens[s.answer_start :] for s in self.training]).long()
         return torch.bincount(answers, minlength=at_least)
 
+    def expected_counts(self, vocab_size: int) -> Tensor:
+        """How often each token is to be expected in the training answers: far less noisy than how often it came."""
+        counts = torch.zeros(vocab_size)
+        for s in self.training:
+            ids, probabilities = s.best()
+            counts.index_add_(0, ids.flatten(), probabilities.flatten().float())
+        return counts
 
-def _read_shard(file: Path, stored: Sequence[int], wanted: Sequence[int]) -> Iterator[Conversation]:
-    with safe_open(str(file), framework="pt") as opened:
-        tensors = {name: opened.get_tensor(name) for name in ("tokens", "hidden", "lse", "meta", "taps")}
-    width = tensors["taps"].shape[1] // len(stored)
-    taps = tensors["taps"]
-    if tuple(wanted) != tuple(stored):  # A copy in memory; all taps together stay in the mapped file.
-        taps = torch.cat([taps[:, c] for c in tap_columns(stored, wanted, width)], dim=1)
-    row = label = 0
-    for n, answer_start, temperature in tensors["meta"].tolist():
-        yield Conversation(
-            tokens=tensors["tokens"][label : label + n + 1],
-            taps=taps[row : row + n],
-            hidden=tensors["hidden"][row : row + n],
-            lse=tensors["lse"][row : row + n],
-            answer_start=answer_start,
-            temperature=temperature / 1000,
-        )
-        row, label = row + n, label + n + 1
+
+def _prompt(s: Conversation) -> bytes:
+    return s.tokens[: s.answer_start].numpy().tobytes()
 
 
 def make_batch(sequences: Sequence[Conversation], anchors: int, block: int, generator: torch.Generator) -> Batch:
     """Sample `anchors` anchor positions per sequence among the answer's rows (with the row just before it)."""
-    longest = max(len(s.taps) for s in sequences)
-    taps = torch.zeros(len(sequences), longest, sequences[0].taps.shape[1])
-    picked, valid, tokens, hidden, lse = [], [], [], [], []
+    picked, valid, tokens, ids, probabilities = [], [], [], [], []
     steps = torch.arange(block)
-    for i, s in enumerate(sequences):
-        n = len(s.taps)
-        taps[i, :n] = s.taps
+    for s in sequences:
+        n, first = s.positions, s.answer_start - 1
         # An anchor is a committed token whose successor is an answer token; the turn's last token is the first.
-        choices = torch.arange(s.answer_start - 1, n)
-        order = torch.randperm(len(choices), generator=generator)[:anchors]
-        at = choices[order.sort().values]
-        usable = torch.ones(anchors, dtype=torch.bool)
-        usable[len(at) :] = False
-        at = torch.cat([at, at.new_full((anchors - len(at),), int(choices[0]))])
+        at = first + torch.randperm(n - first, generator=generator)[:anchors].sort().values
+        usable = torch.arange(anchors) < len(at)
+        at = torch.cat([at, at.new_full((anchors - len(at),), first)])
         rows = at[:, None] + steps
-        inside = (rows < n) & usable[:, None]
+        valid.append((rows < n) & usable[:, None])
         rows = rows.clamp(max=n - 1)
         picked.append(at)
-        valid.append(inside)
         tokens.append(torch.cat([s.tokens[at][:, None], s.tokens[rows + 1]], dim=1).long())
-        hidden.append(s.hidden[rows].float())
-        lse.append(s.lse[rows])
+        best = s.best()
+        ids.append(best.ids[rows - first].long())
+        probabilities.append(best.probabilities[rows - first].float())
     return Batch(
-        taps=taps,
+        taps=torch.nn.utils.rnn.pad_sequence([s.taps() for s in sequences], batch_first=True),
         anchors=torch.stack(picked),
         valid=torch.stack(valid),
         block_tokens=torch.stack(tokens),
-        teacher_hidden=torch.stack(hidden),
-        teacher_lse=torch.stack(lse),
+        teacher_ids=torch.stack(ids),
+        teacher_probabilities=torch.stack(probabilities),
         greedy=torch.tensor([s.temperature == 0 for s in sequences]),
     )

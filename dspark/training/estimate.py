@@ -11,13 +11,14 @@ import torch
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.shapes import drafter_shapes, target_shapes
-from dspark.training.trainer import STEP_BLOCKS
+from dspark.training.shards import BEST, SCALE_EVERY
+from dspark.training.trainer import STEP_BLOCKS, TrainSettings
 
 SHARE_OF_PEAK = 0.6
 """What writing and training reach of the rate of one large product."""
-FED, STORED = 1.25, 1.45
-"""Positions per answer token: with the instruction, and with the chat template's own text too."""
-CONVERSATION = 300
+FED = 1.35
+"""Positions per answer token, with instructions and given texts."""
+CONVERSATION = 500
 PROCESS_BYTES = 500e6
 
 
@@ -56,23 +57,28 @@ def estimate(
     tokens: int,
     blocks: int,
     rows: int,
+    in_turns: bool,
     target_bytes: int,
     rate: float,
 ) -> Estimate:
-    """tokens, blocks: still to do. target_bytes: of the loaded target. rate: `operations_per_second`."""
+    """tokens, blocks: still to do. in_turns: the target stays loaded while the drafter trains.
+
+    target_bytes: of the loaded target. rate: `operations_per_second`.
+    """
     target_weights = sum(map(math.prod, target_shapes(target).values()))
     drafter_weights = sum(map(math.prod, drafter_shapes(drafter).values()))
     multiplied = drafter_weights - drafter.vocab_size * drafter.markov_rank
-    kept = 2 * (drafter.tap_width + target.hidden_size)
+    kept = FED * drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
+    block_rows = sum(TrainSettings(steps=40).rows(step, drafter.block_size) for step in range(40)) / 40
     keys_and_values = 4 * target.layers * target.kv_heads * target.head_dim
-    writing = target_bytes + rows * CONVERSATION * (keys_and_values + kept) if tokens else 0
-    # A weight has a gradient and two moments; a row keeps some tensors as wide as the head, and as each layer's MLP.
+    writing = target_bytes + rows * CONVERSATION * (keys_and_values + 2 * drafter.tap_width) if tokens else 0
+    # A weight has a gradient, two moments and an average; a row keeps tensors as wide as the head, and as each MLP.
     row = 6 * drafter.draft_vocab_size + 10 * drafter.layers * drafter.intermediate_size
     embedding = target.vocab_size * target.hidden_size
-    training = 4 * (4 * drafter_weights + embedding + STEP_BLOCKS * drafter.block_size * row)
+    training = 4 * (5 * drafter_weights + embedding + STEP_BLOCKS * drafter.block_size * row)
     return Estimate(
         writing_s=tokens * FED * 2 * target_weights / (rate * SHARE_OF_PEAK),
-        training_s=blocks * drafter.block_size * 6 * multiplied / (rate * SHARE_OF_PEAK),
-        memory_bytes=PROCESS_BYTES + max(writing, training),
-        disk_bytes=tokens * STORED * kept + (26 * drafter_weights if blocks else 0),
+        training_s=blocks * block_rows * 6 * multiplied / (rate * SHARE_OF_PEAK),
+        memory_bytes=PROCESS_BYTES + (writing + training if in_turns else max(writing, training)),
+        disk_bytes=tokens * kept + (34 * drafter_weights if blocks else 0),
     )

@@ -20,6 +20,7 @@ from dspark.models.files.stored_tensor import from_floats
 from dspark.models.packed.quantize import rows_in
 from dspark.models.packed.step_library import BLOCK
 from dspark.models.shapes import EMBED, check_drafter, drafter_shapes
+from dspark.training.whole_files import replace_text, replacing
 
 
 def write_checkpoint(
@@ -39,14 +40,15 @@ def write_checkpoint(
     check_drafter(config, weights, embedding=own_embedding)
     directory.mkdir(parents=True, exist_ok=True)
     names = [*drafter_shapes(config), *([EMBED] if own_embedding else [])]
-    tensors = dict(_entry(name, weights[name].detach().contiguous(), compact) for name in names)
+    tensors = dict(_entry(name, weights[name].detach().cpu().contiguous(), compact) for name in names)
     if config.draft_vocab_size != config.vocab_size:
         tensors["d2t"] = draft_ids - torch.arange(len(draft_ids))
     file = directory / "model.safetensors"
-    save_file(tensors, str(file), metadata={"format": "pt"})
-    (directory / "config.json").write_text(json.dumps(config.to_json(), indent=2) + "\n", "utf-8")
-    (directory / "README.md").write_text(card, "utf-8")
-    shutil.copymode(directory / "config.json", file)  # the library lets only the owner read it
+    replace_text(directory / "config.json", json.dumps(config.to_json(), indent=2) + "\n")
+    with replacing(file) as beside:  # a run rewrites its checkpoint while others may load it
+        save_file(tensors, str(beside), metadata={"format": "pt"})
+        shutil.copymode(directory / "config.json", beside)  # the library lets only the owner read it
+    replace_text(directory / "README.md", card)
     return file.stat().st_size
 
 

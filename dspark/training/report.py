@@ -1,8 +1,9 @@
-"""The training report: one HTML page with its plots inside (loss, acceptance per position, confidence calibration)."""
+"""The training report: one HTML page with its plots inside, and the curve's figures as CSV."""
 
 from __future__ import annotations
 
 import base64
+import csv
 import html
 import io
 import json
@@ -12,16 +13,32 @@ from typing import Any
 
 from dspark.errors import UserError
 from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.training.whole_files import replace_text
 
 _PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>DSpark drafter: training report</title>
 <style>body{{font:16px/1.5 system-ui;max-width:60rem;margin:2rem auto;padding:0 1rem}}img{{max-width:100%}}
 table{{border-collapse:collapse}}td,th{{padding:.2rem .8rem;text-align:right;border-bottom:1px solid #ccc}}</style>
 <h1>DSpark drafter: training report</h1>
-<p>Held-out figures under teacher forcing: acceptance at T = 1 is the mean of 1 - L1/2 given that all earlier positions
-were accepted; at T = 0 the share of drafts that equal the target's greedy token.</p>
+<p>Held-out figures under teacher forcing: acceptance at T = 1 is the mean overlap with the target's likeliest
+tokens, given that all earlier positions were accepted;
+at T = 0 the share of drafts that equal the target's greedy token.</p>
 {table}<h2>Loss</h2>{loss}<h2>Tokens per step, held out</h2>{tokens}
 <h2>Acceptance per position, held out</h2>{positions}
 <h2>Confidence against acceptance, held out</h2>{calibration}<h2>Configuration</h2><pre>{config}</pre></html>"""
+
+
+_SPENT = ("step", "core_hours", "answer_tokens", "held_out")
+
+
+def write_curve(path: Path, log: Sequence[dict[str, Any]]) -> None:
+    """A line for each evaluation. Entries of version 0.1.0 know only their step."""
+    text = io.StringIO()
+    table = csv.writer(text, lineterminator="\n")
+    table.writerow([*_SPENT, "first_accepted_t0", "first_accepted_t1", "tokens_per_step_t0", "tokens_per_step_t1"])
+    for e in log:
+        figures = (e["accept_t0"][0], e["accept_t1"][0], e["tokens_per_step_t0"], e["tokens_per_step_t1"])
+        table.writerow([*map(e.get, _SPENT), *figures])
+    replace_text(path, text.getvalue())
 
 
 def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfig) -> Path:
@@ -32,13 +49,13 @@ def write_report(path: Path, log: Sequence[dict[str, Any]], config: DrafterConfi
         raise UserError("the training report needs matplotlib: pip install 'dspark[train]', then run again") from None
     matplotlib.use("Agg")
     figures = {
-        "loss": _lines(log, {"training loss": "loss"}, "loss"),
+        "loss": _lines([e for e in log if "loss" in e], {"training loss": "loss"}, "loss"),
         "tokens": _lines(log, {"T = 1": "tokens_per_step_t1", "T = 0": "tokens_per_step_t0"}, "tokens per step"),
         "positions": _positions(log[-1]),
         "calibration": _calibration(log[-1]),
     }
     page = _PAGE.format(table=_table(log[-1]), config=html.escape(json.dumps(config.to_json(), indent=1)), **figures)
-    path.write_text(page, "utf-8")
+    replace_text(path, page)
     return path
 
 
@@ -54,9 +71,10 @@ def _lines(log: Sequence[dict[str, Any]], series: dict[str, str], label: str) ->
 
     figure = Figure(figsize=(8, 3.2))
     axes = figure.subplots()
+    spent = "core_hours" if all("core_hours" in e for e in log) else "step"
     for name, key in series.items():
-        axes.plot([e["step"] for e in log], [e[key] for e in log], marker=".", label=name)
-    axes.set_xlabel("step")
+        axes.plot([e[spent] for e in log], [e[key] for e in log], marker=".", label=name)
+    axes.set_xlabel("step" if spent == "step" else "core-hours of writing and training")
     axes.set_ylabel(label)
     axes.grid(alpha=0.3)
     axes.legend()

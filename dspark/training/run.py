@@ -1,6 +1,6 @@
-"""`dspark train`: corpus, training, checkpoint, report; every stage resumes where it was interrupted.
+"""`dspark train`: rounds of writing and training, checkpoints and report; it resumes where it was interrupted.
 
-The run directory holds `corpus/`, `training/` (state), `checkpoint/` (native layout) and `report.html`.
+The run directory holds `corpus/`, `training/` (state), `checkpoint/` (native layout), `curve.csv` and `report.html`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,11 @@ import json
 import math
 import shlex
 import shutil
+import signal
+import threading
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,6 +28,7 @@ from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter, target_head
 from dspark.models.files import hub
 from dspark.models.files.source import TargetSource, open_target
+from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.on_torch.loading import as_tensor, load_target
 from dspark.models.packed import quantize
@@ -31,13 +36,25 @@ from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
 from dspark.models.shapes import EMBED, target_shapes
 from dspark.speculative import shipped_drafter
-from dspark.training import portable, transfer
-from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, read_progress
+from dspark.training import losses, portable, transfer, vocabulary
+from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
 from dspark.training.dataset import Corpus
 from dspark.training.estimate import duration, estimate, operations_per_second
 from dspark.training.export import write_checkpoint
-from dspark.training.report import write_report
-from dspark.training.trainer import STATE_FILE, STEP_BLOCKS, Trainer, TrainSettings, initial_weights, read_state
+from dspark.training.instructions import ModelWritten
+from dspark.training.near_copies import NearCopies
+from dspark.training.prompt_file import PromptFile
+from dspark.training.report import write_curve, write_report
+from dspark.training.scripts import Scripts
+from dspark.training.trainer import (
+    STATE_FILE,
+    STEP_BLOCKS,
+    Trainer,
+    TrainSettings,
+    initial_weights,
+    read_state,
+    stored_draft_ids,
+)
 
 REPORT_EVERY_S = 10.0
 MAX_POSITIONS = 4096  # of a conversation with the chat template's own text
@@ -49,7 +66,8 @@ class TrainOptions:
 
     greedy_share: part of the answers written at temperature 0, the others at 1. initial: checkpoint to go on from;
     its shape, taps and draft vocabulary then hold, whatever the other options say. initial_target: the target of that
-    checkpoint, where it is another one (see `transfer`).
+    checkpoint, where it is another one (see `transfer`). renew_vocab: see `vocabulary`. rounds: turns
+    of writing and training. excluded: prompts of which no near copy may be answered.
     """
 
     output: Path
@@ -70,41 +88,175 @@ class TrainOptions:
     initial_target: str | None = None
     compact: bool = False
     export: Path | None = None
+    prompts: Path | None = None
+    max_prompt: int = 1024
+    rounds: int = 1
+    renew_vocab: bool = False
+    excluded: tuple[str, ...] = ()
 
 
 def train(options: TrainOptions) -> None:
-    """Run every stage that is not finished. Ctrl-C loses at most the steps since the last checkpoint."""
-    console = Console(stderr=True)
-    source = open_target(options.target)
-    initial = _initial_checkpoint(options, source)
-    # Refuses impossible options before hours of writing, not after.
-    config = _planned_config(options, source.config, initial)
-    if options.export is not None:
-        portable.check_output(options.export)
-    _say_estimate(options, source, config, console)
+    """Do what is not done yet. SIGINT and SIGTERM save first; a kill loses about a minute."""
+    run = _Run(options)
     try:
-        _write_corpus(options, source, config.target_layer_ids, console)
-        trainer = _train(options, source, config, initial, console)
+        with _stop_signals(run.stop_signals):
+            run.go_on()
     except KeyboardInterrupt:
-        console.print(f"interrupted; run the same command again to resume from {options.output}")
-        raise SystemExit(130) from None
-    size = write_checkpoint(
-        options.output / "checkpoint",
-        trainer.config,
-        trainer.weights,
-        trainer.draft_ids,
-        model_card(options, source, trainer),
-        own_embedding=initial is not None and (options.initial_target is not None or EMBED in initial.tensors),
-        compact=options.compact,
-    )
-    if options.export is not None:
-        portable.export(options.output / "checkpoint", source, options.export)
-        console.print(f"for vLLM and DeepSpec: {options.export}")
-    report = write_report(options.output / "report.html", trainer.state.log, trainer.config)
-    console.print(f"checkpoint: {options.output / 'checkpoint'} ({size / 1e6:.1f} MB); report: {report}")
-    speculative = json.dumps({"method": "dspark", "model": str(options.output / "checkpoint")})
-    command = shlex.join(["dspark", "serve", options.target, "--speculative-config", speculative])
-    console.print(f"serve it: {command}", soft_wrap=True, markup=False)
+        run.say(f"interrupted; run the same command again to resume from {options.output}")
+        raise SystemExit(128 + next(iter(run.stop_signals), signal.SIGINT)) from None
+
+
+@contextmanager
+def _stop_signals(received: list[int]) -> Iterator[None]:
+    """The first signal is only noted, since nothing can be saved in the middle of a step. A second one interrupts."""
+
+    def note(number: int, frame: object) -> None:
+        received.append(number)
+        if len(received) > 1:
+            raise KeyboardInterrupt
+
+    numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+    before = {number: signal.signal(number, note) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
+class _Run:
+    """Refuses impossible options when it is made: before hours of writing, not after."""
+
+    def __init__(self, options: TrainOptions) -> None:
+        self._options, self._console = options, Console(stderr=True)
+        self._source = source = open_target(options.target)
+        self._initial = _initial_checkpoint(options, source)
+        self._config = _planned_config(options, source.config, self._initial)
+        if options.export is not None:
+            portable.check_output(options.export)
+        self._writing = CorpusSettings(
+            tap_layers=self._config.target_layer_ids,
+            rows=options.rows,
+            max_prompt=options.max_prompt,
+            seed=options.seed,
+            answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
+        )
+        self._scripts: Scripts = ModelWritten()
+        if options.prompts is not None:
+            longest = self._writing.longest_prompt(source.config)
+            self._scripts = file = PromptFile(options.prompts, source.tokenizer(), longest, options.seed)
+            self.say(f"{options.prompts}: {file.summary}")
+        check_prompts(options.output / "corpus", self._scripts)
+        _say_estimate(options, source, self._config, self._console)
+        self.stop_signals: list[int] = []
+        self._writer: CorpusWriter | None = None
+
+    def say(self, line: str) -> None:
+        self._console.print(line, soft_wrap=True, markup=False)
+
+    def go_on(self) -> None:
+        options, trainer = self._options, None
+        steps = max(1, options.blocks // STEP_BLOCKS)
+        for done in range(1, options.rounds + 1):
+            self._write(options.tokens * done // options.rounds)
+            if done == options.rounds:
+                self._writer = None  # and with it the target's memory
+            corpus = self._corpus(trainer)
+            trainer = trainer or self._trainer(corpus, steps)
+            trainer.corpus = corpus
+            self._train(trainer, steps * done // options.rounds)
+        assert trainer is not None
+        size, checkpoint = self._publish(trainer), options.output / "checkpoint"
+        if options.export is not None:
+            portable.export(checkpoint, self._source, options.export)
+            self.say(f"for vLLM and DeepSpec: {options.export}")
+        report = write_report(options.output / "report.html", trainer.state.log, trainer.config)
+        self.say(f"checkpoint: {checkpoint} ({size / 1e6:.1f} MB); report: {report}")
+        speculative = json.dumps({"method": "dspark", "model": str(checkpoint)})
+        self.say(f"serve it: {shlex.join(['dspark', 'serve', options.target, '--speculative-config', speculative])}")
+
+    def _stop_if_asked(self, save: Callable[[], None]) -> None:
+        if self.stop_signals:
+            save()
+            raise KeyboardInterrupt
+
+    def _write(self, tokens: int) -> None:
+        options, directory = self._options, self._options.output / "corpus"
+        before = read_progress(directory)
+        if before.answer_tokens >= tokens:
+            return
+        if self._writer is None:
+            model, excluded = _writing_model(self._source, options.quantization), NearCopies(options.excluded)
+            tokenizer = self._source.tokenizer()
+            self._writer = CorpusWriter(model, tokenizer, self._writing, directory, self._scripts, excluded)
+        writer, ticker = self._writer, _Ticker()
+
+        def report(progress: CorpusProgress) -> None:
+            self._stop_if_asked(writer.save)
+            if ticker.due():
+                self.say(corpus_line(progress, before, options, ticker.elapsed))
+
+        writer.run(tokens, report)
+
+    def _corpus(self, trainer: Trainer | None) -> Corpus:
+        directory = self._options.output / "corpus"
+        if trainer is not None and trainer.corpus.progress == read_progress(directory):
+            return trainer.corpus
+        corpus = Corpus(directory, self._config.target_layer_ids, lambda: as_tensor(target_head(self._source)).float())
+        progress, distinct = corpus.progress, self._scripts.distinct
+        self.say(
+            f"corpus: {progress.answer_tokens:,} answer tokens in {len(corpus.training):,} answers and "
+            f"{len(corpus.held_out)} held out; conversations that ended early: {progress.too_long:,} too long "
+            f"(--max-prompt), {progress.excluded:,} at a prompt like a benchmark's"
+        )
+        if distinct is not None and progress.begun > distinct:
+            self.say(f"each prompt was used about {progress.begun / distinct:.1f} times, after the first at T = 1")
+        return corpus
+
+    def _trainer(self, corpus: Corpus, steps: int) -> Trainer:
+        options = self._options
+        self.say(f"starting from {_origin(options)}")
+        weights, draft_ids = _starting_point(options, self._source, self._config, corpus, self._initial)
+        self.say(f"draft vocabulary {len(draft_ids)} covers {corpus.coverage(draft_ids):.2%} of the answer tokens")
+        settings = TrainSettings(steps=steps, learning_rate=options.learning_rate, seed=options.seed)
+        trainer = Trainer(self._config, weights, draft_ids, corpus, settings, options.output / "training")
+        if self._initial is not None and not trainer.state.log and not trainer.state.step:
+            self.say(_held_out_line(trainer.log_figures({}), trainer))
+        return trainer
+
+    def _train(self, trainer: Trainer, until: int) -> None:
+        ticker, first, steps = _Ticker(), trainer.state.step, trainer.settings.steps
+
+        def report(entry: dict[str, Any]) -> None:
+            if "accept_t1" in entry:
+                self.say(_held_out_line(entry, trainer))
+                if entry["step"] < steps:
+                    self._publish(trainer)
+                    with suppress(UserError):  # without matplotlib the run goes on, and its end says so
+                        write_report(self._options.output / "report.html", trainer.state.log, trainer.config)
+            elif ticker.due():
+                rate = (entry["step"] - first) * STEP_BLOCKS / ticker.elapsed
+                self.say(
+                    f"step {entry['step']}/{steps}: loss {entry['loss']:.3f}, accept@1 {entry['train_accept_1']:.3f}, "
+                    f"{rate:.0f} blocks/s, {duration((steps - entry['step']) * STEP_BLOCKS / rate)} of training left"
+                )
+            self._stop_if_asked(trainer.save)
+
+        trainer.run(report, until)
+
+    def _publish(self, trainer: Trainer) -> int:
+        """Write checkpoint and curve as they are now; returns the bytes of the weights."""
+        options, initial = self._options, self._initial
+        write_curve(options.output / "curve.csv", trainer.state.log)
+        return write_checkpoint(
+            options.output / "checkpoint",
+            trainer.config,
+            trainer.average,
+            trainer.draft_ids,
+            model_card(options, self._source, trainer, self._scripts),
+            own_embedding=initial is not None and (options.initial_target is not None or EMBED in initial.tensors),
+            compact=options.compact,
+        )
 
 
 def _planned_config(options: TrainOptions, target: DecoderConfig, initial: DrafterCheckpoint | None) -> DrafterConfig:
@@ -127,6 +279,7 @@ def _say_estimate(options: TrainOptions, source: TargetSource, config: DrafterCo
         tokens=max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens),
         blocks=max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS,
         rows=options.rows,
+        in_turns=options.rounds > 1,
         target_bytes=sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored()),
         rate=operations_per_second(),
     )
@@ -152,31 +305,11 @@ def parse_taps(text: str, layers: int) -> tuple[int, ...]:
     return tuple(sorted({first + round(i * (last - first) / max(1, count - 1)) for i in range(count)}))
 
 
-def _write_corpus(options: TrainOptions, source: TargetSource, taps: tuple[int, ...], console: Console) -> None:
-    directory = options.output / "corpus"
-    done = read_progress(directory)
-    if done.answer_tokens >= options.tokens:
-        console.print(f"corpus: {done.answer_tokens:,} answer tokens are there")
-        return
-    stored = quantize.quantized(source.stored(), options.quantization)
-    model = (
-        PackedTarget(source.config, dict(stored), max_positions=MAX_POSITIONS)
-        if obstacle(source.config, MAX_POSITIONS) is None
-        else load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
-    )
-    settings = CorpusSettings(
-        tap_layers=taps,
-        rows=options.rows,
-        seed=options.seed,
-        answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
-    )
-    ticker = _Ticker()
-
-    def report(progress: CorpusProgress) -> None:
-        if ticker.due():
-            console.print(corpus_line(progress, done, options, ticker.elapsed))
-
-    CorpusWriter(model, source.tokenizer(), settings, directory).run(options.tokens, report)
+def _writing_model(source: TargetSource, quantization: str) -> PackedTarget | TargetModel:
+    if obstacle(source.config, MAX_POSITIONS) is not None:
+        return load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
+    stored = dict(quantize.quantized(source.stored(), quantization))
+    return PackedTarget(source.config, stored, max_positions=MAX_POSITIONS)
 
 
 def corpus_line(now: CorpusProgress, before: CorpusProgress, options: TrainOptions, seconds: float) -> str:
@@ -213,9 +346,13 @@ def _starting_point(
     corpus: Corpus,
     initial: DrafterCheckpoint | None,
 ) -> tuple[dict[str, Tensor], Tensor]:
-    """Weights and draft vocabulary that the first step works on."""
+    """The first step's weights, and the draft vocabulary, which a run keeps as its corpus grows."""
+    draft_ids, ends = stored_draft_ids(options.output / "training"), source.tokenizer().eos_ids
+    if draft_ids is not None and len(draft_ids) != config.draft_vocab_size:
+        draft_ids = None  # the trainer says what differs
     if initial is None:
-        draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=source.tokenizer().eos_ids)
+        if draft_ids is None:
+            draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=ends)
         unused = tuple(f"model.layers.{layer}." for layer in range(source.config.layers - config.layers))
         copied = frozenset(name for name in target_shapes(source.config) if not name.startswith(unused))
         return initial_weights(config, dict(source.weights(copied)), draft_ids, options.seed), draft_ids
@@ -228,42 +365,11 @@ def _starting_point(
             if resumed
             else transfer.fitted_fc(initial, its_target, corpus.training)
         )
-    return weights, initial.draft_ids
-
-
-def _train(
-    options: TrainOptions,
-    source: TargetSource,
-    config: DrafterConfig,
-    initial: DrafterCheckpoint | None,
-    console: Console,
-) -> Trainer:
-    corpus = Corpus(options.output / "corpus", config.target_layer_ids)
-    console.print(f"starting from {_origin(options)}")
-    weights, draft_ids = _starting_point(options, source, config, corpus, initial)
-    console.print(
-        f"corpus: {len(corpus.training)} sequences, {len(corpus.held_out)} held out; "
-        f"draft vocabulary {len(draft_ids)} covers {corpus.coverage(draft_ids):.2%} of the answer tokens"
-    )
-    steps = max(1, options.blocks // STEP_BLOCKS)
-    settings = TrainSettings(steps=steps, learning_rate=options.learning_rate, seed=options.seed)
-    head = as_tensor(target_head(source))[draft_ids]
-    trainer = Trainer(config, weights, draft_ids, corpus, settings, options.output / "training", head)
-    ticker = _Ticker()
-
-    def report(entry: dict[str, Any]) -> None:
-        if "accept_t1" in entry:
-            console.print(_held_out_line(entry, trainer))
-        elif ticker.due():
-            rate = trainer.state.step * settings.sequences * settings.anchors / trainer.state.seconds
-            console.print(
-                f"step {entry['step']}/{settings.steps}: loss {entry['loss']:.3f}, "
-                f"accept@1 {entry['train_accept_1']:.3f}, {rate:.0f} blocks/s, "
-                f"{duration((steps - trainer.state.step) * STEP_BLOCKS / rate)} left"
-            )
-
-    trainer.run(report)
-    return trainer
+    if not options.renew_vocab:
+        return weights, initial.draft_ids
+    if draft_ids is None:
+        draft_ids = vocabulary.renewed_ids(initial.draft_ids, corpus.expected_counts(config.vocab_size), ends)
+    return vocabulary.renewed_weights(weights, initial.draft_ids, draft_ids), draft_ids
 
 
 def _held_out_line(entry: dict[str, Any], trainer: Trainer) -> str:
@@ -309,11 +415,13 @@ def _origin(options: TrainOptions) -> str:
     return "the target's last layers" if options.initial is None else "an earlier checkpoint of this drafter"
 
 
-def model_card(options: TrainOptions, source: TargetSource, trainer: Trainer) -> str:
+def model_card(options: TrainOptions, source: TargetSource, trainer: Trainer, scripts: Scripts) -> str:
     """The checkpoint's README: what it is for, what it saw, what it reached."""
-    progress = read_progress(options.output / "corpus")
+    progress = trainer.corpus.progress
     temperatures = ", ".join(f"{t:g} ({w:.0%})" for t, w in trainer.corpus.answer_temperatures())
-    minutes = trainer.state.seconds / 60
+    hours = (
+        f"{progress.cpu_seconds / 3600:.2f} core-hours of writing, {trainer.state.cpu_seconds / 3600:.2f} of training"
+    )
     last = trainer.state.log[-1] if trainer.state.log else {}
     blocks = trainer.state.step * trainer.settings.sequences * trainer.settings.anchors
     facts = {k: last.get(k) for k in ("accept_t1", "tokens_per_step_t1", "accept_t0", "tokens_per_step_t0")}
@@ -330,13 +438,14 @@ It drafts blocks of {trainer.config.block_size} from the taps of layers
 
 | | |
 |---|---|
-| data | {progress.answer_tokens:,} answer tokens in {progress.sequences:,} conversations |
-| written by | the target itself, both sides |
+| data | {progress.answer_tokens:,} answer tokens in {progress.sequences:,} answers, written by the target |
+| instructions | {scripts.origin} |
 | answer temperatures | {temperatures} |
-| training | {trainer.state.step:,} steps, {blocks:,} blocks, {minutes:.0f} minutes on CPU |
-| learning rate | {options.learning_rate:g}, warm-up and cosine |
+| training | {trainer.state.step:,} steps, {blocks:,} blocks |
+| compute | {hours} |
+| learning rate | {options.learning_rate:g}, warm-up, linear fall at the end; weights averaged |
 | started from | {_origin(options)} |
-| losses | sampled answers: 0.1 CE + 0.9 L1, greedy answers: 0.6 CE + 0.4 L1; 1.0 BCE(confidence); decay exp(-j/4) |
+| losses | {losses.DESCRIPTION} |
 
 Held out (teacher forcing, conversations that were not trained on): `{json.dumps(facts)}`
 """

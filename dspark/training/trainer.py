@@ -1,18 +1,19 @@
-"""Train a drafter on a corpus: blocks, teacher forcing, AdamW with warm-up and cosine, checkpoints and resume.
+"""Train a drafter on a corpus: blocks, teacher forcing, AdamW, saving and resuming.
 
 The layers start as copies of the target's last ones, fc passes the deepest tap through, lm_head is the target's rows of
 the draft vocabulary (frozen, like the shared embedding): from there a useful drafter is minutes away instead of hours.
-Every minute or `save_every` steps all goes to disk (weights, optimiser, generator, log), written beside and renamed,
-so an interrupted run resumes exactly where it stopped.
+The learning rate is constant until the last fifth of the steps, so a run can be made longer. What is evaluated and
+exported is a running average of the weights, which is free of most of the noise that this rate leaves in them.
+Every minute or `save_every` steps all goes to disk, so an interrupted run resumes exactly where it stopped.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,36 +29,55 @@ from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.shapes import EMBED, drafter_shapes
 from dspark.training.corpus import SAVE_EVERY_S
-from dspark.training.dataset import Batch, Conversation, Corpus, make_batch
-from dspark.training.losses import BlockLosses, block_losses, cross_entropy_weights, position_weights
+from dspark.training.dataset import Batch, Corpus, make_batch
+from dspark.training.evaluation import evaluate
+from dspark.training.losses import Teaching, block_losses
+from dspark.training.shards import Conversation
+from dspark.training.whole_files import replacing
 
 STATE_FILE = "state.safetensors"
 STEP_SEQUENCES, STEP_ANCHORS = 8, 40
 STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
 FROZEN = (EMBED, "lm_head.weight")
+LONGEST_WARMUP, LONGEST_AVERAGE = 100, 300
+"""In steps."""
 
 
 @dataclass(frozen=True, slots=True)
 class TrainSettings:
-    """Optimisation settings. A step trains `sequences * anchors` blocks."""
+    """Optimisation settings. A step trains `sequences * anchors` blocks. warmup, decay: shares of the steps."""
 
     steps: int
     sequences: int = STEP_SEQUENCES
     anchors: int = STEP_ANCHORS
     learning_rate: float = 1e-3
     warmup: float = 0.04
+    decay: float = 0.2
     clip: float = 1.0
     seed: int = 1
     evaluate_every: int = 200
     save_every: int = 100
 
+    def rate(self, step: int) -> float:
+        warm = min(LONGEST_WARMUP, max(1, round(self.warmup * self.steps)))
+        return self.learning_rate * min(1, (step + 1) / warm, (self.steps - step) / max(1, self.decay * self.steps))
+
+    def rows(self, step: int, block: int) -> int:
+        """Rows of a block at this step. Late ones cost as much as early ones, and are seldom reached.
+
+        Rows see each other, so some steps have them all from the start: the drafter must be fit to serve at any time.
+        """
+        whole = step % 4 == 3 or step >= (1 - self.decay / 2) * self.steps
+        return block if whole else min(block, max(3, (block + 1) // 2))
+
 
 @dataclass
 class TrainState:
-    """Where a run is: finished steps, seconds spent in them, and the log that the report plots."""
+    """Where a run is: finished steps, the seconds and CPU seconds spent in them, and the log that the report plots."""
 
     step: int = 0
     seconds: float = 0.0
+    cpu_seconds: float = 0.0
     log: list[dict[str, Any]] = field(default_factory=list)
 
 
@@ -89,10 +109,20 @@ def initial_weights(
     return weights
 
 
-class Trainer:
-    """One training run in `directory`; construct, then `run`.
+def fc_pace(sample: Sequence[Conversation]) -> Tensor:
+    """The share of Adam's step that each column of fc takes: less for the features that are larger than most.
 
-    teacher_head: the target's head on the draft vocabulary, where the drafter has another one.
+    Adam moves all weights equally far. But deep taps are ten times as large as early ones, and single features a
+    hundred times: at a rate that suits the layers, their columns would drown the context rows in noise.
+    """
+    size = torch.cat([s.taps()[s.answer_start - 1 :] for s in sample]).square().mean(dim=0).sqrt().clamp(min=1e-9)
+    return (size.median() / size).clamp(max=1)
+
+
+class Trainer:
+    """One training run in `directory`, resumed if that holds a state.
+
+    Between calls of `run`, `corpus` may be replaced by the same one after it has grown.
     """
 
     def __init__(
@@ -103,126 +133,147 @@ class Trainer:
         corpus: Corpus,
         settings: TrainSettings,
         directory: Path,
-        teacher_head: Tensor | None = None,
     ) -> None:
         self.config, self.settings, self.directory = config, settings, directory
         self.corpus, self.draft_ids = corpus, draft_ids
         self.state = TrainState()
         self.weights = {n: t.float().requires_grad_(n not in FROZEN) for n, t in weights.items()}
-        self._head = (weights["lm_head.weight"] if teacher_head is None else teacher_head).float()
-        self._to_draft = torch.full((config.vocab_size,), -1, dtype=torch.int64)
-        self._to_draft[draft_ids] = torch.arange(len(draft_ids))
+        self.average = {n: t if n in FROZEN else t.detach().clone() for n, t in self.weights.items()}
+        self._trained = {n: t for n, t in self.weights.items() if n not in FROZEN}
+        to_draft = torch.full((config.vocab_size,), -1).index_put_((draft_ids,), torch.arange(len(draft_ids)))
+        self._to_draft = to_draft.to(self.weights[EMBED].device)
+        self._fc_pace = fc_pace(corpus.training[:16]).to(self._to_draft.device)
         self._generator = torch.Generator().manual_seed(settings.seed)
         self._order: list[int] = []
-        trained = [t for n, t in self.weights.items() if n not in FROZEN]
+        self._passes = torch.zeros(0, dtype=torch.int64)
         self._optimiser = torch.optim.AdamW(
-            trained, lr=settings.learning_rate, weight_decay=0.0, betas=(0.9, 0.95), fused=True
+            self._trained.values(), lr=settings.learning_rate, weight_decay=0.0, betas=(0.9, 0.95), fused=True
         )
-        self.network = DrafterNetwork(
-            config, self.weights, linear=lambda w: lambda x: F.linear(x, w), max_positions=4096
+        self.network, self._averaged = (
+            DrafterNetwork(config, held, linear=lambda w: lambda x: F.linear(x, w), max_positions=4096)
+            for held in (self.weights, self.average)
         )
-
-    def run(self, report: Callable[[dict[str, Any]], None]) -> None:
-        """Train to `settings.steps`, resuming from the directory when it holds a state."""
-        self.directory.mkdir(parents=True, exist_ok=True)
         self._resume()
+
+    def run(self, report: Callable[[dict[str, Any]], None], until: int | None = None) -> None:
+        """Train to the step `until`, or to the last one."""
+        until = self.settings.steps if until is None else until
         saved_at = time.monotonic()
-        while self.state.step < self.settings.steps:
-            started = time.perf_counter()
+        while self.state.step < until:
+            started, cpu_started = time.perf_counter(), time.process_time()
             entry = self._step()
             self.state.seconds += time.perf_counter() - started
-            if self.state.step % self.settings.evaluate_every == 0 or self.state.step == self.settings.steps:
-                entry |= self.evaluate()
-                self.state.log.append(entry)
+            self.state.cpu_seconds += time.process_time() - cpu_started
+            if self.state.step % self.settings.evaluate_every == 0 or self.state.step == until:
+                entry = self.log_figures(entry)
             overdue = time.monotonic() - saved_at > SAVE_EVERY_S
-            if overdue or self.state.step % self.settings.save_every == 0 or self.state.step == self.settings.steps:
+            if overdue or self.state.step % self.settings.save_every == 0 or self.state.step == until:
                 self.save()
                 saved_at = time.monotonic()
             report(entry)
 
-    def _learning_rate(self) -> float:
-        s, step = self.settings, self.state.step
-        warm = max(1, round(s.warmup * s.steps))
-        if step < warm:
-            return s.learning_rate * (step + 1) / warm
-        return s.learning_rate * 0.5 * (1 + math.cos(math.pi * (step - warm) / max(1, s.steps - warm)))
+    def log_figures(self, entry: dict[str, Any]) -> dict[str, Any]:
+        """Add a point to the curve: the held-out figures, and what has been spent on them."""
+        spent = {
+            "step": self.state.step,
+            "answer_tokens": self.corpus.progress.answer_tokens,
+            "held_out": len(self.corpus.held_out),
+            "core_hours": round((self.corpus.progress.cpu_seconds + self.state.cpu_seconds) / 3600, 6),
+        }
+        self.state.log.append(entry | spent | self.evaluate())
+        return self.state.log[-1]
 
     def _next_sequences(self) -> list[Conversation]:
+        training = self.corpus.training
+        self._order = [i for i in self._order if i < len(training)]  # a new held-out prompt takes its twins away
         while len(self._order) < self.settings.sequences:
-            self._order += torch.randperm(len(self.corpus.training), generator=self._generator).tolist()
+            self._order += self._next_pass()
         picked, self._order = self._order[: self.settings.sequences], self._order[self.settings.sequences :]
-        return [self.corpus.training[i] for i in picked]
+        return [training[i] for i in picked]
+
+    def _next_pass(self) -> list[int]:
+        """The sequences that have had the fewest passes, and half as many of the others, shuffled.
+
+        Even chances would have a growing corpus's first sequences learnt by heart, and its last ones hardly seen.
+        """
+        self._passes = F.pad(self._passes, (0, len(self.corpus.training) - len(self._passes)))
+        behind = self._passes == self._passes.min()
+        self._passes += behind
+        due, others = behind.nonzero()[:, 0], (~behind).nonzero()[:, 0]
+        replayed = others[torch.randperm(len(others), generator=self._generator)[: len(due) // 2]]
+        chosen = torch.cat([due, replayed])
+        return chosen[torch.randperm(len(chosen), generator=self._generator)].tolist()
 
     def _step(self) -> dict[str, Any]:
-        for group in self._optimiser.param_groups:
-            group["lr"] = self._learning_rate()
-        batch = make_batch(self._next_sequences(), self.settings.anchors, self.config.block_size, self._generator)
-        losses = self.losses(batch, *self.forward(batch))
+        rate, rows = self.settings.rate(self.state.step), self.settings.rows(self.state.step, self.config.block_size)
+        self._optimiser.param_groups[0]["lr"] = rate
+        batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator)
+        logits, confidence, teaching = self.drafted(self.network, batch)
+        losses = block_losses(logits, confidence, teaching)
         self._optimiser.zero_grad(set_to_none=True)
         losses.loss.backward()  # type: ignore[no-untyped-call]
-        trained = [t for t in self.weights.values() if t.grad is not None]
-        norm = torch.nn.utils.clip_grad_norm_(trained, self.settings.clip)
+        norm = torch.nn.utils.clip_grad_norm_(self._trained.values(), self.settings.clip)
+        fc = self.weights["fc.weight"].detach()
+        before = fc.clone()
         self._optimiser.step()
+        fc.lerp_(before, 1 - self._fc_pace)
         self.state.step += 1
-        first = batch.valid.flatten().view(-1, self.config.block_size)[:, 0]
+        share = 1 / min(LONGEST_AVERAGE, 1 + self.state.step / 10)
+        for name, weight in self._trained.items():
+            self.average[name].lerp_(weight.detach(), share)
         return {
             "step": self.state.step,
             "loss": float(losses.loss.detach()),
-            "train_accept_1": float(losses.acceptance.view(-1, self.config.block_size)[first, 0].mean()),
-            "learning_rate": self._learning_rate(),
+            "train_accept_1": float(losses.acceptance[teaching.valid[:, 0], 0].mean()),
+            "learning_rate": rate,
             "gradient_norm": float(norm),
         }
 
-    def forward(self, batch: Batch) -> tuple[Tensor, Tensor | None]:
-        """Logits after the Markov bias [S*A*B, Vd] and confidence logits [S*A*B] under teacher forcing."""
-        c = self.config
-        context = self.network.context_rows(batch.taps)
-        places = torch.arange(batch.taps.shape[1]).expand(len(batch.taps), -1)
-        kv = [self.network.context_kv(i, context, places) for i in range(c.layers)]
-        positions = batch.anchors[:, :, None] + torch.arange(c.block_size)
-        ids = torch.full(positions.shape, c.mask_token_id)
+    def drafted(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+        """Logits after the Markov bias [S*A, B, Vd] and confidence logits [S*A, B], and what they should be."""
+        c, device = self.config, self._to_draft.device
+        # No block sees the padding, or what lies behind a sequence's last anchor.
+        seen = (torch.arange(batch.taps.shape[1]) < batch.anchors.amax(dim=1, keepdim=True)).nonzero().to(device)
+        batch, (sequence, place) = batch.to(device), seen.unbind(dim=1)
+        context = network.context_rows(batch.taps[sequence, place])
+        empty = context.new_zeros(len(batch.taps), int(place.max()) + 1, c.kv_heads, c.head_dim)
+        kv = [
+            (empty.index_put((sequence, place), k), empty.index_put((sequence, place), v))
+            for k, v in (network.context_kv(i, context, place) for i in range(c.layers))
+        ]
+        positions = batch.anchors[:, :, None] + torch.arange(batch.valid.shape[-1], device=device)
+        ids = torch.full_like(positions, c.mask_token_id)
         ids[:, :, 0] = batch.block_tokens[:, :, 0]
-        hidden = self.network.backbone(ids, positions, PackedBlockAttention(kv, batch.anchors))
-        hidden = hidden.reshape(-1, c.hidden_size)
-        previous = batch.block_tokens[:, :, :-1].reshape(-1)
-        logits = self.network.base_logits(hidden) + self.network.markov_bias(previous)
-        return logits, self.network.confidence_logits(hidden, previous)
-
-    def losses(self, batch: Batch, logits: Tensor, confidence: Tensor | None) -> BlockLosses:
-        """The losses of a forward pass, and the figures behind them."""
-        teacher = self.teacher(batch)
-        labels = self._to_draft[batch.block_tokens[:, :, 1:].reshape(-1)]
-        return block_losses(
-            logits,
-            confidence,
-            teacher,
-            labels,
-            position_weights(batch.valid),
-            cross_entropy_weights(batch.greedy, batch.valid),
+        hidden = network.backbone(ids, positions, PackedBlockAttention(kv, batch.anchors)).flatten(0, 1)
+        tokens = batch.block_tokens.flatten(0, 1)
+        teaching = Teaching(
+            ids=self._to_draft[batch.teacher_ids.flatten(0, 1)],
+            probabilities=batch.teacher_probabilities.flatten(0, 1),
+            labels=self._to_draft[tokens[:, 1:]],
+            valid=batch.valid.flatten(0, 1),
+            greedy=batch.greedy.repeat_interleave(batch.valid.shape[1]),
         )
+        logits = network.base_logits(hidden) + network.markov_bias(tokens[:, :-1])
+        return logits, network.confidence_logits(hidden, tokens[:, :-1]), teaching
 
-    @torch.no_grad()
-    def teacher(self, batch: Batch) -> Tensor:
-        """Target probabilities on the draft vocabulary [S*A*B, Vd] at temperature 1."""
-        hidden = batch.teacher_hidden.reshape(-1, self.config.tap_size)
-        return torch.exp(F.linear(hidden, self._head) - batch.teacher_lse.reshape(-1, 1))
-
-    @torch.no_grad()
-    def evaluate(self, batches: int = 12) -> dict[str, Any]:
-        """Held-out figures, the same blocks at every call (see `Evaluation`)."""
-        return evaluate(self, batches)
+    def evaluate(self) -> dict[str, Any]:
+        """Held-out figures of the averaged weights (see `evaluation`)."""
+        return evaluate(self.corpus.held_out, self.config.block_size, partial(self.drafted, self._averaged))
 
     def save(self) -> None:
         """Weights, optimiser and log in one file, written beside its place and renamed: a kill leaves the old one."""
-        tensors = {n: t.detach() for n, t in self.weights.items() if n not in FROZEN}
-        for i, p in enumerate(self._optimiser.param_groups[0]["params"]):
-            slots = self._optimiser.state.get(p, {})
-            tensors |= {f"optimiser.{i}.{k}": v for k, v in slots.items() if isinstance(v, Tensor)}
+        tensors: dict[str, Tensor] = {}
+        for i, (name, weight) in enumerate(self._trained.items()):
+            tensors |= {name: weight.detach(), f"average.{name}": self.average[name]}
+            tensors |= {f"optimiser.{i}.{k}": v for k, v in self._optimiser.state.get(weight, {}).items()}
         tensors["generator"] = self._generator.get_state()
         tensors["order"] = torch.tensor(self._order, dtype=torch.int64)
+        tensors["passes"] = self._passes
         tensors["draft_ids"] = self.draft_ids
         told = {"settings": json.dumps(asdict(self.settings)), "state": json.dumps(asdict(self.state))}
-        _replace(self.directory / STATE_FILE, lambda p: save_file(tensors, str(p), metadata=told))
+        self.directory.mkdir(parents=True, exist_ok=True)
+        with replacing(self.directory / STATE_FILE) as beside:
+            save_file(tensors, str(beside), metadata=told)
 
     def _resume(self) -> None:
         file = self.directory / STATE_FILE
@@ -233,12 +284,13 @@ class Trainer:
         self._check_resumable(tensors)
         self._generator.set_state(tensors["generator"])
         self._order = tensors["order"].tolist()
-        for name, weight in self.weights.items():
-            if name not in FROZEN:
-                weight.data.copy_(tensors[name])
-        for i, p in enumerate(self._optimiser.param_groups[0]["params"]):
-            keys = ("step", "exp_avg", "exp_avg_sq")
-            self._optimiser.state[p] = {k: tensors[f"optimiser.{i}.{k}"].clone() for k in keys}
+        self._passes = tensors.get("passes", self._passes).clone()
+        for i, (name, weight) in enumerate(self._trained.items()):
+            weight.data.copy_(tensors[name])
+            self.average[name].copy_(tensors.get(f"average.{name}", tensors[name]))
+            if self.state.step:
+                slots = {k: tensors[f"optimiser.{i}.{k}"] for k in ("step", "exp_avg", "exp_avg_sq")}
+                self._optimiser.state[weight] = {k: v.to(weight.device, copy=True) for k, v in slots.items()}
 
     def _check_resumable(self, tensors: Mapping[str, Tensor]) -> None:
         """Rows of the Markov head mean draft ids: under another vocabulary they would be silently wrong."""
@@ -263,56 +315,10 @@ def read_state(directory: Path) -> dict[str, Any]:
     return state
 
 
-def _replace(path: Path, write: Callable[[Path], Any]) -> None:
-    partial = path.with_name(path.name + ".partial")
-    write(partial)
-    partial.replace(path)
-
-
-@torch.no_grad()
-def evaluate(trainer: Trainer, batches: int) -> dict[str, Any]:
-    """Held-out acceptance under teacher forcing.
-
-    accept_t1[j] = mean of 1 - L1/2 at position j given all earlier ones accepted (weighted by their survival), on
-    answers sampled at T > 0; accept_t0[j] = conditional argmax hits on greedy answers; tokens_per_step = 1 + sum of the
-    survivals. `calibration` pairs mean confidence with mean acceptance in ten bins.
-    """
-    block = trainer.config.block_size
-    generator = torch.Generator().manual_seed(1234)
-    tallies = {"t1": torch.zeros(2, block), "t0": torch.zeros(2, block)}
-    bins = torch.zeros(3, 10)
-    held = trainer.corpus.held_out
-    for start in range(0, min(len(held), batches * 12), 12):
-        batch = make_batch(held[start : start + 12], 32, block, generator)
-        _tally(trainer, batch, tallies, bins)
-    result: dict[str, Any] = {"calibration": (bins[1:] / bins[0].clamp(min=1)).tolist(), "counts": bins[0].tolist()}
-    for lane, (reached, accepted) in tallies.items():
-        conditional = accepted / reached.clamp(min=1e-9)
-        result[f"accept_{lane}"] = [round(float(x), 4) for x in conditional]
-        result[f"tokens_per_step_{lane}"] = round(1 + float(conditional.cumprod(0).sum()), 4)
-    return result
-
-
-def _tally(trainer: Trainer, batch: Batch, tallies: dict[str, Tensor], bins: Tensor) -> None:
-    block = trainer.config.block_size
-    logits, confidence = trainer.forward(batch)
-    losses = trainer.losses(batch, logits, confidence)
-    shape = batch.valid.shape
-    valid = batch.valid.view(-1, block)
-    greedy = batch.greedy[:, None].expand(shape[0], shape[1]).reshape(-1)
-    for lane, chance, rows in (
-        ("t1", losses.acceptance.view(-1, block), ~greedy),
-        ("t0", losses.argmax_hit.view(-1, block).float(), greedy),
-    ):
-        kept = (chance * valid)[rows]
-        survival = torch.cat([torch.ones(len(kept), 1), kept.cumprod(1)[:, :-1]], dim=1) * valid[rows]
-        tallies[lane][0] += survival.sum(0)
-        tallies[lane][1] += (survival * kept).sum(0)
-    if confidence is not None:
-        _calibrate(confidence.sigmoid(), losses.acceptance, batch.valid.flatten(), bins)
-
-
-def _calibrate(confidence: Tensor, acceptance: Tensor, valid: Tensor, bins: Tensor) -> None:
-    index = (confidence * 10).long().clamp(max=9)[valid]
-    for row, values in enumerate((torch.ones_like(confidence), confidence, acceptance)):
-        bins[row].scatter_add_(0, index, values[valid])
+def stored_draft_ids(directory: Path) -> Tensor | None:
+    """The draft vocabulary of the training in `directory`, if there is one."""
+    if not (directory / STATE_FILE).is_file():
+        return None
+    with safe_open(str(directory / STATE_FILE), framework="pt") as opened:
+        names = opened.keys()
+        return opened.get_tensor("draft_ids").clone() if "draft_ids" in names else None

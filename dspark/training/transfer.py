@@ -21,7 +21,7 @@ from dspark.models.files.source import TargetSource
 from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, load_for_serving
-from dspark.training.dataset import Conversation
+from dspark.training.shards import Conversation
 
 ROWS_PER_FEATURE = 12
 RIDGE = 0.01
@@ -44,7 +44,7 @@ def moved_config(config: DrafterConfig, target: DecoderConfig, taps: tuple[int, 
 def fitted_fc(initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation]) -> Tensor:
     """`fc` for the taps of `conversations`, with the magnitude of the old one: learning rates then mean the same."""
     old_fc = initial.tensors["fc.weight"].float()
-    fc = _least_squares(_pairs(initial, old, conversations), conversations[0].taps.shape[1], len(old_fc))
+    fc = _least_squares(_pairs(initial, old, conversations), conversations[0].taps().shape[1], len(old_fc))
     return (fc * (old_fc.std() / fc.std())).contiguous()
 
 
@@ -52,14 +52,14 @@ def _pairs(
     initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation]
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """New taps and old context rows, each of length 1: a norm follows `fc`, and a text's first taps are huge."""
-    longest = max(len(conversation.taps) for conversation in conversations)
+    longest = max(conversation.positions for conversation in conversations)
     target, _ = load_for_serving(old, device="cpu", dtype=PACKED, max_positions=longest)
     cache, fc = target.new_cache(1, longest), initial.tensors["fc.weight"].float()
     for conversation in conversations:
         text = Segment(0, 0, conversation.tokens[:-1].tolist())
         read = target.forward(cache, [text], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
         taps = torch.as_tensor(read.taps).view(torch.bfloat16).float()
-        yield F.normalize(conversation.taps.float()), F.normalize(F.linear(taps, fc))
+        yield F.normalize(conversation.taps()), F.normalize(F.linear(taps, fc))
 
 
 def _least_squares(pairs: Iterable[tuple[Tensor, Tensor]], inputs: int, outputs: int) -> Tensor:

@@ -17,6 +17,8 @@ from dspark.models.on_torch.loading import load_target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter
 from dspark.training.dataset import Corpus
+from dspark.training.instructions import ModelWritten
+from dspark.training.scripts import Scripts
 from dspark.training.trainer import Trainer, TrainSettings, initial_weights
 
 SETTINGS = CorpusSettings(
@@ -24,6 +26,7 @@ SETTINGS = CorpusSettings(
     tap_layers=(0, 1, 2),
     rows=6,
     max_instruction=8,
+    max_prompt=120,
     max_answer=14,
     sequences_per_shard=10,
     seed=3,
@@ -40,11 +43,20 @@ class Written:
     tokenizer: ChatTokenizer
     corpus: Path
 
-    def writer(self, directory: Path, settings: CorpusSettings = SETTINGS) -> CorpusWriter:
-        return CorpusWriter(self.model, self.tokenizer, settings, directory)
+    def writer(
+        self, directory: Path, settings: CorpusSettings = SETTINGS, scripts: Scripts | None = None, excluded=()
+    ) -> CorpusWriter:
+        return CorpusWriter(self.model, self.tokenizer, settings, directory, scripts or ModelWritten(), excluded)
+
+    def read(self, taps: tuple[int, ...] = SETTINGS.tap_layers, directory: Path | None = None) -> Corpus:
+        return Corpus(directory or self.corpus, taps, no_head)
 
     def drafter(self, **changes: object) -> DrafterConfig:
         return drafter_config(self.source.config, **changes)
+
+
+def no_head():
+    pytest.fail("the target's head was asked for")
 
 
 def quiet(progress: CorpusProgress) -> None:
@@ -71,7 +83,7 @@ def make_trainer(written: Written, tmp_path: Path) -> MakeTrainer:
     """Build a trainer with fresh weights; keyword arguments change its settings."""
 
     def make(name: str = "run", *, corpus: Corpus | None = None, **changes: object) -> Trainer:
-        corpus = corpus or Corpus(written.corpus, (0, 2), holdout_every=5)
+        corpus = corpus or written.read((0, 2))
         ids = corpus.draft_vocabulary(150, always=(257,))
         config = written.drafter(draft_vocab_size=len(ids), layers=2)
         weights = initial_weights(config, dict(written.source.weights()), ids, seed=4)

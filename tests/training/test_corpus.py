@@ -18,24 +18,33 @@ from dspark.models.packed import step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.training.corpus import (
-    OPENERS,
-    CorpusProgress,
-    CorpusWriter,
-    _sample,
-    read_progress,
-    stored_taps,
-    tap_columns,
-    template_parts,
-)
-from dspark.training.dataset import Conversation, Corpus
-from tests.training.conftest import SETTINGS, Written, quiet
+from dspark.training.corpus import CorpusProgress, CorpusWriter, _sample, read_progress, stored_taps, template_parts
+from dspark.training.dataset import Corpus
+from dspark.training.instructions import ModelWritten
+from dspark.training.near_copies import NearCopies
+from dspark.training.prompt_file import PromptFile
+from dspark.training.shards import BEST, Conversation, read_shard
+from tests.training.conftest import SETTINGS, Written, no_head, quiet
+
+
+def everything(directory: Path) -> list[Conversation]:
+    files = sorted(directory.glob("shard-*.safetensors"))
+    return [s for file in files for s in read_shard(file, SETTINGS.tap_layers, SETTINGS.tap_layers, no_head)]
 
 
 @pytest.fixture(scope="module")
 def sequences(written: Written) -> list[Conversation]:
-    corpus = Corpus(written.corpus, SETTINGS.tap_layers, holdout_every=1000)
-    return [*corpus.held_out, *corpus.training]
+    return everything(written.corpus)
+
+
+def assert_rows_of(s: Conversation, network, *, taps_error: float, rtol: float) -> None:
+    fed = [Segment(0, 0, s.tokens[:-1].tolist())]
+    fresh = network.forward(network.new_cache(1, s.positions), fed, tap_layers=SETTINGS.tap_layers)
+    ours, theirs = (taps.float().unflatten(1, (-1, 32)) for taps in (s.taps(), fresh.taps))
+    assert ((ours - theirs).abs() <= taps_error * theirs.abs().amax(-1, keepdim=True)).all()
+    law, (ids, probabilities) = torch.softmax(fresh.logits[s.answer_start - 1 :], -1), s.best()
+    torch.testing.assert_close(probabilities.float(), law.gather(1, ids.long()), rtol=rtol, atol=1e-6)
+    torch.testing.assert_close(probabilities.float(), law.topk(BEST).values, rtol=rtol, atol=1e-6)
 
 
 def test_template_parts(written: Written) -> None:
@@ -53,43 +62,39 @@ def test_templates_that_cannot_start_or_end_an_instruction_are_refused(tmp_path:
 
 
 def test_sequences_have_the_shape_of_a_conversation(written: Written, sequences: list[Conversation]) -> None:
-    prefix, turn = template_parts(written.tokenizer)
-    longest_opener = max(len(written.tokenizer.encode(text)) for text in OPENERS)
+    _, turn = template_parts(written.tokenizer)
     assert len(sequences) >= 40
     for s in sequences:
-        n, tokens = len(s.taps), s.tokens.tolist()
-        assert (len(tokens), len(s.hidden), len(s.lse)) == (n + 1, n, n)
-        assert tokens[: len(prefix)] == prefix
+        tokens = s.tokens.tolist()
+        assert (len(s.taps()), len(s.best().ids)) == (len(tokens) - 1, len(tokens) - s.answer_start)
         assert tokens[s.answer_start - len(turn) : s.answer_start] == turn
-        instruction = tokens[len(prefix) : s.answer_start - len(turn)]
-        assert len(instruction) <= longest_opener + SETTINGS.max_instruction
-        assert not {turn[0], *written.tokenizer.eos_ids} & set(instruction)
+        assert s.answer_start <= SETTINGS.max_prompt
         answer = tokens[s.answer_start :]
         assert 1 <= len(answer) <= SETTINGS.max_answer + 1
         assert not {turn[0], *written.tokenizer.eos_ids} & set(answer[:-1])
+    assert any(s.tokens[: s.answer_start].tolist().count(turn[-1]) > 1 for s in sequences)  # a second turn
 
 
 def test_sequences_vary(written: Written, sequences: list[Conversation]) -> None:
     assert len({tuple(s.tokens.tolist()) for s in sequences}) == len(sequences)
     assert {s.temperature for s in sequences} == {0.0, 0.6, 1.0}
-    texts = [written.tokenizer.decode(s.tokens.tolist()) for s in sequences]
-    opened = sum(text.startswith(OPENERS) for text in texts)
-    assert 0.2 * len(texts) < opened < 0.8 * len(texts)
     answers = [len(s.tokens) - s.answer_start for s in sequences]
     assert min(answers) < SETTINGS.max_answer  # some ended by themselves
     assert max(answers) == SETTINGS.max_answer + 1
 
 
 def test_rows_equal_a_fresh_forward_of_the_tokens(written: Written, sequences: list[Conversation]) -> None:
-    """Whatever slot and cache a row was written with: taps, hidden state and log-sum-exp are those of its own text."""
-    for s in sequences[::3]:
-        fed = s.tokens[:-1].tolist()
-        cache = written.model.new_cache(1, len(fed))
-        fresh = written.model.forward(cache, [Segment(0, 0, fed)], tap_layers=SETTINGS.tap_layers)
-        assert fresh.taps is not None
-        torch.testing.assert_close(s.taps.float(), fresh.taps.float(), rtol=2**-7, atol=1e-4)
-        torch.testing.assert_close(s.hidden.float(), fresh.hidden, rtol=2**-9, atol=1e-3)
-        torch.testing.assert_close(s.lse, torch.logsumexp(fresh.logits, -1), rtol=1e-4, atol=1e-4)
+    """Whatever its slot held before, and whichever rows it shares in its shard: they are those of its own text."""
+    for s in sequences:
+        assert_rows_of(s, written.model, taps_error=0.013, rtol=2e-3)
+
+
+def test_shared_positions_are_stored_once_in_a_byte_a_value(written: Written, sequences: list[Conversation]) -> None:
+    shard = load_file(written.corpus / "shard-00000.safetensors")
+    beginnings = {
+        tuple(s.tokens[: n + 1].tolist()) for s in sequences[: len(shard["meta"])] for n in range(s.positions)
+    }
+    assert shard["tap_codes"].nbytes == len(beginnings) * 3 * 64 < len(shard["tap_rows"]) * 3 * 64
 
 
 def test_greedy_answers_are_the_targets_argmax(written: Written, sequences: list[Conversation]) -> None:
@@ -107,7 +112,7 @@ def test_progress_counts_what_is_on_disk(written: Written, sequences: list[Conve
     progress = read_progress(written.corpus)
     assert progress.sequences == len(sequences)
     assert progress.answer_tokens == sum(len(s.tokens) - s.answer_start for s in sequences) >= 600
-    assert progress.tokens == sum(len(s.taps) for s in sequences)
+    assert progress.tokens == sum(s.positions for s in sequences)
     assert progress.shards == len(list(written.corpus.glob("shard-*.safetensors"))) > 1
     assert stored_taps(written.corpus) == SETTINGS.tap_layers
     assert not list(written.corpus.glob("*.partial"))
@@ -136,7 +141,7 @@ def test_an_interrupted_corpus_is_continued(written: Written, tmp_path: Path) ->
     (tmp_path / "shard-00001.partial").write_bytes(b"half a shard")
     first = (tmp_path / "shard-00000.safetensors").read_bytes()
     done = read_progress(tmp_path)
-    assert (done.shards, done.sequences) == (1, 10)
+    assert (done.shards, done.sequences) == (1, len(everything(tmp_path)))
     written.writer(tmp_path).run(400, quiet)
     assert (tmp_path / "shard-00000.safetensors").read_bytes() == first
     shards = [load_file(str(p)) for p in sorted(tmp_path.glob("shard-*.safetensors"))]
@@ -157,10 +162,10 @@ def test_other_taps_in_one_directory_are_refused(written: Written) -> None:
         written.writer(written.corpus, replace(SETTINGS, tap_layers=(0, 2))).run(10_000, quiet)
 
 
-def test_short_limits_leave_room_for_every_opener(written: Written, tmp_path: Path) -> None:
+def test_the_shortest_limits_work(written: Written, tmp_path: Path) -> None:
     settings = replace(SETTINGS, max_instruction=1, max_answer=1, rows=20)
     written.writer(tmp_path, settings).run(200, quiet)
-    corpus = Corpus(tmp_path, SETTINGS.tap_layers)
+    corpus = written.read(directory=tmp_path)
     assert max(len(s.tokens) - s.answer_start for s in corpus.training) == 2
 
 
@@ -173,28 +178,66 @@ def test_a_context_that_is_too_short_is_refused(tmp_path: Path) -> None:
 
 
 def test_sampling_follows_the_temperature() -> None:
-    torch.manual_seed(5)
-    logits = torch.tensor([0.0, 1.0, 2.0, float("-inf")])
+    logits = torch.tensor([0.0, 1.0, 2.0, float("-inf")]).expand(1000, 4)
+    greedy, points = torch.full((1000,), 2), [i / 1000 for i in range(1000)]
     for temperature in (0.5, 1.0):
-        drawn = _sample(logits.expand(40_000, 4), torch.full((40_000,), temperature))
-        share = torch.bincount(drawn, minlength=4) / 40_000
-        torch.testing.assert_close(share, torch.softmax(logits / temperature, -1), rtol=0, atol=0.012)
+        share = torch.bincount(torch.tensor(_sample(logits, greedy, [temperature] * 1000, points)), minlength=4) / 1000
+        torch.testing.assert_close(share, torch.softmax(logits[0] / temperature, -1), rtol=0, atol=0.002)
         assert share[3] == 0
-    assert _sample(logits.expand(50, 4), torch.zeros(50)).tolist() == [2] * 50
+    assert _sample(logits[:3], greedy[:3], [0, 1, 0], [0, 0, 0]) == [2, 0, 2]
 
 
-def test_tap_columns() -> None:
-    assert tap_columns((2, 8, 14), (2, 14), 10) == [slice(0, 10), slice(20, 30)]
+def file_of(written: Written, path: Path, conversations: list[list[str]]) -> PromptFile:
+    said = [{"role": "assistant", "content": "the file's own"}]
+    lines = ([m for turn in turns for m in ({"role": "user", "content": turn}, *said)] for turns in conversations)
+    path.write_text("\n".join(map(json.dumps, lines)))
+    return PromptFile(path, written.tokenizer, SETTINGS.max_prompt, seed=1)
+
+
+def asked(written: Written, directory: Path) -> list[str]:
+    return [written.tokenizer.decode(s.tokens[: s.answer_start].tolist()) for s in everything(directory)]
+
+
+def test_an_interruption_neither_loses_nor_repeats_a_prompt(written: Written, tmp_path: Path) -> None:
+    prompts, corpus = file_of(written, tmp_path / "p", [[str(i)] for i in range(200)]), tmp_path / "corpus"
+    with pytest.raises(KeyboardInterrupt):
+        written.writer(corpus, scripts=prompts).run(400, _Stop(1))
+    written.writer(corpus, scripts=prompts).run(400, quiet)
+    progress = read_progress(corpus)
+    finished = set(range(progress.begun)) - set(progress.under_way)
+    assert len(progress.under_way) == SETTINGS.rows
+    assert sorted(asked(written, corpus)) == sorted(
+        next(prompts.script(n, None)).messages[0]["content"] for n in finished
+    )
+
+
+def test_every_turn_of_a_file_is_answered_until_one_is_too_long_or_a_benchmarks(
+    written: Written, tmp_path: Path
+) -> None:
+    conversations = [["A?", "B?"], ["C?", "D?" * 100, "E?"], ["F?", "Why is the sky blue?", "G?"], ["H?"], ["I?"]]
+    prompts, corpus = file_of(written, tmp_path / "p", conversations), tmp_path / "corpus"
+    written.writer(corpus, scripts=prompts, excluded=NearCopies(["Explain why the sky is blue."])).run(300, quiet)
+    texts, progress = asked(written, corpus), read_progress(corpus)
+    assert {text[-2:] for text in texts} == {"A?", "B?", "C?", "F?", "H?", "I?"}
+    assert all(text.startswith("A?") and "own" not in text for text in texts if text.endswith("B?"))
+    assert (progress.too_long, progress.excluded) == (1, 1)
+    assert sum(s.temperature != 1 for s in everything(corpus)) <= 6  # a prompt that comes again is sampled
+    held = {text[:2] for text, s in zip(texts, everything(corpus), strict=True) if s.held_out}
+    assert len(held) == 1
+    assert all(s.held_out for text, s in zip(texts, everything(corpus), strict=True) if text[:2] in held)
+
+
+def test_prompts_of_which_none_may_be_answered_end_the_run(written: Written, tmp_path: Path) -> None:
+    prompts = file_of(written, tmp_path / "p", [["one"], ["two"]])
+    with pytest.raises(UserError, match="no prompt is left"):
+        written.writer(tmp_path / "corpus", scripts=prompts, excluded={"one", "two"}).run(100, quiet)
 
 
 @pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 def test_a_packed_target_writes_the_rows_of_torchs_network(tmp_path: Path) -> None:
     source = open_target(str(write_target(tmp_path / "target", head_dim=32, scale=0.12)))
     model = PackedTarget(source.config, dict(source.stored()))
-    CorpusWriter(model, source.tokenizer(), SETTINGS, tmp_path / "corpus").run(200, quiet)
+    CorpusWriter(model, source.tokenizer(), SETTINGS, tmp_path / "corpus", ModelWritten()).run(200, quiet)
     network = load_target(source, device="cpu", dtype=torch.float32)
-    for s in Corpus(tmp_path / "corpus", SETTINGS.tap_layers).training:
-        fed = [Segment(0, 0, s.tokens[:-1].tolist())]
-        fresh = network.forward(network.new_cache(1, len(s.tokens)), fed, tap_layers=SETTINGS.tap_layers)
-        torch.testing.assert_close(s.taps.float(), fresh.taps.float(), rtol=2**-6, atol=0.03)
-        torch.testing.assert_close(s.lse, torch.logsumexp(fresh.logits, -1), rtol=0, atol=0.02)
+    for s in Corpus(tmp_path / "corpus", SETTINGS.tap_layers, no_head).training:
+        assert_rows_of(s, network, taps_error=0.02, rtol=0.05)

@@ -1,148 +1,102 @@
-"""The closed-form gradient of the draft loss against autograd of the formula as it is written down."""
+"""The loss on the teacher's likeliest tokens against the formula on whole rows."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from typing import cast
+from dataclasses import replace
 
 import pytest
 import torch
-from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.training.losses import _DraftLoss, block_losses, cross_entropy_weights, position_weights
+from dspark.training.losses import Teaching, block_losses, position_weights
 
-ROWS, VOCAB = 12, 9
-
-
-def generator() -> torch.Generator:
-    return torch.Generator().manual_seed(11)
+BLOCKS, ROWS, VOCAB, KNOWN = 4, 3, 9, 6
 
 
-def problem() -> dict[str, Tensor]:
-    """float64 rows: teacher mass outside the draft vocabulary, some labels outside it, some weights zero."""
-    g = generator()
-    whole = torch.softmax(2 * torch.randn(ROWS, VOCAB + 4, generator=g, dtype=torch.float64), dim=-1)
-    labels = torch.randint(0, VOCAB, (ROWS,), generator=g)
-    labels[[1, 7]] = -1
-    weights = torch.rand(ROWS, generator=g, dtype=torch.float64)
-    weights[4] = 0
-    return {
-        "logits": 2 * torch.randn(ROWS, VOCAB, generator=g, dtype=torch.float64),
-        "confidence": torch.randn(ROWS, generator=g, dtype=torch.float64),
-        "teacher": whole[:, :VOCAB],
-        "labels": labels,
-        "weights": weights,
-        "ce_weights": torch.tensor([0.1, 0.6] * (ROWS // 2), dtype=torch.float64),
-    }
+def problem():
+    """In float64, with teacher mass and labels outside the draft vocabulary, and rows that do not count.
+
+    Returns logits, confidence logits, the teaching, and its probabilities as whole rows.
+    """
+    g = torch.Generator().manual_seed(11)
+    whole = torch.softmax(2 * torch.randn(BLOCKS, ROWS, VOCAB + 4, generator=g, dtype=torch.float64), dim=-1)
+    probabilities, ids = whole.topk(KNOWN)
+    labels = torch.randint(0, VOCAB, (BLOCKS, ROWS), generator=g)
+    labels[0, 1] = -1
+    valid = torch.ones(BLOCKS, ROWS, dtype=torch.bool)
+    valid[2, 1:] = False
+    teaching = Teaching(ids.where(ids < VOCAB, -1), probabilities, labels, valid, torch.tensor([True, False] * 2))
+    logits = 2 * torch.randn(BLOCKS, ROWS, VOCAB, generator=g, dtype=torch.float64)
+    confidence = torch.randn(BLOCKS, ROWS, generator=g, dtype=torch.float64)
+    return logits, confidence, teaching, torch.zeros_like(whole).scatter(-1, ids, probabilities)[..., :VOCAB]
 
 
-def formula(
-    logits: Tensor, confidence: Tensor, teacher: Tensor, labels: Tensor, weights: Tensor, ce_weights: Tensor
-) -> Tensor:
-    """c CE + (1 - c) L1 + BCE(confidence, 1 - L1 / 2), weighted and summed, for autograd."""
-    draft = torch.softmax(logits, dim=-1)
-    l1 = (draft - teacher).abs().sum(-1) + (1 - teacher.sum(-1))
-    known = labels >= 0
-    cross = F.cross_entropy(logits, labels.clamp(min=0), reduction="none") * known
-    acceptance = (1 - l1 / 2).detach()
-    chance = torch.sigmoid(confidence)
-    entropy = -(acceptance * chance.log() + (1 - acceptance) * (1 - chance).log())
-    return (weights * (ce_weights * cross + (1 - ce_weights) * l1 + entropy)).sum()
+def formula(logits, confidence, teaching, p):
+    total, weights = 0, position_weights(teaching.valid)
+    distance = ((logits.softmax(-1) - p).abs().sum(-1) + 1 - p.sum(-1)) / 2
+    for i, j in teaching.valid.nonzero().tolist():
+        share = math.exp(-3 * float(1 - distance[teaching.valid[:, j], j].detach().mean()))
+        mass = p[i, j].sum()
+        divergence = mass * F.kl_div(logits[i, j].log_softmax(-1), p[i, j] / mass, reduction="sum")
+        loss = share * divergence + (1 - share) * distance[i, j]
+        if teaching.greedy[i]:
+            label = teaching.labels[i, j]
+            loss = 0.7 * loss + (0.3 * F.cross_entropy(logits[i, j], label) if label >= 0 else 0)
+        if confidence is not None:
+            loss = loss + F.binary_cross_entropy(confidence[i, j].sigmoid(), 1 - distance[i, j].detach())
+        total = total + weights[i, j] * loss
+    return total
 
 
-@pytest.mark.parametrize("scale", [1.0, 2.5])
-def test_loss_and_gradients_equal_autograd(scale: float) -> None:
-    p = problem()
-    logits, confidence = p["logits"].requires_grad_(), p["confidence"].requires_grad_()
-    expected = formula(**p)
-    gradients = torch.autograd.grad(scale * expected, (logits, confidence))
-    losses = block_losses(**p)
-    ours = torch.autograd.grad(scale * losses.loss, (logits, confidence))
-    torch.testing.assert_close(losses.loss, expected, rtol=1e-10, atol=1e-12)
-    for mine, theirs in zip(ours, gradients, strict=True):
-        torch.testing.assert_close(mine, theirs, rtol=1e-9, atol=1e-12)
-
-
-def test_gradcheck() -> None:
-    p = problem()
-    outside = 1 - p["teacher"].sum(-1)
-
-    def total(logits: Tensor) -> Tensor:
-        apply = cast(Callable[..., tuple[Tensor, Tensor, Tensor]], _DraftLoss.apply)
-        return apply(logits, p["teacher"], outside, p["labels"], p["weights"], p["ce_weights"])[0]
-
-    assert torch.autograd.gradcheck(total, (p["logits"].requires_grad_(),))
-
-
-def test_without_a_confidence_head() -> None:
-    p = problem()
-    with_head = block_losses(**p)
-    without = block_losses(**(p | {"confidence": None}))  # type: ignore[arg-type]
-    entropy = F.binary_cross_entropy_with_logits(p["confidence"], with_head.acceptance, reduction="none")
-    torch.testing.assert_close(without.loss + (p["weights"] * entropy).sum(), with_head.loss)
+@pytest.mark.parametrize("with_confidence", [True, False])
+def test_loss_and_gradients_equal_the_formula(with_confidence: bool) -> None:
+    logits, confidence, teaching, p = problem()
+    inputs = [logits.requires_grad_(), confidence.requires_grad_()][: 1 + with_confidence]
+    confidence = confidence if with_confidence else None
+    ours, expected = block_losses(logits, confidence, teaching).loss, formula(logits, confidence, teaching, p)
+    torch.testing.assert_close(ours, expected)
+    torch.testing.assert_close(torch.autograd.grad(ours, inputs), torch.autograd.grad(expected, inputs))
 
 
 def test_acceptance_is_the_overlap_of_draft_and_target() -> None:
-    """1 - L1 / 2 = sum of min(p, q) over the draft vocabulary: what can never be drafted is never accepted."""
-    p = problem()
-    overlap = torch.minimum(torch.softmax(p["logits"], -1), p["teacher"]).sum(-1)
-    torch.testing.assert_close(block_losses(**p).acceptance, overlap)
+    logits, confidence, teaching, p = problem()
+    overlap = torch.minimum(logits.softmax(-1), p).sum(-1)
+    torch.testing.assert_close(block_losses(logits, confidence, teaching).acceptance, overlap)
 
 
 def test_mass_outside_bounds_the_acceptance() -> None:
-    p = problem()
-    inside = p["teacher"].sum(-1)
-    assert (inside < 0.95).any()
-    best = block_losses(**(p | {"logits": p["teacher"].log()})).acceptance
-    torch.testing.assert_close(best, inside)
+    _, _, teaching, p = problem()
+    assert (p.sum(-1) < 0.9).any()
+    torch.testing.assert_close(block_losses((p + 1e-30).log(), None, teaching).acceptance, p.sum(-1))
 
 
-def test_a_perfect_draft_has_no_l1_and_full_acceptance() -> None:
-    p = problem()
-    teacher = torch.softmax(p["logits"], -1)
-    losses = block_losses(p["logits"], None, teacher, p["labels"].fill_(-1), p["weights"], p["ce_weights"])
-    torch.testing.assert_close(losses.acceptance, torch.ones(ROWS, dtype=torch.float64))
+def test_a_perfect_draft_has_no_loss_and_full_acceptance() -> None:
+    logits, _, teaching, _ = problem()
+    probabilities, ids = logits.softmax(-1).sort(descending=True)
+    sampled = replace(teaching, ids=ids, probabilities=probabilities, greedy=torch.zeros(BLOCKS, dtype=torch.bool))
+    losses = block_losses(logits, None, sampled)
+    torch.testing.assert_close(losses.acceptance, torch.ones(BLOCKS, ROWS, dtype=torch.float64))
     assert losses.loss.abs() < 1e-12
 
 
-def test_labels_outside_the_draft_vocabulary_have_no_cross_entropy() -> None:
-    losses = block_losses(**problem())
-    assert losses.cross_entropy[[1, 7]].tolist() == [0, 0]
-    assert (losses.cross_entropy[[0, 2, 3]] > 0).all()
-    assert not losses.argmax_hit[[1, 7]].any()
-
-
-def test_argmax_hits() -> None:
-    p = problem()
-    labels = p["logits"].argmax(-1)
-    labels[3] = (labels[3] + 1) % VOCAB
-    assert block_losses(**(p | {"labels": labels})).argmax_hit.tolist() == [i != 3 for i in range(ROWS)]
-
-
-def test_a_confident_mistake_stays_finite_in_fp32() -> None:
-    logits = torch.tensor([[200.0, -200.0]], requires_grad=True)
-    teacher, label, share = torch.tensor([[0.0, 1.0]]), torch.tensor([1]), torch.tensor([0.1])
-    losses = block_losses(logits, None, teacher, label, torch.ones(1), share)
-    (gradient,) = torch.autograd.grad(losses.loss, logits)
-    assert losses.loss.isfinite()
-    assert gradient.isfinite().all()
+@pytest.mark.parametrize("token", [1, -1])
+def test_a_confident_mistake_stays_finite_in_fp32_and_is_corrected_if_it_can_be(token: int) -> None:
+    logits, ids = torch.tensor([[[200.0, -200.0]]], requires_grad=True), torch.tensor([[[token]]])
+    teaching = Teaching(ids, torch.ones(1, 1, 1), ids[0], torch.tensor([[True]]), torch.tensor([False]))
+    loss = block_losses(logits, None, teaching).loss
+    assert loss.isfinite()
+    assert torch.autograd.grad(loss, logits)[0].flatten().tolist() == ([1, -1] if token == 1 else [0, 0])
 
 
 def test_position_weights_decay_and_sum_to_one() -> None:
     valid = torch.ones(2, 3, 5, dtype=torch.bool)
     valid[0, 1, 3:] = False
-    weights = position_weights(valid).view(2, 3, 5)
+    weights = position_weights(valid)
     torch.testing.assert_close(weights.sum(), torch.tensor(1.0))
     assert weights[0, 1, 3:].tolist() == [0, 0]
     assert float(weights[1, 0, 3] / weights[1, 0, 0]) == pytest.approx(math.exp(-3 / 4))
 
 
 def test_position_weights_of_nothing_are_zero() -> None:
-    assert position_weights(torch.zeros(1, 2, 3, dtype=torch.bool)).tolist() == [0] * 6
-
-
-def test_greedy_answers_weigh_their_labels_more() -> None:
-    weights = cross_entropy_weights(torch.tensor([True, False]), torch.ones(2, 3, 2, dtype=torch.bool))
-    torch.testing.assert_close(weights, torch.tensor([0.6] * 6 + [0.1] * 6))
+    assert position_weights(torch.zeros(1, 2, 3, dtype=torch.bool)).flatten().tolist() == [0] * 6

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import base64
+import csv
 import json
 import re
+import shutil
+import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +30,8 @@ from dspark.training.report import write_report
 from dspark.training.run import TrainOptions, parse_taps, train
 from dspark.training.trainer import Trainer, read_state
 from dspark.training.transfer import fitted_fc
+from dspark.training.vocabulary import renewed_ids, renewed_weights
+from tests.training.conftest import no_head
 
 
 def options_for(target: Path, output: Path) -> TrainOptions:
@@ -90,7 +95,7 @@ def test_the_checkpoint_holds_the_trained_weights(finished: TrainOptions) -> Non
     state = load_file(str(finished.output / "training" / "state.safetensors"))
     checkpoint = DrafterCheckpoint(finished.output / "checkpoint")
     trained = [n for n in checkpoint.tensors if n != "lm_head.weight"]
-    assert all(torch.equal(checkpoint.tensors[n], state[n].bfloat16()) for n in trained)
+    assert all(torch.equal(checkpoint.tensors[n], state[f"average.{n}"].bfloat16()) for n in trained)
     assert torch.equal(checkpoint.draft_ids, state["draft_ids"])
     head = dict(open_target(finished.target).weights())["lm_head.weight"]
     assert torch.equal(checkpoint.tensors["lm_head.weight"], head[checkpoint.draft_ids].bfloat16())
@@ -280,9 +285,12 @@ def test_a_drafter_moves_to_a_wider_target(finished: TrainOptions, tmp_path: Pat
 
 
 def test_the_fit_finds_the_old_context_rows_in_other_taps(finished: TrainOptions) -> None:
-    initial, corpus = DrafterCheckpoint(finished.output / "checkpoint"), Corpus(finished.output / "corpus", (0, 1, 2))
-    mirrored = [replace(conversation, taps=conversation.taps.flip(1)) for conversation in corpus.training]
-    fc, taps = fitted_fc(initial, open_target(finished.target), mirrored), corpus.held_out[0].taps.float()
+    initial, corpus = (
+        DrafterCheckpoint(finished.output / "checkpoint"),
+        Corpus(finished.output / "corpus", (0, 1, 2), no_head),
+    )
+    mirrored = [replace(s, taps=lambda s=s: s.taps().flip(1)) for s in corpus.training]
+    fc, taps = fitted_fc(initial, open_target(finished.target), mirrored), corpus.held_out[0].taps()
     assert torch.cosine_similarity(taps.flip(1) @ fc.T, taps @ initial.tensors["fc.weight"].float().T).min() > 0.98
 
 
@@ -290,3 +298,77 @@ def test_a_corpus_that_no_disk_holds_is_refused_at_once(finished: TrainOptions, 
     with pytest.raises(UserError, match="fewer --tokens"):
         train(replace(finished, output=tmp_path / "a" / "run", tokens=10**15))
     assert not (tmp_path / "a").exists()
+
+
+@pytest.mark.system
+def test_rounds_leave_a_checkpoint_early_and_sigterm_loses_no_step(finished: TrainOptions, tmp_path: Path, monkeypatch):
+    options, step = replace(finished, output=tmp_path, tokens=3000, rounds=2), Trainer._step
+
+    def terminated_in_the_third(self):
+        if self.state.step == 2:
+            signal.raise_signal(signal.SIGTERM)
+        return step(self)
+
+    monkeypatch.setattr(Trainer, "_step", terminated_in_the_third)
+    with pytest.raises(SystemExit, match="143"):
+        train(options)
+    assert read_state(tmp_path / "training")["step"] == 3
+    assert "2 steps" in (tmp_path / "checkpoint" / "README.md").read_text()
+    early = DrafterCheckpoint(tmp_path / "checkpoint")
+    train(options)
+    assert torch.equal(DrafterCheckpoint(tmp_path / "checkpoint").draft_ids, early.draft_ids)
+    first, last = csv.DictReader((tmp_path / "curve.csv").read_text().splitlines())
+    assert (first["step"], last["step"]) == ("2", "4")
+    assert 1500 <= int(first["answer_tokens"]) < 3000 <= int(last["answer_tokens"])
+    spent = read_progress(tmp_path / "corpus").cpu_seconds + read_state(tmp_path / "training")["cpu_seconds"]
+    assert 0 < float(first["core_hours"]) < float(last["core_hours"]) == round(spent / 3600, 6)
+
+
+@pytest.mark.system
+def test_a_finished_run_goes_on_with_more_data_and_steps(finished: TrainOptions, tmp_path: Path) -> None:
+    output = shutil.copytree(finished.output, tmp_path / "run")
+    train(replace(finished, output=output, tokens=3000, blocks=5 * 320))
+    log = read_state(output / "training")["log"]
+    assert [(entry["step"], entry["answer_tokens"] >= 3000) for entry in log] == [(4, False), (5, True)]
+
+
+@pytest.mark.system
+def test_a_resumed_run_notices_other_prompts(finished: TrainOptions, tmp_path: Path, capsys) -> None:
+    file = tmp_path / "prompts.txt"
+    file.write_text("one\ntwo\n" + "long " * 300 + "\nthree\n")
+    options = replace(finished, output=tmp_path / "run", prompts=file, tokens=1000, blocks=320, rows=4)
+    train(options)
+    assert "3 of 4 prompts are used; 1 longer than" in capsys.readouterr().err
+    file.write_bytes(b"\xef\xbb\xbf" + file.read_bytes().replace(b"\n", b"\r\n"))
+    train(options)
+    assert "3 prompts of the file prompts.txt" in (options.output / "checkpoint" / "README.md").read_text()
+    file.write_text("one\ntwo\nfour\n")
+    for other, named in (
+        (options, "the file, .* has changed"),
+        (replace(options, prompts=None), "begun with --prompts"),
+        (replace(finished, prompts=file), "begun with no --prompts"),
+    ):
+        with pytest.raises(UserError, match=named):
+            train(other)
+
+
+def test_a_renewed_vocabulary_keeps_trained_rows_and_derives_the_others() -> None:
+    embedding, old = torch.randn(12, 3, generator=torch.Generator().manual_seed(1)), torch.arange(6)
+    new = renewed_ids(old, torch.tensor([0, 5, 5, 0.5, 0, 0, 0, 9, 1.2, 3, 0, 0]), always=(11,))
+    assert new.tolist() == [1, 2, 3, 7, 9, 11]
+    weights = {"embed_tokens.weight": embedding, "lm_head.weight": 2 * embedding[old]}
+    renewed = renewed_weights(weights | {"markov_head.markov_w2.weight": old[:, None].float()}, old, new)
+    torch.testing.assert_close(renewed["lm_head.weight"], 2 * embedding[new])
+    assert renewed["markov_head.markov_w2.weight"][:3, 0].tolist() == [1, 2, 3]
+
+
+@pytest.mark.system
+def test_a_run_with_a_renewed_vocabulary_resumes(finished: TrainOptions, tmp_path: Path) -> None:
+    options = replace(finished, output=tmp_path, initial=finished.output / "checkpoint", renew_vocab=True, blocks=320)
+    train(options)
+    written = files(tmp_path / "checkpoint")
+    ids = [DrafterCheckpoint(directory).draft_ids for directory in (tmp_path / "checkpoint", options.initial)]
+    assert not torch.equal(*ids)
+    assert [entry["step"] for entry in read_state(tmp_path / "training")["log"]] == [0, 1]
+    train(options)
+    assert files(tmp_path / "checkpoint") == written

@@ -13,8 +13,9 @@ from dspark.lab.proof.tiny_pair import drafter_config, hf_config, target_weights
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
 from dspark.models.shapes import drafter_shapes
-from dspark.training.dataset import Batch, Corpus, make_batch
-from dspark.training.trainer import FROZEN, Trainer, initial_weights
+from dspark.training.dataset import Batch, make_batch
+from dspark.training.shards import BEST
+from dspark.training.trainer import FROZEN, Trainer, TrainSettings, initial_weights
 from tests.training.conftest import MakeTrainer, Written
 
 
@@ -27,10 +28,19 @@ def batch_of(trainer: Trainer, count: int = 4, anchors: int = 5, seed: int = 0) 
     return make_batch(trainer.corpus.training[:count], anchors, trainer.config.block_size, generator)
 
 
+def teacher_of(trainer: Trainer, batch: Batch) -> Tensor:
+    """[S*A*B, Vd]."""
+    teaching = trainer.drafted(trainer.network, batch)[2]
+    known = (teaching.probabilities * (teaching.ids >= 0)).flatten(0, 1)
+    return torch.zeros(len(known), len(trainer.draft_ids)).scatter_add(
+        1, teaching.ids.clamp(min=0).flatten(0, 1), known
+    )
+
+
 def logits_of(trainer: Trainer, batch: Batch) -> Tensor:
     """[S, A, B, Vd]."""
     with torch.no_grad():
-        return trainer.forward(batch)[0].view(*batch.valid.shape, -1)
+        return trainer.drafted(trainer.network, batch)[0].view(*batch.valid.shape, -1)
 
 
 @pytest.mark.parametrize("architecture", ["LlamaForCausalLM", "Qwen3ForCausalLM"])
@@ -95,10 +105,10 @@ def test_rows_of_a_block_see_each_other_and_only_earlier_labels(make_trainer: Ma
 
 def test_padding_changes_nothing(make_trainer: MakeTrainer) -> None:
     trainer = make_trainer()
-    sequences = sorted(trainer.corpus.training[:8], key=lambda s: len(s.taps))
+    sequences = sorted(trainer.corpus.training[:8], key=lambda s: s.positions)
     short, long = sequences[0], sequences[-1]
     block = trainer.config.block_size
-    assert len(short.taps) < len(long.taps)
+    assert short.positions < long.positions
     alone = make_batch([short], 4, block, torch.Generator().manual_seed(1))
     together = make_batch([short, long], 4, block, torch.Generator().manual_seed(1))
     assert torch.equal(alone.anchors[0], together.anchors[0])
@@ -109,11 +119,12 @@ def test_padding_changes_nothing(make_trainer: MakeTrainer) -> None:
 def test_the_teacher_is_the_targets_own_law(make_trainer: MakeTrainer, written: Written) -> None:
     trainer = make_trainer()
     batch = batch_of(trainer, count=3)
-    teacher = trainer.teacher(batch).view(*batch.valid.shape, -1)
+    teacher = teacher_of(trainer, batch).view(*batch.valid.shape, -1)
     for i, s in enumerate(trainer.corpus.training[:3]):
         fed = s.tokens[:-1].tolist()
         logits = written.model.forward(written.model.new_cache(1, len(fed)), [Segment(0, 0, fed)]).logits
-        law = torch.softmax(logits, -1)[:, trainer.draft_ids]
+        law = torch.softmax(logits, -1)
+        law = (law * (law >= law.topk(BEST).values[:, -1:]))[:, trainer.draft_ids]
         for a, j in batch.valid[i].nonzero().tolist():
             row = int(batch.anchors[i, a]) + j
             torch.testing.assert_close(teacher[i, a, j], law[row], rtol=0.02, atol=1e-4)
@@ -145,7 +156,9 @@ def test_an_interrupted_run_resumes_exactly(make_trainer: MakeTrainer, stop: int
     steps: list[int] = []
     resumed.run(lambda entry: steps.append(entry["step"]))
     assert steps == [4, 5, 6]
-    assert resumed.state.log == whole.state.log
+    untimed = [[entry | {"core_hours": 0} for entry in trainer.state.log] for trainer in (resumed, whole)]
+    assert untimed[0] == untimed[1]
+    torch.testing.assert_close(resumed.average, whole.average, rtol=0, atol=0)
     assert [entry["step"] for entry in whole.state.log] == [3, 6]
     expected = trained(whole)
     assert all(torch.equal(value, expected[name]) for name, value in trained(resumed).items())
@@ -180,22 +193,48 @@ def test_another_vocabulary_or_shape_is_refused(make_trainer: MakeTrainer, writt
         (replace(first.config, layers=3), first.draft_ids, r"layers\.2\."),
     ):
         weights = initial_weights(config, dict(written.source.weights()), ids, seed=4)
-        other = Trainer(config, weights, ids, first.corpus, first.settings, first.directory)
         with pytest.raises(UserError, match=rf"another shape or vocabulary \({named}.* differs\)"):
-            other.run(silent)
+            Trainer(config, weights, ids, first.corpus, first.settings, first.directory)
 
 
-def test_the_learning_rate_warms_up_and_falls_to_nothing(make_trainer: MakeTrainer) -> None:
-    trainer = make_trainer(steps=100, learning_rate=1e-3, warmup=0.1)
-    rates = []
-    for step in range(100):
-        trainer.state.step = step
-        rates.append(trainer._learning_rate())
-    assert rates[0] == pytest.approx(1e-4)
-    assert max(rates) == pytest.approx(1e-3)
-    assert rates.index(max(rates)) in (9, 10)
+def test_the_learning_rate_warms_up_stays_and_falls_to_nothing() -> None:
+    rates = list(map(TrainSettings(steps=10_000, learning_rate=1e-3).rate, range(10_000)))
+    assert rates[0] == pytest.approx(1e-5)
+    assert rates[98] < 1e-3
+    assert set(rates[99:8000]) == {1e-3}
     assert rates[-1] < 1e-6
-    assert rates[10:] == sorted(rates[10:], reverse=True)
+    assert rates[99:] == sorted(rates[99:], reverse=True)
+
+
+def test_most_steps_train_three_rows_and_the_last_ones_all(make_trainer: MakeTrainer, monkeypatch) -> None:
+    trainer, rows = make_trainer(steps=20, evaluate_every=100, save_every=100), []
+    drafted = trainer.drafted
+    monkeypatch.setattr(trainer, "drafted", lambda net, batch: rows.append(batch.valid.shape[2]) or drafted(net, batch))
+    trainer.run(silent)
+    assert rows == [3, 3, 3, 4] * 4 + [3, 3, 4, 4] + [4]  # the last is the evaluation
+    assert TrainSettings(steps=20).rows(0, block=2) == 2
+
+
+def test_new_sequences_catch_up_while_old_ones_are_replayed(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer()
+    everything = trainer.corpus.training
+    trainer.corpus.training = everything[:20]
+    trainer._next_pass(), trainer._next_pass()
+    trainer.corpus.training = everything[:30]
+    for _ in range(2):
+        drawn = sorted(trainer._next_pass())
+        assert (len(set(drawn)), drawn[5:]) == (15, list(range(20, 30)))
+    assert sorted(trainer._next_pass()) == list(range(30))
+
+
+def test_the_average_trails_the_weights(make_trainer: MakeTrainer) -> None:
+    trainer = make_trainer(steps=40)
+    trainer.state.step = 29
+    before = trained(trainer)["fc.weight"]
+    trainer._step()
+    moved = trained(trainer)["fc.weight"] - before
+    assert moved.abs().max() > 5e-4
+    torch.testing.assert_close(trainer.average["fc.weight"], before + moved / 4, rtol=0, atol=1e-6)
 
 
 def test_every_sequence_is_used_once_per_epoch(make_trainer: MakeTrainer) -> None:
@@ -228,7 +267,7 @@ def test_conditional_acceptance_counts_blocks_that_got_so_far(make_trainer: Make
     held = trainer.corpus.held_out
     batch = make_batch(held[:12], 32, trainer.config.block_size, torch.Generator().manual_seed(1234))
     assert len(held) <= 12
-    teacher = trainer.teacher(batch)
+    teacher = teacher_of(trainer, batch)
     overlap = torch.minimum(torch.softmax(logits_of(trainer, batch).flatten(0, 2), -1), teacher).sum(-1)
     chances = overlap.view(batch.valid.shape)
     expected = []
@@ -244,7 +283,7 @@ def test_conditional_acceptance_counts_blocks_that_got_so_far(make_trainer: Make
 
 
 def test_overfitting_ten_sequences_raises_acceptance(make_trainer: MakeTrainer, written: Written) -> None:
-    corpus = Corpus(written.corpus, (0, 2), holdout_every=5)
+    corpus = written.read((0, 2))
     corpus.training = corpus.held_out = corpus.training[:10]
     assert {s.temperature for s in corpus.training} >= {0.0, 1.0}
     trainer = make_trainer(
@@ -259,3 +298,14 @@ def test_overfitting_ten_sequences_raises_acceptance(make_trainer: MakeTrainer, 
     used = torch.tensor(after["counts"]) > 30
     assert used.sum() >= 2
     assert (confidence - acceptance)[used].abs().max() < 0.2
+
+
+def test_columns_of_large_features_move_less(make_trainer: MakeTrainer, written: Written) -> None:
+    corpus, sizes = written.read((0, 2)), torch.ones(128)
+    sizes[5] = 100
+    corpus.training = [replace(s, taps=lambda s=s: s.taps().sign() * sizes) for s in corpus.training]
+    trainer = make_trainer(corpus=corpus)
+    before = trained(trainer)["fc.weight"]
+    trainer._step()
+    moved = (trained(trainer)["fc.weight"] - before).abs().amax(dim=0)
+    torch.testing.assert_close(moved, 1e-3 / sizes, rtol=0.05, atol=0)

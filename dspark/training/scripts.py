@@ -1,0 +1,54 @@
+"""What the corpus writer is told to write. A script yields requests to the target and is sent each one's text."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Generator
+from dataclasses import dataclass
+from random import Random
+from typing import Protocol, TypeAlias
+
+Messages: TypeAlias = list[dict[str, str]]
+
+HOLD_EVERY, HOLD_BELOW = 10, 800
+_SENTENCE_END = re.compile(r"(?<!\d)[.!?][\"')]?(?=\s|$)|\n")
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """The target answers `messages`, which is trained on; or it writes the rest of the last one, which is not."""
+
+    messages: Messages
+    finish_instruction: bool = False
+
+
+Script: TypeAlias = Generator[Request, str, None]
+
+
+class Scripts(Protocol):
+    """Scripts by number, without end.
+
+    digest: the same for the same scripts; empty for the model-written ones. distinct: the number from which prompts
+    come again, if they do. origin: for the model card.
+    """
+
+    digest: str
+    distinct: int | None
+    origin: str
+
+    def script(self, number: int, random: Random) -> Script: ...
+
+
+def is_held_out(number: int) -> bool:
+    """Early scripts only: the held-out part is soon complete, and figures along a run can be compared."""
+    return number < HOLD_BELOW and number % HOLD_EVERY == 0
+
+
+def message(role: str, content: str) -> dict[str, str]:
+    return {"role": role, "content": content}
+
+
+def whole_sentences(text: str) -> str:
+    """A text that a limit has cut, up to its last whole sentence or line, if it has one."""
+    ends = [found.end() for found in _SENTENCE_END.finditer(text)]
+    return text[: ends[-1]].rstrip() or text if ends else text

@@ -1,0 +1,143 @@
+"""The files of a corpus: conversations with the target's taps, and its likeliest tokens at each place of an answer.
+
+Taps are 8-bit codes with a scale for each 32, so that the few huge features of a residual stream spoil no others.
+Positions that conversations of a shard share, such as the system prompt and earlier turns, are stored once.
+Shards of version 0.1.0 hold taps in bf16 and the hidden state; their likeliest tokens are computed when first used.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import save_file
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.training.whole_files import replacing
+
+BEST = 128
+SCALE_EVERY = 32
+
+
+class Best(NamedTuple):
+    """The target's likeliest tokens, descending: ids int32 [..., K] and their probabilities at T = 1, fp16."""
+
+    ids: Tensor
+    probabilities: Tensor
+
+
+@dataclass(frozen=True, slots=True)
+class Answered:
+    """A conversation on its way to a shard: n + 1 tokens, taps [n, width], `best` for each token of the answer."""
+
+    tokens: list[int]
+    taps: Tensor
+    best: Best
+    temperature: float
+    held_out: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Conversation:
+    """One sequence: n positions fed to the target, n + 1 tokens (the last is only a label).
+
+    Answer tokens start at `answer_start`; `temperature` is the one that they were sampled with. `taps()` reads
+    [n, taps * d] in fp32, and `best()` a row for each answer token. held_out: None where the shard does not say.
+    """
+
+    tokens: Tensor
+    answer_start: int
+    temperature: float
+    held_out: bool | None
+    taps: Callable[[], Tensor]
+    best: Callable[[], Best]
+
+    @property
+    def positions(self) -> int:
+        return len(self.tokens) - 1
+
+
+def likeliest(probabilities: Tensor) -> Best:
+    values, ids = probabilities.topk(min(BEST, probabilities.shape[-1]))
+    return Best(ids.int().cpu(), values.half().cpu())
+
+
+def shard_path(directory: Path, number: int) -> Path:
+    return directory / f"shard-{number:05d}.safetensors"
+
+
+def write_shard(path: Path, answers: Sequence[Answered], hidden_size: int) -> None:
+    known: dict[tuple[int, int], int] = {}
+    rows, codes, scales = [], [], []
+    for answer in answers:
+        row, before = -1, len(known)
+        for token in answer.tokens[:-1]:
+            row = known.setdefault((row, token), len(known))
+            rows.append(row)
+        new = answer.taps[len(answer.taps) - (len(known) - before) :]
+        groups = torch.unflatten(new.float(), 1, (-1, math.gcd(hidden_size, SCALE_EVERY)))
+        scales.append((groups.abs().amax(-1, keepdim=True) / 127).bfloat16().clamp(min=1e-30))
+        codes.append((groups / scales[-1]).round_().clamp_(-127, 127).to(torch.int8))
+    meta = [
+        (len(a.taps), len(a.tokens) - len(a.best.ids), round(a.temperature * 1000), int(a.held_out)) for a in answers
+    ]
+    tensors = {
+        "tokens": torch.tensor([token for answer in answers for token in answer.tokens], dtype=torch.int32),
+        "tap_rows": torch.tensor(rows, dtype=torch.int32),
+        "tap_codes": torch.cat(codes),
+        "tap_scales": torch.cat(scales),
+        "best_ids": torch.cat([answer.best.ids for answer in answers]),
+        "best_probabilities": torch.cat([answer.best.probabilities for answer in answers]),
+        "meta": torch.tensor(meta, dtype=torch.int32),
+    }
+    with replacing(path) as beside:
+        save_file(tensors, str(beside))
+
+
+def read_shard(
+    path: Path, stored: Sequence[int], wanted: Sequence[int], head: Callable[[], Tensor]
+) -> Iterator[Conversation]:
+    """Conversations with the taps of the `wanted` layers. The file is mapped, not read. head: the target's."""
+    with safe_open(str(path), framework="pt") as opened:
+        tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118 (no dict)
+
+    def taps(places: slice) -> Tensor:
+        if "taps" in tensors:
+            values: Tensor = tensors["taps"][places].float()
+        else:
+            rows = tensors["tap_rows"][places]
+            codes, scales = (tensors[name].index_select(0, rows).float() for name in ("tap_codes", "tap_scales"))
+            values = codes.mul_(scales).flatten(1)
+        if tuple(wanted) == tuple(stored):
+            return values
+        by_layer = values.view(len(values), len(stored), -1)
+        return by_layer[:, [stored.index(layer) for layer in wanted]].flatten(1)
+
+    def computed(places: slice) -> Best:
+        logits = F.linear(tensors["hidden"][places].float(), head())
+        return likeliest(logits.sub_(tensors["lse"][places, None]).exp_())
+
+    def kept(places: slice) -> Best:
+        return Best(tensors["best_ids"][places], tensors["best_probabilities"][places])
+
+    row = label = answered = 0
+    for n, answer_start, temperature, *held_out in tensors["meta"].tolist():
+        count = n + 1 - answer_start
+        yield Conversation(
+            tokens=tensors["tokens"][label : label + n + 1],
+            answer_start=answer_start,
+            temperature=temperature / 1000,
+            held_out=bool(held_out[0]) if held_out else None,
+            taps=partial(taps, slice(row, row + n)),
+            best=cache(partial(computed, slice(row + n - count, row + n)))
+            if "hidden" in tensors
+            else partial(kept, slice(answered, answered + count)),
+        )
+        row, label, answered = row + n, label + n + 1, answered + count
