@@ -26,7 +26,7 @@ from dspark.lab.proof.observer import (
     neighbour_test,
     place_test,
 )
-from dspark.lab.proof.served_pair import PROMPT, Served
+from dspark.lab.proof.served_pair import PROMPT, SLOTS, Served
 from dspark.lab.proof.target_law import Sampling, TokenLaw, Tokens, conditional, marginal, target_law
 from dspark.lab.proof.trials import Evidence, Rate
 from dspark.sampling.logit_edits import LogitEdits
@@ -135,6 +135,8 @@ def drafted(served: Served, evidence: Evidence, tier: str, series: str, requests
 
 def depth_fact(served: Served, evidence: Evidence, tier: str) -> None:
     """Adaptive depth has acted: drafts that were asked for, and not lost, were left unverified."""
+    # Rows are dear only in a full batch. The choices of one request make one, however quick the clients were so far.
+    served.complete(n=SLOTS, max_tokens=64, temperature=1.0, seed=0)
     asked, verified = (served.count(f"spec_decode_num_{name}_tokens_total") for name in ("draft", "verified"))
     cut = asked - verified - _DEPTH * served.count("proposal_discards_total")
     evidence.fact(tier, "the early stop cut proposals", cut > 0, f"at least {cut:.0f} of {asked:.0f} drafts")
