@@ -95,7 +95,7 @@ def _with_other_field(message: Any, rng: Random) -> Any:
         changed[which] = _with_other_field(items[which], rng)
         return replace(message, items=tuple(changed))
     names = [one.name for one in fields(message) if type(getattr(message, one.name)) in (int, bytes)]
-    names = [name for name in names if name not in _FREE]
+    names = [name for name in names if name not in _FREE and getattr(message, name) != b""]  # no bit to flip
     name = names[rng.randrange(len(names))]
     value = getattr(message, name)
     if isinstance(value, bytes):
