@@ -8,9 +8,9 @@ TARGET ?=
 SPARK_TP ?= 1
 JOBS ?= 2
 SLOWEST ?= 5
-SPEC ?= {"method":"dspark"}
+SPEC ?= {}
 # A bare number is the depth.
-SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"method":"dspark","num_speculative_tokens":$(SPEC)})
+SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"num_speculative_tokens":$(SPEC)})
 BIN = $(VENV)/bin
 C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
 READY = $(VENV)/.ready

@@ -1,26 +1,24 @@
 """`--speculative-config`: what to draft with and how deep, in the form that vLLM users write.
 
-    {"method": "dspark", "num_speculative_tokens": 5}
+    {"method": "draft_model", "model": "ORG/NAME", "num_speculative_tokens": 5}
 
-Fields: `method` ("dspark"), `model` (a directory, facts file or ORG/NAME; default: the one that ships for the target),
-`num_speculative_tokens` (default: the drafter's block size; 0 serves the target alone and then nothing else of the
-drafter is read, loaded or validated), `rejection_sample_method` ("block", the default, judges a proposal as a whole and
-accepts more; "standard" judges token by token; both are exact), and two of our own: `draft_temperature` (null follows
-the request) and `draft_support` (entries of a sampled q row: 16, 32, 64, 256, or "dense" for the whole draft
-vocabulary; null takes 32, and 256 where the draft temperature is so high that 32 entries would lose acceptance).
+docs/guides/drafters.md describes every field. A method is a kind of drafter that runs in a worker, or one of the two
+spellings of copies, which the verifier makes itself. With `num_speculative_tokens` 0 the target runs alone, and nothing
+of a drafter is read, loaded or validated.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 import shlex
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Self
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator
-from pydantic_core import PydanticCustomError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
+from dspark.drafter_kinds import dspark_checkpoint
 from dspark.drafter_kinds.kind import DrafterSpec
 from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
@@ -41,6 +39,8 @@ SHIPPED = {
 USUAL_SUPPORT, WIDE_SUPPORT, WIDE_TEMPERATURE = 32, 256, 0.85
 DENSE = int(SupportPolicy.DENSE)
 
+NGRAM, SUFFIX = COPY_METHODS = ("ngram", "suffix")
+_FIELDS_OF = {"prompt_lookup_": NGRAM, "suffix_decoding_": SUFFIX}
 
 RejectionMethod = Literal["standard", "block"]
 
@@ -54,19 +54,48 @@ class SpeculativeConfig(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    method: str
+    method: str | None = None
     model: str | None = Field(default=None, min_length=1)
     num_speculative_tokens: int | None = Field(default=None, ge=0, le=DEPTH_MAX)
     draft_temperature: float | None = Field(default=None, ge=0.0, le=4.0)
     draft_support: Literal[16, 32, 64, 256, "dense"] | None = None
     rejection_sample_method: RejectionMethod = "block"
+    prompt_lookup_min: int | None = Field(default=None, ge=1)
+    prompt_lookup_max: int | None = Field(default=None, ge=1)
+    suffix_decoding_max_tree_depth: int | None = Field(default=None, ge=1)
+    suffix_decoding_max_cached_requests: int | None = Field(default=None, ge=0)
+    suffix_decoding_max_spec_factor: float | None = Field(default=None, ge=0, allow_inf_nan=False)
+    suffix_decoding_min_token_prob: float | None = Field(default=None, ge=0, le=1)
 
-    @field_validator("method")
+    @model_validator(mode="before")
     @classmethod
-    def _known(cls, method: str) -> str:
-        if method not in METHODS:
-            raise PydanticCustomError("method", f"Input should be {' or '.join(map(repr, METHODS))}")
-        return method
+    def _method_as_model(cls, raw: object) -> object:
+        """vLLM also takes {"model": "ngram"}."""
+        if isinstance(raw, dict) and raw.get("model") in COPY_METHODS and raw.get("method") in (None, raw["model"]):
+            return raw | {"method": raw["model"], "model": None}
+        return raw
+
+    @model_validator(mode="after")
+    def _fits_together(self) -> Self:
+        if self.method not in (None, *METHODS, *COPY_METHODS):
+            raise ValueError(f"method: {self.method!r} is unknown: use {', '.join((*METHODS, *COPY_METHODS))}")
+        for name, method in _FIELDS_OF.items():
+            given = [field for field, value in self if field.startswith(name) and value is not None]
+            if given and self.method != method:
+                raise ValueError(f'{given[0]}: it belongs to "method": "{method}"')
+        for name in ("model", "draft_temperature", "draft_support"):
+            if self.copies_only and getattr(self, name) is not None:
+                raise ValueError(f"{name}: the method {self.method} copies from the text and has none: leave it out")
+        if (self.prompt_lookup_min or 1) > (self.prompt_lookup_max or math.inf):
+            raise ValueError("prompt_lookup_min: it is larger than prompt_lookup_max")
+        if self.suffix_decoding_max_cached_requests:
+            raise ValueError("suffix_decoding_max_cached_requests: no request's text drafts for another: give 0")
+        return self
+
+    @property
+    def copies_only(self) -> bool:
+        """Whether the method needs no worker."""
+        return self.method in COPY_METHODS
 
     @property
     def enabled(self) -> bool:
@@ -109,12 +138,47 @@ class ResolvedDrafter:
         return WIDE_SUPPORT if temperature >= WIDE_TEMPERATURE else USUAL_SUPPORT
 
 
+@dataclass(frozen=True, slots=True)
+class CopySettings:
+    """How the verifier copies drafts. A request's `prediction` is always followed; its own text only with `own_text`.
+
+    shortest: tokens of a match that is used. longest: a match counts as no better than one of this length.
+    drafts_per_token: of the match, at most. least_survival: at a fixed depth a copy ends where its chance is below it.
+    """
+
+    depth: int = DEPTH_MAX
+    own_text: bool = True
+    shortest: int = 2
+    longest: int = DEPTH_MAX
+    drafts_per_token: float | None = None
+    least_survival: float = 0.1
+
+
+def copy_settings(speculative: SpeculativeConfig, beside_drafter: bool) -> CopySettings | None:
+    """None when speculation is off. beside_drafter: whether the own text may take rounds from a drafter in a worker."""
+    if not speculative.enabled:
+        return None
+    usual, tree_depth = CopySettings(), speculative.suffix_decoding_max_tree_depth
+    longest = speculative.prompt_lookup_max or tree_depth or usual.longest
+    least = speculative.suffix_decoding_min_token_prob
+    return CopySettings(
+        depth=min(speculative.num_speculative_tokens or usual.depth, tree_depth or usual.depth),
+        own_text=speculative.copies_only or beside_drafter,
+        shortest=speculative.prompt_lookup_min or min(usual.shortest, longest),
+        longest=longest,
+        drafts_per_token=speculative.suffix_decoding_max_spec_factor,
+        least_survival=usual.least_survival if least is None else least,
+    )
+
+
 def parse(text: str) -> SpeculativeConfig:
     """Parse the JSON text of the flag. Raises ModelConfigError that names the field."""
     try:
         return SpeculativeConfig.model_validate_json(text)
     except ValidationError as error:
         first = error.errors()[0]
+        if first["type"] == "value_error":  # of the whole config: the text names the field
+            raise ModelConfigError(f"--speculative-config: {first['ctx']['error']}") from None
         field = ".".join(str(part) for part in first["loc"]) or "the JSON"
         too_deep = field == "num_speculative_tokens" and first["type"] == "less_than_equal"
         reason = "no drafter is that deep: leave it out to get the drafter's own depth" if too_deep else first["msg"]
@@ -143,9 +207,14 @@ def shipped_drafter(target_name: str, option: str) -> Path:
 def resolve(
     speculative: SpeculativeConfig, target_name: str, target: DecoderConfig | TargetSizes
 ) -> ResolvedDrafter | None:
-    """Find the drafter and check it against the target; None when speculation is off (nothing is read then)."""
-    if not speculative.enabled:
+    """Find the drafter and check it against the target; None where no worker is needed (nothing is read then).
+
+    Without a `model` it is the DSpark drafter that ships; `drafter_choice` looks further.
+    """
+    if not speculative.enabled or speculative.copies_only:
         return None
+    if speculative.model is None and speculative.method not in (None, dspark_checkpoint.METHOD):
+        raise ModelConfigError(f'--speculative-config: the method {speculative.method} needs a "model": "ORG/NAME"')
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
     where = speculative.model or str(shipped_drafter(target_name, option))
     spec = kind_of(where, speculative.method).read(where, target)

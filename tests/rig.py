@@ -15,14 +15,17 @@ import torch
 from torch import Tensor
 
 from dspark import speculative
+from dspark.drafter_kinds import draft_model
 from dspark.drafter_kinds.blocks.drafter import BlockDrafter
+from dspark.drafter_kinds.kind import Drafter, Loading
+from dspark.identity import tokenizer_hash
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.on_torch.loading import load_embedding, load_target
 from dspark.models.on_torch.target import TorchTarget
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.speculative import ResolvedDrafter
-from dspark_proto import Buffer, Compatibility, HelloParameters, MessageType
+from dspark.speculative import CopySettings, ResolvedDrafter
+from dspark_proto import Buffer, Compatibility, HelloParameters, MessageType, spoken_versions
 from dspark_proto.placement import Place
 from dspark_proto.transports.base import PeerFrame
 from dspark_spark.drafting.draft_link import DraftLink
@@ -73,6 +76,7 @@ class Parts:
     network: DrafterNetwork
     draft_ids: Tensor
     compatibility: Compatibility
+    load: Callable[[int, int], Drafter] | None = None  # of a draft model, by slots and length
 
     def parameters(self, **changes: object) -> HelloParameters:
         """HELLO of either side; a new process each time."""
@@ -81,14 +85,15 @@ class Parts:
             "max_slots": 4,
             "max_depth": self.drafter.depth,
             "max_in_flight": 4,
+            "versions": spoken_versions(self.compatibility, drafter=False),
             **changes,
         }
         return HelloParameters(self.compatibility, **values)  # type: ignore[arg-type]
 
-    def worker(self, slots: int = 4, length: int = LENGTH, **changes: object) -> Worker:
+    def worker(self, slots: int = 4, length: int = LENGTH, ahead: str = "off", **changes: object) -> Worker:
         """A worker process, as it were: new epoch, empty state."""
-        drafter = BlockDrafter(self.network, self.draft_ids, slots, length)
-        return Worker(drafter, self.parameters(**changes), slots=slots, length=length)
+        drafter = self.load(slots, length) if self.load else BlockDrafter(self.network, self.draft_ids, slots, length)
+        return Worker(drafter, self.parameters(**changes), slots=slots, length=length, ahead=ahead)
 
 
 def load_parts(target: Path, drafter: Path, depth: int = 4) -> Parts:
@@ -108,12 +113,28 @@ def load_parts(target: Path, drafter: Path, depth: int = 4) -> Parts:
     )
 
 
+def with_draft_model(parts: Parts, target: Path, model: Path, depth: int = 6, stop_below: float = 0.0) -> Parts:
+    """The same target, for which a draft model drafts."""
+    source, config = (
+        open_target(str(target)),
+        speculative.SpeculativeConfig(model=str(model), num_speculative_tokens=depth),
+    )
+    resolved = speculative.resolve(config, str(target), source.config)
+
+    def load(slots: int, length: int) -> Drafter:
+        return draft_model.load(model, source, Loading("cpu", "packed", slots, length, 1, stop_below=stop_below))
+
+    identity = resolved.config.compatibility(source, tokenizer_hash(parts.tokenizer))
+    return replace(parts, drafter=resolved, compatibility=identity, load=load)
+
+
 @dataclass(repr=False)
 class Wire:
     """Client transport whose peer is `worker`. up, down: hooks that see each frame and may change, drop or repeat it.
 
     connected False: nothing is taken, as with no TCP connection. frozen: frames wait, as before a stopped process.
     post: replies by peer that nobody has fetched; wires to one worker share it, and have a peer name each.
+    idle_slices: how much work the worker gets done between two frames.
     """
 
     worker: Worker
@@ -124,6 +145,7 @@ class Wire:
     sent: list[MessageType] = field(default_factory=list)
     peer: bytes = b"spark"
     closed: bool = False
+    idle_slices: int = 1000
     place: Place | None = None
     post: dict[bytes, list[bytes]] = field(default_factory=dict)
     _stuck: list[bytes] = field(default_factory=list)
@@ -167,6 +189,9 @@ class Wire:
         self.worker.receive([PeerFrame(self.peer, memoryview(f)) for f in frames], CLOCK.now_ns())
         self.worker.draft_pending()
         self.worker.expire(CLOCK.now_ns())
+        for _ in range(self.idle_slices if frames else 0):
+            if self.worker.idle.pending:
+                self.worker.idle.advance()
         for peer, replies in self.worker.outbox():
             self.post.setdefault(peer, []).extend(bytes(reply) for reply in replies)
         self._arrived += [out for reply in self.post.pop(self.peer, []) for out in self.down(reply)]
@@ -223,7 +248,7 @@ class Rig:
         values: dict[str, object] = {"temperature": 0.0, "max_tokens": 24, "ignore_eos": True, **params}
         reader = Reader()
         lane = lane or ("ratio" if values["temperature"] else "auto")
-        own = {key: values.pop(key) for key in ("choice", "priority", "cache_salt") if key in values}
+        own = {key: values.pop(key) for key in ("choice", "priority", "cache_salt", "prediction") if key in values}
         request = GenerateRequest(
             name or f"r{self.count}", tuple(prompt), SamplingParams(**values), speculate, lane, **own
         )
@@ -375,6 +400,8 @@ def build_rig(
     link_deadline_ms: int | None = None,
     settings: EngineSettings | None = None,
     draft_temperature: float | None = None,
+    copies: CopySettings | None = None,
+    pass_seconds: Callable[[int], float] | None = None,
     **hello: object,
 ) -> Rig:
     settings = settings or plain_settings(slots=4, max_context=LENGTH, prefill_chunk=32, queue_limit=4)
@@ -383,6 +410,6 @@ def build_rig(
     parameters = parts.parameters(**(values | hello))
     link = DraftLink("memory", parameters, link_deadline_ms or deadline_ms, wire, CLOCK.now_ns)
     drafter = replace(parts.drafter, draft_temperature=draft_temperature)
-    core = Engine(parts.model, parts.tokenizer, settings, drafter, link)
+    core = Engine(parts.model, parts.tokenizer, settings, drafter, link, pass_seconds, copies)
     engine = EngineRunner(core, Metrics(drafter.depth))
     return Rig(parts, engine, wire)

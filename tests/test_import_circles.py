@@ -9,8 +9,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-KNOWN = {"dspark_workers.leases", "dspark_workers.report"}
-"""The one circle that is left."""
 
 
 def sources():
@@ -60,5 +58,5 @@ def test_no_modules_import_each_other_in_a_circle():
         "p.b": "if TYPE_CHECKING:\n from . import a",
     }
     assert circles(planted) == ["p.a -> p.b -> p.a"]
-    found = [circle for circle in circles(sources()) if set(circle.split(" -> ")) != KNOWN]
+    found = circles(sources())
     assert found == [], "move what both need into a module below them"

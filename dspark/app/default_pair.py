@@ -19,6 +19,8 @@ EARLIER_NAME = "smollm2-135m-instruct"
 
 def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[str], bool]) -> tuple[Machine, Http]:
     """is_given: whether the command line or a file names a parameter."""
+    from dspark.drafter_kinds import dspark_checkpoint
+    from dspark.drafter_kinds.register import kind_of
     from dspark.models.drafters import drafter_config
     from dspark.models.files import hub
     from dspark.models.packed import step_library
@@ -27,7 +29,7 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
     if is_given("target") or is_given("model"):
         return machine, http
     config, embedded = parse(speculative), replace(machine, target="embedded")
-    if config.enabled and config.model is not None:
+    if config.enabled and config.model is not None and kind_of(config.model, config.method) is dspark_checkpoint:
         named = drafter_config.read(hub.locate_drafter(config.model))
         if named.tap_size != drafter_config.read(DEFAULT_DRAFTER).tap_size:  # trained without --target too
             return embedded, http

@@ -69,20 +69,21 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     if place.size == 1:
         roles.run_worker(settings)
         return
-    from dspark.models.files.source import file_digest
+    from dspark.identity import tokenizer_hash
     from dspark.models.shares import check_ranks
-    from dspark_workers.server import follow, open_pair
+    from dspark_workers.server import find_drafter, follow
 
-    source, checkpoint = open_pair(settings)
-    check_ranks(checkpoint.config, place.size)
+    source, kind, spec, _ = find_drafter(settings)
+    sizes, identity = kind.sizes(spec.location), spec.compatibility(source, tokenizer_hash(source.tokenizer()))
+    check_ranks(sizes, place.size)
     facts = {
-        "--target (digest of its weights)": source.identity(),
-        "--drafter (digest of its weights)": file_digest(checkpoint.files, machine.digest_whole_files),
-        "--drafter (digest of its config)": _digest(checkpoint.config),
+        "--target (digest of its weights)": identity.target_identity,
+        "--drafter (digest of its weights)": identity.draft_identity,
+        "--drafter (digest of its config)": _digest(sizes),
         "--max-context": str(machine.max_context),
     }
     del source  # it holds the target's vocabulary
-    words = [*binding.arguments(machine, without=Machine.TARGET_ONLY), "--drafter", str(checkpoint.directory)]
+    words = [*binding.arguments(machine, without=Machine.TARGET_ONLY), "--drafter", str(spec.location)]
     with _process(place, machine, secret_file, ["worker", *words], facts).joined() as group:
         (follow if place.rank else roles.run_worker)(replace(settings, group=group))
 

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-DEFAULT_SPECULATIVE = '{"method": "dspark"}'
+DEFAULT_SPECULATIVE = "{}"
 
 
 def _device(value: str) -> str:
@@ -70,7 +70,11 @@ Threads = Annotated[int | None, typer.Option(min=1, help="OpenMP threads of each
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of a table.")]
 Speculative = Annotated[
     str,
-    typer.Option("--speculative-config", help="JSON as vLLM takes it; num_speculative_tokens 0: target alone."),
+    typer.Option(
+        "--speculative-config",
+        help="JSON as vLLM takes it: method (dspark, draft_model, ngram, suffix), model, "
+        "num_speculative_tokens (0: the target alone). By default dspark chooses.",
+    ),
 ]
 MaxContext = Annotated[int, typer.Option(min=16, max=131072, help="Longest prompt plus answer, in tokens.")]
 Copy = Annotated[

@@ -113,12 +113,20 @@ def sampling_defaults(target: str, generation_config: str, override: str) -> Sam
     return chosen
 
 
+def choose_drafter(target: str, speculative: str, log: Callable[[str], None] = say) -> str:
+    """A --speculative-config that leaves the choice open, with the choice made and said. May download."""
+    from dspark import drafter_choice
+    from dspark.speculative import parse
+
+    return drafter_choice.choose(parse(speculative), target, log).model_dump_json(exclude_none=True)
+
+
 def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
-    """The drafter that a --speculative-config names, checked against the target; None when it is off."""
+    """The drafter that a --speculative-config names, checked against the target; None where no worker is needed."""
     from dspark import speculative as speculation
     from dspark.models.files.source import open_target
 
-    config = speculation.parse(speculative)
+    config = speculation.parse(choose_drafter(target, speculative, lambda line: None))
     return speculation.resolve(config, target, open_target(target).config) if config.enabled else None
 
 
@@ -142,20 +150,23 @@ def local_workers(
     log: Callable[[str], None] = say,
 ) -> Iterator[list[local_worker.LocalWorker]]:
     """`count` worker processes for the block's duration; none when speculation is off or has no drafter."""
-    from dspark.speculative import NoDrafterError
+    from dspark.drafter_kinds import foreign
+    from dspark.speculative import NoDrafterError, parse
 
     check_device(machine.device)
     try:
         resolved = resolve_drafter(machine.target, speculative)
         reason = "speculation is off (num_speculative_tokens 0): no drafter is loaded"
+        if parse(speculative).enabled:
+            reason = "copies need no drafter: no worker is started"
     except NoDrafterError as error:
         resolved, reason = None, f"warning: the target runs alone, because {error}"
     if resolved is None:
         log(reason)
         yield []
         return
-    if resolved.directory.is_file():
-        raise UserError(f"{resolved.directory} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
+    if foreign.claims(str(resolved.directory)):
+        raise foreign.no_weights(resolved.directory)
     arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
@@ -258,7 +269,7 @@ def load_spark(machine: Machine, decoding: Decoding, link: Link | None = None, *
     from dspark_spark.engine.engine import EngineSettings
 
     others["engine"] = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
-    others["speculative"] = speculative.parse(decoding.speculative)
+    others["speculative"] = speculative.parse(choose_drafter(machine.target, decoding.speculative, lambda line: None))
     return build(binding.fill(SparkSettings, machine, decoding, link or Link(), **others))
 
 

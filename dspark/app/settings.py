@@ -136,6 +136,12 @@ class Decoding:
     ] = RequestGroups.AUTO
 
 
+class WorkAhead(StrEnum):
+    AUTO = "auto"
+    ON = "on"
+    OFF = "off"
+
+
 @dataclass(frozen=True, slots=True)
 class Drafting:
     """For `WorkerSettings`; `serve` hands them to its workers."""
@@ -143,6 +149,22 @@ class Drafting:
     TITLE: ClassVar[str] = "Speculation"
 
     copy: options.Copy = True
+    work_ahead: Annotated[
+        WorkAhead,
+        Option(
+            help="A draft model prepares the next round while the target verifies; 'auto' does so for verifiers on "
+            "other machines."
+        ),
+    ] = WorkAhead.AUTO
+    stop_below: Annotated[
+        float | None,
+        Option(
+            min=0,
+            max=1,
+            show_default="0.4; 0 with --fixed-depth",
+            help="A draft model ends a chain once the chance that all of it is accepted is below this.",
+        ),
+    ] = None
 
 
 @dataclass(frozen=True, slots=True)

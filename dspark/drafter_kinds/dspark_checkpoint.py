@@ -93,6 +93,10 @@ def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     return BlockDrafter(network, stored.draft_ids, loading.slots, loading.length, copy=loading.copy)
 
 
+def sizes(location: Path) -> DrafterConfig:
+    return drafter_config.read(location)
+
+
 def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
     assert loading.group is not None
     stored = StoredDrafter(location)

@@ -88,7 +88,15 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ForeignSpec:
 
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> NoReturn:
-    raise ModelConfigError(f"{location} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
+    raise no_weights(location)
+
+
+def no_weights(location: Path) -> ModelConfigError:
+    return ModelConfigError(f"{location} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
+
+
+def sizes(location: Path) -> NoReturn:
+    raise no_weights(location)
 
 
 follow = load

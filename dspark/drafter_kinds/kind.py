@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.outline import TargetOutline
 from dspark.models.segments import Logits, Taps
 from dspark_proto import Compatibility, Lane
@@ -99,12 +100,16 @@ class DraftPolicy:
 
 @dataclass(slots=True)
 class Chain:
-    """One request's round. tokens: what follows the context of its slot: the anchor, then the drafts so far."""
+    """One request's round. tokens: what follows the context of its slot: the anchor, then the drafts so far.
+
+    remember: the worker works ahead for this request, and may ask for the same text again.
+    """
 
     slot: int
     depth: int
     policy: DraftPolicy
     tokens: list[int]
+    remember: bool = False
 
 
 class Outlook(NamedTuple):
@@ -122,10 +127,14 @@ class Outlook(NamedTuple):
 class Drafter(Protocol):
     """A loaded drafter with the memory of all its slots. Positions count from the start of a slot's context.
 
-    draft_ids: the target's id of each logit, ascending.
+    draft_ids: the target's id of each logit, ascending. stop_below: a chain ends once the chance that all of it is
+    accepted is below this; 0 where a further draft costs nothing. works_ahead: it needs no taps, so it gives the logits
+    after any tokens, also between rounds, and remembers them where a chain asks for that.
     """
 
     draft_ids: NDArray[np.int32]
+    stop_below: float
+    works_ahead: bool
 
     def open(self, slot: int, scope: Hashable) -> None:
         """The slot has a new, empty context. Only contexts of one scope may share what was computed for them."""
@@ -139,6 +148,9 @@ class Drafter(Protocol):
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         """The next rows of the context [rows, tap width]."""
 
+    def catch_up(self) -> bool:
+        """Do a short slice of the work on contexts that it has put off; False when there was none."""
+
     def begin(self, chains: Sequence[Chain]) -> None:
         """A round of these requests starts; each chain holds its anchor."""
 
@@ -148,7 +160,10 @@ class Drafter(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Loading:
-    """How a worker wants its drafter. length: of a context. copy: favour what a text has said before."""
+    """How a worker wants its drafter. length: of a context. copy: favour what a text has said before.
+
+    stop_below: see `Drafter`; None for the kind's own.
+    """
 
     device: str
     dtype: str
@@ -157,6 +172,7 @@ class Loading:
     threads: int | None = None
     copy: bool = True
     group: RankGroup | None = None
+    stop_below: float | None = None
 
 
 class Kind(Protocol):
@@ -176,6 +192,9 @@ class Kind(Protocol):
 
     def load(self, location: Path, target: TargetOutline, loading: Loading) -> Drafter:
         """On a worker's only rank, or its leader."""
+
+    def sizes(self, location: Path) -> DecoderConfig | DrafterConfig:
+        """Of the network that a worker's ranks share out."""
 
     def follow(self, location: Path, target: TargetOutline, loading: Loading) -> None:
         """Compute for the leader of `loading.group` until it stops."""

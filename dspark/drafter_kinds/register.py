@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dspark.drafter_kinds import dspark_checkpoint, foreign
+from dspark.drafter_kinds import draft_model, dspark_checkpoint, foreign
 from dspark.drafter_kinds.kind import Kind
 
 KINDS: tuple[Kind, ...] = (
     foreign,
+    draft_model,
     dspark_checkpoint,
 )
 """In the order in which they are asked."""

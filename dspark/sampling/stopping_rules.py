@@ -213,7 +213,13 @@ def expected_tokens(survivals: Iterable[Number]) -> Number:
     return 1 + sum(survivals)
 
 
-def best_budget(survivals: Iterable[Sequence[Number]], load: Load, curve: StepCurve, draft_seconds: Number = 0) -> int:
+def best_budget(
+    survivals: Iterable[Sequence[Number]],
+    load: Load,
+    curve: StepCurve,
+    draft_seconds: Number = 0,
+    each_position: Number = 0,
+) -> int:
     """Number of drafts, over all requests, with the highest expected tokens per second; the smallest of equals.
 
     This searches everywhere, so it may only see what was fixed before the round: statistics of past rounds. It is then
@@ -222,13 +228,14 @@ def best_budget(survivals: Iterable[Sequence[Number]], load: Load, curve: StepCu
     Args:
         survivals: per request, estimated a_1 >= a_2 >= .. of as many drafts as it could take.
         draft_seconds: what asking for drafts costs a step, however many.
+        each_position: what each further position of the deepest chain adds to that.
     """
-    ranked = sorted((share for request in survivals for share in request), reverse=True)
+    ranked = sorted((-share, position) for request in survivals for position, share in enumerate(request, start=1))
     tokens: Number = load.requests
-    best, fastest = 0, tokens / curve.seconds(load.rows)
-    for budget, share in enumerate(ranked, start=1):
-        tokens += share
-        speed = tokens / (curve.seconds(load.rows + budget) + draft_seconds)
+    best, deepest, fastest = 0, 0, tokens / curve.seconds(load.rows)
+    for budget, (negative, position) in enumerate(ranked, start=1):
+        tokens, deepest = tokens - negative, max(deepest, position)
+        speed = tokens / (curve.seconds(load.rows + budget) + draft_seconds + each_position * (deepest - 1))
         if speed > fastest:
             best, fastest = budget, speed
     return best

@@ -17,7 +17,7 @@ from dspark.models.serving import PACKED, PACKED16, load_for_serving
 from dspark.models.shares import Share
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
-from dspark.speculative import ResolvedDrafter, SpeculativeConfig, resolve
+from dspark.speculative import CopySettings, ResolvedDrafter, SpeculativeConfig, copy_settings, resolve
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting.connect import open_links
@@ -36,7 +36,7 @@ class SparkSettings:
     """How to build a rank. `worker` is a drafter's address, or those of several; None (or k = 0) serves the target
     alone. `workers_file` names a file of them instead, which is followed while the rank runs. `security` protects the
     links. `allow_v1`: a worker that refuses wire version 2 is asked for version 1, which drafts greedy requests only.
-    `group`: the ranks that share the target, where there are several.
+    `copy`: copies may take rounds from the drafter. `group`: the ranks that share the target, where there are several.
     """
 
     target: str
@@ -55,6 +55,7 @@ class SparkSettings:
     engine: EngineSettings = field(default_factory=EngineSettings)
     group: RankGroup | None = None
     tp_sampler: str = "vocabulary"
+    copy: bool = True
 
     @property
     def workers(self) -> tuple[str, ...]:
@@ -85,16 +86,15 @@ def build(settings: SparkSettings) -> Spark:
             f"--max-context {settings.engine.max_context} is longer than the target's context: "
             f"give at most {source.config.max_context}"
         )
-    drafter = None
-    if (settings.workers or settings.workers_file) and settings.speculative is not None:
-        drafter = resolve(settings.speculative, settings.target, source.config)
+    drafter, copies = _sources(settings, source)
+    depth = drafter.depth if drafter else copies.depth if copies and copies.own_text else 0
     tokenizer = source.tokenizer()
     drafts, watch = _drafts(settings, drafter, source, tokenizer) if drafter else (None, None)
     length = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
     load, group = partial(_load, settings, source), settings.group
     model, dtype = group_target.lead(group, source.config, settings.tp_sampler, load, length) if group else load(length)
-    metrics = Metrics(drafter.depth if drafter else 0)
-    engine = EngineRunner(Engine(model, tokenizer, settings.engine, drafter, drafts), metrics)
+    metrics = Metrics(depth)
+    engine = EngineRunner(Engine(model, tokenizer, settings.engine, drafter, drafts, copies=copies), metrics)
     facts: dict[str, object] = {
         "target_identity": source.identity(),
         "kernels": _kernels(dtype),
@@ -103,7 +103,7 @@ def build(settings: SparkSettings) -> Spark:
         "quantization": settings.quantization,
         "kv_cache_dtype": settings.kv_cache_dtype,
         "device": settings.device,
-        "num_speculative_tokens": drafter.depth if drafter else 0,
+        "num_speculative_tokens": depth,
         "q_semantics": "dyadic24-standard-v1" if drafter else None,
         "rejection_sample_method": drafter.rejection_sample_method if drafter else None,
         "max_context": settings.engine.max_context,
@@ -113,6 +113,18 @@ def build(settings: SparkSettings) -> Spark:
         facts |= {"tensor_parallel_size": group.size, "distributed_backend": group.backend}
         group_facts = {"group_epoch": group.epoch, "ranks": group.hosts, "tp_sampler": str(settings.tp_sampler)}
     return Spark(engine, tokenizer, metrics, source.name, facts, watch, group_facts)
+
+
+def _sources(settings: SparkSettings, source: TargetSource) -> tuple[ResolvedDrafter | None, CopySettings | None]:
+    """Only the planner can tell when a copy promises more than the drafter: at a fixed depth the drafter has all
+    rounds.
+    """
+    config, drafter = settings.speculative, None
+    if config is None:
+        return None, None
+    if settings.workers or settings.workers_file:
+        drafter = resolve(config, settings.target, source.config)
+    return drafter, copy_settings(config, drafter is not None and settings.copy and settings.engine.adaptive_depth)
 
 
 def follow(settings: SparkSettings, group: RankGroup) -> None:

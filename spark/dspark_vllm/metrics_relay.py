@@ -52,20 +52,25 @@ _DRAFTING = (
 class DraftingSeries(Collector):
     """The series of one engine, with the label `engine` like vLLM's."""
 
-    def __init__(self, metrics: Metrics, contexts: KeptContexts, engine: int) -> None:
+    def __init__(self, metrics: Metrics, contexts: KeptContexts | None, engine: int) -> None:
         self._metrics, self._contexts, self.engine = metrics, contexts, engine
 
     def collect(self) -> Iterator[Metric]:
+        shared = [one for one in self._metrics.collect() if one.name.removeprefix("dspark:").startswith(_DRAFTING)]
+        for family in (*shared, *self._of_taps()):
+            family.samples = [s._replace(labels={**s.labels, "engine": str(self.engine)}) for s in family.samples]
+            yield family
+
+    def _of_taps(self) -> tuple[Metric, ...]:
+        if self._contexts is None:
+            return ()
         memory = GaugeMetricFamily("dspark:tap_memory_bytes", "Host memory that holds taps", labels=["use"])
         memory.add_metric(["running"], self._contexts.store.held_bytes)
         memory.add_metric(["cached"], self._contexts.store.cached_bytes)
         positions = CounterMetricFamily("dspark:tap_positions", "What became of stored taps", labels=["result"])
         for result in ("restored", "missed", "dropped"):
             positions.add_metric([result], self._contexts.positions[result])
-        shared = [one for one in self._metrics.collect() if one.name.removeprefix("dspark:").startswith(_DRAFTING)]
-        for family in (*shared, memory, positions):
-            family.samples = [s._replace(labels={**s.labels, "engine": str(self.engine)}) for s in family.samples]
-            yield family
+        return memory, positions
 
 
 class RelayedSeries(Collector):

@@ -71,7 +71,7 @@ class RemoteSpeculator(BaseSpeculator):
                 )
             )
         metrics = Metrics(client.drafter.depth)
-        enter(metrics_relay.offered(metrics_relay.DraftingSeries(metrics, client.contexts, self._engine), options))
+        enter(metrics_relay.offered(metrics_relay.DraftingSeries(metrics, client.taps, self._engine), options))
         self._proposer.drafter = BatchDrafter(client, metrics, self._running, rows=self.draft_logits is not None)
         enter(self._proposer.drafter.heartbeats())
         if not client.link.wait_up(FIRST_WORKER_S):

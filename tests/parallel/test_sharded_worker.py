@@ -6,8 +6,11 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from dspark.drafter_kinds import draft_model
 from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
-from dspark.drafter_kinds.kind import DraftPolicy
+from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
+from dspark.drafter_kinds.small_model.drafter import ModelDrafter
+from dspark.drafter_kinds.small_model.sharded import ShardedModel
 from dspark.lab.proof.tiny_pair import drafter_weights, write_drafter, write_target
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import open_target
@@ -92,3 +95,41 @@ def test_a_peer_that_still_computes_when_its_leader_stops_has_not_failed(tiny_pa
     with leading(2, lambda group: ShardedNetwork(group, Mock(), config).follow()) as group:
         ShardedNetwork(group, Mock(), config).new_contexts(1, 8)
     assert group.heartbeats.reason == STOPPED
+
+
+@pytest.mark.parametrize(
+    ("size", "dtype", "within"), [(3, "fp32", 1e-4), pytest.param(2, "packed", 0, marks=needs_native)]
+)
+def test_a_draft_model_on_ranks_gives_the_logits_of_one(tmp_path, size, dtype, within):
+    model = write_target(tmp_path / "model", head_dim=32)
+    source = open_target(str(model))
+
+    def logits(drafter):
+        """Of a prompt that was taken in by slices, and of one that starts from a copy of its prefix."""
+        found = []
+        for slot, text in enumerate(([*range(50)], [*range(40), 7, 7])):
+            drafter.open(slot, None)
+            drafter.add_tokens(slot, 0, text)
+            drafter.catch_up()
+            chains = [Chain(n, 2, POLICIES[0], [9, slot]) for n in range(slot + 1)]
+            drafter.begin(chains)
+            found += [outlook.logits.copy() for outlook in drafter.next_logits(chains)]
+        return np.array(found)
+
+    def share(group):
+        with own_library(tmp_path / str(group.rank)):
+            return draft_model._model(source, Loading("cpu", dtype, 2, 64, 1, group=group))
+
+    def work(group):
+        try:
+            sharded = ShardedModel(group, shares[group.rank], 288)
+            return sharded.follow() if group.rank else logits(ModelDrafter(sharded, 288, 288, 2, 64, 0.0))
+        finally:
+            group.close()
+
+    with groups_of(size) as groups:
+        shares = [share(group) for group in groups]
+        found = on_all(groups, work)[0]
+    np.testing.assert_allclose(
+        found, logits(draft_model.load(model, source, Loading("cpu", dtype, 2, 64, 1))), atol=within
+    )

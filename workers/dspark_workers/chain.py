@@ -36,13 +36,16 @@ class Proposal:
 class Draft:
     """A proposal in the making, after the last token of `chain`, which stands at `anchor_position`.
 
-    error: what has ended it, such as a confidence that is no number, or logits that give no row.
+    drawn: its drafts without the fillers. survival: the chance that they are all accepted. error: what has ended it,
+    such as a confidence that is no number, or logits that give no row.
     """
 
     chain: Chain
     anchor_position: int
     keys: Keys
     proposal: Proposal = field(default_factory=Proposal)
+    drawn: int = 0
+    survival: float = 1.0
     error: Exception | None = None
 
     @property
@@ -73,12 +76,16 @@ class ChainSampler:
         """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
         self._drafter.begin([draft.chain for draft in drafts])
         while drafts := [draft for draft in drafts if draft.grows]:
-            outlooks = self._drafter.next_logits([draft.chain for draft in drafts])
-            for draft, outlook in zip(drafts, outlooks, strict=True):
-                try:
-                    self._draw(draft, outlook)
-                except Exception as error:  # the others still get their drafts
-                    draft.error = error
+            self.extend(drafts)
+
+    def extend(self, drafts: Sequence[Draft]) -> None:
+        """Draw the next token of each."""
+        outlooks = self._drafter.next_logits([draft.chain for draft in drafts])
+        for draft, outlook in zip(drafts, outlooks, strict=True):
+            try:
+                self._draw(draft, outlook)
+            except Exception as error:  # the others still get their drafts
+                draft.error = error
 
     def _draw(self, draft: Draft, outlook: Outlook | None) -> None:
         if outlook is None:
@@ -90,6 +97,10 @@ class ChainSampler:
         word = draft.keys.draw24(Domain.PROPOSAL, position) if policy.temperature else 0
         row = greedy_row(outlook.token) if outlook.logits is None else self._row(outlook.logits, policy, word)
         draft.add(draw(row, word), row, confidence)
+        draft.drawn += 1
+        draft.survival *= confidence / CONFIDENCE_MAX
+        if draft.survival < self._drafter.stop_below:
+            draft.fill()
 
     def _row(self, logits: Logits, policy: DraftPolicy, word: int) -> Row:
         """The row to send; the drafted token is its draw under `word`."""

@@ -34,7 +34,9 @@ _PREFIX = "dspark:worker_"
 _COUNTERS = {
     "rounds": "Proposals sent",
     "drafted_tokens": "Tokens in proposals",
-    "context_rows": "Rows of taps taken in",
+    "context_rows": "Positions of contexts taken in",
+    "ahead_hits": "Steps whose text the worker had guessed while the target verified",
+    "ahead_misses": "Steps for which it had worked ahead on other texts",
     "failed_steps": "Steps refused: no slot, a context that is too long, or an error",
     "stolen_slots": "Slots taken from a silent verifier",
     "unsent_messages": "Messages that did not reach their verifier",

@@ -28,9 +28,14 @@ class Leases:
         self._counters = counters
         self.free = list(range(state.slots))
 
+    @property
+    def taken(self) -> int:
+        """State slots that requests hold."""
+        return self._state.slots - len(self.free)
+
     def load_permille(self, now_ns: int) -> int:
         """Share of the slots that a new request cannot get. A verifier that reconnected has left stale ones behind."""
-        taken = self._state.slots - len(self.free)
+        taken = self.taken
         for peer in self._peers.values():
             if peer.leases and now_ns - peer.heard_ns >= STALE_NS:
                 taken -= sum(lease.state_slot is not None for lease in peer.leases.values())
@@ -41,12 +46,12 @@ class Leases:
         lease = peer.leases.get(slot)
         return None if lease is None else lease.state_slot
 
-    def place(self, peer: Peer, slot: int, context_start: int, now_ns: int) -> None:
+    def place(self, peer: Peer, slot: int, context_start: int, start_digest: bytes, now_ns: int) -> None:
         """Give the lease an empty state slot, if there is one; else its steps are refused until the next RESET."""
         lease = peer.leases.get(slot)
         if lease is None:
             return
-        lease.drafted = (0, [])
+        lease.drafted, lease.guesses = (0, []), None
         if lease.state_slot is None:
             if not self.free:
                 self._steal(now_ns)
@@ -54,17 +59,18 @@ class Leases:
             if lease.state_slot is None:
                 logger.warning("verifier %s: all slots are taken: raise --slots, or add a worker", peer.host)
         if lease.state_slot is not None:
-            self._state.open(lease.state_slot, context_start)
+            self._state.open(lease.state_slot, context_start, start_digest)
 
     def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer, token_ids: Buffer | None) -> bool:
         """Append context rows; a slot that cannot take them is given up (its steps are refused until RESET)."""
         lease = peer.leases.get(slot)
         if lease is None or lease.state_slot is None:
             return False
+        lease.guesses = None
         if rows == 0:
             return True
         try:
-            values = np.frombuffer(taps, dtype="<u2").reshape(rows, -1)
+            values = np.frombuffer(taps, dtype="<u2").reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
             self._state.extend(lease.state_slot, first, values)
             if token_ids:
                 self._state.tell(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())
@@ -90,7 +96,7 @@ class Leases:
         if lease.state_slot is not None:
             self._state.close(lease.state_slot)
             self.free.append(lease.state_slot)
-            lease.state_slot = None
+            lease.state_slot = lease.guesses = None
 
     def release(self, peer: Peer, slot: int) -> None:
         """End the lease of a slot of the wire."""

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from dspark.drafter_kinds.kind import DraftPolicy
 from dspark_proto import DrafterConnection
+from dspark_workers.ahead import Guesses
 
 
 @dataclass(slots=True)
@@ -13,7 +14,7 @@ class Lease:
     """What a live wire slot maps to: how its request drafts, and the state slot that it owns, if it has one.
 
     drafted: position of the first draft of the last round, and its drafts. Without a state slot (none was free, or the
-    context outgrew it) steps are refused; RESET tries again.
+    context outgrew it) steps are refused; RESET tries again. guesses: the work ahead, until the context changes.
     """
 
     policy: DraftPolicy
@@ -21,6 +22,7 @@ class Lease:
     choice: int
     state_slot: int | None = None
     drafted: tuple[int, list[int]] = (0, [])
+    guesses: Guesses | None = None
 
 
 @dataclass(slots=True)

@@ -30,6 +30,8 @@ class WorkerCounters:
     failed_steps: int = 0
     stolen_slots: int = 0
     unsent_messages: int = 0
+    ahead_hits: int = 0
+    ahead_misses: int = 0
     refusals: Counter[str] = field(default_factory=Counter)
 
 

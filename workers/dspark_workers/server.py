@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dspark import certificates, logs
+from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
@@ -24,14 +25,14 @@ from dspark.identity import tokenizer_hash
 from dspark.models.outline import TargetOutline, open_outline
 from dspark.parallel.group import RankGroup
 from dspark.refusals import ModelNames
-from dspark.speculative import shipped_drafter
-from dspark_proto import HelloParameters, LocalProtocolError, WireVersion
+from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN
 from dspark_proto.transports import Security, ServerTransport, TransportError, open_server
 from dspark_proto.transports.dialer import hides
 from dspark_proto.transports.endpoint import scheme_of
 from dspark_workers.health import Health, served
+from dspark_workers.idle_work import WorkAhead
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)
@@ -63,6 +64,8 @@ class WorkerSettings:
     security: Security = field(default_factory=Security)
     parent_pid: int | None = None
     copy: bool = True
+    work_ahead: WorkAhead = "auto"
+    stop_below: float | None = None
     allow_v1: bool = False
     digest_whole_files: bool = False
     http_host: str = "127.0.0.1"
@@ -70,15 +73,22 @@ class WorkerSettings:
     group: RankGroup | None = None
 
 
-def _find(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
+def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
     """Target and drafter, and how to load it. Raises ModelConfigError unless they fit."""
     target = open_outline(settings.target, settings.digest_whole_files)
-    where = str(settings.drafter or shipped_drafter(settings.target, "--drafter run/checkpoint"))
+    where = str(settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info))
     kind = kind_of(where)
     spec = kind.read(where, target.config)
     length = min(settings.length, spec.max_context)
     loading = Loading(
-        settings.device, settings.dtype, settings.slots, length, settings.threads, settings.copy, settings.group
+        settings.device,
+        settings.dtype,
+        settings.slots,
+        length,
+        settings.threads,
+        settings.copy,
+        settings.group,
+        settings.stop_below,
     )
     return target, kind, spec, loading
 
@@ -87,16 +97,16 @@ def follow(settings: WorkerSettings) -> None:
     """Be a peer of a sharded worker until its leader stops. Raises GroupBrokenError."""
     assert settings.group is not None
     with settings.group.following():  # the leader may be stopped while this rank loads
-        target, kind, spec, loading = _find(settings)
+        target, kind, spec, loading = find_drafter(settings)
         kind.follow(spec.location, target, loading)
 
 
 def build(settings: WorkerSettings) -> Worker:
     """Load the drafter. Raises ModelConfigError before anything listens."""
-    target, kind, spec, loading = _find(settings)
-    versions = (WireVersion.V2_0, WireVersion.V1_0)
+    target, kind, spec, loading = find_drafter(settings)
+    compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     parameters = HelloParameters(
-        spec.compatibility(target, tokenizer_hash(target.tokenizer())),
+        compatibility,
         epoch=secrets.randbits(64),
         max_slots=settings.slots,
         max_depth=spec.max_depth,
@@ -105,10 +115,16 @@ def build(settings: WorkerSettings) -> Worker:
         dense_rows=True,
         # The verifier's deadline counts: a bound of ours would shorten it without anybody asking.
         step_deadline_ms=DEADLINE_MS_MAX,
-        versions=versions if settings.allow_v1 else versions[:1],
+        versions=spoken_versions(compatibility, drafter=True, allow_v1=settings.allow_v1),
         authentication=_authentication(settings),
     )
-    worker = Worker(kind.load(spec.location, target, loading), parameters, slots=loading.slots, length=loading.length)
+    worker = Worker(
+        kind.load(spec.location, target, loading),
+        parameters,
+        slots=loading.slots,
+        length=loading.length,
+        ahead=settings.work_ahead,
+    )
     worker.log.names = ModelNames(target.name, str(spec.location))
     return worker
 
@@ -182,13 +198,17 @@ def _listen(settings: WorkerSettings) -> ServerTransport:
 
 
 def turn(worker: Worker, server: ServerTransport, timeout_ms: int) -> None:
-    """One turn: receive, extend, draft, reply; large replies leave while drafting goes on."""
+    """One turn: receive, extend, draft, reply; large replies leave while drafting goes on. Then a slice of idle
+    work.
+    """
     out_of_reach: set[bytes] = set()
-    worker.receive(server.poll(timeout_ms), time.monotonic_ns())
+    worker.receive(server.poll(0 if worker.idle.pending else timeout_ms), time.monotonic_ns())
     for _pause in worker.drafting():
         _send(worker, server, out_of_reach)
     worker.expire(time.monotonic_ns())
     _send(worker, server, out_of_reach)
+    if worker.idle.pending:
+        worker.idle.advance()
 
 
 def _send(worker: Worker, server: ServerTransport, out_of_reach: set[bytes]) -> None:

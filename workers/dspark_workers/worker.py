@@ -41,6 +41,7 @@ from dspark_proto import (
 )
 from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
 from dspark_workers.chain import ChainSampler, Draft, Proposal
+from dspark_workers.idle_work import IdleWork, WorkAhead
 from dspark_workers.leases import Leases
 from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import VerifierLog, WorkerCounters, logger
@@ -54,13 +55,16 @@ STRANGER_NS = 60_000_000_000
 class Worker:
     """Drafts for any number of verifiers. Single-threaded; `now_ns` comes from the caller."""
 
-    def __init__(self, drafter: Drafter, parameters: HelloParameters, *, slots: int, length: int) -> None:
+    def __init__(
+        self, drafter: Drafter, parameters: HelloParameters, *, slots: int, length: int, ahead: WorkAhead = "auto"
+    ) -> None:
         """slots, length: what the drafter has memory for."""
         self.parameters = parameters
         self.counters = WorkerCounters()
         self.log = VerifierLog(self.counters)
         self.peers: dict[bytes, Peer] = {}
         self._chains = ChainSampler(drafter, parameters.compatibility.vocab_size)
+        self.idle = IdleWork(drafter, self._chains, self.counters, ahead)
         self._leases = Leases(DraftSlots(drafter, slots, length), self.peers, self.counters)
         self._pending: list[tuple[Peer, StepItem]] = []
         self._started_ns = 0
@@ -118,6 +122,8 @@ class Worker:
         live = [(p, i, _draft(p, i, s)) for p, i in pending if (s := self._leases.state_slot(p, i.slot)) is not None]
         if not live:
             return
+        for peer, _, draft in live:
+            draft.chain.remember = self.idle.works_ahead_for(peer, self._leases.taken)
         try:
             self._chains.sample([draft for *_, draft in live])
         except Exception:  # whatever it was, the verifiers must hear of it: see the invariants
@@ -176,7 +182,8 @@ class Worker:
             self._fail(peer, item)
             return
         self.counters.rounds += 1
-        self.counters.drafted_tokens += item.depth
+        self.counters.drafted_tokens += draft.drawn
+        self.idle.replied(peer.leases[item.slot], draft)
 
     def _fail(self, peer: Peer, item: StepItem) -> None:
         """Refuse a step because of the exception at hand."""
@@ -239,23 +246,25 @@ class Worker:
         self._leases.release(peer, event.slot)
         policy = DraftPolicy(event.draft_temperature_micro / MICRO, int(event.support), event.lane)
         peer.leases[event.slot] = Lease(policy, event.seed, event.choice)
-        self._leases.place(peer, event.slot, event.context_start, now_ns)
+        self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
 
     @_on.register
     def _(self, event: SlotReset, peer: Peer, now_ns: int) -> None:
-        self._leases.place(peer, event.slot, event.context_start, now_ns)
+        self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
 
     @_on.register
     def _(self, event: ContextArrived, peer: Peer, now_ns: int) -> None:
         peer.connection.context_consumed(event.rows)
         self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps, event.token_ids)
+        self.idle.pending = True
 
     @_on.register
     def _(self, event: StepArrived, peer: Peer, now_ns: int) -> None:
         if not self._pending:
             self._started_ns = time.perf_counter_ns()
         for item in event.items:
-            if self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, None):
+            self.idle.stepped(peer.leases.get(item.slot), item)
+            if self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids):
                 if item.accepted_count != NO_COMMIT:
                     self._leases.commit(peer, item.slot, item.accepted_count)
                 self._pending.append((peer, item))

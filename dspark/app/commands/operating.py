@@ -53,13 +53,16 @@ def check(
 
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
+    from dspark.drafter_choice import usual_drafter
     from dspark.identity import tokenizer_hash
     from dspark.models.outline import open_outline
     from dspark.refusals import ModelNames
     from dspark.speculative import SpeculativeConfig, resolve
 
     source = open_outline(target, digest_whole_files)
-    found = resolve(SpeculativeConfig(method="dspark", model=drafter or None), target, source.config)
+    found = resolve(
+        SpeculativeConfig(model=drafter or usual_drafter(target, "--drafter ORG/NAME")), target, source.config
+    )
     assert found is not None
     names = ModelNames(source.name, str(found.directory))
     return found.config.compatibility(source, tokenizer_hash(source.tokenizer())), names

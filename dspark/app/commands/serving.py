@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app import binding, cores, default_pair, groups, placement, roles
+from dspark.app import binding, cores, default_pair, groups, options, placement, roles
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, WorkerHttp
 
 if TYPE_CHECKING:
@@ -73,6 +73,9 @@ def serve(
     machine = roles.prepare(place.share_of(machine))
     whole = replace(machine, threads=all_threads)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    decoding = replace(decoding, speculative=roles.choose_drafter(machine.target, decoding.speculative))
+    if not decoding.adaptive_depth and drafting.stop_below is None:
+        drafting = replace(drafting, stop_below=0.0)
     with roles.local_workers(whole, decoding.speculative, workers, drafting, restart=restart_worker) as started:
         how = f"{machine.dtype}, {machine.device}, {machine.threads} threads"
         how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
@@ -80,7 +83,8 @@ def serve(
         starting = list(started)
 
         def load(**others: Any) -> Spark:
-            spark = roles.load_spark(machine, decoding, worker=[worker.endpoint for worker in started], **others)
+            endpoints = [worker.endpoint for worker in started]
+            spark = roles.load_spark(machine, decoding, worker=endpoints, copy=drafting.copy, **others)
             while starting:  # a group that restarts does not wait for workers again
                 starting.pop().wait_ready()
             return spark
@@ -108,18 +112,21 @@ def spark(
             "a new line joins, the worker of a missing line is drained."
         ),
     ] = None,
+    copy: options.Copy = True,
 ) -> None:
     """Serve a model whose drafter workers run elsewhere (`dspark worker`).
 
     Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
     those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
     """
+    from dspark.speculative import parse
+
     place, machine = placement.place(ranks), _with_model(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
         groups.follow_spark(place, machine, link.secret_file)
         return
-    if bool(worker) == (workers_file is not None):
+    if (worker and workers_file) or not (worker or workers_file or _needs_no_worker(machine, decoding)):
         raise typer.BadParameter(
             "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
             param_hint="--worker",
@@ -128,11 +135,28 @@ def spark(
     endpoint = roles.open_endpoint(http)
     machine = roles.prepare(place.share_of(machine))
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    decoding = replace(decoding, speculative=roles.choose_drafter(machine.target, decoding.speculative))
+    if (worker or workers_file) and parse(decoding.speculative).copies_only:
+        roles.say("warning: copies need no drafter, so the workers are not asked")
     load = partial(
-        roles.load_spark, machine, decoding, link, worker=worker, workers_file=workers_file, security=security
+        roles.load_spark,
+        machine,
+        decoding,
+        link,
+        worker=worker,
+        workers_file=workers_file,
+        security=security,
+        copy=copy,
     )
     run = partial(roles.serve_endpoint, defaults=defaults, tls=security.tls)
     groups.serve(place, machine, link.secret_file, endpoint, load, run)
+
+
+def _needs_no_worker(machine: Machine, decoding: Decoding) -> bool:
+    from dspark.speculative import parse
+
+    config = parse(roles.choose_drafter(machine.target, decoding.speculative, lambda line: None))
+    return config.copies_only or not config.enabled
 
 
 def worker(
@@ -145,7 +169,8 @@ def worker(
     http: WorkerHttp,
     model: Model = None,
     drafter: Annotated[
-        Path | None, typer.Option(help="Drafter directory; default the one that ships for the target.")
+        Path | None,
+        typer.Option(help="A DSpark checkpoint, or a small model with the target's tokens; by default dspark chooses."),
     ] = None,
     listen: Annotated[
         str,

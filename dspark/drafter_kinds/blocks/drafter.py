@@ -37,6 +37,8 @@ OUTRIGHT_LOGIT = 1.0
 class BlockDrafter:
     """`slots` contexts of at most `length` rows. copy: continue what a text has said before."""
 
+    stop_below, works_ahead = 0.0, False
+
     def __init__(
         self, network: BlockNetwork, draft_ids: ArrayLike, slots: int, length: int, *, copy: bool = True
     ) -> None:
@@ -62,6 +64,9 @@ class BlockDrafter:
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         self._contexts.extend(slot, first, taps)
         self._ends[slot] = first + len(taps)
+
+    def catch_up(self) -> bool:
+        return False
 
     def begin(self, chains: Sequence[Chain]) -> None:
         places = [(chain.slot, self._ends[chain.slot], chain.tokens[0]) for chain in chains]

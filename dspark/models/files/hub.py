@@ -62,6 +62,11 @@ def locate(where: str, role: _Role = _TARGET) -> Path:
         return _download(repository, tag, role)
 
 
+def is_cached(repository: str) -> bool:
+    """Whether `locate` finds the model without a download."""
+    return _cached(repository, "", _TARGET) is not None
+
+
 def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
     """By the cache's documented layout: importing the client's own look-up takes most of a second of every start."""
     from huggingface_hub import constants

@@ -33,13 +33,18 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
         if len(tensor.shape) != 2 or quantization == NONE:
             yield name, tensor
             continue
-        if tensor.kind not in _FLOATS:
+        if not in_floats(tensor):
             raise ModelConfigError(
                 f"--quantization {quantization}: the target's file is quantised already ({Kind(tensor.kind).name}): "
                 "leave the option out, or give a --target in bf16, fp16 or fp32"
             )
         kind = _LAYERS[quantization] if name.startswith("model.layers.") else _OUTSIDE_LAYERS
         yield name, replace(tensor, packed_kind=int(kind))
+
+
+def in_floats(tensor: StoredTensor) -> bool:
+    """Whether it can be quantised."""
+    return tensor.kind in _FLOATS
 
 
 def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:

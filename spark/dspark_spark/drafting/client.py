@@ -10,6 +10,8 @@ from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import numpy as np
+
 from dspark.models.segments import Taps
 from dspark.speculative import ResolvedDrafter
 from dspark_proto import Lane
@@ -17,6 +19,9 @@ from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, DraftSource
 from dspark_spark.drafting.reply_reader import Answers, ReplyReader
 from dspark_spark.drafting.tap_store import TapStore
+from dspark_spark.drafting.token_contexts import TokenContexts
+
+_NO_TAPS: Taps = np.empty((0, 0), np.uint16)
 
 
 class Ask(NamedTuple):
@@ -42,20 +47,24 @@ class Pending:
 
 
 class DraftClient:
-    """window: the most positions that a worker takes for a request. audit_rate: share of draws that are repeated."""
+    """window: the most positions that a worker takes for a request. audit_rate: share of draws that are repeated.
+
+    store: None for a drafter without taps; so is `taps` then.
+    """
 
     def __init__(
         self,
         drafter: ResolvedDrafter,
         link: DraftSource,
-        store: TapStore,
+        store: TapStore | None,
         *,
         window: int | None = None,
         audit_rate: float = 1.0,
     ) -> None:
         self.drafter, self.link = drafter, link
-        self.contexts = KeptContexts(store, window, drafter.config.tail)
-        self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate)
+        self.taps = None if store is None else KeptContexts(store, window, drafter.config.tail)
+        self.contexts = self.taps or TokenContexts(window)
+        self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=store is None)
         self.last_session = 0
 
     def begin(
@@ -78,8 +87,7 @@ class DraftClient:
         self.last_session += 1
         # Ids are all that the match and greedy lanes use: their rows have one entry.
         support = self.drafter.support(temperature) if lane is Lane.RATIO else 1
-        no_taps = self.contexts.store.rows[:0]
-        lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, no_taps, tokens)
+        lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, _NO_TAPS, tokens)
         self.contexts.begin(lease, computed, salt)
         self.link.lease(lease)
         return lease
@@ -88,17 +96,20 @@ class DraftClient:
         """Copy the taps of the next committed positions. They travel with the next ask, or with `send` at once, so that
         the worker takes in one chunk of a prompt while the engine computes the next.
 
-        taps: one array with the layers side by side, or one array for each layer.
+        taps: one array with the layers side by side, or one array for each layer. A drafter without taps needs none: it
+        gets all tokens but the last.
         """
         if self.contexts.extend(lease, *taps) and send:
             self.link.feed(lease)
 
     def ask(self, asks: Iterable[Ask]) -> Pending:
-        """Send one round. Each lease must have the taps of all its tokens but the last."""
+        """Send one round. Each lease must have the taps of all its tokens but the last, if the drafter reads any."""
         asked: dict[int, DraftRequest] = {}
         reasons: dict[int, str] = {}
         leases: list[DraftLease] = []
         for lease, depth, accepted, round_ in asks:
+            if self.taps is None:
+                self.contexts.extend(lease)
             if refusal := self.link.refusal(lease, leases):
                 reasons[lease.slot] = refusal
                 continue

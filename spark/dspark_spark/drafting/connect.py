@@ -44,11 +44,7 @@ def connect(
 
     workers: addresses, or a workers file, which is followed. worker_context: the workers' `--max-context`.
     """
-    positions = tap_positions(tap_memory_gib, drafter, slots)
-    try:
-        store = TapStore(positions, drafter.config.tap_width, positions)
-    except (OSError, OverflowError):
-        raise UserError(f"tap_memory_gib {tap_memory_gib:g} is more than this machine grants: give less") from None
+    store = _tap_store(tap_memory_gib, drafter, slots) if drafter.config.tap_width else None
     maker = MemberMaker(target, target.tokenizer(), drafter, security, min(slots, SLOTS_MAX), deadline_ms, False)
     link, watch = open_links(maker, workers)
     try:
@@ -60,6 +56,14 @@ def connect(
         if watch is not None:
             watch.stop()
         link.close()
+
+
+def _tap_store(gib: float, drafter: ResolvedDrafter, slots: int) -> TapStore:
+    positions = tap_positions(gib, drafter, slots)
+    try:
+        return TapStore(positions, drafter.config.tap_width, positions)
+    except (OSError, OverflowError):
+        raise UserError(f"tap_memory_gib {gib:g} is more than this machine grants: give less") from None
 
 
 def tap_positions(gib: float, drafter: ResolvedDrafter, slots: int) -> int:

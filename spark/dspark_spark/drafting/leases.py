@@ -6,6 +6,7 @@ link, or of a pool of them.
 
 from __future__ import annotations
 
+from array import array
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -78,6 +79,10 @@ class DraftLease:
         """The bytes of the taps from position `first` to `end`, by default to the last known one."""
         rows = self.taps[first : self.known if end is None else end]
         return rows.data.cast("B") if len(rows) else b""
+
+    def raw_tokens(self, first: int, end: int | None = None) -> memoryview:
+        """The same of the token ids, as int32."""
+        return memoryview(array("i", self.tokens[first : self.known if end is None else end])).cast("B")
 
     def worker_lost(self, now: int) -> None:
         """Its worker is gone: from here, or from the round that was not answered, until the next proposal."""

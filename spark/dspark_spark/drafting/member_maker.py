@@ -19,7 +19,7 @@ from dspark.identity import tokenizer_hash
 from dspark.models.outline import TargetOutline
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.speculative import ResolvedDrafter
-from dspark_proto import HelloParameters, WireVersion
+from dspark_proto import HelloParameters, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import IN_FLIGHT_MIN
 from dspark_proto.transports import Security, TransportError, open_client
@@ -46,9 +46,9 @@ class MemberMaker:
 
     def _member(self, line: WorkerLine) -> Member:
         config = self._checked_config(line)
-        versions = (WireVersion.V2_0, WireVersion.V1_0)
+        compatibility = config.compatibility(self.source, tokenizer_hash(self.tokenizer))
         parameters = HelloParameters(
-            config.compatibility(self.source, tokenizer_hash(self.tokenizer)),
+            compatibility,
             epoch=secrets.randbits(64),
             max_slots=self.slots,
             max_depth=min(self.drafter.depth, config.max_depth),
@@ -56,7 +56,7 @@ class MemberMaker:
             max_in_flight=max(IN_FLIGHT_MIN, self.slots),
             step_deadline_ms=self.deadline_ms,
             dense_rows=self.drafter.dense,
-            versions=versions if self.allow_v1 else versions[:1],
+            versions=spoken_versions(compatibility, drafter=False, allow_v1=self.allow_v1),
             authentication=self._authentication(line.address),
         )
         connect = partial(open_client, line.address, self.security)

@@ -18,15 +18,17 @@ class Proposal:
     """Drafted target ids and the row behind each.
 
     confidences: what the worker's head gave each draft before it was drawn, in [0, 1]; 1 where there is no opinion.
+    copied: the verifier has made it, and no worker knows of it.
     """
 
     tokens: list[int]
     rows: list[Row]
     confidences: tuple[float, ...] = ()
+    copied: bool = False
 
     def cut(self, depth: int) -> Proposal:
         """Its first `depth` drafts; the others are as if they had never been drawn."""
-        return Proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth])
+        return Proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.copied)
 
 
 def read_proposal(event: ProposalReady, vocab: int) -> Proposal:

@@ -23,9 +23,13 @@ class Answers:
 
 
 class ReplyReader:
-    """Validates and audits replies, and has the link quarantine a worker that fails either."""
+    """Validates and audits replies, and has the link quarantine a worker that fails either.
 
-    def __init__(self, link: DraftSource, vocab: int, audit_rate: float) -> None:
+    fillers: the drafter may end a chain early. Its rows from the first confidence of 0 on are dropped unread.
+    """
+
+    def __init__(self, link: DraftSource, vocab: int, audit_rate: float, *, fillers: bool = False) -> None:
+        self._fillers = fillers
         self._link, self._vocab, self._audits_all = link, vocab, audit_rate == 1
         self._audits = AuditPlan(audit_rate, secrets.randbits(64))
 
@@ -42,7 +46,9 @@ class ReplyReader:
             except RowError as error:
                 self._link.invalid(request.lease, str(error))
             else:
-                if not rows or self._passes_audit(request, proposal, answers):
+                if self._fillers and 0 in reply.confidences:
+                    proposal = proposal.cut(reply.confidences.index(0))
+                if not (rows and proposal.tokens) or self._passes_audit(request, proposal, answers):
                     answers.proposals[slot] = proposal
             finally:
                 reply.lease.release()

@@ -62,6 +62,7 @@ class GenerateRequest:
     lane: the acceptance rule: "auto", "ratio", "match" or "greedy" (temperature 0 only); see `lanes`.
     choice: its index among the choices of one prompt; under one seed each has random numbers of its own.
     priority: lower runs first, and preempts higher. cache_salt: only requests with the same share cached prefixes.
+    prediction: tokens that the client expects much of the answer to be.
     """
 
     request_id: str
@@ -72,6 +73,7 @@ class GenerateRequest:
     choice: int = 0
     priority: int = 0
     cache_salt: str = ""
+    prediction: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +81,8 @@ class SpeculationStats:
     """What speculation did for one request: drafted = verified + discarded (late, corrupt, stale) + cut early.
 
     per_step_verified, per_step_accepted: drafts of each of the `rounds`. forced: tokens that the grammar left no choice
-    about, and that took no step of their own; they are no drafts.
+    about, and that took no step of their own; they are no drafts. predicted: tokens of the request's prediction that
+    appeared in its answer, and the others.
     """
 
     lane: str = "none"
@@ -91,6 +94,7 @@ class SpeculationStats:
     per_step_verified: tuple[int, ...] = ()
     per_step_accepted: tuple[int, ...] = ()
     forced: int = 0
+    predicted: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)

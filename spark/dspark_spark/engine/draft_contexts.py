@@ -26,8 +26,11 @@ class DraftContexts:
         audit_rate: float,
         cached_positions: int = 0,
     ) -> None:
-        store = TapStore(slots * (max_context + BLOCK) + cached_positions, drafter.config.tap_width, cached_positions)
-        self.client = DraftClient(drafter, link, store, audit_rate=audit_rate)
+        width, longest = drafter.config.tap_width, drafter.config.max_context
+        store = TapStore(slots * (max_context + BLOCK) + cached_positions, width, cached_positions) if width else None
+        window = longest if store is None and longest < max_context else None
+        self.client = DraftClient(drafter, link, store, window=window, audit_rate=audit_rate)
+        self._caches = bool(cached_positions)
 
     def begin(self, sequence: Sequence, salt: Hashable = None) -> None:
         """Give the request a lease, if it wants drafts. What it has computed already gets its taps from the cache."""
@@ -39,13 +42,18 @@ class DraftContexts:
                 temperature=self._draft_temperature(sequence),
                 seed=sequence.seed,
                 computed=sequence.computed,
-                salt=salt,
+                salt=salt if self._caches else self.client.last_session,  # nor does a worker, then
             )
 
     def extend(self, sequence: Sequence, taps: Taps, *, send: bool = False) -> None:
         """Keep the taps of the next committed positions. They go to the worker with the next STEP, or now."""
         if sequence.lease is not None:
             self.client.context(sequence.lease, taps, send=send)
+
+    def announce(self, sequence: Sequence) -> None:
+        """Send the prompt before the target begins with it, where the drafter needs none of the target's work."""
+        if sequence.lease is not None and self.client.taps is None:
+            self.client.context(sequence.lease, send=True)
 
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:

@@ -3,13 +3,17 @@
 In one group every turn asks for all decoding requests and verifies them. In two groups a turn asks for those that the
 turn before committed, and verifies the others, whose drafts were under way meanwhile (`request_groups`).
 
-Depths are chosen before anything is drawn, and from nothing that depends on a draw.
+Sources and depths are chosen before anything is drawn, and from nothing that depends on a draw.
 """
 
 from __future__ import annotations
 
+from dspark.speculative import CopySettings
 from dspark_spark.drafting.client import Ask, DraftClient, Pending
+from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.copies import choice
+from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
@@ -18,11 +22,19 @@ from dspark_spark.monitoring.tally import Tally
 
 
 class DraftRounds:
-    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client no round has drafts."""
+    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client only copies draft."""
 
     def __init__(
-        self, client: DraftClient | None, depth: int, groups: GroupChoice, planner: DepthPlanner | None
+        self,
+        client: DraftClient | None,
+        depth: int,
+        groups: GroupChoice,
+        planner: DepthPlanner | None,
+        copies: CopySettings | None = None,
     ) -> None:
+        self._copies = copies
+        # A drafter without taps may end a chain early, so its drafts are counted when they come.
+        self._counts_late = client is not None and client.taps is None
         self.under_way: list[GroupRound] = []
         self._client, self._link = client, client.link if client else None
         self._deepest, self._groups, self._planner = depth, groups, planner
@@ -46,6 +58,23 @@ class DraftRounds:
         lanes = frozenset(s.lane for s in running if s.lease is not None)
         return self._planner is None or self._planner.will_draft(len(running), lanes)
 
+    def prepare(self, prefilling: list[Sequence], running: list[Sequence], contexts: DraftContexts | None) -> None:
+        """Let the sources of drafts take these prompts in while the target does."""
+        for sequence in prefilling:
+            if sequence.copier is not None:
+                sequence.copier.catch_up()
+            if contexts is not None and not sequence.catching_up and self.expected(running):
+                contexts.announce(sequence)
+
+    def arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: Tally) -> int:
+        """Count what was not counted when it was asked for. Returns the depth of the deepest proposal."""
+        if self._counts_late:
+            for sequence, _ in round_.batch.decoding:
+                if (proposal := proposals.get(sequence.slot)) is not None:
+                    tally.drafted += len(proposal.tokens)
+                    sequence.counters.drafted += len(proposal.tokens)
+        return max((len(proposal.tokens) for proposal in proposals.values()), default=0)
+
     def leave(self, sequence: Sequence, tally: Tally) -> None:
         """The request has ended: drop its drafts that are under way. Call it before its lease is released."""
         for round_ in self.under_way:
@@ -60,8 +89,14 @@ class DraftRounds:
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
         planned = self._plan(batch)
-        for sequence, _ in batch.decoding:
+        copies = self._copy(batch, planned)
+        batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
+        for sequence, copy in batch.decoding:
             sequence.round += 1
+            if copy is not None:
+                tally.asked(len(copy.tokens))
+                sequence.counters.drafted += len(copy.tokens)
+                continue
             depth, reason = self._depth(sequence, planned.get(sequence.slot))
             if depth and sequence.lease is not None:
                 asks.append(Ask(sequence.lease, depth, sequence.last_accepted, sequence.round))
@@ -73,11 +108,27 @@ class DraftRounds:
             depth = pending.asked[sequence.slot].depth if sequence.slot in pending.asked else 0
             tokens += self._planner.expected_tokens(sequence.slot, sequence.lane, depth) if self._planner else 1
             if depth:
-                tally.asked(depth)
-                sequence.counters.drafted += depth
+                counted = 0 if self._counts_late else depth
+                tally.asked(counted)
+                sequence.counters.drafted += counted
                 sequence.last_accepted = None
         curve = self._planner.curve if self._planner and pending.asked else None
         return GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, curve)
+
+    def _copy(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
+        """The copies that take the place of a worker's drafts, or of none, by slot."""
+        requests = {s.slot: s for s, _ in batch.decoding}
+        found = ((slot, s.copier and s.copier.offer(s.depth_limit())) for slot, s in requests.items())
+        offers = {slot: offer for slot, offer in found if offer}
+        if not offers or self._copies is None:
+            return {}
+        if self._planner is not None:
+            asks = {slot: (requests[slot].lane, depth) for slot, depth in planned.items() if depth}
+            depths = choice.by_gain(offers, self._planner.without_copies(asks, len(requests)))
+        else:
+            least = self._copies.least_survival if self._client is None else choice.BESIDE_FIXED_DEPTH
+            depths = {slot: choice.by_chance(offer, least) for slot, offer in offers.items()}
+        return {slot: choice.proposal(offers[slot], n, requests[slot].lane) for slot, n in depths.items() if n}
 
     def _plan(self, batch: Batch) -> dict[int, int]:
         """Depths by slot when they are adaptive, else none: fixed before any draw, from earlier rounds only."""
@@ -95,7 +146,7 @@ class DraftRounds:
     def _depth(self, sequence: Sequence, planned: int | None) -> tuple[int, str]:
         """How deep to draft, or 0 and why not. Looks at budgets, plan and link, never at tokens or confidences."""
         if sequence.lease is None or self._link is None:
-            return 0, "speculation_off"
+            return 0, "speculation_off" if sequence.copier is None else "no_copy"
         if not self._link.up:
             return 0, "worker_down"
         depth = self._depth_limit(sequence)

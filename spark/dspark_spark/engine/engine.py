@@ -27,7 +27,7 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
-from dspark.speculative import ResolvedDrafter
+from dspark.speculative import CopySettings, ResolvedDrafter
 from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import Delta
@@ -35,7 +35,7 @@ from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import Cancel, Event, Stage, StepOutput, Submit
-from dspark_spark.engine.pacing.depth import DepthPlanner, TurnTimes
+from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.step_times import forward_timer
@@ -48,8 +48,6 @@ from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.engine.turn import Outcome, Turn
 from dspark_spark.monitoring.tally import Tally
-
-DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,21 +91,26 @@ class Engine:
         drafter: ResolvedDrafter | None = None,
         link: DraftSource | None = None,
         pass_seconds: Callable[[int], float] | None = None,
+        copies: CopySettings | None = None,
     ) -> None:
         slots, vocab, depth = settings.slots, model.config.vocab_size, drafter.depth if drafter else 0
         self.settings, self.model, self.drafter, self.link = settings, model, drafter, link
         self.tokenizer = tokenizer
         self.stopwatch = Stopwatch()
         self.groups = GroupChoice(settings.request_groups, self.stopwatch.now_s)
-        adaptive = settings.adaptive_depth and depth
-        rows = slots * (depth + 1)
-        self.planner = DepthPlanner(depth, rows, pass_seconds or forward_timer(model)) if adaptive else None
+        self._copies, widest = copies, max(depth, copies.depth if copies else 0)
+        self.planner: DepthPlanner | None = None
+        if settings.adaptive_depth and widest:
+            measure, in_passes = pass_seconds or forward_timer(model), bool(drafter and not drafter.config.tap_width)
+            self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes)
         self.contexts: DraftContexts | None = None
         if drafter and link:
             most = slots * settings.max_context
             cached = min(most, settings.kv_cache_tokens or most) if settings.enable_prefix_caching else 0
             self.contexts = DraftContexts(drafter, link, slots, settings.max_context, settings.audit_rate, cached)
-        self.rounds = DraftRounds(self.contexts.client if self.contexts else None, depth, self.groups, self.planner)
+        self.rounds = DraftRounds(
+            self.contexts.client if self.contexts else None, depth, self.groups, self.planner, copies
+        )
         self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
         self._cache = PrefixCache(
@@ -116,7 +119,7 @@ class Engine:
             settings.max_context + depth + 1,
             enabled=settings.enable_prefix_caching,
             chunk=settings.prefill_chunk,
-            taps=self.contexts.client.contexts if self.contexts else None,
+            taps=self.contexts.client.taps if self.contexts else None,
         )
         self.scheduler = Scheduler(self._cache, settings.kv_cache_tokens, self._start, self._preempt)
         self._prefill = PrefillPlanner(settings.prefill_chunk, model.cut_invariant)
@@ -186,6 +189,7 @@ class Engine:
         prefilling = self._prefill.chunks(running)
         due = self.rounds.start([sequence for sequence in running if sequence.decoding], self._tally)
         self.turn = Turn(Batch([], prefilling), due, asked=any(round_.asked for round_ in due))
+        self.rounds.prepare([sequence for sequence, _ in prefilling], running, self.contexts)
         return Stage.WAIT
 
     def _wait(self) -> Stage:
@@ -208,11 +212,14 @@ class Engine:
                 turn.drafter_s += max((reply.draft_us for reply in ready.values()), default=0) / 1e6
                 answers = self.contexts.client.reader.read(round_.asked, ready)
                 proposals = answers.proposals
+                turn.drafted = max(turn.drafted, self.rounds.arrived(round_, proposals, tally))
                 tally.audits_passed += answers.audits_passed
                 tally.audits_failed += answers.audits_failed
                 if round_.curve is not None:
                     proposals = cut_proposals(round_.curve, round_.batch, proposals)
-            turn.batch.decoding += [(s, within_grammar(s, proposals.get(s.slot))) for s, _ in round_.batch.decoding]
+            turn.batch.decoding += [
+                (s, within_grammar(s, copy or proposals.get(s.slot))) for s, copy in round_.batch.decoding
+            ]
             for reason in round_.reasons.values():
                 tally.target_only[reason] += 1
             tally.target_only["discarded"] += len(round_.asked) - len(proposals)
@@ -265,10 +272,7 @@ class Engine:
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
         if self.planner is not None and turn.outcomes and batch.decoding:
-            drafting_s = sum(laps.get(name, 0.0) for name in DRAFTING_LAPS) if turn.asked else None
-            tokens = len(batch.decoding) + sum(outcome.accepted for outcome in turn.outcomes)
-            seconds = laps["verify"], laps["sample"], drafting_s
-            self.planner.timed(TurnTimes(batch.decode_rows(), tokens, *seconds, prefill=bool(batch.prefilling)))
+            self.planner.timed(turn.times(laps))
         self._report(laps)
         return Stage.ADMIT
 
@@ -277,7 +281,7 @@ class Engine:
     def _submit(self, event: Submit) -> None:
         vocab = self.model.config.vocab_size
         try:
-            sequence = new_sequence(event.request, self.tokenizer, vocab, self.settings.max_context)
+            sequence = new_sequence(event.request, self.tokenizer, vocab, self.settings.max_context, self._copies)
             self.scheduler.add(sequence, event.sink)
         except ValueError as error:
             end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, PolicyError))
@@ -306,8 +310,8 @@ class Engine:
         if outcome.proposal is not None:
             depth = len(outcome.proposal.tokens)
             sequence.counters.judged(depth, outcome.accepted)
-            self._tally.judged(depth, outcome.accepted)
-            if self.planner is not None:
+            self._tally.judged(depth, outcome.accepted, copied=outcome.proposal.copied)
+            if self.planner is not None and not outcome.proposal.copied:
                 self.planner.judged(sequence.slot, sequence.lane, depth, outcome.accepted)
         elif len(sequence.tokens) > sequence.prompt_length:
             sequence.counters.target_only_steps += 1
@@ -323,7 +327,7 @@ class Engine:
             return
         if self.contexts is not None and outcome.taps is not None:
             self.contexts.extend(sequence, outcome.taps[: accepted + 1])
-        sequence.last_accepted = accepted if proposal else None
+        sequence.last_accepted = accepted if proposal and not proposal.copied else None
         sequence.computed = computed
         self._output.deltas.append((self.scheduler.running[sequence.request.request_id][1], delta))
 

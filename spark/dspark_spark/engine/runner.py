@@ -97,6 +97,9 @@ class EngineRunner:
                     raise self.failure
                 if not self.turn():
                     self._profile_while_idle()
+                elif self.core.planner is not None and self.core.planner.doubts_profile:
+                    self._publish()
+                    self.core.planner.refine()
         except Exception as error:
             self.failure = error
             end = Delta(finish_reason=FINISH_ERROR, error=f"the engine failed: {error}")

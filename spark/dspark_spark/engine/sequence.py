@@ -11,9 +11,11 @@ from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy
+from dspark.speculative import CopySettings
 from dspark_proto import Lane
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams, SpeculationStats
+from dspark_spark.engine.copies.copier import Copier, Prediction
 from dspark_spark.engine.lanes import choose_lane
 from dspark_spark.engine.text import EngineTokenizer, TextStream
 
@@ -63,6 +65,8 @@ class Sequence:
     computed: int = 0
     round: int = 0
     lease: DraftLease | None = None
+    copier: Copier | None = None
+    prediction: Prediction | None = None
     last_accepted: int | None = None
     counters: SequenceCounters = field(default_factory=SequenceCounters)
     arrival: int = 0
@@ -120,7 +124,7 @@ class Sequence:
 
     def stats(self) -> SpeculationStats:
         c = self.counters
-        lane = "none" if self.lease is None else self.lease.lane.name.lower()
+        lane = "none" if self.lease is None and self.copier is None else self.lane.name.lower()
         return SpeculationStats(
             lane,
             len(c.verified),
@@ -131,6 +135,7 @@ class Sequence:
             tuple(c.verified),
             tuple(c.accepted),
             c.forced,
+            self.prediction.counts() if self.prediction else (0, 0),
         )
 
     def suspend(self) -> None:
@@ -175,7 +180,13 @@ class Sequence:
         return state.forced(min(MOST_FORCED, self.text.remaining - len(run)))
 
 
-def new_sequence(request: GenerateRequest, tokenizer: EngineTokenizer, vocab: int, max_context: int) -> Sequence:
+def new_sequence(
+    request: GenerateRequest,
+    tokenizer: EngineTokenizer,
+    vocab: int,
+    max_context: int,
+    copies: CopySettings | None = None,
+) -> Sequence:
     """Raises ValueError for a request that the endpoint should not have let through."""
     p, prompt = request.params, request.prompt_ids
     if not 0 < len(prompt) < max_context:
@@ -197,6 +208,12 @@ def new_sequence(request: GenerateRequest, tokenizer: EngineTokenizer, vocab: in
         edits=first_edits(request, tokenizer.eos_ids, vocab),
         prefill_end=len(prompt),
     )
+    if predicted := request.prediction:
+        if not 0 <= min(predicted) <= max(predicted) < vocab:
+            raise ValueError(f"the prediction has a token id outside the vocabulary of {vocab}")
+        sequence.prediction = Prediction(predicted, sequence.tokens, len(prompt))
+    if request.speculate and copies is not None and (copies.own_text or predicted):
+        sequence.copier = Copier(copies, sequence.tokens, len(prompt), sequence.prediction)
     sequence.keys()  # a seed outside its range is refused here, not in the middle of a batch
     return sequence
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -17,9 +18,12 @@ from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import judge, sample
 from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.pacing.depth import TurnTimes
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits
+
+DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 
 
 @dataclass(slots=True)
@@ -44,6 +48,7 @@ class Turn:
     """due: the rounds to verify. READ fills `batch.decoding` from them, VERIFY sets `result`, JUDGE `outcomes`.
 
     asked: whether any of these rounds asked for drafts. drafter_s: how long the workers say that they drafted.
+    drafted: their deepest chain.
     verdicts: of a group's ranks, by slot.
     """
 
@@ -51,6 +56,7 @@ class Turn:
     due: list[GroupRound]
     asked: bool = False
     drafter_s: float = 0.0
+    drafted: int = 0
     result: ForwardResult | None = None
     outcomes: list[Outcome] = field(default_factory=list)
     verdicts: dict[int, Verdict | None] = field(default_factory=dict)
@@ -58,6 +64,21 @@ class Turn:
     def awaited(self) -> list[DraftRound]:
         """Its rounds that still wait for a worker."""
         return [round_.replies for round_ in self.due if round_.replies is not None and round_.replies.waiting]
+
+    def times(self, laps: Mapping[str, float]) -> TurnTimes:
+        """What the planner learns from it."""
+        copies = [outcome for outcome in self.outcomes if outcome.proposal and outcome.proposal.copied]
+        return TurnTimes(
+            self.batch.decode_rows(),
+            len(self.batch.decoding) + sum(outcome.accepted for outcome in self.outcomes),
+            laps["verify"],
+            laps["sample"],
+            sum(laps.get(name, 0.0) for name in DRAFTING_LAPS) if self.asked else None,
+            prefill=bool(self.batch.prefilling),
+            depth=self.drafted,
+            copied_rows=sum(width(outcome.proposal) - 1 for outcome in copies),
+            copied_tokens=sum(outcome.accepted for outcome in copies),
+        )
 
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""

@@ -21,7 +21,7 @@ class PromptDetails(msgspec.Struct, kw_only=True):
 
 
 class CompletionDetails(msgspec.Struct, kw_only=True):
-    """The two prediction fields mean OpenAI's Predicted Outputs, not speculative decoding; they stay 0."""
+    """The two prediction fields count the tokens of a request's `prediction`, not drafts."""
 
     reasoning_tokens: int = 0
     accepted_prediction_tokens: int = 0

@@ -25,6 +25,7 @@ from dspark_spark.http.errors import bad_request, json_response
 from dspark_spark.http.generation import Generation
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record
+from dspark_spark.http.prediction import with_prediction
 from dspark_spark.http.prompts import Ids, completion_prompts
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
@@ -138,6 +139,9 @@ class CompletionRoutes:
         key = str(record.get("key", ""))
         requests = engine_requests(fields, prompts, params, self.engine.max_context, head.id, key)
         headers = ignored_headers(fields) | capped_headers(fields, requests)
+        if isinstance(fields, ChatRequest) and fields.prediction is not None:
+            context = self.engine.max_context
+            requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
         generation = Generation(self.engine, self.metrics, requests, self.settings.retry_after_s, record)
         if fields.stream:
             return await self._stream(generation, reply, headers)

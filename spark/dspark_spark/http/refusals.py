@@ -39,7 +39,6 @@ CHAT: dict[str, Neutral] = _COMMON | {
     "function_call": ("none", "auto"),
     "modalities": (["text"],),
     "audio": (),
-    "prediction": (),
     "reasoning_effort": ("none",),
     "include_reasoning": (True,),
     "verbosity": ("medium",),

@@ -105,6 +105,13 @@ class StreamOptions(StrictModel):
     continuous_usage_stats: Switch = None
 
 
+class Prediction(StrictModel):
+    """Text that much of the answer is expected to be. It changes the speed, and never the answer."""
+
+    type: Annotated[Literal["content"], Field(description='"content"')]
+    content: Content
+
+
 class NamedSchema(StrictModel):
     """The schema is enforced whatever `strict` says; the model sees none of these fields."""
 
@@ -340,6 +347,7 @@ class ChatRequest(TemplateFields, ChoiceFields):
     messages: Messages
     logprobs: Switch = None
     top_logprobs: TopCount = None
+    prediction: Prediction | None = optional('an object such as {"type": "content", "content": "the expected text"}')
 
     def check_together(self) -> None:
         super().check_together()

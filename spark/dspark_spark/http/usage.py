@@ -31,7 +31,10 @@ def usage_of(choices: Sequence[ChoiceState]) -> Usage:
         completion_tokens=completion_tokens,
         total_tokens=prompt_tokens + completion_tokens,
         prompt_tokens_details=PromptDetails(cached_tokens=cached_tokens),
-        completion_tokens_details=CompletionDetails(),
+        completion_tokens_details=CompletionDetails(
+            accepted_prediction_tokens=sum(one.stats.predicted[0] for one in choices),
+            rejected_prediction_tokens=sum(one.stats.predicted[1] for one in choices),
+        ),
     )
 
 
@@ -56,10 +59,11 @@ def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | U
     if len(choices) > 1 or not depth:
         return UNSET
     stats = choices[0].stats
+    longest = max((depth, *stats.per_step_accepted))  # a copy may be deeper than the drafter
     figures = SpeculativeDecoding(
         mean_acceptance_length=1 + stats.accepted / max(1, stats.rounds),
         draft_acceptance_rate=stats.accepted / max(1, stats.drafted),
-        acceptance_histogram=[stats.per_step_accepted.count(length) for length in range(depth + 1)],
+        acceptance_histogram=[stats.per_step_accepted.count(length) for length in range(longest + 1)],
         num_spec_steps=stats.rounds,
         num_accepted_draft_tokens=stats.accepted,
         num_draft_tokens=stats.drafted,

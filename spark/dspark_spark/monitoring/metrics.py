@@ -12,7 +12,7 @@ import time
 from collections import Counter as Tally
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import get_args
+from typing import NamedTuple, get_args
 
 from prometheus_client import (
     CollectorRegistry,
@@ -43,6 +43,18 @@ _RECOVERY_SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0)
 _STAGE_SECONDS = (0.0001, 0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0)
 
 
+class CopyCounts(NamedTuple):
+    """The part of a round's verified drafts that were copies. begun: proposals whose first draft was accepted."""
+
+    proposals: int = 0
+    tokens: int = 0
+    accepted: int = 0
+    begun: int = 0
+
+
+NO_COPIES = CopyCounts()
+
+
 @dataclass(frozen=True, slots=True)
 class RoundRecord:
     """What one batched round did, summed over its requests.
@@ -71,6 +83,7 @@ class RoundRecord:
     prefix_queries: int = 0
     prefix_hits: int = 0
     preemptions: int = 0
+    copies: CopyCounts = NO_COPIES
 
 
 class Metrics:
@@ -111,7 +124,13 @@ class Metrics:
             self._round_stage.labels(stage).observe(seconds)
         first_accepted = record.accepted_per_position[0] if record.accepted_per_position else 0
         self._verified_drafts.inc(record.verified_drafts)
-        self.rules.turned(record.verified_drafts, first_accepted, record.target_only, time.monotonic())
+        copies = record.copies
+        if copies.proposals:
+            self._copied_tokens.inc(copies.tokens)
+            self._accepted_copied_tokens.inc(copies.accepted)
+        # The alarms are about the drafter: accepted copies must not hide a broken one.
+        proposals = record.verified_drafts - copies.proposals
+        self.rules.turned(proposals, first_accepted - copies.begun, record.target_only, time.monotonic())
 
     def set_load(self, running: int, waiting: int) -> None:
         """Requests in the decode batch, and requests that wait for a slot."""
@@ -215,6 +234,8 @@ class Metrics:
         self._drafted_tokens = self._counter("spec_decode_num_draft_tokens", "Tokens in proposals")
         self._verified_tokens = self._counter("spec_decode_num_verified_tokens", "Draft tokens that were judged")
         self._accepted_tokens = self._counter("spec_decode_num_accepted_tokens", "Draft tokens accepted")
+        self._copied_tokens = self._counter("spec_decode_num_copied_tokens", "Judged draft tokens that were copies")
+        self._accepted_copied_tokens = self._counter("spec_decode_num_accepted_copied_tokens", "Copies accepted")
         self._accepted_per_position = self._counter(
             "spec_decode_num_accepted_tokens_per_pos", "Draft tokens accepted, by position", "position"
         )

@@ -9,9 +9,10 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from operator import add
 
 from dspark_spark.drafting.leases import DraftSource, WorkerStatus
-from dspark_spark.monitoring.metrics import Metrics, RoundRecord
+from dspark_spark.monitoring.metrics import NO_COPIES, CopyCounts, Metrics, RoundRecord
 
 
 @dataclass
@@ -31,14 +32,17 @@ class Tally:
     prefix_queries: int = 0
     prefix_hits: int = 0
     preemptions: int = 0
+    copies: CopyCounts = NO_COPIES
 
     def asked(self, depth: int) -> None:
         """A proposal was asked for."""
         self.drafts += 1
         self.drafted += depth
 
-    def judged(self, depth: int, accepted: int) -> None:
+    def judged(self, depth: int, accepted: int, *, copied: bool = False) -> None:
         """A proposal was verified, and its first `accepted` tokens taken."""
+        if copied:
+            self.copies = CopyCounts(*map(add, self.copies, (1, depth, accepted, accepted > 0)))
         self.verified += depth
         self.verified_drafts += depth > 0
         self.per_position += [0] * (accepted - len(self.per_position))
@@ -61,6 +65,7 @@ class Tally:
             prefix_queries=self.prefix_queries,
             prefix_hits=self.prefix_hits,
             preemptions=self.preemptions,
+            copies=self.copies,
         )
 
 

@@ -224,7 +224,7 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
     stop.set()
     thread.join()
     transport.close()
-    assert worker.parameters.versions == (V2, V1)
+    assert worker.parameters.versions == (V2, WireVersion.V2_1, V1)
 
 
 def spark_settings(pair: TinyPair, endpoint: str, **changes: Any) -> SparkSettings:

@@ -22,9 +22,10 @@ from dspark_spark.engine.pacing.depth import (
     DepthPlanner,
     TurnTimes,
 )
+from dspark_spark.engine.pacing.draft_times import DraftTimes
 from dspark_spark.engine.pacing.step_times import StepTimes, _profile_points, forward_timer
 from tests.conftest import TinyPair
-from tests.rig import Parts, Rig, build_rig, load_parts
+from tests.rig import Parts, Rig, build_rig, load_parts, plain_settings
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 DEPTH = 4
@@ -413,3 +414,71 @@ def test_the_plan_is_made_before_anything_is_drawn(parts: Parts, monkeypatch: py
     assert len(rounds) > 3
     assert all(events[i - 1] == "plan" and events[i + 1] == "judged" for i in rounds)
     assert events.count("plan") == turns - 1  # one for all requests in each turn but that of the prompts
+
+
+# -- drafts that take a pass each, and profiles of a busy machine ------------------------------------------------
+
+
+@pytest.mark.parametrize(("base_s", "each_s"), [(0.004, 0.0), (0.001, 0.003)])
+def test_the_time_of_drafting_is_a_line_in_the_depth_that_stalls_do_not_move(base_s, each_s) -> None:
+    times = DraftTimes()
+    for turn in range(40):
+        depth = 1 + turn * 5 % 7
+        times.observe(depth, base_s + each_s * depth + (turn % 9 == 0))
+    assert [times.seconds(depth) for depth in (1, 16)] == pytest.approx([base_s + each_s, base_s + 16 * each_s])
+
+
+def test_chains_are_shorter_where_each_draft_takes_time() -> None:
+    def planned(base_s, each_s):
+        made = DepthPlanner(16, 17, flat, in_passes=True)
+        for turn in range(16):
+            depth = 2 + turn % 5
+            made.timed(TurnTimes(1 + depth, 1 + depth, 0.010, 0.0, base_s + each_s * depth, depth=depth))
+        return made.plan({0: (Lane.GREEDY, 16)}, 1)[0]
+
+    assert planned(0.004, 0.0) == 16 > planned(0.0, 0.001) > planned(0.0, 0.004) > 0
+
+
+def test_what_copies_gain_does_not_keep_a_useless_drafter_at_work() -> None:
+    made = planner(flat, 8)
+    for _ in range(40):
+        made.begin(2, frozenset({Lane.GREEDY}))
+        made.timed(TurnTimes(14, 10, 0.010, 0.0, 0.005, depth=4, copied_rows=8, copied_tokens=8))
+    assert not made.begin(2, frozenset({Lane.GREEDY}))
+
+
+def test_wide_passes_that_were_profiled_on_a_busy_machine_are_timed_again(parts, monkeypatch) -> None:
+    busy, passes = [True], []
+    times = StepTimes(33, lambda rows: passes.append(rows) or (0.2 if busy and rows > 3 else 0.01))
+    while times.refine():
+        pass
+    busy.clear()
+
+    def serve(steps):
+        passes.clear()
+        for _ in range(steps):
+            times.observe(3, 0.01)
+            if times.doubted:
+                times.refine()
+        return len(passes)
+
+    serve(100)
+    assert times.curve.seconds(6) == pytest.approx(0.2)
+    serve(60)
+    assert times.curve.seconds(6) == pytest.approx(0.01)
+    assert 0 < serve(10_000) < 10
+
+
+def test_a_server_that_is_never_idle_makes_the_pass_that_is_due(parts, monkeypatch) -> None:
+    monkeypatch.setattr("dspark_spark.engine.pacing.step_times.FIRST_CHECK", 5)
+    rig = build_rig(parts, settings=plain_settings(4, 256, adaptive_depth=True), pass_seconds=flat)
+    running, ended = [], threading.Event()
+    planner, scheduler = rig.engine.core.planner, rig.engine.core.scheduler
+    refine = planner.refine
+    monkeypatch.setattr(planner, "refine", lambda: running.append(len(scheduler.running)) or refine())
+    reader = rig.ask(PROMPT, max_tokens=40, speculate=False)
+    rig.engine.on_delivered.append(lambda: reader.finish and ended.set())
+    rig.engine.start()
+    assert ended.wait(120)
+    rig.engine.stop()
+    assert 1 in running

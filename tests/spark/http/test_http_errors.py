@@ -53,7 +53,6 @@ REFUSED_IN_CHAT = {
     "function_call": {"name": "f"},
     "modalities": ["text", "audio"],
     "audio": {"voice": "x"},
-    "prediction": {"type": "content"},
     "reasoning_effort": "high",
     "include_reasoning": False,
     "verbosity": "low",

@@ -6,8 +6,6 @@ over. The worker may only be slow, so the same process gets twice the time after
 
 from __future__ import annotations
 
-from array import array
-
 from dspark_proto import (
     Cause,
     LocalProtocolError,
@@ -58,10 +56,10 @@ class ContextCredit:
                 return False
             end = lease.start
         while lease.known - end > keep:
-            ids = array("i", lease.tokens[end : min(lease.known, end + PIECE_ROWS)])
+            stop = min(lease.known, end + PIECE_ROWS)
             try:
                 sent = self._channel.connection.context(
-                    wire, end, len(ids), lease.raw_taps(end, end + len(ids)), memoryview(ids).cast("B")
+                    wire, end, stop - end, lease.raw_taps(end, stop), lease.raw_tokens(end, stop)
                 )
             except LocalProtocolError as error:
                 return self._channel.refused(error)

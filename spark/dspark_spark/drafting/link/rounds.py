@@ -139,6 +139,7 @@ class Rounds:
             tap_first=end,
             tap_rows=lease.known - end,
             taps=lease.raw_taps(end),
+            token_ids=b"" if self._channel.connection.parameters.compatibility.reads_taps else lease.raw_tokens(end),
         )
 
     def _memory_for(self, items: Sequence[StepItem]) -> memoryview:

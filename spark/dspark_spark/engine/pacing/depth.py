@@ -27,6 +27,8 @@ from statistics import median
 
 from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, expected_tokens, survivals
 from dspark_proto import Lane
+from dspark_spark.engine.copies.choice import Plan
+from dspark_spark.engine.pacing.draft_times import RECENT, DraftTimes
 from dspark_spark.engine.pacing.rest import DraftAccount
 from dspark_spark.engine.pacing.step_times import StepTimes
 
@@ -40,8 +42,6 @@ LANE_WEIGHT = 8.0
 """How many observations of a request its lane's rate is worth."""
 TRIAL_KEEP = 0.1
 """What is left of older observations when a trial begins."""
-RECENT = 5
-"""Measurements of drafting and of sampling that count; the median of them."""
 LONGEST_UNPLANNED = 16
 """Turns for which a plan without drafts stands: planning for many requests takes 3 % of a small model's step."""
 
@@ -78,7 +78,8 @@ class AcceptanceHistory:
 class TurnTimes:
     """A turn's decode rows, the tokens that came of them, and seconds. draft_s: None without drafts.
 
-    prefill: prompts shared the pass, so `verify_s` and `sample_s` say nothing about these rows.
+    prefill: prompts shared the pass, so `verify_s` and `sample_s` say nothing about these rows. depth: of the
+    workers' deepest chain. copied_rows, copied_tokens: the part of `rows` and `tokens` that is due to copies.
     """
 
     rows: int
@@ -87,6 +88,9 @@ class TurnTimes:
     sample_s: float
     draft_s: float | None
     prefill: bool = False
+    depth: int = 0
+    copied_rows: int = 0
+    copied_tokens: int = 0
 
 
 @dataclass(slots=True)
@@ -100,14 +104,18 @@ class LoadKind:
     account: DraftAccount
     planned: bool = True
     unplanned: int = 0
-    draft_times: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT))
+    draft_times: DraftTimes = field(default_factory=DraftTimes)
     row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
 
 
 class DepthPlanner:
-    """Plans the depths of a turn. depth: the deepest proposal; measure: see `forward_timer`."""
+    """Plans the depths of a turn. depth: the deepest proposal; measure: see `forward_timer`.
 
-    def __init__(self, depth: int, most_rows: int, measure: Callable[[int], float]) -> None:
+    in_passes: each draft takes the drafter a pass of its own.
+    """
+
+    def __init__(self, depth: int, most_rows: int, measure: Callable[[int], float], *, in_passes: bool = False) -> None:
+        self._in_passes = in_passes
         self._depth, self._most_rows, self._measure = depth, most_rows, measure
         self._times: StepTimes | None = None
         self._lanes: dict[Lane, AcceptanceHistory] = {}
@@ -146,8 +154,10 @@ class DepthPlanner:
             return dict.fromkeys(limits, 0)
         self._fade(limits)
         rates = [self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()]
-        load = Load(len(limits), rows)
-        budget = best_budget([survivals(r) for r in rates], load, self.curve)
+        load, drafting = Load(len(limits), rows), self._kind.draft_times
+        # A first draft's time counts for no drafts too: else a drafter that was slow once would never be timed again.
+        curve = self._target_curve.plus(drafting.seconds(1), 0.0)
+        budget = best_budget([survivals(r) for r in rates], load, curve, each_position=drafting.each_s)
         self._kind.planned = budget > 0
         if not budget:
             self._kind.unplanned = min(self._decoding // 2, LONGEST_UNPLANNED)
@@ -155,12 +165,27 @@ class DepthPlanner:
         depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
         # Greedy drafts cost the worker little, and their confidences tell good rounds from bad ones: so more are asked
         # for than pay on average, and the early stop spends rows only on those that will hold.
-        return {slot: min(limit, 2 * paid) if lane is Lane.GREEDY else paid for (slot, (lane, limit)), paid in depths}
+        cheap = () if self._in_passes else (Lane.GREEDY,)
+        return {slot: min(limit, 2 * paid) if lane in cheap else paid for (slot, (lane, limit)), paid in depths}
 
     @property
     def curve(self) -> StepCurve:
         """Times of whole rounds by their rows, as they are known now: drafting, the pass and sampling."""
         return self._step_times().curve.plus(self._draft_s, median(self._kind.row_times))
+
+    @property
+    def _target_curve(self) -> StepCurve:
+        """The same without drafting."""
+        return self._step_times().curve.plus(0.0, median(self._kind.row_times))
+
+    def without_copies(self, asks: Mapping[int, tuple[Lane, int]], requests: int) -> Plan:
+        """What a round of so many requests is expected to be if these ask a worker, each in its lane and so deep."""
+        curve, kept = self._target_curve, {}
+        for slot, (lane, depth) in asks.items():
+            kept[slot] = depth, self.expected_tokens(slot, lane, depth) - 1
+        rows, tokens = requests + sum(n for n, _ in kept.values()), requests + sum(more for _, more in kept.values())
+        draft_s = self._kind.draft_times.seconds(max(depth for depth, _ in kept.values())) if kept else 0.0
+        return Plan(curve, rows, tokens, float(curve.seconds(rows)) + draft_s, kept, draft_s)
 
     def expected_tokens(self, slot: int, lane: Lane, depth: int) -> float:
         """Tokens that a round of this depth is expected to commit."""
@@ -184,10 +209,11 @@ class DepthPlanner:
         if turn.draft_s is None or kind.account.resting:
             return
         if kind.account.warm and not turn.prefill:
-            kind.draft_times.append(turn.draft_s)
+            kind.draft_times.observe(turn.depth, turn.draft_s)
         alone_s = self._target_s(self._decoding)
         target_s = self._target_s(turn.rows) if turn.prefill else turn.verify_s + turn.sample_s
-        kind.account.book(turn.tokens / self._decoding - (turn.draft_s + target_s) / alone_s)
+        target_s -= self._target_s(turn.rows) - self._target_s(turn.rows - turn.copied_rows)
+        kind.account.book((turn.tokens - turn.copied_tokens) / self._decoding - (turn.draft_s + target_s) / alone_s)
         if kind.account.resting:
             logger.info(
                 "drafting rests for %d request(s), the target is quicker alone: its step takes %.1f ms, a round with "
@@ -204,11 +230,16 @@ class DepthPlanner:
     @property
     def _draft_s(self) -> float:
         """What drafting costs a turn; nothing as long as nobody knows."""
-        return median(self._kind.draft_times) if self._kind.draft_times else 0.0
+        return self._kind.draft_times.usual_s
 
     def warm_up(self) -> None:
         """Profile steps before the first request comes, in the thread that runs the model."""
         self._step_times()
+
+    @property
+    def doubts_profile(self) -> bool:
+        """Whether `refine` is worth a pass even while requests wait."""
+        return self._times is not None and self._times.doubted
 
     def refine(self) -> bool:
         """Use an idle moment for one more pass of the profile; False when that is complete."""

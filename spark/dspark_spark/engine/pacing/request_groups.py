@@ -33,8 +33,8 @@ from dspark_spark.engine.sequence import Sequence
 class GroupRound:
     """One group's step under way, from its STEP to its verification.
 
-    batch: the group's requests. asked: what was asked for, by slot; reasons: why nothing was, for the other slots.
-    replies: where drafts come, None when nobody was asked.
+    batch: the group's requests, each with its copy if it takes one. asked: what was asked for, by slot; reasons: why
+    nothing was, for the other slots. replies: where drafts come, None when nobody was asked.
     tokens: expected to be committed by this step. curve: step times as they were known then, when depths are adaptive.
     """
 
@@ -53,10 +53,11 @@ class GroupRound:
         """
         if not any(member is sequence for member, _ in self.batch.decoding):
             return False
+        copied = any(copy for member, copy in self.batch.decoding if member is sequence)
         self.batch.decoding = [item for item in self.batch.decoding if item[0] is not sequence]
         self.reasons.pop(sequence.slot, None)
         if self.asked.pop(sequence.slot, None) is None or self.replies is None:
-            return False
+            return copied
         ready = self.replies.ready.pop(sequence.slot, None)
         if ready is not None:
             ready.lease.release()

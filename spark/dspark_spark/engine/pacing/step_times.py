@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
+from itertools import cycle
 
 from dspark.models.segments import Segment, Target
 from dspark.sampling.stopping_rules import StepCurve
@@ -15,6 +16,10 @@ REDRAWN_AFTER = 8
 """Observations before a curve is made again: making one takes a percent of a small model's step."""
 START_S = 0.3
 """After so much profiling a server starts, once each size has been timed. The other sweeps wait until it is idle."""
+FIRST_CHECK, LONGEST_UNCHECKED = 128, 2048
+"""Steps until one wide pass is timed again; twice as many each time that it was as slow as the profile says."""
+WRONG_BELOW = 0.8
+"""A pass that takes less than this share of its profiled time shows that the machine was busy then."""
 TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
 """Weight of a new measurement in the running means: of all times, and of one size relative to the others."""
 
@@ -24,6 +29,9 @@ class StepTimes:
 
     A long context makes steps of every size slower, and only a few sizes occur at a time: so an observation moves the
     whole curve at once, and the place of its own size on the curve slowly.
+
+    A size that was profiled as too slow is never planned, and so never observed. Therefore wide passes are timed again
+    now and then, in turn, and one that is much quicker has all sizes timed again. doubted: such a pass is due.
     """
 
     def __init__(self, most_rows: int, measure: Callable[[int], float]) -> None:
@@ -31,6 +39,8 @@ class StepTimes:
         points = _profile_points(min(most_rows, PROFILED_ROWS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
         self._untimed, self._quickest = points * SWEEPS, dict.fromkeys(points, math.inf)
+        self._wide = cycle(sorted((n for n in points if n > 2), key=lambda n: abs(n - PROFILED_ROWS // 2)) or points)
+        self.doubted, self._unchecked, self._check_after = False, 0, FIRST_CHECK
         spent_s = sum(self._time_next() for _ in points)
         while self._untimed and spent_s < START_S:
             spent_s += self._time_next()
@@ -39,10 +49,18 @@ class StepTimes:
     def refine(self) -> bool:
         """Time one more pass, if the profile lacks any."""
         if not self._untimed:
-            return False
+            return self.doubted and self._check()
         self._time_next()
         if not self._untimed:
+            self.doubted = False
             self._draw_profile()
+        return True
+
+    def _check(self) -> bool:
+        rows = next(self._wide)
+        self.doubted = self._measure(rows) < WRONG_BELOW * self._quickest[rows]
+        self._untimed = list(self._quickest) if self.doubted else []
+        self._check_after = FIRST_CHECK if self.doubted else min(2 * self._check_after, LONGEST_UNCHECKED)
         return True
 
     def _time_next(self) -> float:
@@ -72,6 +90,10 @@ class StepTimes:
         """A step of `rows` rows took `seconds`; larger steps than the profile's are left out."""
         if not 0 < rows <= self._most_rows or seconds <= 0:
             return
+        self._unchecked += 1
+        if self._unchecked >= self._check_after:
+            self._unchecked, self.doubted = 0, True
+            del self._untimed[len(self._quickest) :]  # a server that was never idle finishes one sweep, not all
         place = self._shape.get(rows, 1.0)
         ratio = seconds / self._profiled(rows)
         self._news += 1 if self._scale else REDRAWN_AFTER

@@ -1,0 +1,56 @@
+"""What drafts for a target when nobody says: its DSpark drafter, else a small sibling, else copies from the text.
+
+`serve`, `spark`, `worker` and the vLLM plugin all ask here, so that they agree.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable
+
+from dspark.drafter_kinds import draft_model
+from dspark.identity import tokenizer_hash
+from dspark.models.config import ModelConfigError
+from dspark.models.files import hub
+from dspark.models.outline import open_outline
+from dspark.siblings import sibling_of
+from dspark.speculative import SHIPPED, SUFFIX, NoDrafterError, SpeculativeConfig, model_mark
+
+_OTHERWISE = """--speculative-config '{"model": "ORG/NAME"}' (or '{"num_speculative_tokens": 0}' for none)"""
+
+
+class NoSiblingError(NoDrafterError):
+    """The target has a sibling, which cannot be downloaded or has other tokens."""
+
+
+def usual_drafter(target_name: str, option: str, say: Callable[[str], None] = lambda line: None) -> str:
+    """The drafter for a worker; may download it. option: how to name another. Raises NoDrafterError."""
+    if (shipped := SHIPPED.get(model_mark(target_name))) is not None:
+        say(f"drafts come from the DSpark drafter that ships for this target; choose otherwise with {option}")
+        return str(shipped)
+    target = open_outline(target_name)
+    if (sibling := sibling_of(target.config)) is None:
+        raise NoDrafterError(
+            f"no drafter ships for this target, and no small sibling is known: name a small model with its tokens, or "
+            f"what `dspark train --target {shlex.quote(target_name)} --output run` makes, with {option}"
+        )
+    cost = "in the cache" if hub.is_cached(sibling.name) else f"a download of {sibling.megabytes:,} MB"
+    say(f"drafts come from the target's small sibling {sibling.name} ({cost}); choose otherwise with {option}")
+    try:
+        draft_model.read(sibling.name, target.config).compatibility(target, tokenizer_hash(target.tokenizer()))
+    except ModelConfigError as error:
+        raise NoSiblingError(str(error)) from None
+    return sibling.name
+
+
+def choose(wanted: SpeculativeConfig, target_name: str, say: Callable[[str], None]) -> SpeculativeConfig:
+    """The config with a model or a method filled in. One that names either, or is off, stays as it is."""
+    if wanted.method or wanted.model or not wanted.enabled:
+        return wanted
+    try:
+        return wanted.model_copy(update={"model": usual_drafter(target_name, _OTHERWISE, say)})
+    except NoSiblingError as error:
+        say(f"warning: drafts are copied from each request's own text instead, because {error}")
+    except NoDrafterError as error:
+        say(f"drafts are copied from each request's own text, because {error}")
+    return wanted.model_copy(update={"method": SUFFIX})

@@ -1,0 +1,158 @@
+"""The kind `draft_model`: any model that dspark can serve, drafting for a target that has the same tokens."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from dspark import identity
+from dspark.drafter_kinds.kind import Drafter, Loading
+from dspark.drafter_kinds.small_model.contexts import Model
+from dspark.drafter_kinds.small_model.drafter import ModelDrafter
+from dspark.drafter_kinds.small_model.sharded import ShardedModel
+from dspark.models import families
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, read_json
+from dspark.models.drafters.drafter_layouts import LAYOUTS
+from dspark.models.files import hub
+from dspark.models.files.model_files import find_files
+from dspark.models.files.source import EMBEDDED, TargetSource, open_target
+from dspark.models.outline import TargetOutline
+from dspark.models.packed import native_support, quantize
+from dspark.models.serving import PACKED, PACKED16, load_for_serving
+from dspark.models.shares import Share
+from dspark_proto import Compatibility, Dtype
+
+METHOD = "draft_model"
+MAX_DEPTH = 16
+STOP_BELOW = 0.4
+"""A further draft takes a pass, which pays only while the chain so far is likely to be accepted."""
+_FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
+"""How converters spell the ids that pad a vocabulary; control tokens have no bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSpec:
+    """A `DrafterSpec`."""
+
+    location: Path
+    source: TargetSource
+    vocab_size: int
+    max_context: int
+    target_layer_ids: tuple[int, ...] = ()
+    tap_width: int = 0
+    max_depth: int = MAX_DEPTH
+    usual_depth: int = 8
+    usual_support: None = None
+    tail: None = None
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        with _as_drafter(self.location):
+            own = self.source.tokenizer()
+        if identity.tokenizer_hash(own) != tokenizer_hash:
+            self._check_tokens(own.pieces, target)
+        self.source.digest_whole_files = target.digest_whole_files
+        return Compatibility(
+            vocab_size=self.vocab_size,
+            token_map_hash=identity.token_map_hash(np.arange(min(self.vocab_size, self.source.config.vocab_size))),
+            draft_identity=self.source.identity(),
+            target_identity=target.identity(),
+            tokenizer_hash=tokenizer_hash,
+            tap_layers=(),
+            tap_dtype=Dtype.BF16,
+            tap_width=0,
+        )
+
+    def _check_tokens(self, own: list[bytes], target: TargetOutline) -> None:
+        """Sizes of one family pad their vocabularies differently, and later releases add a few tokens at the end."""
+        remedy = 'name a model of the target\'s family, or use {"method": "suffix"}'
+        start = f"the draft model {self.location} has another tokenizer than the target {target.name}"
+        theirs = target.tokenizer()
+        if isinstance(theirs, bytes):
+            raise ModelConfigError(f"{start}, which has no tokenizer.json to compare it with: {remedy}")
+        for token, (mine, other) in enumerate(zip(own, theirs.pieces, strict=False)):
+            if mine != other and not (_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other)):
+                raise ModelConfigError(f"{start}: its token {token} is {mine!r}, the target's {other!r}: {remedy}")
+
+
+def claims(where: str) -> bool:
+    path = Path(where).expanduser()
+    if where == EMBEDDED or path.suffix == ".gguf" or (":" in where and not path.exists()):
+        return True
+    try:
+        raw = read_json((path if path.parent.is_dir() else _on_hub(where) or path) / "config.json")
+        families.of_directory(raw)
+    except ModelConfigError:
+        return False
+    return not LAYOUTS.keys() & raw.keys()
+
+
+def _on_hub(name: str) -> Path | None:
+    """Where the model's config.json lies; no request is made if the cache has it."""
+    cached = hub.cached_snapshot(name)
+    if cached is not None and (cached / "config.json").is_file():
+        return cached
+    files = find_files(name)
+    return files.directory if files else None
+
+
+def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
+    with _as_drafter(where):
+        source = open_target(where)
+        return ModelSpec(Path(where), source, target.vocab_size, source.config.max_context)
+
+
+def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+    source = open_target(str(location))
+    vocab_size, room = source.config.vocab_size, _room(source, loading)
+    stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
+    model = _model(source, loading)
+    if loading.group is not None:
+        model = ShardedModel(loading.group, model, vocab_size)
+    return ModelDrafter(model, vocab_size, min(vocab_size, target.config.vocab_size), loading.slots, room, stop_below)
+
+
+def sizes(location: Path) -> DecoderConfig:
+    return open_target(str(location)).config
+
+
+def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+    assert loading.group is not None
+    source = open_target(str(location))
+    ShardedModel(loading.group, _model(source, loading), source.config.vocab_size).follow()
+
+
+def _room(source: TargetSource, loading: Loading) -> int:
+    """Positions of a slot: its context, a round, and the round after a guess at the outcome."""
+    return min(loading.length + 2 * (MAX_DEPTH + 1), source.config.max_context)
+
+
+def _model(source: TargetSource, loading: Loading) -> Model:
+    """This rank's part. Packed, floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
+    room = _room(source, loading)
+    packs = loading.dtype in (PACKED, PACKED16) and native_support.obstacle(source.config, room) is None
+    in_bytes = packs and all(quantize.in_floats(tensor) for _, tensor in source.stored())
+    return load_for_serving(
+        source,
+        device=loading.device,
+        dtype=loading.dtype,
+        quantization="int8" if in_bytes else quantize.NONE,
+        max_positions=room,
+        threads=loading.threads,
+        share=Share.of(source.config, loading.group) if loading.group else None,
+    )[0]
+
+
+@contextmanager
+def _as_drafter(where: object) -> Iterator[None]:
+    """Loaders speak of `--target`."""
+    try:
+        yield
+    except ModelConfigError as error:
+        text = str(error).removeprefix("--target ").replace("give --target ", "name ")
+        named = text if str(where) in text else f"{where}: {text}"
+        raise ModelConfigError(f"the draft model {named}") from None

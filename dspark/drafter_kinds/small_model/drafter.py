@@ -1,0 +1,124 @@
+"""A `Drafter` that is a language model: the logits after a chain are a function of the text alone.
+
+That is why it can work ahead. Whatever it computed for a text that was only guessed is what it would compute for the
+same text once it is committed, so it remembers logits by their text, and a reply is drawn from them as from new ones.
+
+A prompt is taken in by slices between the worker's turns. A round never waits for a long one: it gets no drafts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
+from math import log
+
+import numpy as np
+
+from dspark.drafter_kinds.kind import Chain, DraftPolicy, Outlook
+from dspark.drafter_kinds.small_model.contexts import Model, ModelContexts
+from dspark.models.segments import Logits, Taps
+
+SLICE = 32
+"""Tokens of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a
+STEP."""
+ROUND_BACKLOG = 384
+"""The most committed tokens that a round takes in before it drafts, for all its requests together."""
+COLD_BELIEF, SAMPLED_BELIEF = (0.35, 1.35), (0.25, 0.76)
+"""Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
+drafting for the 1.7B, on prompts of no benchmark."""
+SUREST = 8.0
+"""Log-odds beyond this, either way, say no more; and a confidence of 0 would mark a filler."""
+
+
+@dataclass(slots=True)
+class _Remembered:
+    """Outlooks by the tokens after the first `base` of a slot's text."""
+
+    base: int = 0
+    outlooks: dict[tuple[int, ...], Outlook] = field(default_factory=dict)
+
+    def move_to(self, text: list[int]) -> None:
+        """Keep what may still follow this text."""
+        new = tuple(text[self.base :]) if self.outlooks else ()
+        self.outlooks = {key[len(new) :]: value for key, value in self.outlooks.items() if key[: len(new)] == new}
+        self.base = len(text)
+
+
+class ModelDrafter:
+    """vocab_size: the model's. drafted: how many of the first ids it may draft. room: positions of a slot."""
+
+    works_ahead = True
+
+    def __init__(self, model: Model, vocab_size: int, drafted: int, slots: int, room: int, stop_below: float) -> None:
+        self.draft_ids, self.stop_below = np.arange(drafted, dtype=np.int32), stop_below
+        self._contexts, self._vocab_size = ModelContexts(model, slots, room), vocab_size
+        self._remembered: dict[int, _Remembered] = {}
+        self._behind: dict[int, None] = {}  # slots that may have a backlog, in turn
+        self._unready: set[int] = set()  # of this round
+        self._scratch = np.empty(drafted, np.float32)
+
+    def open(self, slot: int, scope: Hashable) -> None:
+        self.close(slot)
+        self._contexts.open(slot, scope)
+        self._remembered[slot] = _Remembered()
+
+    def close(self, slot: int) -> None:
+        self._contexts.close(slot)
+        self._remembered.pop(slot, None)
+        self._behind.pop(slot, None)
+        self._unready.discard(slot)
+
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+        text = self._contexts.text(slot)
+        text += self._known(tokens[len(text) - first :])
+        self._behind[slot] = None
+
+    def add_taps(self, slot: int, first: int, taps: Taps) -> None:
+        """It reads none."""
+
+    def catch_up(self) -> bool:
+        while self._behind:
+            slot = next(iter(self._behind))
+            del self._behind[slot]
+            if self._contexts.backlog(slot):
+                self._contexts.compute(slot, SLICE)
+                self._behind[slot] = None
+                return True
+        return False
+
+    def begin(self, chains: Sequence[Chain]) -> None:
+        left = ROUND_BACKLOG
+        for backlog, slot in sorted((self._contexts.backlog(chain.slot), chain.slot) for chain in chains):
+            self._remembered[slot].move_to(self._contexts.text(slot))
+            left -= backlog
+            if left >= 0:
+                self._unready.discard(slot)
+                self._behind.pop(slot, None)  # the round's next pass takes it in
+            else:
+                self._unready.add(slot)
+
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
+        known = [self._remembered[chain.slot].outlooks.get(tuple(chain.tokens)) for chain in chains]
+        new = [chain for chain, outlook in zip(chains, known, strict=True) if outlook is None and self._fits(chain)]
+        rows = self._contexts.logits([(chain.slot, self._known(chain.tokens)) for chain in new]).logits if new else ()
+        computed = {chain.slot: row[: len(self.draft_ids)] for chain, row in zip(new, rows, strict=True)}
+        for chain, outlook in zip(chains, known, strict=True):
+            if (logits := computed.get(chain.slot)) is not None:
+                outlook = Outlook(logits, self._belief(logits, chain.policy))
+                if chain.remember:  # a copy, since the next pass writes over the model's rows
+                    self._remembered[chain.slot].outlooks[tuple(chain.tokens)] = outlook._replace(logits=logits.copy())
+            yield outlook
+
+    def _fits(self, chain: Chain) -> bool:
+        length = len(self._contexts.text(chain.slot)) + len(chain.tokens)
+        return chain.slot not in self._unready and length <= self._contexts.room
+
+    def _known(self, tokens: Sequence[int]) -> list[int]:
+        """Ids that only pad the target's vocabulary have no embedding here."""
+        return [token if token < self._vocab_size else 0 for token in tokens]
+
+    def _belief(self, logits: Logits, policy: DraftPolicy) -> float:
+        np.exp(np.subtract(logits, logits.max(), out=self._scratch), out=self._scratch)
+        others = float(self._scratch.sum()) - 1
+        offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF
+        return offset + slope * max(min(-log(max(others, 1e-9)), SUREST), -SUREST)

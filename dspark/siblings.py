@@ -1,0 +1,47 @@
+"""Which small model of a target's own family drafts for it when nobody names one.
+
+A target is known by its sizes, not by its name: so a hub name, a directory, a GGUF and a fine-tune are all found. The
+tokens of both are compared before the sibling is used.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from dspark.models.config import DecoderConfig, TargetSizes
+
+
+class Sibling(NamedTuple):
+    """name: on the hub. megabytes: of its weights. targets: (vocabulary, hidden size, layers) of those it pays for."""
+
+    name: str
+    megabytes: int
+    targets: tuple[tuple[int, int, int], ...]
+
+
+SIBLINGS = (
+    # 1.7B
+    Sibling("HuggingFaceTB/SmolLM2-135M-Instruct", 269, ((49152, 2048, 24),)),
+    # 3B, 7B, 14B, 32B, 72B
+    Sibling(
+        "Qwen/Qwen2.5-0.5B-Instruct",
+        988,
+        ((151936, 2048, 36), (152064, 3584, 28), (152064, 5120, 48), (152064, 5120, 64), (152064, 8192, 80)),
+    ),
+    # 4B, 8B, 14B, 32B
+    Sibling("Qwen/Qwen3-0.6B", 1503, ((151936, 2560, 36), (151936, 4096, 36), (151936, 5120, 40), (151936, 5120, 64))),
+    # 8B, 70B, 405B
+    Sibling("meta-llama/Llama-3.2-1B-Instruct", 2472, ((128256, 4096, 32), (128256, 8192, 80), (128256, 16384, 126))),
+    # 4B; a GGUF leaves out the ids that pad the vocabulary
+    Sibling("google/gemma-3-270m-it", 536, ((262208, 2560, 34), (262144, 2560, 34))),
+    # 12B, 27B
+    Sibling(
+        "google/gemma-3-1b-it", 2000, ((262208, 3840, 48), (262144, 3840, 48), (262208, 5376, 62), (262144, 5376, 62))
+    ),
+)
+"""Each has at most a sixth of its targets' weights: at a third, 135M for 360M, chat gains nothing."""
+
+
+def sibling_of(target: DecoderConfig | TargetSizes) -> Sibling | None:
+    sizes = target.vocab_size, target.hidden_size, target.layers
+    return next((sibling for sibling in SIBLINGS if sizes in sibling.targets), None)

@@ -1,0 +1,42 @@
+"""The contexts of requests whose drafter reads no taps: their own tokens, so nothing is stored and nothing can be
+lost."""
+
+from __future__ import annotations
+
+import hashlib
+import secrets
+from collections.abc import Hashable
+
+from dspark.models.segments import Taps
+from dspark_proto import prefix_digest
+from dspark_spark.drafting.leases import DraftLease
+
+
+class TokenContexts:
+    """window: the most positions that a worker takes for a request, None for no limit."""
+
+    def __init__(self, window: int | None = None) -> None:
+        self._window = window
+        self._key = secrets.token_bytes(16)
+
+    def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
+        """The chain of digests starts from the salt, so a worker shares cached prefixes only as the engine does, and
+        never between two verifiers: else the time of a first draft would tell one client what another has asked.
+        """
+        scope = hashlib.blake2b(repr(salt).encode(), key=self._key, digest_size=len(lease.digest)).digest()
+        lease.start_digest = lease.digest = scope
+        self.extend(lease)
+        lease.restart = False  # no worker has it yet
+
+    def extend(self, lease: DraftLease, *taps: Taps) -> bool:
+        """The context is all tokens but the last, whatever the engine has computed of them."""
+        tokens, end = lease.tokens, len(lease.tokens) - 1
+        lease.digest, lease.known = prefix_digest(tokens[lease.known : end], lease.digest), end
+        if self._window is not None and len(tokens) - lease.start > self._window:
+            start = len(tokens) - self._window // 2  # by half its length, since the worker takes the rest in again
+            lease.start_digest = prefix_digest(tokens[lease.start : start], lease.start_digest)
+            lease.start, lease.restart = start, True
+        return True
+
+    def end(self, lease: DraftLease) -> None:
+        """Nothing was kept."""

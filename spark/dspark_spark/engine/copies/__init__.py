@@ -1,0 +1,1 @@
+"""Drafts that the verifier makes itself, by copying from a request's own text or from its `prediction`."""

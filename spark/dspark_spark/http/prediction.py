@@ -1,0 +1,26 @@
+"""OpenAI's Predicted Outputs: the text that a client expects, as tokens for the engine to copy drafts from."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark_spark.engine.api import GenerateRequest
+from dspark_spark.http.errors import bad_request
+from dspark_spark.http.messages import plain_message
+from dspark_spark.http.prompts import text_prompt
+from dspark_spark.http.schema import Prediction
+from dspark_spark.http.tokenizer import ChatTokenizer
+
+_PATH = "prediction.content"
+
+
+def with_prediction(
+    requests: list[GenerateRequest], prediction: Prediction, tokenizer: ChatTokenizer, max_context: int
+) -> list[GenerateRequest]:
+    """Raises ApiError 400 for content that is no text, or longer than any answer can be."""
+    text = plain_message("user", prediction.content, _PATH)["content"]
+    ids = text_prompt(tokenizer, text, max_context, add_special=False, path=_PATH)
+    if len(ids) > max_context:
+        message = f"{_PATH}: {len(ids)} tokens are more than this model's context of {max_context}; shorten it"
+        raise bad_request(message, _PATH, "context_length_exceeded")
+    return [replace(request, prediction=ids) for request in requests]

@@ -1,0 +1,140 @@
+"""Which kind a drafter is, which models fit a target, and what drafts when nobody says."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from dspark import drafter_choice, siblings
+from dspark.drafter_kinds import draft_model, dspark_checkpoint, foreign
+from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
+from dspark.drafter_kinds.register import kind_of
+from dspark.identity import tokenizer_hash
+from dspark.lab.proof.tiny_pair import write_target
+from dspark.models.config import ModelConfigError, TargetSizes
+from dspark.models.files.source import open_target
+from dspark.speculative import EMBEDDED_DRAFTER, CopySettings, copy_settings, parse, resolve
+from dspark_proto import Lane
+
+
+def identity(target, model):
+    source = open_target(str(target))
+    spec = resolve(parse(json.dumps({"model": str(model)})), str(target), source.config).config
+    return spec.compatibility(source, tokenizer_hash(source.tokenizer()))
+
+
+def test_a_model_without_a_method_is_recognised(tiny_pair):
+    named = (tiny_pair.drafter, tiny_pair.target, "embedded", "small.gguf", "org/name:Q8_0", "facts.json", "nowhere")
+    kinds = [dspark_checkpoint, *[draft_model] * 4, foreign, dspark_checkpoint]
+    assert [kind_of(str(where)) for where in named] == kinds
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        ({"method": "eagle3"}, "method: 'eagle3' is unknown: use draft_model, dspark, ngram, suffix"),
+        ({"method": "draft_model"}, 'needs a "model"'),
+        ({"method": "draft_model", "model": "nowhere"}, "^the draft model 'nowhere': neither"),
+        ({"method": "draft_model", "model": str(EMBEDDED_DRAFTER)}, "^the draft model .*Qwen3DSparkModel"),
+        ({"model": "embedded", "num_speculative_tokens": 17}, "use 16 or less"),
+        ({"method": "ngram", "model": "org/name"}, "model: the method ngram copies"),
+        ({"method": "suffix", "prompt_lookup_max": 4}, 'prompt_lookup_max: it belongs to "method": "ngram"'),
+        ({"method": "ngram", "prompt_lookup_min": 5, "prompt_lookup_max": 4}, "prompt_lookup_min: it is larger"),
+        ({"method": "suffix", "suffix_decoding_max_cached_requests": 10}, "no request's text drafts for another"),
+    ],
+)
+def test_what_does_not_fit_is_refused_by_name(tiny_pair, config, message):
+    with pytest.raises(ModelConfigError, match=message):
+        resolve(parse(json.dumps(config)), str(tiny_pair.target), open_target(str(tiny_pair.target)).config)
+
+
+def test_vllms_fields_become_the_settings_of_copies():
+    def settings(beside=False, **config):
+        return copy_settings(parse(json.dumps(config)), beside)
+
+    ngram = settings(model="ngram", num_speculative_tokens=5, prompt_lookup_min=3, prompt_lookup_max=4)
+    assert ngram == CopySettings(depth=5, shortest=3, longest=4)
+    fields = {"max_tree_depth": 24, "max_spec_factor": 2.0, "min_token_prob": 0.3, "max_cached_requests": 0}
+    suffix = settings(method="suffix", **{f"suffix_decoding_{name}": value for name, value in fields.items()})
+    assert suffix == CopySettings(depth=24, longest=24, drafts_per_token=2.0, least_survival=0.3)
+    assert (settings(method="dspark").own_text, settings(True, method="dspark").own_text) == (False, True)
+    assert settings(method="ngram", num_speculative_tokens=0) is None
+
+
+@pytest.mark.parametrize(("target_size", "model_size"), [(288, 320), (320, 288)])
+def test_vocabularies_may_be_padded_differently(tmp_path, target_size, model_size):
+    target, model = (
+        write_target(tmp_path / "t", vocab_size=target_size),
+        write_target(tmp_path / "m", vocab_size=model_size),
+    )
+    smaller = target if target_size < model_size else model
+    for folder in {target, model} - {smaller}:
+        shutil.copy(smaller / "tokenizer.json", folder)
+    assert (identity(target, model).vocab_size, identity(target, model).tap_layers) == (target_size, ())
+    drafter = draft_model.load(model, open_target(str(target)), Loading("cpu", "fp32", 1, 16))
+    drafter.open(0, None)
+    drafter.add_tokens(0, 0, [5, target_size - 1])
+    chains = [Chain(0, 1, DraftPolicy(0, 1, Lane.GREEDY), [target_size - 1])]
+    drafter.begin(chains)
+    assert len(next(drafter.next_logits(chains)).logits) == len(drafter.draft_ids) == 288
+
+
+def test_another_tokenizer_is_refused_with_both_names_and_a_token(tiny_pair):
+    with pytest.raises(ModelConfigError, match=r"draft model embedded has another tokenizer than the target .* token"):
+        identity(tiny_pair.target, "embedded")
+
+
+def test_other_weights_are_another_drafter(tiny_pair, tmp_path):
+    first, second = (identity(tiny_pair.target, write_target(tmp_path / str(seed), seed)) for seed in (1, 2))
+    assert first.draft_identity != second.draft_identity
+
+
+def chosen(target, config="{}"):
+    said = []
+    return drafter_choice.choose(parse(config), str(target), said.append), said
+
+
+def with_sibling(monkeypatch, name):
+    monkeypatch.setattr(siblings, "SIBLINGS", (siblings.Sibling(str(name), 1234, ((288, 64, 4),)),))
+
+
+def test_the_drafter_that_ships_comes_first():
+    config, (line,) = chosen("embedded")
+    assert config.model == str(EMBEDDED_DRAFTER)
+    assert "DSpark" in line
+
+
+def test_a_sibling_comes_next_and_one_line_says_so(tiny_pair, tmp_path, monkeypatch):
+    with_sibling(monkeypatch, write_target(tmp_path / "small", 3))
+    config, (line,) = chosen(tiny_pair.target, '{"num_speculative_tokens": 3}')
+    assert (config.model, config.num_speculative_tokens) == (str(tmp_path / "small"), 3)
+    assert all(part in line for part in (config.model, "1,234 MB", "--speculative-config"))
+    assert drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter") == config.model
+
+
+@pytest.mark.parametrize("sibling", ["missing", "embedded"])
+def test_a_sibling_that_cannot_be_had_is_a_warning_and_copies_take_over(tiny_pair, monkeypatch, sibling):
+    with_sibling(monkeypatch, sibling)
+    config, said = chosen(tiny_pair.target)
+    assert (config.method, config.model) == ("suffix", None)
+    assert said[-1].startswith("warning: drafts are copied")
+
+
+def test_without_a_sibling_copies_draft(tiny_pair):
+    config, (line,) = chosen(tiny_pair.target)
+    assert config.copies_only
+    assert "dspark train" in line
+
+
+@pytest.mark.parametrize("config", ['{"num_speculative_tokens": 0}', '{"method": "ngram"}', '{"model": "x"}'])
+def test_a_choice_that_was_made_reads_nothing(config):
+    assert chosen("no such target", config) == (parse(config), [])
+
+
+def test_a_sibling_is_found_by_sizes_and_only_where_it_pays():
+    assert siblings.sibling_of(TargetSizes(2048, 49152, 24, True)).name == "HuggingFaceTB/SmolLM2-135M-Instruct"
+    assert siblings.sibling_of(TargetSizes(960, 49152, 32, True)) is None
+    sizes = [sizes for sibling in siblings.SIBLINGS for sizes in sibling.targets]
+    assert len(sizes) == len(set(sizes))

@@ -1,0 +1,285 @@
+"""A small model drafts over the real wire: without taps, with a cache of prefixes, and ahead of the verifier."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from dspark.drafter_kinds.small_model import drafter as small_drafter
+from dspark.lab.proof.tiny_pair import write_target
+from dspark.models.files.source import open_target
+from dspark.models.packed import step_library
+from dspark.models.serving import load_for_serving
+from dspark.speculative import CopySettings
+from dspark_proto import MessageType
+from dspark_workers.ahead import is_elsewhere
+from tests.drafts import tamper
+from tests.rig import LENGTH, build_pool_rig, build_rig, plain_settings, type_of, with_draft_model
+
+pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
+
+PROMPT = [3, 14, 15, 92, 65, 35]
+LONG = [(7 * n + n // 5) % 250 for n in range(150)]
+LANES = {
+    "greedy": {},
+    "match": {"temperature": 0.8, "seed": 5, "lane": "match"},
+    "ratio": {"temperature": 0.8, "seed": 5},
+}
+
+
+@pytest.fixture(scope="module")
+def folders(tmp_path_factory):
+    """A target with sharp rows, and a sibling that is the target with some noise."""
+    root = tmp_path_factory.mktemp("siblings")
+    target, sibling = (write_target(root / name, scale=0.04, head_dim=32) for name in ("target", "sibling"))
+    weights, noise = load_file(target / "model.safetensors"), torch.Generator().manual_seed(1)
+    weights["lm_head.weight"] *= 6
+    save_file(weights, root / "sharp")
+    noisy = {name: w + 0.1 * w.std() * torch.randn(w.shape, generator=noise) for name, w in weights.items()}
+    save_file(noisy, root / "noisy")
+    (root / "sharp").replace(target / "model.safetensors")
+    (root / "noisy").replace(sibling / "model.safetensors")
+    return target, sibling
+
+
+@pytest.fixture(scope="module")
+def make(parts, folders):
+    model, _ = load_for_serving(open_target(str(folders[0])), device="cpu", dtype="packed", threads=1)
+    return lambda **how: with_draft_model(replace(parts, model=model), *folders, **how)
+
+
+def passes(worker, monkeypatch):
+    """The lengths of the segments of each pass that the worker's model makes from now on."""
+    model, seen = worker._chains._drafter._contexts._model, []
+    forward = model.forward
+
+    def counted(cache, segments, **named):
+        seen.append([len(segment.tokens) for segment in segments])
+        return forward(cache, segments, **named)
+
+    monkeypatch.setattr(model, "forward", counted)
+    return seen
+
+
+@pytest.mark.parametrize("stop_below", [0.0, 0.4])
+@pytest.mark.parametrize("lane", ["greedy", "match"])
+def test_the_text_is_that_of_the_target_alone(make, lane, stop_below):
+    rig = build_rig(make(stop_below=stop_below))
+    alone = rig.answer(PROMPT, speculate=False, max_tokens=60, **LANES[lane])
+    drafted = rig.answer(PROMPT, max_tokens=60, **LANES[lane])
+    stats = drafted.last.stats
+    assert drafted.ids == alone.ids
+    assert 15 < stats.accepted < stats.verified == stats.drafted
+    assert (min(stats.per_step_verified[:-2]) < 6) == bool(stop_below)  # fillers are neither verified nor counted
+    assert rig.total("spec_decode_num_draft_tokens_total") == stats.drafted == rig.wire.worker.counters.drafted_tokens
+    assert rig.link.workers[0].wire_version == "2.1"
+    rig.check_idle()
+
+
+@pytest.mark.parametrize("support", [None, 0])
+def test_sampled_rows_pass_the_audit(make, support):
+    parts = make(stop_below=0.3)
+    parts = replace(parts, drafter=replace(parts.drafter, draft_support=support))
+    rig = build_rig(parts, worker=parts.worker(dense_rows=True, step_deadline_ms=600_000), dense_rows=True)
+    stats = rig.answer(PROMPT, max_tokens=60, **LANES["ratio"]).last.stats
+    assert rig.labelled("draft_audits_total") == {"passed": stats.verified}
+    assert stats.accepted > 15
+
+
+def test_every_token_reaches_the_worker_also_after_rounds_without_it(make, monkeypatch):
+    rig, same = build_rig(make()), []
+    contexts = rig.wire.worker._chains._drafter._contexts
+
+    def compare(draft):
+        ((sequence, _),) = rig.engine.core.scheduler.running.values()
+        same.append([*contexts.text(draft.chain.slot), draft.chain.tokens[0]] == sequence.tokens)
+        return draft.proposal
+
+    tamper(monkeypatch, rig.wire.worker, compare)
+    reader = rig.ask(PROMPT, max_tokens=120)
+    for rest in (1, 3, 20):
+        rig.turns(3)
+        with monkeypatch.context() as patch:
+            patch.setattr(rig.engine.core.rounds, "_deepest", 0)
+            rig.turns(rest)
+    rig.finish(reader)
+    assert len(same) > 10
+    assert all(same)
+
+
+def test_a_position_of_all_requests_is_one_pass_and_a_batch_changes_no_draft(make, monkeypatch):
+    def steps(together):
+        rig = build_rig(make())
+        seen, prompts = passes(rig.wire.worker, monkeypatch), [[*PROMPT, n] for n in range(3)]
+        readers = [(rig.ask if together else rig.answer)(prompt, **LANES["ratio"]) for prompt in prompts]
+        rig.finish(*readers)
+        return [reader.last.stats.per_step_accepted for reader in readers], seen
+
+    (one_by_one, _), (batched, seen) = steps(False), steps(True)
+    assert batched == one_by_one
+    assert seen.count([1, 1, 1]) >= 5
+
+
+def test_the_prompt_is_taken_in_by_slices_before_the_target_has_computed_it(make, monkeypatch):
+    rig = build_rig(make())
+    rig.turns(1)
+    seen = passes(rig.wire.worker, monkeypatch)
+    reader = rig.ask(LONG)
+    rig.turns(1)
+    assert reader.ids == []
+    assert seen == [[32]] * 4 + [[21]]
+
+
+def test_a_round_does_not_wait_for_a_long_prompt(make, monkeypatch):
+    monkeypatch.setattr(small_drafter, "ROUND_BACKLOG", 40)
+    rig = build_rig(make())
+    rig.wire.idle_slices, seen = 0, passes(rig.wire.worker, monkeypatch)
+    long, short = rig.ask(LONG, max_tokens=60), rig.ask(PROMPT, max_tokens=60)
+    while len(long.ids) < 5:
+        rig.turns(1)
+    assert max(map(sum, seen)) <= 41
+    rig.wire.idle_slices = 1
+    rig.finish(long, short)
+    assert long.last.stats.per_step_verified[:4] == (0,) * 4
+    assert min(long.last.stats.accepted, short.last.stats.accepted) > 5
+    assert rig.labelled("proposal_discards_total") == {}
+
+
+@pytest.mark.parametrize(("caching", "salt", "shared"), [(True, "a", True), (True, "b", False), (False, "a", False)])
+@pytest.mark.parametrize("tail", [[9, 9], list(range(90))], ids=["continued", "copied"])
+def test_a_cached_prefix_is_not_computed_again_unless_it_is_anothers(make, monkeypatch, caching, salt, shared, tail):
+    settings = plain_settings(4, LENGTH, 32, enable_prefix_caching=caching)
+    rig, prompt = build_rig(make(), settings=settings), [*LONG[: 150 if len(tail) == 2 else 70], *tail]
+    rig.answer(LONG, cache_salt="a", max_tokens=8)
+    rig.answer(PROMPT, cache_salt="a", max_tokens=8)
+    seen = passes(rig.wire.worker, monkeypatch)
+    reader = rig.answer(prompt, cache_salt=salt, max_tokens=12)
+    assert (sum(map(sum, seen)) < len(prompt)) == shared
+    assert reader.last.stats == build_rig(make(), settings=settings).answer(prompt, max_tokens=12).last.stats
+
+
+def test_two_verifiers_share_no_prefix(make, monkeypatch):
+    parts, settings = make(), plain_settings(4, LENGTH, 32, enable_prefix_caching=True)
+    first = build_rig(parts, settings=settings)
+    second = build_rig(parts, settings=settings, worker=first.wire.worker)
+    second.wire.peer, second.wire.post = b"other", first.wire.post
+    first.answer(LONG, max_tokens=4)
+    seen = passes(first.wire.worker, monkeypatch)
+    second.answer(LONG, max_tokens=4)
+    assert sum(map(sum, seen)) >= len(LONG)
+
+
+@pytest.mark.usefixtures("retry_at_once")
+def test_another_worker_takes_over_from_the_tokens(make):
+    rig = build_pool_rig(make())
+    alone = rig.answer(LONG, speculate=False, max_tokens=70)
+    reader = rig.ask(LONG, max_tokens=70)
+    while len(reader.ids) < 10:
+        rig.turns(1)
+    holder = rig.leases().index(1)
+    rig.wires[holder].connected = False
+    rig.finish(reader)
+    assert reader.ids == alone.ids
+    assert rig.wires[1 - holder].worker.counters.rounds > 3
+    assert sum(reader.last.stats.per_step_accepted[-6:]) > 3
+
+
+def test_a_text_longer_than_the_models_context_is_drafted_from_its_end(make):
+    parts = make()
+    parts = replace(parts, drafter=replace(parts.drafter, config=replace(parts.drafter.config, max_context=64)))
+    rig = build_rig(parts, worker=parts.worker(length=64, step_deadline_ms=600_000))
+    reader = rig.answer(LONG, max_tokens=80)
+    assert reader.ids == rig.answer(LONG, max_tokens=80, speculate=False).ids
+    assert (rig.wire.worker.counters.failed_steps, rig.labelled("proposal_discards_total")) == (0, {})
+    assert reader.last.stats.rounds > 10
+
+
+def test_copies_take_the_rounds_in_which_they_promise_more(make):
+    settings = plain_settings(4, LENGTH, 32, adaptive_depth=True)
+    rig = build_rig(make(), settings=settings, copies=CopySettings(), pass_seconds=lambda rows: 1 + rows / 50)
+    rig.engine.core.planner.timed = lambda turn: None  # this machine's times must not decide
+    alone = rig.answer(PROMPT, speculate=False, max_tokens=120)
+    wrong = [(token + 1) % 250 for token in alone.ids[60:]]
+    reader = rig.answer(PROMPT, max_tokens=120, prediction=(*alone.ids[:60], *wrong))
+    assert reader.ids == alone.ids
+    assert max(reader.last.stats.per_step_accepted) > 6
+    assert rig.total("spec_decode_num_accepted_copied_tokens_total") > 35
+    assert rig.wire.worker.counters.rounds > 5
+    assert (rig.labelled("proposal_discards_total"), rig.labelled("wire_drops_total")) == ({}, {})
+
+
+# -- working ahead ---------------------------------------------------------------------------------------------
+
+
+def replies(parts, ahead, slices, monkeypatch, **params):
+    """The ROW frames of an answer, the worker's counters, and its passes between a STEP and the reply."""
+    worker = parts.worker(ahead=ahead, step_deadline_ms=600_000, epoch=1)
+    rig, frames, waited = build_rig(parts, worker=worker, epoch=2), [], []
+    rig.wire.idle_slices, rig.wire.down = slices, lambda frame: frames.append(frame) or [frame]
+    seen, sample = passes(worker, monkeypatch), worker._chains.sample
+
+    def counted(drafts):
+        before = len(seen)
+        sample(drafts)
+        waited.append(len(seen) - before)
+
+    monkeypatch.setattr(worker._chains, "sample", counted)
+    rig.answer(PROMPT, max_tokens=100, **params)
+    return [frame for frame in frames if type_of(frame) is MessageType.ROW], worker.counters, waited
+
+
+@pytest.mark.parametrize("lane", LANES)
+def test_a_hit_and_a_miss_give_the_same_bytes(make, monkeypatch, lane):
+    parts = make(stop_below=0.4)
+    in_turn, counters, waited = replies(parts, "off", 1000, monkeypatch, **LANES[lane])
+    assert (counters.ahead_hits, counters.ahead_misses, waited.count(0)) == (0, 0, 0)
+    for slices in (1, 3, 1000):  # the next STEP cuts the guesses short, or finds them done
+        frames, counters, quicker = replies(parts, "on", slices, monkeypatch, **LANES[lane])
+        assert frames == in_turn
+        assert counters.ahead_hits + counters.ahead_misses == counters.rounds - 1
+    assert min(counters.ahead_hits, counters.ahead_misses) > 2
+    assert quicker.count(0) > 2
+    assert sum(quicker) < 0.8 * sum(waited)
+
+
+def test_a_slice_is_one_pass_so_that_a_step_waits_for_no_more(make, monkeypatch):
+    parts = make(stop_below=0.4)
+    rig = build_rig(parts, worker=parts.worker(ahead="on", step_deadline_ms=600_000))
+    rig.wire.idle_slices, worker = 0, rig.wire.worker
+    rig.ask(PROMPT, max_tokens=50)
+    rig.turns(4)
+    seen, counts = passes(worker, monkeypatch), []
+    while worker.idle.pending:
+        worker.idle.advance()
+        counts.append(len(seen))
+    assert counts[-1] > 1
+    assert set(np.diff([0, *counts])) <= {0, 1}
+
+
+@pytest.mark.parametrize(("ahead", "requests", "works"), [("on", 2, True), ("on", 3, False), ("auto", 1, False)])
+def test_it_works_ahead_for_few_requests_of_another_machine(make, ahead, requests, works):
+    parts = make()
+    rig = build_rig(parts, worker=parts.worker(ahead=ahead, step_deadline_ms=600_000))
+    for n in range(requests):
+        rig.ask([*PROMPT, n], max_tokens=100)
+    rig.turns(6)
+    counters = rig.wire.worker.counters
+    assert bool(counters.ahead_hits + counters.ahead_misses) == works
+
+
+def test_whose_address_is_another_machines():
+    """Nothing is sent: the last is an address that is reserved for documentation, and only bound to."""
+    hosts = ("local", "unknown", "127.0.0.1", "127.0.0.2", "203.0.113.7")
+    assert [is_elsewhere(host) for host in hosts] == [False] * 4 + [True]
+
+
+def test_a_failure_between_steps_costs_no_step(make, monkeypatch):
+    parts = make()
+    rig = build_rig(parts, worker=parts.worker(ahead="on", step_deadline_ms=600_000))
+    monkeypatch.setattr(rig.wire.worker._chains._drafter, "catch_up", lambda: 1 / 0)
+    assert rig.answer(PROMPT).last.stats.accepted > 5
+    assert (rig.wire.worker.counters.failed_steps, rig.wire.worker.idle.pending) == (0, False)

@@ -1,0 +1,232 @@
+"""Drafts that the verifier copies from a request's own text and from its prediction."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from dspark.sampling.stopping_rules import StepCurve
+from dspark.speculative import CopySettings
+from dspark_spark.engine.copies import copier as copiers
+from dspark_spark.engine.copies.choice import Plan, by_gain
+from dspark_spark.engine.copies.copier import Copier, Offer, Prediction
+from dspark_spark.engine.copies.matches import Substrings
+from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import CopyCounts, Metrics, RoundRecord
+from tests.rig import LENGTH, Rig, build_rig, plain_settings
+
+PROMPT = [3, 14, 15, 92, 65, 35]
+FILE = random.Random(1).sample(range(100, 1000), 200)
+
+
+def longest_earlier(text, source):
+    """By trying all: the length of the longest end of `text` that stands in `source`."""
+    runs = (
+        n for n in range(1, len(text) + 1) for end in range(n, len(source) + 1) if source[end - n : end] == text[-n:]
+    )
+    return max(runs, default=0)
+
+
+@pytest.mark.parametrize("letters", [1, 2, 3, 8])
+def test_the_match_is_the_longest_and_stands_where_it_is_said_to(letters):
+    rng = random.Random(letters)
+    for _ in range(8):
+        source, other = ([rng.randrange(letters + more) for _ in range(40)] for more in (0, 1))
+        index, state, length = Substrings(), 0, 0
+        for count, token in enumerate(source, start=1):
+            end, matched = index.append(token)
+            assert matched == longest_earlier(source[:count], source[: count - 1])
+            assert end < count
+            assert source[end - matched : end] == source[count - matched : count]
+        for count, token in enumerate(other, start=1):
+            state, length, end = index.follow(state, length, token)
+            assert length == longest_earlier(other[:count], source)
+            assert source[end - length : end] == other[count - length : count]
+
+
+@pytest.mark.parametrize("text", [[7] * 20_000, [1, 2] * 10_000, [n.bit_count() % 2 for n in range(20_000)]])
+def test_memory_grows_no_faster_than_the_text(text):
+    index = Substrings()
+    for token in text:
+        index.append(token)
+    assert len(index._next) <= 2 * len(text)
+    assert sum(map(len, index._next)) <= 3 * len(text)
+
+
+def offered(prompt, answer, predicted=(), **settings):
+    """The drafts that are offered before each token of the answer, and the prediction."""
+    text, offers = list(prompt), []
+    prediction = Prediction(tuple(predicted), text, len(text)) if predicted else None
+    copier = Copier(CopySettings(**settings), text, len(text), prediction)
+    for token in answer:
+        offer = copier.offer(32)
+        offers.append(list(offer.tokens) if offer else [])
+        text.append(token)
+    return offers, prediction
+
+
+EDITS = {
+    "replaced": [*FILE[:80], 1, 2, *FILE[83:]],
+    "inserted": [*FILE[:80], 1, 2, 3, 4, *FILE[80:]],
+    "deleted": [*FILE[:80], *FILE[110:]],
+    "moved": [*FILE[120:], *FILE[:120]],
+    "fenced": [1, 2, 3, *FILE],
+}
+
+
+@pytest.mark.parametrize("edit", EDITS)
+@pytest.mark.parametrize("source", ["prediction", "prompt"])
+def test_a_copy_finds_its_place_again_after_a_difference(source, edit):
+    answer = EDITS[edit]
+    offers, _ = offered([5], answer, FILE, own_text=False) if source == "prediction" else offered([*FILE, 5], answer)
+    missed = [token for token, offer in zip(answer, offers, strict=True) if offer[:1] != [token] and token in FILE]
+    assert len(missed) <= (2 if source == "prediction" else 4)
+    assert offers[20] == answer[20:52]
+
+
+def test_of_equal_matches_the_one_near_the_break_wins():
+    line = [11, 12, 13]
+    source = [*line, 50, *FILE[:40], *line, 51, *FILE[40:60], *FILE[60:180], *line, 52]
+    offers, _ = offered([5], [*FILE[:39], 1, 11, 12, 13], source, own_text=False)
+    assert offers[-1][:2] == [13, 51]
+
+
+@pytest.mark.parametrize(
+    ("answer", "counts"),
+    [
+        (FILE, (200, 0)),
+        (FILE[:2], (2, 198)),
+        (EDITS["replaced"], (197, 3)),
+        (EDITS["fenced"], (200, 0)),
+        ([1, 2], (0, 200)),
+        (FILE[:50] * 3, (50, 150)),
+    ],
+)
+def test_a_prediction_counts_its_tokens_that_appeared(answer, counts):
+    assert offered([5], answer, FILE)[1].counts() == counts
+
+
+def test_a_loop_goes_on_with_itself():
+    assert offered([9, 1, 2, 3, 1, 2], [3], depth=7)[0] == [[3, 1, 2, 3, 1, 2, 3]]
+
+
+def test_the_fields_of_the_config_bound_match_and_depth():
+    prompt = [*FILE, *FILE[10:14]]
+    assert offered(prompt, [0], shortest=4, depth=5)[0] == [FILE[14:19]]
+    assert offered(prompt, [0], shortest=5)[0] == [[]]
+    assert offered(prompt, [0], drafts_per_token=0.5)[0] == [FILE[14:16]]
+    assert offered(prompt, [0], own_text=False)[0] == [[]]
+    chances = [list(Copier(CopySettings(longest=n), prompt, len(prompt), None).offer(32).chances) for n in (4, 32)]
+    assert len(set(chances[0])) == 1 < len(set(chances[1]))
+
+
+def test_chances_follow_how_copies_have_fared_in_this_request():
+    def chance(following):
+        text = [1, 2, 3]
+        copier = Copier(CopySettings(), text, 3, None)
+        for number in range(30):
+            pair = 100 + 2 * number, 101 + 2 * number
+            text += [*pair, 3000 + number, 1000 + number, *pair, following + number, 2000 + number]
+        text += [1, 2]
+        return next(copier.offer(1).chances)
+
+    assert chance(3000) > 0.7 > 0.15 > chance(4000)
+
+
+def test_a_long_text_is_taken_in_by_parts(monkeypatch):
+    monkeypatch.setattr(copiers, "INDEXED_AT_ONCE", 90)
+    copier = Copier(CopySettings(), [*FILE, *FILE[:9]], 209, None)
+    assert [bool(copier.offer(4)) for _ in range(3)] == [False, False, True]
+
+
+def plan(row_s, depth=0, expected=0.0, draft_s=0.0):
+    curve = StepCurve({1: 1.0, 65: 1 + 64 * row_s})
+    seconds = curve.seconds(1 + depth) + draft_s
+    return Plan(curve, 1 + depth, 1 + expected, seconds, {0: (depth, expected)} if depth else {}, draft_s)
+
+
+def depth(chance, *planned):
+    return by_gain({0: Offer(range(32), iter([chance] * 32))}, plan(*planned)).get(0, 0)
+
+
+def test_a_copy_is_as_deep_as_its_chances_and_the_cost_of_rows_justify():
+    assert depth(0.99, 0.01) == 32
+    assert 32 > depth(0.9, 0.01) > depth(0.9, 0.2) > depth(0.5, 0.2) > 0
+    assert depth(0.9, 1.0) == depth(0.1, 0.0) == 0
+
+
+def test_the_worker_keeps_the_rounds_in_which_it_promises_more():
+    assert depth(0.5, 0.05, 4, 2.5, 0.3) == 0 < depth(0.5, 0.05)
+    assert depth(0.95, 0.05, 4, 2.5, 0.3) > 4
+    assert depth(0.5, 0.05, 4, 0.5, 0.3) > 0
+
+
+# -- in the engine ---------------------------------------------------------------------------------------------
+
+
+def copying(parts, copies=None, **settings):
+    """An engine without a link."""
+    core = Engine(
+        parts.model, parts.tokenizer, plain_settings(4, LENGTH, 32, **settings), copies=copies or CopySettings()
+    )
+    return Rig(parts, EngineRunner(core, Metrics(4)), None)
+
+
+@pytest.mark.parametrize("params", [{}, {"temperature": 0.05, "seed": 3, "lane": "match"}], ids=["greedy", "seeded"])
+@pytest.mark.parametrize("groups", [1, 2])
+def test_copies_do_not_change_the_text(packed, params, groups):
+    rig, few = copying(packed, request_groups=groups), {"allowed_token_ids": (4, 5, 6), "max_tokens": 90}
+    alone = rig.answer(PROMPT, speculate=False, **few, **params)
+    edited = (*alone.ids[:30], 9, 9, *alone.ids[35:])
+    readers = [rig.ask(PROMPT, **few, **params), rig.ask(PROMPT, prediction=edited, **few, **params)]
+    rig.finish(*readers)
+    for reader in readers:
+        assert reader.ids == alone.ids
+        assert reader.last.stats.accepted > 0
+    assert readers[1].last.stats.accepted < readers[1].last.stats.verified
+    assert (alone.last.stats.lane, alone.last.stats.drafted) == ("none", 0)
+    assert rig.total("spec_decode_num_copied_tokens_total") == rig.total("spec_decode_num_draft_tokens_total")
+    rig.check_books()
+
+
+def test_nothing_of_one_request_drafts_for_another(packed):
+    rig = copying(packed, enable_prefix_caching=True)
+    first, second = (rig.answer(PROMPT, max_tokens=60) for _ in range(2))
+    assert first.last.stats == second.last.stats
+
+
+def test_a_copy_ends_with_the_budget_and_the_context(packed):
+    rig = copying(packed)
+    for prompt, length in ((PROMPT, 11), ([n % 200 for n in range(LENGTH - 9)], 9)):
+        alone = rig.answer(prompt, speculate=False, max_tokens=length)
+        reader = rig.answer(prompt, max_tokens=length + 100 * (length == 9), prediction=(*alone.ids, 1, 2, 3))
+        assert (reader.ids, reader.finish, reader.last.stats.predicted) == (alone.ids, "length", (length, 3))
+        assert reader.last.stats.accepted > 2
+
+
+def test_a_prediction_outside_the_vocabulary_fails_its_request_alone(packed):
+    rig = copying(packed)
+    bad, good = rig.ask(PROMPT, prediction=(1, 288)), rig.ask(PROMPT)
+    rig.finish(bad, good)
+    assert (bad.finish, good.finish) == ("error", "length")
+
+
+def test_a_prediction_takes_rounds_from_a_drafter_that_reads_taps_and_gives_them_back(packed):
+    rig = build_rig(packed, copies=replace(CopySettings(), own_text=False))
+    alone = rig.answer(PROMPT, speculate=False, max_tokens=90)
+    reader = rig.answer(PROMPT, max_tokens=90, prediction=tuple(alone.ids[:50]))
+    assert reader.ids == alone.ids
+    assert rig.total("spec_decode_num_accepted_copied_tokens_total") > 25
+    assert rig.wire.worker.counters.rounds > 3
+    assert (rig.labelled("proposal_discards_total"), rig.labelled("wire_drops_total")) == ({}, {})
+    rig.check_idle()
+
+
+def test_accepted_copies_do_not_hide_a_drafter_that_is_never_right():
+    metrics = Metrics(4)
+    for _ in range(70):
+        metrics.record_round(RoundRecord(verified_drafts=2, accepted_per_position=(1,), copies=CopyCounts(1, 1, 1, 1)))
+    assert "zero_acceptance" in metrics.alarms.raised

@@ -1,0 +1,103 @@
+"""Working ahead: while the target verifies a round, the drafter computes the next one for the likeliest outcomes.
+
+Nothing that is drawn here is ever sent. Guessed rounds only make the drafter remember the logits of some texts. The
+next STEP is drafted like any other, and takes no pass where its text is among them: so a hit and a miss give the same
+bytes, and which guesses were made, or finished, cannot reach a reply.
+
+One guess is finished before the next begins, since a round that is half ready still waits for passes.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import lru_cache
+from math import prod
+
+import numpy as np
+
+from dspark.drafter_kinds.kind import Drafter, Outlook
+from dspark_proto import CONFIDENCE_MAX
+from dspark_workers.chain import ChainSampler, Draft
+
+MOST_REQUESTS = 2
+"""A batch waits for its one miss, so with more requests next to no round would gain."""
+MOST_GUESSES, LEAST_CHANCE = 4, 0.05
+"""A STEP that comes during a pass waits for its end, so unlikely guesses cost more than they bring."""
+_RIVALS = 8
+"""Of the tokens beside a draft, the target's is nearly always one of so many."""
+
+
+class Guesses:
+    """The work on one request until its next STEP. sent: the round that the target verifies meanwhile."""
+
+    def __init__(self, drafter: Drafter, sampler: ChainSampler, sent: Draft) -> None:
+        self._drafter, self._sampler, self._sent = drafter, sampler, sent
+        self._ready: set[tuple[int, ...]] = set()
+        self._passes = self._work()
+
+    def advance(self) -> bool:
+        """Run one pass at most; False when all guesses are done."""
+        return next(self._passes, False)
+
+    def foresaw(self, committed: list[int]) -> bool:
+        """Whether the first draft after these tokens, from the round's anchor to the next one, needs no pass."""
+        return tuple(committed) in self._ready
+
+    def _work(self) -> Iterator[bool]:
+        sent = self._sent
+        tokens = sent.chain.tokens[: 1 + sent.drawn]
+        self._ready.update(tuple(tokens[:end]) for end in range(1, len(tokens)))
+        for chance, guess in sorted(self._outcomes(tokens), reverse=True)[:MOST_GUESSES]:
+            if chance < LEAST_CHANCE:
+                return
+            if guess is tokens:
+                if (outlook := self._outlook(tokens)) is None or outlook.logits is None:
+                    continue
+                self._ready.add(tuple(tokens))
+                guess = [*tokens, int(self._drafter.draft_ids[outlook.logits.argmax()])]
+                yield True
+            draft = self._round_after(guess)
+            while draft.grows:
+                self._ready.add(tuple(draft.chain.tokens))
+                self._sampler.extend([draft])
+                yield True
+
+    def _outcomes(self, tokens: list[int]) -> Iterator[tuple[float, list[int]]]:
+        """Chances, and the tokens that the round would commit. All of `tokens` still lacks the bonus token."""
+        confidences = [units / CONFIDENCE_MAX for units in self._sent.proposal.confidences[: len(tokens) - 1]]
+        yield prod(confidences), tokens
+        for kept, confidence in enumerate(confidences, start=1):
+            rejected = prod(confidences[: kept - 1]) * (1 - confidence)
+            if rejected >= LEAST_CHANCE and (outlook := self._outlook(tokens[:kept])) and outlook.logits is not None:
+                rivals = np.argpartition(outlook.logits, -_RIVALS - 1)[-_RIVALS - 1 :]
+                rivals = rivals[self._drafter.draft_ids[rivals] != tokens[kept]]
+                weights = np.exp(outlook.logits[rivals] - outlook.logits[rivals].max())
+                for rival, share in zip(self._drafter.draft_ids[rivals].tolist(), weights / weights.sum(), strict=True):
+                    yield rejected * float(share), [*tokens[:kept], rival]
+
+    def _outlook(self, tokens: list[int]) -> Outlook | None:
+        return next(self._drafter.next_logits([replace(self._sent.chain, tokens=tokens)]))
+
+    def _round_after(self, guess: list[int]) -> Draft:
+        """Verifiers number rounds one by one, or by the position of the anchor. A wrong number is a miss."""
+        sent, keys = self._sent, self._sent.keys
+        position = sent.anchor_position + len(guess) - 1
+        number = position if keys.round == sent.anchor_position else keys.round + 1
+        return Draft(replace(sent.chain, tokens=list(guess)), position, replace(keys, round=number % 2**32))
+
+
+@lru_cache(maxsize=1024)
+def is_elsewhere(host: str) -> bool:
+    """Whether a verifier's address is another machine's: one to which no socket can be bound here."""
+    try:
+        family, kind, *_, address = socket.getaddrinfo(host, 0, flags=socket.AI_NUMERICHOST)[0]
+    except OSError:  # no address, as on a socket in the file system
+        return False
+    with socket.socket(family, kind) as probe:
+        try:
+            probe.bind(address)
+        except OSError:
+            return True
+    return False

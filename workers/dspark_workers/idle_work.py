@@ -1,0 +1,61 @@
+"""What a worker does between STEPs, a short slice at a time: it takes prompts in, and then works ahead."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import numpy as np
+
+from dspark.drafter_kinds.kind import Drafter
+from dspark_proto import StepItem
+from dspark_workers.ahead import MOST_REQUESTS, Guesses, is_elsewhere
+from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.peers import Lease, Peer
+from dspark_workers.report import WorkerCounters, logger
+
+WorkAhead = Literal["auto", "on", "off"]
+"""auto: for verifiers on other machines. On the target's own cores it would slow the pass that it means to hide in."""
+
+
+class IdleWork:
+    """pending: whether `advance` may have something to do. A slice that fails costs speed, and no step."""
+
+    def __init__(self, drafter: Drafter, sampler: ChainSampler, counters: WorkerCounters, ahead: WorkAhead) -> None:
+        self.pending = False
+        self._drafter, self._sampler, self._counters = drafter, sampler, counters
+        self._ahead = ahead if drafter.works_ahead else "off"
+        self._guessing: list[Lease] = []
+
+    def works_ahead_for(self, peer: Peer, requests: int) -> bool:
+        """requests: how many the worker holds in all."""
+        if self._ahead == "off" or requests > MOST_REQUESTS:
+            return False
+        return self._ahead == "on" or is_elsewhere(peer.host)
+
+    def replied(self, lease: Lease, draft: Draft) -> None:
+        if draft.chain.remember and draft.drawn:
+            lease.guesses = Guesses(self._drafter, self._sampler, draft)
+            self._guessing = [*(other for other in self._guessing if other is not lease), lease]
+        self.pending |= draft.chain.remember or not draft.drawn  # without drafts its context may lag behind
+
+    def stepped(self, lease: Lease | None, item: StepItem) -> None:
+        """Count whether the guesses, which this step ends, have foreseen it."""
+        if lease is not None and lease.guesses is not None:
+            hit = lease.guesses.foresaw([*np.frombuffer(item.token_ids, "<i4").tolist(), item.anchor_token])
+            self._counters.ahead_hits += hit
+            self._counters.ahead_misses += not hit
+
+    def advance(self) -> None:
+        try:
+            self.pending = self._drafter.catch_up() or self._guess()
+        except Exception:
+            self.pending = False  # until the next frame: the same slice might fail again and again
+            logger.exception("work between steps failed")
+
+    def _guess(self) -> bool:
+        while self._guessing:
+            lease = self._guessing.pop(0)
+            if lease.guesses is not None and lease.guesses.advance():
+                self._guessing.append(lease)
+                return True
+        return False
