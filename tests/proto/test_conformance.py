@@ -211,8 +211,8 @@ def test_a_planted_bug_is_found(mutant: str, case: str) -> None:
 def test_each_case_without_taps_finds_a_mutant_and_each_such_mutant_is_found() -> None:
     cases, mutants = select(patterns=["TOK"]), [mutant for mutant in gallery() if not mutant.reads_taps]
     assert {case.role for case in cases} == {Role.DRAFTER, Role.VERIFIER}
-    assert [c.id for c in cases if not any(finds(c, m) for m in mutants if m.role is c.role)] == []
-    assert [m.name for m in mutants if not any(finds(c, m) for c in cases if c.role is m.role)] == []
+    found = run_selftest(cases, mutants)
+    assert (found.idle, found.survivors, found.wrong) == ((), (), ())
 
 
 @pytest.mark.system

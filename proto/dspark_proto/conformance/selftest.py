@@ -109,7 +109,7 @@ class _Matrix:
         self._chosen = {case.id for case in cases}
         self._found: dict[tuple[str, str], bool] = {}
         self._order = list(mutants)
-        whole = [case for case in all_cases() if case.role is role]
+        whole = [case for case in all_cases() if case.role is role and not case.without_taps]  # few can fail those
         step = max(1, len(whole) // SAMPLE)
         self._sample = whole[step // 2 :: step]
         self.killed: set[str] = set()

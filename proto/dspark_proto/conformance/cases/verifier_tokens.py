@@ -65,7 +65,7 @@ TOK.add(
 @TOK.case(104, "every STEP brings the committed tokens", "REQ-TOK-4", "a body that is not what was committed")
 def rounds(t: VerifierUnderTest) -> None:
     t.peer.connect()
-    for _ in range(8):
+    for _ in range(16):
         t.serves()
 
 
@@ -77,6 +77,8 @@ def _damaged(reply: HonestReply) -> Sequence[Buffer]:
 def after_refusal(t: VerifierUnderTest) -> None:
     t.peer.connect()
     t.serves()
+    for _ in range(4):
+        t.attempt(_damaged)
     t.refuses(_damaged)
 
 

@@ -146,17 +146,24 @@ class _Ahead(ReferenceDrafter):
         return super()._uniform(replace(key, round=key.round - 1) if self._idled and key.round else key)
 
 
-def _zeros(when: Callable[[StepItem], bool]) -> Filter:
+def _zeros(when: Callable[[Shell, StepItem], bool]) -> Filter:
     """Some items of a STEP have zeros for token ids."""
 
     def edit(shell: Shell, frame: Frame) -> bytes | None:
         step = frame.message
         assert isinstance(step, Step)
         with_body = zip([item for item in step.items if item.tap_rows], frame.bodies, strict=True)
-        bodies = [bytes(len(body) if when(item) else body) for item, body in with_body]
+        bodies = [bytes(len(body) if when(shell, item) else body) for item, body in with_body]
         return _with_bodies(frame, [body.shape[:4] for body in step.bodies], bodies) if bodies else None
 
     return on(Step, edit)
+
+
+def _second_in_a_row(shell: Shell, item: StepItem) -> bool:
+    """Whether this item and the one before it both follow a round whose reply was not used."""
+    key, alone = (item.slot, item.generation), item.round > 1 and item.accepted_count == NO_COMMIT
+    before, shell.memory[key] = shell.memory.get(key, False), alone
+    return bool(alone and before)
 
 
 def _note_refusal(shell: Shell, frame: Frame) -> None:
@@ -277,11 +284,15 @@ _VERIFIERS: _Kinds = (
     ),
     ("any-row-bytes", "ignores tap row bytes", partial(_verifier, fields(Accept, lambda s, m: {"tap_row_bytes": 0}))),
     ("any-version", "takes ACCEPT of 2.0", partial(_verifier, fields(Accept, lambda s, m: {"wire_version": V2_1}))),
-    ("long-zeros", "loses the tokens of long rounds", partial(_verifier, None, _zeros(lambda item: item.tap_rows > 3))),
+    (
+        "long-zeros",
+        "loses the tokens of long rounds",
+        partial(_verifier, None, _zeros(lambda s, item: item.tap_rows > 5)),
+    ),
     (
         "gap",
-        "loses the tokens of rounds without drafts",
-        partial(_verifier, None, _zeros(lambda item: item.round > 1 and item.accepted_count == NO_COMMIT)),
+        "loses the tokens of a second round without drafts",
+        partial(_verifier, None, _zeros(_second_in_a_row)),
     ),
     ("reset-unscoped", "names no scope in RESET", partial(_verifier, None, fields(Reset, _unscoped))),
     ("free-credit", "needs no credit for token ids", partial(_verifier, on(Accept, _free_credit))),
