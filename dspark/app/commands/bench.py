@@ -55,6 +55,17 @@ Cases = Annotated[
         "code_t0.7 or t1; or a prompt's tokens, as in prefill_1000."
     ),
 ]
+LONGEST_DELAY_MS = 500
+
+
+def _delays_ms(text: str) -> list[float]:
+    try:
+        delays = [float(word) for word in text.split(",")] if text else []
+    except ValueError:
+        delays = [-1.0]
+    if not all(0 <= delay <= LONGEST_DELAY_MS for delay in delays):
+        raise typer.BadParameter(f"give numbers from 0 to {LONGEST_DELAY_MS}, such as 0,1,5", param_hint="--link-ms")
+    return list(dict.fromkeys(delays))
 
 
 def _progress(text: str) -> None:
@@ -75,6 +86,9 @@ def bench_spec(
     ] = PromptSet.SELF,
     case: Cases = None,
     turns: Annotated[int, typer.Option(min=1, help="Turns of a case with several requests or a long prompt.")] = 3,
+    link_ms: Annotated[
+        str, typer.Option(help="Also remote drafters, in turn and working ahead, at these round trips: 0,1,5.")
+    ] = "",
     max_tokens: Annotated[int, typer.Option(min=8, help="Tokens per answer.")] = 128,
     max_context: MaxContext = 1024,
     copy: Copy = True,
@@ -89,10 +103,10 @@ def bench_spec(
     from dspark.lab.bench.cases import named_case
     from dspark.speculative import parse
 
-    cases = [named_case(name) for name in dict.fromkeys(case or ())]
+    cases, delays_ms = [named_case(name) for name in dict.fromkeys(case or ())], _delays_ms(link_ms)
     if not parse(speculative).enabled:
         raise typer.BadParameter("without a drafter there is nothing to compare")
-    machine, drafting = ["--device", device, "--dtype", dtype], ["--copy" if copy else "--no-copy"]
+    every_role = ["--device", device, "--dtype", dtype, "--copy" if copy else "--no-copy"]
     depth = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
     options = speculation.BenchOptions(
         target,
@@ -103,8 +117,10 @@ def bench_spec(
         cases or speculation.CASES,
         turns,
         max_context,
-        arguments=[*machine, "--quantization", quantization, depth, *shlex.split(serve_args)],
-        local_arguments=[*drafting, *(["--threads", str(threads)] if threads else [])],
+        arguments=[*every_role, "--quantization", quantization, depth, *shlex.split(serve_args)],
+        local_arguments=["--threads", str(threads)] if threads else [],
+        delays_ms=delays_ms,
+        worker_arguments=[*every_role, *([] if adaptive_depth else ["--stop-below", "0"])],
     )
     result = speculation.run(options, _progress)
     typer.echo(json.dumps(result, indent=1) if as_json else speculation_report.as_table(result))

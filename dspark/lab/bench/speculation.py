@@ -1,7 +1,8 @@
 """`dspark bench spec`: what speculation gains, as it is served: through HTTP, one arm after the other (see `turns`).
 
 The target alone is the same `dspark serve`, asked with `dspark_speculate: false`, so that one thing differs and one
-model is loaded.
+model is loaded. With delays of a link, remote drafters take turns too: `dspark spark` and `dspark worker` on cores of
+their own, once drafting in turn and once working ahead. The target then has fewer cores, and runs alone on those too.
 """
 
 from __future__ import annotations
@@ -9,11 +10,15 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from dspark.app import roles
+from dspark.errors import UserError
 from dspark.lab.bench.cases import WARM_UP_TOKENS, Case, Prompts
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.peer_servers import DsparkServer, Room
+from dspark.lab.bench.remote_pair import RemotePair, split_cores
 from dspark.lab.bench.speculation_report import ALONE, SPECULATIVE, result_of
 from dspark.lab.bench.streamed_completions import call
 from dspark.lab.bench.turns import Arm, Turns
@@ -27,7 +32,8 @@ class BenchOptions:
     """`target` and `speculative` are those of `dspark serve`.
 
     prompts: turns of a case of one request; turns: of the others, which take much longer. arguments: further ones for
-    every verifier; local_arguments: for `dspark serve` alone.
+    every verifier; local_arguments: for `dspark serve` alone. delays_ms: what links add to the round trips of remote
+    drafters, which get `worker_arguments`.
     """
 
     target: str
@@ -40,6 +46,8 @@ class BenchOptions:
     max_context: int = 1024
     arguments: Sequence[str] = ()
     local_arguments: Sequence[str] = ()
+    delays_ms: Sequence[float] = ()
+    worker_arguments: Sequence[str] = ()
 
     @property
     def room(self) -> Room:
@@ -52,6 +60,8 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     arguments = [*options.arguments, *options.local_arguments]
     local = DsparkServer("dspark serve", options.target, options.speculative, options.room, arguments)
     arms = [Arm(ALONE, local, TARGET_ONLY), Arm(SPECULATIVE, local), Arm("with prediction", local, predicts=True)]
+    if options.delays_ms:
+        arms += _remote_arms(options)
     with ExitStack() as stack:
         turns = Turns(stack, log)
         for server in dict.fromkeys(arm.server for arm in arms):
@@ -67,3 +77,25 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     sizes = {"prompt_set": options.prompt_set, "prompts": options.prompts, "max_tokens": options.max_tokens}
     versus = {arm.name: arm.versus for arm in arms if arm.versus}
     return {**facts, "speculative_config": options.speculative, **sizes, **result_of(turns.record, versus)}
+
+
+def _remote_arms(options: BenchOptions) -> list[Arm]:
+    cores, drafter = split_cores(), roles.resolve_drafter(options.target, options.speculative)
+    if drafter is None:
+        raise UserError(
+            "--link-ms: these drafts need no worker, and so no link: name a drafter in --speculative-config"
+        )
+
+    def pair(work_ahead: str) -> RemotePair:
+        name = f"dspark spark, --work-ahead {work_ahead}"
+        worker = ["--drafter", str(drafter.directory), "--work-ahead", work_ahead, *options.worker_arguments]
+        return RemotePair(name, options.target, options.speculative, options.room, options.arguments, worker, cores)
+
+    in_turn, ahead = pair("off"), pair("on")
+    share = f"alone on {len(cores.target)} of {len(cores.target) + len(cores.worker)} cores"
+    arms = [Arm(share, in_turn, TARGET_ONLY)]
+    for ms in options.delays_ms:
+        name = f"remote, {ms:g} ms"
+        arms.append(Arm(name, in_turn, prepare=partial(in_turn.delay, ms), versus=share))
+        arms.append(Arm(f"ahead, {ms:g} ms", ahead, prepare=partial(ahead.delay, ms), versus=name))
+    return arms

@@ -58,7 +58,7 @@ def split_cores() -> tuple[list[int], list[int]]:
 
 
 @contextmanager
-def bound_to(cores: list[int]) -> Iterator[None]:
+def bound_to(cores: Sequence[int]) -> Iterator[None]:
     """Keep this thread, and what it starts, on `cores`, if there are any."""
     if not cores:
         yield

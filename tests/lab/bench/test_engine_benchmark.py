@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from dataclasses import replace
 from itertools import pairwise
 
@@ -13,6 +14,7 @@ from dspark.lab.bench import speculation, speculation_report
 from dspark.lab.bench.cases import Case, Prompts, named_case
 from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS
 from dspark.lab.bench.record import Record, Turn
+from dspark.lab.bench.remote_pair import RemotePair, Split, split_cores
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.streamed_completions import Answer
 from dspark_spark.engine.stopwatch import Stopwatch
@@ -53,6 +55,49 @@ def test_two_prompts(packed_pair: TinyPair) -> None:
     assert (result["greedy_texts_compared"], result["text_differences"]) == (2 + 3 + 1, [])
     assert [line.partition(", tokens/s")[0] for line in log[1:3]] == ["t0, turn 1/2", "t0, turn 2/2"]
     assert f"drafted {drafted}, verified {verified}, accepted {accepted}" in speculation_report.as_table(result)
+
+
+@pytest.mark.system
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs a core for each role")
+def test_remote_drafters_have_their_own_cores_and_their_link(packed_pair, monkeypatch) -> None:
+    placed, stop, before = [], RemotePair.stop, os.sched_getaffinity(0)
+
+    def look_and_stop(pair):
+        placed.append(Split(*(tuple(sorted(os.sched_getaffinity(s._child.pid))) for s in (pair, pair._worker))))
+        stop(pair)
+
+    monkeypatch.setattr(RemotePair, "stop", look_and_stop)
+    sibling = json.dumps({"method": "draft_model", "model": str(packed_pair.target), "num_speculative_tokens": 2})
+    options = options_for(packed_pair, "t1", speculative=sibling, prompts=1, delays_ms=[0, 40])
+    result = speculation.run(options, lambda line: None)
+    assert (placed, os.sched_getaffinity(0)) == ([split_cores()] * 2, before)
+    arms = result["arms"]["t1"]
+    _, _, share, *remote = arms
+    assert remote == ["remote, 0 ms", "ahead, 0 ms", "remote, 40 ms", "ahead, 40 ms"]
+    assert [arms[name]["versus"]["arm"] for name in remote] == [share, remote[0], share, remote[2]]
+    assert [arms[name]["ahead_hit_share"] is None for name in remote] == [True, False, True, False]
+    assert (arms[share]["drafted"], min(arms[name]["accepted"] for name in remote) > 0) == (0, True)
+    assert arms["remote, 40 ms"]["round_ms"]["link"] > 20, "most passes wait for a whole round trip"
+    assert "% hits" in speculation_report.as_table(result)
+
+
+@pytest.mark.system
+def test_copies_need_no_worker_and_an_edit_is_sent_with_its_prediction(packed_pair) -> None:
+    options = options_for(packed_pair, "edit_t0", "t0", speculative='{"method": "suffix"}', prompts=1, max_context=1024)
+    result = speculation.run(options, lambda line: None)
+    assert [list(arms)[2:] for arms in result["arms"].values()] == [["with prediction"], []]
+    assert result["arms"]["edit_t0"]["with prediction"]["drafted"] > 0
+    assert (result["greedy_texts_compared"], result["text_differences"]) == (3, [])
+    with pytest.raises(UserError, match="need no worker"):
+        speculation.run(replace(options, delays_ms=[0]), lambda line: None)
+
+
+def test_the_cores_of_the_two_roles() -> None:
+    assert split_cores([(0,), (1,)]) == split_cores([(0, 1)]) == Split((0,), (1,))
+    assert split_cores([(0, 2), (1, 3)]) == Split((0, 2), (1, 3))
+    assert split_cores([(cpu,) for cpu in range(8)]) == Split((0, 1, 2, 3, 4, 5), (6, 7))
+    with pytest.raises(UserError, match="a core for each role"):
+        split_cores([(0,)])
 
 
 def turn(seconds, text="abc", rounds=0, accepted=0, counts=None, first_s=1.0):
