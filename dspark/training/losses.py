@@ -23,7 +23,9 @@ from torch.nn import functional as F
 CE_WEIGHT_GREEDY = 0.3
 LK_DECAY = 3.0
 DECAY = 4.0
-DESCRIPTION = f"LK, with {CE_WEIGHT_GREEDY:g} CE on greedy answers; BCE(confidence); decay exp(-j/{DECAY:g})"
+DESCRIPTION = (
+    f"LK (no KL at the end), with {CE_WEIGHT_GREEDY:g} CE on greedy answers; BCE(confidence); decay exp(-j/{DECAY:g})"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +56,8 @@ def position_weights(valid: Tensor) -> Tensor:
     return weights / weights.sum().clamp(min=1e-9)
 
 
-def block_losses(logits: Tensor, confidence: Tensor | None, teaching: Teaching) -> BlockLosses:
-    """logits [N, B, Vd] after the Markov bias; confidence logits [N, B]."""
+def block_losses(logits: Tensor, confidence: Tensor | None, teaching: Teaching, kl: float = 1.0) -> BlockLosses:
+    """logits [N, B, Vd] after the Markov bias; confidence logits [N, B]. kl: a factor on the share l."""
     t = teaching
     # One gather for both: each costs a gradient as large as the logits.
     wanted = torch.cat([t.ids, t.labels[..., None]], dim=-1).clamp(min=0)
@@ -66,7 +68,7 @@ def block_losses(logits: Tensor, confidence: Tensor | None, teaching: Teaching) 
     divergence = (torch.xlogy(p, p / known) - p * log_q).sum(dim=-1)
     overlap = torch.minimum(p, log_q.exp()).sum(dim=-1)
     acceptance = overlap.detach().clamp(max=1)
-    share = torch.exp(-LK_DECAY * (acceptance * t.valid).sum(dim=0) / t.valid.sum(dim=0).clamp(min=1))
+    share = kl * torch.exp(-LK_DECAY * (acceptance * t.valid).sum(dim=0) / t.valid.sum(dim=0).clamp(min=1))
     rows = share * divergence + (1 - share) * (1 - overlap)
     rows = rows + CE_WEIGHT_GREEDY * t.greedy[:, None] * (cross_entropy - rows)
     if confidence is not None:

@@ -62,6 +62,10 @@ class TrainSettings:
         warm = min(LONGEST_WARMUP, max(1, round(self.warmup * self.steps)))
         return self.learning_rate * min(1, (step + 1) / warm, (self.steps - step) / max(1, self.decay * self.steps))
 
+    def kl(self, step: int) -> float:
+        """KL teaches faster than acceptance, but its best drafts are accepted less often: it fades out near the end."""
+        return min(1, max(0, (self.steps - step) / (self.decay / 2 * self.steps) - 1))
+
     def rows(self, step: int, block: int) -> int:
         """Rows of a block at this step. Late ones cost as much as early ones, and are seldom reached.
 
@@ -209,7 +213,7 @@ class Trainer:
         self._optimiser.param_groups[0]["lr"] = rate
         batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator)
         logits, confidence, teaching = self.drafted(self.network, batch)
-        losses = block_losses(logits, confidence, teaching)
+        losses = block_losses(logits, confidence, teaching, self.settings.kl(self.state.step))
         self._optimiser.zero_grad(set_to_none=True)
         losses.loss.backward()  # type: ignore[no-untyped-call]
         norm = torch.nn.utils.clip_grad_norm_(self._trained.values(), self.settings.clip)

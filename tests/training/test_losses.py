@@ -59,6 +59,12 @@ def test_loss_and_gradients_equal_the_formula(with_confidence: bool) -> None:
     torch.testing.assert_close(torch.autograd.grad(ours, inputs), torch.autograd.grad(expected, inputs))
 
 
+def test_without_kl_the_loss_of_sampled_answers_is_what_is_not_accepted() -> None:
+    logits, _, teaching, _ = problem()
+    losses = block_losses(logits, None, replace(teaching, greedy=torch.zeros(BLOCKS, dtype=torch.bool)), kl=0)
+    torch.testing.assert_close(losses.loss, (position_weights(teaching.valid) * (1 - losses.acceptance)).sum())
+
+
 def test_acceptance_is_the_overlap_of_draft_and_target() -> None:
     logits, confidence, teaching, p = problem()
     overlap = torch.minimum(logits.softmax(-1), p).sum(-1)

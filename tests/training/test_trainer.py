@@ -206,6 +206,10 @@ def test_the_learning_rate_warms_up_stays_and_falls_to_nothing() -> None:
     assert rates[99:] == sorted(rates[99:], reverse=True)
 
 
+def test_kl_fades_out_before_the_last_tenth() -> None:
+    assert list(map(TrainSettings(steps=100).kl, (0, 80, 85, 90, 99))) == pytest.approx([1, 1, 0.5, 0, 0])
+
+
 def test_most_steps_train_three_rows_and_the_last_ones_all(make_trainer: MakeTrainer, monkeypatch) -> None:
     trainer, rows = make_trainer(steps=20, evaluate_every=100, save_every=100), []
     drafted = trainer.drafted
