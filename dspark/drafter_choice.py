@@ -43,6 +43,13 @@ def usual_drafter(target_name: str, option: str, say: Callable[[str], None] = la
     return sibling.name
 
 
+def needs_worker(wanted: SpeculativeConfig, target_name: str) -> bool:
+    """Whether the choice would be a drafter in a worker. Downloads no drafter."""
+    if wanted.method or wanted.model or not wanted.enabled:
+        return wanted.enabled and not wanted.copies_only
+    return sibling_of(open_outline(target_name).config) is not None or model_mark(target_name) in SHIPPED
+
+
 def choose(wanted: SpeculativeConfig, target_name: str, say: Callable[[str], None]) -> SpeculativeConfig:
     """The config with a model or a method filled in. One that names either, or is off, stays as it is."""
     if wanted.method or wanted.model or not wanted.enabled:

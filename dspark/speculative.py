@@ -71,8 +71,9 @@ class SpeculativeConfig(BaseModel):
     @classmethod
     def _method_as_model(cls, raw: object) -> object:
         """vLLM also takes {"model": "ngram"}."""
-        if isinstance(raw, dict) and raw.get("model") in COPY_METHODS and raw.get("method") in (None, raw["model"]):
-            return raw | {"method": raw["model"], "model": None}
+        match raw:
+            case {"model": name, **others} if name in COPY_METHODS and others.get("method") in (None, name):
+                return {**others, "method": name}
         return raw
 
     @model_validator(mode="after")

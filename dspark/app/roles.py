@@ -150,7 +150,7 @@ def local_workers(
     log: Callable[[str], None] = say,
 ) -> Iterator[list[local_worker.LocalWorker]]:
     """`count` worker processes for the block's duration; none when speculation is off or has no drafter."""
-    from dspark.drafter_kinds import foreign
+    from dspark.drafter_kinds.register import kind_of
     from dspark.speculative import NoDrafterError, parse
 
     check_device(machine.device)
@@ -165,8 +165,7 @@ def local_workers(
         log(reason)
         yield []
         return
-    if foreign.claims(str(resolved.directory)):
-        raise foreign.no_weights(resolved.directory)
+    kind_of(str(resolved.directory)).sizes(resolved.directory)  # raises for a drafter that no worker of ours can load
     arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]

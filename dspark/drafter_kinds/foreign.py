@@ -87,16 +87,12 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ForeignSpec:
     return spec
 
 
-def load(location: Path, target: TargetOutline, loading: Loading) -> NoReturn:
-    raise no_weights(location)
-
-
-def no_weights(location: Path) -> ModelConfigError:
-    return ModelConfigError(f"{location} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
-
-
 def sizes(location: Path) -> NoReturn:
-    raise no_weights(location)
+    raise ModelConfigError(f"{location} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
+
+
+def load(location: Path, target: TargetOutline, loading: Loading) -> NoReturn:
+    sizes(location)
 
 
 follow = load

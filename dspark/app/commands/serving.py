@@ -119,6 +119,7 @@ def spark(
     Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
     those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
     """
+    from dspark.drafter_choice import needs_worker
     from dspark.speculative import parse
 
     place, machine = placement.place(ranks), _with_model(context, machine, model)
@@ -126,7 +127,9 @@ def spark(
     if place.rank:
         groups.follow_spark(place, machine, link.secret_file)
         return
-    if (worker and workers_file) or not (worker or workers_file or _needs_no_worker(machine, decoding)):
+    if (worker and workers_file) or (
+        not (worker or workers_file) and needs_worker(parse(decoding.speculative), machine.target)
+    ):
         raise typer.BadParameter(
             "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
             param_hint="--worker",
@@ -150,13 +153,6 @@ def spark(
     )
     run = partial(roles.serve_endpoint, defaults=defaults, tls=security.tls)
     groups.serve(place, machine, link.secret_file, endpoint, load, run)
-
-
-def _needs_no_worker(machine: Machine, decoding: Decoding) -> bool:
-    from dspark.speculative import parse
-
-    config = parse(roles.choose_drafter(machine.target, decoding.speculative, lambda line: None))
-    return config.copies_only or not config.enabled
 
 
 def worker(
