@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, ClassVar
+from typing import Annotated, ClassVar, Literal
 
 from typer import Option
 
@@ -190,6 +190,10 @@ class Http:
     ] = None
     min_priority: Annotated[
         int | None, Option(max=0, help="Lowest `priority` that requests may ask for; 0 lets none jump the queue.")
+    ] = None
+    reasoning_parser: Annotated[
+        Literal["qwen3", "deepseek_r1"] | None,
+        Option(help="Give a model's <think> block a field of its own; vLLM's two names do the same, for SmolLM3 too."),
     ] = None
     client_timeout: Annotated[
         int, Option(min=1, help="Seconds that a client may take to send a request, or to read on in an answer.")

@@ -15,7 +15,6 @@ It never sees logits and never draws.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal, Protocol
@@ -23,6 +22,7 @@ from typing import Literal, Protocol
 import numpy as np
 
 from dspark.sampling.dyadic import Mask
+from dspark.sampling.schemas.source import Schema
 
 
 class GrammarError(ValueError):
@@ -37,24 +37,13 @@ class GrammarSpec:
         kind: 'grammar' is GBNF or Lark, whichever the source looks like.
         source: JSON text for 'json_schema' and for 'choice', which is a list of strings.
         whitespace: for 'json_schema', a regular expression for what may stand between JSON's tokens.
+        schemas: for 'lark', those whose texts are the rules ``schema_0``, ``schema_1``, and so on.
     """
 
     kind: Literal["json_schema", "regex", "choice", "grammar", "lark"]
     source: str
     whitespace: str | None = None
-
-
-def with_json_layout(schema: object, whitespace: str | None = None) -> str:
-    """A schema as llguidance takes it, also behind ``%json`` in a Lark grammar. Raises GrammarError.
-
-    By default values are laid out as ``json.dumps`` does it: a model that is free to write spaces may never stop.
-    """
-    schema = {} if schema is True else schema
-    if not isinstance(schema, Mapping) or not isinstance(own := schema.get("x-guidance", {}), Mapping):
-        raise GrammarError("a schema and its 'x-guidance' must be JSON objects")
-    fixed = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
-    layout = fixed if whitespace is None else {"whitespace_pattern": whitespace}
-    return json.dumps({**schema, "x-guidance": {**layout, **own}})
+    schemas: tuple[Schema, ...] = ()
 
 
 class Grammar(Protocol):
@@ -72,6 +61,47 @@ class Grammar(Protocol):
         """The state one token later. Raises GrammarError for a token that is not allowed here."""
         ...
 
+    @property
+    def costly(self) -> bool:
+        """Whether the request's masks have lately taken so long that the engine should compute no more of them."""
+        ...
+
+    def prepare(self) -> bool:
+        """Whether the engine may call ``allowed`` now. If not, another thread is at work on this state's mask, and
+        no other state of this text may be asked."""
+        ...
+
+
+class CompiledGrammar(Grammar, Protocol):
+    """The state before the first token."""
+
+    @property
+    def unenforced(self) -> tuple[str, ...]:
+        """The keywords of its schemas that it does not hold a text to, each by its path behind the schema's name."""
+        ...
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class StandIn:
+    """The state behind a token in whose place the engine commits `token`. Drafts behind it are judged by `state`,
+    and dropped."""
+
+    token: int
+    state: Grammar
+
+    @property
+    def costly(self) -> bool:
+        return self.state.costly
+
+    def prepare(self) -> bool:
+        return self.state.prepare()
+
+    def allowed(self) -> Mask:
+        return self.state.allowed()
+
+    def after(self, token: int) -> Grammar:
+        return self.state.after(token)
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TokenAutomaton:
@@ -86,6 +116,11 @@ class TokenAutomaton:
     moves: Sequence[Mapping[int, int]]
     vocab: int
     state: int = 0
+    costly: bool = False
+
+    def prepare(self) -> bool:
+        """See ``Grammar.prepare``."""
+        return True
 
     def allowed(self) -> Mask:
         """See ``Grammar.allowed``."""

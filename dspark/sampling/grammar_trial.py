@@ -1,15 +1,16 @@
-"""Compiles each new grammar in a child process first.
+"""Translates the schemas of each new grammar in a child process, and compiles it there first.
 
 llguidance recurses over references without a limit, so a chain of some thousand rules or `$ref`s overflows its stack,
 and other sources take minutes. Neither can be caught inside a process. The child has a smaller stack than any thread of
 the server, and a limit of processor time: the server compiles only what the child has survived.
 
-The child runs this file, which therefore imports nothing of dspark. It ends when its input is closed.
+The child runs this file, which therefore imports nothing that needs numpy. It ends when its input is closed.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import resource
 import signal
 import subprocess
@@ -18,12 +19,26 @@ import threading
 import weakref
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import astuple
+from pathlib import Path
 
 from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
+
+from dspark.sampling.schemas.rules import MOST_PROPERTIES, schema_rules
+from dspark.sampling.schemas.source import Schema
 
 CPU_SECONDS = 2.0
 _STACK_BYTES = 1 << 20
 _WALKED_TOKENS = 8
+_LIMITS = LLParserLimits(verbose_errors=False)
+_WIDE_LIMITS = LLParserLimits(
+    verbose_errors=False,
+    max_items_in_row=4 * MOST_PROPERTIES,
+    step_max_items=100 * MOST_PROPERTIES,
+    initial_lexer_fuel=10_000_000,
+    step_lexer_fuel=2_000_000,
+)
+"""For rules made from schemas. Where an object's next key may be any of thousands, the usual ones fail in mid-text."""
 
 
 class Vocabulary:
@@ -42,8 +57,14 @@ class Vocabulary:
         return [self._byte_ids[byte] for byte in text if byte in self._byte_ids]
 
 
-def new_matcher(tokenizer: LLTokenizer, definition: str) -> LLMatcher:
-    return LLMatcher(tokenizer, definition, log_level=0, limits=LLParserLimits(verbose_errors=False))
+def new_matcher(tokenizer: LLTokenizer, definition: str, has_schemas: bool) -> LLMatcher:
+    return LLMatcher(tokenizer, definition, log_level=0, limits=_WIDE_LIMITS if has_schemas else _LIMITS)
+
+
+def translated(kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
+    """The source as `new_matcher` takes it, and the keywords that it does not enforce. Raises ValueError."""
+    rules, unenforced = schema_rules(schemas)
+    return grammar_from(kind, f"{source}\n{rules}" if schemas else source), unenforced
 
 
 class GrammarTrial:
@@ -53,16 +74,19 @@ class GrammarTrial:
         self._greeting = json.dumps([[piece.hex() for piece in vocabulary.pieces], vocabulary.eos_token_id]) + "\n"
         self._child: subprocess.Popen[str] | None = None
 
-    def definition(self, kind: GrammarFormat, source: str) -> str:
-        """The source as `new_matcher` takes it. Raises ValueError for one that cannot be converted or compiled."""
-        question, child = json.dumps([kind, source, CPU_SECONDS]) + "\n", self._child
+    def translated(self, kind: GrammarFormat, source: str, schemas: Sequence[Schema]) -> tuple[str, list[str]]:
+        """As the function of this name. Raises ValueError also for a source that cannot be compiled."""
+        question, child = json.dumps([kind, source, list(map(astuple, schemas)), CPU_SECONDS]) + "\n", self._child
         if child is None or child.poll() is not None:
+            # The child must find this very package, however the server found it.
+            roots = filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")])
             # A session of its own: Ctrl-C in the server's terminal is not meant for it.
             child = self._child = subprocess.Popen(
                 [sys.executable, "-P", __file__],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(roots)},
                 start_new_session=True,
             )
             self._end_child = weakref.finalize(self, _end, child)
@@ -79,10 +103,10 @@ class GrammarTrial:
             if child.returncode in (-signal.SIGSEGV, -signal.SIGBUS, -signal.SIGABRT):
                 raise ValueError("its references are nested too deeply: flatten it")
             raise RuntimeError(f"the process that compiles grammars ended with {child.returncode}")
-        definition, error = json.loads(answer)
+        definition, unenforced, error = json.loads(answer)
         if error:
             raise ValueError(error)
-        return str(definition)
+        return definition, unenforced
 
 
 def _end(child: subprocess.Popen[str]) -> None:
@@ -112,14 +136,16 @@ def _answer_all() -> None:
     pieces, eos = json.loads(sys.stdin.readline())
     tokenizer = LLTokenizer(TokenizerWrapper(Vocabulary(list(map(bytes.fromhex, pieces)), eos)))
     for line in sys.stdin:
-        kind, source, seconds = json.loads(line)
+        kind, source, schemas, seconds = json.loads(line)
         signal.setitimer(signal.ITIMER_PROF, seconds)
         try:
-            definition = grammar_from(kind, source)
-            _walk(new_matcher(tokenizer, definition))
-            answer = [definition, None]
+            definition, unenforced = translated(kind, source, [Schema(*one) for one in schemas])
+            _walk(new_matcher(tokenizer, definition, bool(schemas)))
+            answer = [definition, unenforced, None]
         except ValueError as error:
-            answer = [None, str(error)]
+            answer = [None, None, str(error)]
+        except RecursionError:
+            answer = [None, None, "it is nested too deeply: flatten it"]
         signal.setitimer(signal.ITIMER_PROF, 0)
         print(json.dumps(answer), flush=True)
 

@@ -6,9 +6,11 @@ the matcher back and forth to the state that is asked. The first state has none,
 
 from __future__ import annotations
 
+import copy
 import json
 import threading
 from collections.abc import Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from importlib import metadata
 from typing import Protocol
@@ -17,10 +19,12 @@ import numpy as np
 from llguidance import GrammarFormat, LLMatcher, LLTokenizer, TokenizerWrapper
 
 from dspark.sampling.dyadic import Mask
-from dspark.sampling.grammar import Grammar, GrammarError, GrammarSpec, with_json_layout
+from dspark.sampling.grammar import CompiledGrammar, Grammar, GrammarError, GrammarSpec
 from dspark.sampling.grammar_trial import GrammarTrial, Vocabulary, new_matcher
+from dspark.sampling.mask_time import MaskTime
+from dspark.sampling.schemas.source import Schema
 
-LONGEST_SOURCE = 256 * 1024
+LONGEST_SOURCE = 1024 * 1024
 _CACHED_GRAMMARS = 32
 _LONGEST_MESSAGE = 400
 _ROLLS_BACK = tuple(map(int, metadata.version("llguidance").split(".")[:2])) >= (1, 9)
@@ -46,59 +50,62 @@ class GrammarCompiler:
         self._ends = frozenset(tokenizer.eos_ids)
         vocabulary = _TargetVocabulary(tokenizer, vocab)
         self._tokenizer, self._trial = LLTokenizer(TokenizerWrapper(vocabulary)), GrammarTrial(vocabulary)
-        self._results: dict[GrammarSpec, Grammar | str] = {}  # or why it was refused; least recently used first
+        self._results: dict[GrammarSpec, _First | str] = {}  # or why it was refused; least recently used first
         self._lock = threading.Lock()
 
-    def cached(self, spec: GrammarSpec) -> Grammar | None:
+    def cached(self, spec: GrammarSpec) -> CompiledGrammar | None:
         """What `compile` has lately returned or raised for it, else None. Quick, and safe from any thread."""
         with self._lock:
             if (result := self._results.pop(spec, None)) is not None:
                 self._results[spec] = result
         if isinstance(result, str):
             raise GrammarError(result)
-        return result
+        return result and result.for_request()
 
-    def compile(self, spec: GrammarSpec) -> Grammar:
-        """The state before the first token. Raises GrammarError with what is wrong in the source."""
-        if len(spec.source) > LONGEST_SOURCE:
-            raise GrammarError(f"it has {len(spec.source)} characters: at most {LONGEST_SOURCE} are compiled")
-        if (grammar := self.cached(spec)) is None:
-            try:
-                grammar = self._compile(spec)
-            except GrammarError as error:
-                self._keep(spec, str(error))
-                raise
-            self._keep(spec, grammar)
-        return grammar
+    def compile(self, spec: GrammarSpec) -> CompiledGrammar:
+        """The state before the first token, for one request. Raises GrammarError with what is wrong in the source."""
+        if (size := len(spec.source) + sum(len(schema.source) for schema in spec.schemas)) > LONGEST_SOURCE:
+            raise GrammarError(f"it has {size} characters: at most {LONGEST_SOURCE} are compiled")
+        if (grammar := self.cached(spec)) is not None:
+            return grammar
+        try:
+            first = self._compile(spec)
+        except GrammarError as error:
+            self._keep(spec, str(error))
+            raise
+        self._keep(spec, first)
+        return first.for_request()
 
-    def _keep(self, spec: GrammarSpec, result: Grammar | str) -> None:
+    def _keep(self, spec: GrammarSpec, result: _First | str) -> None:
         with self._lock:
             self._results[spec] = result
             if len(self._results) > _CACHED_GRAMMARS:
                 del self._results[next(iter(self._results))]
 
-    def _compile(self, spec: GrammarSpec) -> Grammar:
+    def _compile(self, spec: GrammarSpec) -> _First:
         try:
-            matcher = new_matcher(self._tokenizer, self._trial.definition(*source_of(spec)))
+            kind, source, schemas = source_of(spec)
+            definition, unenforced = self._trial.translated(kind, source, schemas)
+            matcher = new_matcher(self._tokenizer, definition, bool(schemas))
         except RecursionError:
             raise GrammarError("it is nested too deeply") from None
         except ValueError as error:
             raise GrammarError(_short(str(error))) from None
-        return _First(matcher, self._tokenizer, self._ends)
+        return _First(matcher, self._tokenizer, self._ends, tuple(unenforced))
 
 
-def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str]:
-    """The arguments of llguidance's `grammar_from`."""
+def source_of(spec: GrammarSpec) -> tuple[GrammarFormat, str, tuple[Schema, ...]]:
+    """The arguments of `grammar_trial.translated`."""
     if spec.kind == "json_schema":
-        return "json_schema", with_json_layout(json.loads(spec.source), spec.whitespace)
+        return "lark", "start: schema_0", (Schema("", spec.source, whitespace=spec.whitespace),)
     if spec.kind == "choice":
         choices = json.loads(spec.source)
         if not (isinstance(choices, list) and choices and all(isinstance(choice, str) for choice in choices)):
             raise GrammarError("give a list of one or more strings")
         # One lexeme for all: as rules of their own, thousands of choices would exceed the parser's limits.
-        return "lark", "start: CHOICE\nCHOICE: " + " | ".join(map(json.dumps, choices))
+        return "lark", "start: CHOICE\nCHOICE: " + " | ".join(map(json.dumps, choices)), ()
     source = spec.source if spec.kind == "regex" else spec.source.removeprefix("\ufeff").replace("\r\n", "\n")
-    return spec.kind, source
+    return spec.kind, source, spec.schemas
 
 
 def _short(message: str) -> str:
@@ -131,12 +138,28 @@ class _TargetVocabulary(Vocabulary):
 class _First:
     """The state before the first token. Its matcher is only ever copied."""
 
-    def __init__(self, matcher: LLMatcher, tokenizer: LLTokenizer, ends: frozenset[int]) -> None:
-        self.matcher, self.ends = matcher, ends
+    def __init__(
+        self, matcher: LLMatcher, tokenizer: LLTokenizer, ends: frozenset[int], unenforced: tuple[str, ...]
+    ) -> None:
+        self.matcher, self.ends, self.unenforced = matcher, ends, unenforced
+        self.time = MaskTime()
         self._eos, self._end_ids = tokenizer.eos_token, list(ends)
         self.only_ends = np.zeros(tokenizer.vocab_size, np.bool_)
         self.only_ends[self._end_ids] = True
         self._mask = self.mask_of(matcher)
+
+    def for_request(self) -> _First:
+        """The same with an account of its own, so that one request's costly text slows no other with this grammar."""
+        own = copy.copy(self)
+        own.time = MaskTime()
+        return own
+
+    @property
+    def costly(self) -> bool:
+        return self.time.costly
+
+    def prepare(self) -> bool:
+        return True
 
     def allowed(self) -> Mask:
         return self._mask
@@ -201,16 +224,46 @@ def _way(start: _Path, end: _Path) -> tuple[int, list[int]]:
 class _State:
     """It remembers the states behind it, so a mask is computed once, whether drafts or commits lead there."""
 
-    __slots__ = ("_cursor", "_following", "_mask", "_path")
+    __slots__ = ("_cursor", "_following", "_job", "_mask", "_path")
 
     def __init__(self, cursor: _Cursor, path: _Path, mask: Mask | None = None) -> None:
-        self._cursor, self._path, self._mask = cursor, path, mask
+        self._cursor, self._path = cursor, path
+        self._mask: Mask | str | None = mask
         self._following: dict[int, _State] = {}
+        self._job: Future[Mask] | None = None
+
+    @property
+    def costly(self) -> bool:
+        return self._cursor.first.costly
+
+    def prepare(self) -> bool:
+        if self._mask is None and self._job is None:
+            if not self.costly:
+                self._settle()  # now, so that the request's next choice knows what it has cost
+                return True
+            self._job = self._cursor.first.time.aside(self._compute)
+        return self._job is None or self._job.done()
 
     def allowed(self) -> Mask:
-        if self._mask is None:
-            self._mask = self._cursor.mask_at(self._path)
+        self._settle()
+        if isinstance(self._mask, str):
+            raise GrammarError(self._mask)
+        assert self._mask is not None
         return self._mask
+
+    def _settle(self) -> None:
+        """Get the mask, or the reason why there is none: to reach a limit is the most that a mask can cost."""
+        if self._mask is not None:
+            return
+        job, self._job = self._job, None
+        try:
+            # Who asks without waiting for `prepare` does not wait behind the masks of others.
+            self._mask = self._cursor.first.time.now(self._compute) if job is None or job.cancel() else job.result()
+        except GrammarError as error:
+            self._mask = str(error)
+
+    def _compute(self) -> Mask:
+        return self._cursor.mask_at(self._path)
 
     def after(self, token: int) -> Grammar:
         if token not in self._following:

@@ -176,7 +176,7 @@ class EditState:
         tokens: list[int] = []
         state = self
         with suppress(GrammarError):  # it comes again when that row is edited
-            while len(tokens) < most and state.grammar is not None:
+            while len(tokens) < most and state.grammar is not None and not state.grammar.costly:
                 allowed = state.grammar.allowed()
                 token = int(allowed.argmax())
                 if np.count_nonzero(allowed) != 1 or state.bans(token):

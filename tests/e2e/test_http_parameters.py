@@ -108,6 +108,15 @@ def test_a_response_is_the_chat_answer(ask, lane):
     assert response["output"][0]["content"][0]["text"] == ask(**LANES[lane])["choices"][0]["message"]["content"]
 
 
+@pytest.mark.parametrize("fields", [{"temperature": 0}, {}], ids=["greedy", "seeded"])
+def test_a_message_and_its_call_are_the_same_without_speculation(ask, fields):
+    forced = {"tools": [{"name": "f", "input_schema": SCHEMA}], "tool_choice": {"type": "any"}, "max_tokens": 100}
+    for more, key in (({}, "text"), (forced | {"truncate_prompt_tokens": 20}, "input")):
+        drafted, alone = (ask("messages", dspark_speculate=on, **fields, **more) for on in (True, False))
+        assert drafted["content"][0][key] == alone["content"][0][key]
+        assert drafted["speculation"]["drafted"] > alone["speculation"]["drafted"] == 0
+
+
 def test_best_of_picks_the_likeliest_of_choices_that_differ(ask):
     four = ask(n=4, logprobs=True, ignore_eos=True)
     assert len(set(tokens(four))) == 4

@@ -58,6 +58,7 @@ class ChatTokenizer:
         vocabulary = {token: text for text, token in tokenizer.get_vocab().items()}
         self.pieces = [self._piece(token, vocabulary.get(token)) for token in range(self.vocab_size)]
         self.max_token_bytes = self._longest_token()
+        self.named_tokens, self.template_source = dict(special_tokens), template
         self.has_chat_template = bool(template)
         self._template = ChatTemplate(template, special_tokens) if template else None
         self._control = _control_text(self._added.values())

@@ -7,15 +7,22 @@ replaced: tests drive the endpoint with a scripted engine, and the benchmark dri
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from dspark.sampling.grammar import CompiledGrammar as CompiledGrammar
 from dspark.sampling.grammar import Grammar as Grammar
 from dspark.sampling.grammar import GrammarError as GrammarError
 from dspark.sampling.grammar import GrammarSpec as GrammarSpec
-from dspark.sampling.grammar import with_json_layout as with_json_layout
+from dspark.sampling.grammar import StandIn as StandIn
 from dspark.sampling.logprobs import TokenLogprob as TokenLogprob
+from dspark.sampling.schemas.source import Schema as Schema
+from dspark.sampling.schemas.source import schema_text as schema_text
+
+StopScope = Callable[[str, bool], Iterable[tuple[str, bool]]]
+"""Takes further text of one choice, and whether it is the last. Gives it back in stretches, which it may delay, each
+with whether stop strings count in it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +36,7 @@ class SamplingParams:
     repetition_penalty > 0: 1 is off. min_tokens: no id that ends the text before so many. bad_words: token sequences
     that are not completed. allowed_token_ids: None allows all. grammar: where the text starts in it, None is off.
     logprobs, prompt_logprobs: how many of the likeliest tokens to report beside each token's own logprob; None is off.
-    shown_tokens: special tokens that have this text, instead of none.
+    shown_tokens: special tokens that have this text, instead of none. stop_scope: makes one for each choice.
     """
 
     temperature: float = 1.0
@@ -53,6 +60,7 @@ class SamplingParams:
     prompt_logprobs: int | None = None
     include_stop_str_in_output: bool = False
     shown_tokens: Mapping[int, bytes] = field(default_factory=dict)
+    stop_scope: Callable[[], StopScope] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,8 +149,8 @@ class AsyncEngine(Protocol):
         """
         ...
 
-    async def compile_grammar(self, spec: GrammarSpec) -> Grammar:
-        """A value for `SamplingParams.grammar`, of any number of requests. Raises GrammarError."""
+    async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
+        """A value for `SamplingParams.grammar`, of all choices of one answer. Raises GrammarError."""
         ...
 
     def is_ready(self) -> bool:

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
-from dspark_spark.engine.api import Delta, GenerateRequest, Grammar, GrammarSpec
+from dspark_spark.engine.api import CompiledGrammar, Delta, GenerateRequest, GrammarSpec
 from dspark_spark.engine.runner import EngineRunner
 
 if TYPE_CHECKING:
@@ -51,13 +51,13 @@ class EngineBridge:
             if not finished:
                 self._engine.cancel(request.request_id)
 
-    async def compile_grammar(self, spec: GrammarSpec) -> Grammar:
+    async def compile_grammar(self, spec: GrammarSpec) -> CompiledGrammar:
         """See `api.AsyncEngine.compile_grammar`."""
         if self._compiler is not None and (grammar := self._compiler.cached(spec)) is not None:
             return grammar
         return await asyncio.get_running_loop().run_in_executor(self._compiling, self._compile, spec)
 
-    def _compile(self, spec: GrammarSpec) -> Grammar:
+    def _compile(self, spec: GrammarSpec) -> CompiledGrammar:
         if self._compiler is None:  # made for the first grammar: indexing the vocabulary takes time and memory
             from dspark.sampling.guidance import GrammarCompiler
 

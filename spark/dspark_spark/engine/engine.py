@@ -35,6 +35,7 @@ from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import Cancel, Event, Stage, StepOutput, Submit
+from dspark_spark.engine.mask_waits import with_masks
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
@@ -185,7 +186,7 @@ class Engine:
     def _ask(self) -> Stage:
         """Choose prefill chunks and depths, and send the STEPs."""
         self.stopwatch.lap = "send"
-        running = self.scheduler.sequences()
+        running = with_masks(self.scheduler.sequences())
         prefilling = self._prefill.chunks(running)
         due = self.rounds.start([sequence for sequence in running if sequence.decoding], self._tally)
         self.turn = Turn(Batch([], prefilling), due, asked=any(round_.asked for round_ in due))
@@ -309,8 +310,6 @@ class Engine:
         sequence = outcome.sequence
         if outcome.proposal is not None:
             depth = len(outcome.proposal.tokens)
-            sequence.counters.judged(depth, outcome.accepted)
-            self._tally.judged(depth, outcome.accepted, copied=outcome.proposal.copied)
             if self.planner is not None and not outcome.proposal.copied:
                 self.planner.judged(sequence.slot, sequence.lane, depth, outcome.accepted)
         elif len(sequence.tokens) > sequence.prompt_length:
@@ -322,6 +321,10 @@ class Engine:
         sequence, proposal, accepted = outcome.sequence, outcome.proposal, outcome.accepted
         computed = len(sequence.tokens) + accepted
         delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
+        if proposal is not None:
+            delivered = min(accepted, len(delta.token_ids))  # not those behind the end of the text
+            sequence.counters.judged(len(proposal.tokens), delivered)
+            self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
         if delta.finish_reason is not None:
             self._finish(sequence, delta)
             return

@@ -126,8 +126,10 @@ class StopScanner:
         return window[:cut], None
 
     def flush(self) -> str:
-        """Text still held back; the end of the generation shows that it was no stop string."""
+        """Text still held back; the end of its stretch shows that it was no stop string."""
         held, self._held = self._held, ""
+        for matcher in self._matchers:
+            matcher.matched = 0
         return held
 
     def _step(self, char: str) -> str | None:
@@ -166,6 +168,7 @@ class TextStream:
         """`already`: tokens of this request that were counted before, for a stream that is rebuilt."""
         self._detokenizer = IncrementalDetokenizer(tokenizer, params.shown_tokens)
         self._scanner = StopScanner(params.stop, params.include_stop_str_in_output)
+        self._scope = params.stop_scope() if params.stop and params.stop_scope else None
         self._shows_stop = params.include_stop_str_in_output
         self._eos_ids = frozenset() if params.ignore_eos else frozenset(eos_ids)
         self._stop_ids = frozenset(params.stop_token_ids)
@@ -209,7 +212,7 @@ class TextStream:
             return self._end("", FINISH_STOP, None)
         if token_id in self._stop_ids and not self._shows_stop:
             return self._end("", FINISH_STOP, token_id)
-        text, matched = self._scanner.push(self._detokenizer.push(token_id))
+        text, matched = self._scan(self._detokenizer.push(token_id), False)
         if matched is not None:
             return Pushed(1, text, FINISH_STOP, matched)
         if token_id in self._stop_ids:
@@ -218,9 +221,21 @@ class TextStream:
             return self._end(text, FINISH_LENGTH, None)
         return Pushed(1, text)
 
+    def _scan(self, text: str, is_last: bool) -> tuple[str, str | None]:
+        """As `StopScanner.push`, but a stop string lies within a stretch in which it counts."""
+        if self._scope is None:
+            return self._scanner.push(text)
+        released = ""
+        for stretch, counts in self._scope(text, is_last):
+            shown, matched = self._scanner.push(stretch) if counts else (self._scanner.flush() + stretch, None)
+            released += shown
+            if matched is not None:
+                return released, matched
+        return released, None
+
     def _end(self, text: str, reason: str, stop_reason: int | None) -> Pushed:
         """End the text and release what waits; an unfinished character may itself complete a stop string."""
-        tail, matched = self._scanner.push(self._detokenizer.flush())
+        tail, matched = self._scan(self._detokenizer.flush(), True)
         if matched is not None:
             return Pushed(1, text + tail, FINISH_STOP, matched)
         return Pushed(1, text + tail + self._scanner.flush(), reason, stop_reason)

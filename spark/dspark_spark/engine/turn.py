@@ -22,6 +22,7 @@ from dspark_spark.engine.pacing.depth import TurnTimes
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits
+from dspark_spark.engine.stand_ins import with_stand_in
 
 DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 
@@ -109,6 +110,11 @@ class Turn:
                 outcome.token = sample(outcome.sequence, np.asarray(logits))
             else:
                 outcome.accepted, outcome.token = judge(outcome.sequence, np.asarray(logits), outcome.proposal, method)
+            if outcome.sequence.edits is not None:
+                drafts = outcome.proposal.tokens if outcome.proposal else ()
+                outcome.accepted, outcome.token = with_stand_in(
+                    outcome.sequence, drafts, outcome.accepted, outcome.token
+                )
         except (LogitsError, GrammarError, ResidualIdentityError) as error:
             outcome.error = error
         self.outcomes.append(outcome)

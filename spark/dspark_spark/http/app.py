@@ -1,7 +1,7 @@
 """The endpoint as a Starlette application.
 
 Purpose: the table of routes, the middlewares and the error handlers.
-Invariants: every error of every route has OpenAI's shape; no cross-origin header is ever sent.
+Invariants: every error of every route has the shape of that route's API; no cross-origin header is ever sent.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.http.thinking import ThinkingTokens
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import find_dialect
 from dspark_spark.monitoring.metrics import Metrics
@@ -39,7 +40,8 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
     """The application. Raises UserError when `settings.api_key_file` cannot be used."""
     dialect = find_dialect(tokenizer)
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
-    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth)
+    thinking = ThinkingTokens(tokenizer) if settings.reasoning_parser else None
+    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking)
     service = ServiceRoutes(engine, tokenizer, metrics, settings, dialect)
     routes = _routes(completions, service)
     docs = ApiDocs(routes, settings)
@@ -66,10 +68,13 @@ def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route
         Route("/v1/chat/completions", completions.chat, methods=["POST"]),
         Route("/v1/completions", completions.text, methods=["POST"]),
         Route("/v1/responses", completions.respond, methods=["POST"]),
+        Route("/v1/messages", completions.message, methods=["POST"]),
+        Route("/v1/messages/count_tokens", completions.count_tokens, methods=["POST"]),
         Route("/v1/models", service.models, methods=["GET"]),
         Route("/v1/models/{model_id:path}", service.model, methods=["GET"]),
         Route("/tokenize", service.tokenize, methods=["POST"]),
         Route("/detokenize", service.detokenize, methods=["POST"]),
+        Route("/tokenizer_info", service.tokenizer_info, methods=["GET"]),
         Route("/health", service.health, methods=["GET"]),
         Route("/ready", service.ready, methods=["GET"]),
         Route("/metrics", service.render_metrics, methods=["GET"]),

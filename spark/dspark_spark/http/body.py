@@ -38,13 +38,15 @@ async def read_model(
         raise _first_problem(model, error) from None
 
 
-def ignored_headers(model: BaseModel) -> dict[str, str]:
-    """The response header that names the unknown fields of the request; empty if there are none.
+def ignored_headers(model: BaseModel, passed_over: Sequence[str] = ()) -> dict[str, str]:
+    """The response header that names what was passed over, then the unknown fields; empty if there is nothing.
 
     Header values are ASCII: other characters and commas of a name are replaced by "?".
     """
-    names = list(_unknown_names(model, ""))[:_MAX_IGNORED_NAMES]
-    return {IGNORED_HEADER: ", ".join(_header_safe(name) for name in names)} if names else {}
+    within = tuple(f"{path}." for path in passed_over[:_MAX_IGNORED_NAMES])
+    names = [*passed_over, *(name for name in _unknown_names(model, "") if not name.startswith(within))]
+    shown = [_header_safe(name) for name in names[:_MAX_IGNORED_NAMES]]
+    return {IGNORED_HEADER: ", ".join(shown)} if shown else {}
 
 
 def _unknown_names(model: BaseModel, prefix: str) -> list[str]:

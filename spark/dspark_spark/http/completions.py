@@ -10,7 +10,7 @@ import asyncio
 import time
 import uuid
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from starlette.requests import Request
 from starlette.responses import Response
@@ -18,6 +18,8 @@ from starlette.responses import Response
 from dspark_spark.engine.api import AsyncEngine, SamplingParams
 from dspark_spark.http import refusals
 from dspark_spark.http.admission import checked_model, require_engine
+from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
+from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.conversation import Conversation, chat_conversation
 from dspark_spark.http.disconnect import until_disconnect
@@ -27,19 +29,19 @@ from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.prediction import with_prediction
 from dspark_spark.http.prompts import Ids, completion_prompts
+from dspark_spark.http.reading import Reading
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, sampling_params
+from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, prompt_room, sampling_params
 from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, frames
 from dspark_spark.http.structured import constraint_of
+from dspark_spark.http.thinking import ANSWER, Thinking, ThinkingTokens
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
-from dspark_spark.http.tools.formats import CallFormat
 from dspark_spark.http.tools.grammar import call_grammar
-from dspark_spark.http.tools.offer import ToolOffer
 from dspark_spark.monitoring.metrics import Metrics
 
 COMPLETION_DEFAULT_TOKENS = 16
@@ -47,8 +49,18 @@ COMPLETION_DEFAULT_TOKENS = 16
 
 
 @dataclass(frozen=True, slots=True)
+class _Job:
+    """What the engine is to do, how its text is read, and the paths of what the request asked for in vain."""
+
+    prompts: Sequence[Ids]
+    params: SamplingParams
+    passed_over: Sequence[str]
+    reading: Reading = field(default_factory=Reading)
+
+
+@dataclass(frozen=True, slots=True)
 class CompletionRoutes:
-    """The generating routes over one engine. depth: its `num_speculative_tokens`."""
+    """The generating routes over one engine. depth: its `num_speculative_tokens`. thinking: with a reasoning parser."""
 
     engine: AsyncEngine
     tokenizer: ChatTokenizer
@@ -56,23 +68,39 @@ class CompletionRoutes:
     settings: EndpointSettings
     dialect: ToolDialect
     depth: int
+    thinking: ThinkingTokens | None
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
         fields = await read_model(request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT)
         head = self._head("chatcmpl-", fields)
         conversation = chat_conversation(fields, fields.messages)
-        prompt, params, calls = await self._prepared(fields, conversation)
+        job = await self._prepared(fields, conversation)
         last = conversation.messages[-1]
-        reply = ChatReply(head, fields, calls, last["content"] if fields.echo and last["role"] == "assistant" else "")
-        return await self._answer(request, fields, head, reply, [prompt], params)
+        echo = last["content"] if fields.echo and last["role"] == "assistant" else ""
+        return await self._answer(request, fields, head, ChatReply(head, fields, job.reading, echo), job)
 
     async def respond(self, request: Request) -> Response:
         """Answer a conversation in the form of the Responses API; nothing is stored."""
         fields = await read_model(request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE)
         head = self._head("resp_", fields)
-        prompt, params, calls = await self._prepared(fields, fields.as_conversation())
-        return await self._answer(request, fields, head, ResponseReply(head, fields, params, calls), [prompt], params)
+        job = await self._prepared(fields, fields.as_conversation())
+        return await self._answer(request, fields, head, ResponseReply(head, fields, job.params, job.reading), job)
+
+    async def message(self, request: Request) -> Response:
+        """Answer a conversation in the form of Anthropic's Messages API."""
+        fields = await read_model(request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES)
+        head = self._head("msg_", fields)
+        job = await self._prepared(fields, fields.as_conversation(self.thinking is not None))
+        return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.reading), job)
+
+    async def count_tokens(self, request: Request) -> Response:
+        """How many tokens the prompt of such a conversation has."""
+        fields = await read_model(request, CountRequest, self.settings.max_body_bytes)
+        checked_model(self.engine, self.settings, fields.model)
+        conversation = fields.as_conversation(self.thinking is not None)
+        prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.dialect, self.engine.max_context)
+        return json_response(TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.passed_over))
 
     async def text(self, request: Request) -> Response:
         """Continue one or several prompts."""
@@ -81,8 +109,12 @@ class CompletionRoutes:
         prompts = await asyncio.to_thread(
             completion_prompts, self.tokenizer, fields, self.settings.max_prompts, self.engine.max_context
         )
-        params = await self._params(fields, None, COMPLETION_DEFAULT_TOKENS)
-        return await self._answer(request, fields, head, TextReply(head, fields), prompts, params)
+        params = await self._params(fields, COMPLETION_DEFAULT_TOKENS)
+        unenforced: Sequence[str] = ()
+        if (constraint := constraint_of(fields)) is not None:
+            grammar = await constraint.compile(self.engine)
+            params, unenforced = replace(params, grammar=grammar), grammar.unenforced
+        return await self._answer(request, fields, head, TextReply(head, fields), _Job(prompts, params, unenforced))
 
     def _head(self, prefix: str, fields: GenerationFields) -> ReplyHead:
         """Checks that need no prompt, then the identity of the answer."""
@@ -101,48 +133,61 @@ class CompletionRoutes:
             shapes=LogprobShapes(self.tokenizer, bool(fields.return_tokens_as_token_ids)),
         )
 
-    async def _prepared(
-        self, fields: GenerationFields, conversation: Conversation
-    ) -> tuple[Ids, SamplingParams, CallFormat | None]:
-        """The prompt, how to sample, and how to read calls where there may be any."""
-        context, truncated = self.engine.max_context, fields.truncate_prompt_tokens is not None
-        prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.dialect, context, truncated)
-        params = await self._params(fields, conversation.offer, context)
-        if conversation.offer is None:
-            return prompt, params, None
-        # In an answer that is JSON, a marker is part of a string.
-        form = self.dialect.form
-        return prompt, params, form if constraint_of(fields) is None else replace(form, first_only=True)
-
-    async def _params(self, fields: GenerationFields, offer: ToolOffer | None, budget: int) -> SamplingParams:
-        """budget: the route's own, for requests that name none."""
-        params = await asyncio.to_thread(sampling_params, fields, self.tokenizer, self.settings.defaults, budget)
-        constraint = constraint_of(fields)
+    async def _prepared(self, fields: GenerationFields, conversation: Conversation) -> _Job:
+        params, constraint = await self._params(fields, self.engine.max_context), constraint_of(fields)
         if constraint is not None:
-            params = replace(params, grammar=await constraint.compile(self.engine))
+            conversation = replace(conversation, answer_schema=constraint.schema)
+        prompt = await asyncio.to_thread(self._prompt, fields, conversation, params.max_tokens)
+        offer, thinking = conversation.offer, self._thinking(conversation, prompt)
+        grammar, form, shown = None, None, dict(params.shown_tokens)
+        unenforced: Sequence[str] = ()
         if offer is not None:
-            grammar = await call_grammar(self.engine, self.tokenizer, self.dialect, offer, constraint)
-            params = replace(params, grammar=grammar, shown_tokens={**params.shown_tokens, **self.dialect.shown_tokens})
-        return params
+            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.dialect, offer, constraint)
+            # In an answer that is JSON, a marker is part of a string.
+            form = self.dialect.form if constraint is None else replace(self.dialect.form, first_only=True)
+            shown |= self.dialect.shown_tokens
+        elif constraint is not None:
+            compiled = await constraint.compile(self.engine)
+            grammar, unenforced = compiled, compiled.unenforced
+        if thinking is not None:
+            grammar, shown = grammar and thinking.before(grammar), shown | thinking.tokens.shown
+        reading = Reading(form, offer, thinking)
+        scope = reading.stop_scope if form or thinking else None
+        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope)
+        return _Job([prompt], params, [*conversation.passed_over, *unenforced], reading)
+
+    def _prompt(self, fields: GenerationFields, conversation: Conversation, budget: int) -> Ids:
+        context = self.engine.max_context
+        if conversation.drops_oldest:
+            conversation = conversation.latest(self.tokenizer, self.dialect, context, prompt_room(budget, context))
+        return conversation.prompt(self.tokenizer, self.dialect, context, fields.truncate_prompt_tokens is not None)
+
+    def _thinking(self, conversation: Conversation, prompt: Ids) -> Thinking | None:
+        if self.thinking is None:
+            return None
+        start = self.thinking.first_place(
+            prompt, conversation.messages[-1]["content"] if conversation.continues else None
+        )
+        return None if start is ANSWER else Thinking(self.thinking, start)
+
+    async def _params(self, fields: GenerationFields, budget: int) -> SamplingParams:
+        """budget: the route's own, for requests that name none."""
+        return await asyncio.to_thread(sampling_params, fields, self.tokenizer, self.settings.defaults, budget)
 
     async def _answer(
-        self,
-        request: Request,
-        fields: GenerationFields,
-        head: ReplyHead,
-        reply: Reply,
-        prompts: Sequence[Ids],
-        params: SamplingParams,
+        self, request: Request, fields: GenerationFields, head: ReplyHead, reply: Reply, job: _Job
     ) -> Response:
         record = access_record(request.scope)
         record["answer_id"] = head.id
         key = str(record.get("key", ""))
-        requests = engine_requests(fields, prompts, params, self.engine.max_context, head.id, key)
-        headers = ignored_headers(fields) | capped_headers(fields, requests)
+        requests = engine_requests(fields, job.prompts, job.params, self.engine.max_context, head.id, key)
+        headers = ignored_headers(fields, job.passed_over) | capped_headers(fields, requests)
         if isinstance(fields, ChatRequest) and fields.prediction is not None:
             context = self.engine.max_context
             requests = await asyncio.to_thread(with_prediction, requests, fields.prediction, self.tokenizer, context)
-        generation = Generation(self.engine, self.metrics, requests, self.settings.retry_after_s, record)
+        generation = Generation(
+            self.engine, self.metrics, requests, self.settings.retry_after_s, record, job.reading.thinking
+        )
         if fields.stream:
             return await self._stream(generation, reply, headers)
         return await until_disconnect(request.receive, _collect(generation, reply, headers))

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
-from dspark_spark.http.errors import bad_request, clip
-from dspark_spark.http.messages import PlainMessage, plain_messages
+from dspark_spark.http.errors import ApiError, bad_request, clip
+from dspark_spark.http.messages import PlainMessage, plain_messages, present
 from dspark_spark.http.prompts import Ids, check_size, most_bytes, not_empty, text_end
-from dspark_spark.http.schema import Message, TemplateFields
+from dspark_spark.http.schema import Message, TemplateFields, ToolChoice
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
-from dspark_spark.http.tools.offer import ToolOffer, tool_offer
+from dspark_spark.http.tools.offer import Toolbox, ToolOffer
 
 _OWN_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
 
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """variables: the client's, for the template. param: the field that the messages came from."""
+    """variables: the client's, for the template. param: the field that the messages came from.
+
+    thinks: whether a thinking model should, if the request says. answer_schema: of an answer that is JSON.
+    drops_oldest: to fit the context. passed_over: the paths of wishes that have no effect.
+    """
 
     messages: list[PlainMessage]
     offer: ToolOffer | None
@@ -29,12 +34,44 @@ class Conversation:
     add_generation_prompt: bool = True
     continues: bool = False
     add_special: bool = False
+    thinks: bool | None = None
+    answer_schema: Mapping[str, Any] | None = None
+    drops_oldest: bool = False
+    passed_over: Sequence[str] = ()
+
+    def latest(self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, room: int) -> Conversation:
+        """Without as many of its oldest messages as it takes to fit `room` tokens, or without all that can go.
+
+        System messages stay, a result goes with its call, and what is left begins with a question.
+        """
+        messages = self.messages
+
+        def since(start: int) -> Conversation:
+            earlier, asked = messages[:start], messages[start]["role"] == "user"
+            question = [] if asked else [one for one in earlier if one["role"] == "user"][-1:]
+            system = [one for one in earlier if one["role"] == "system"]
+            return replace(self, messages=[*system, *question, *messages[start:]])
+
+        def fits(start: int) -> bool:
+            try:
+                return len(since(start).prompt(tokenizer, dialect, max_context)) <= room
+            except ApiError as error:
+                if error.body.error.code != "context_length_exceeded":
+                    raise
+                return False
+
+        starts = [index for index, one in enumerate(messages) if one["role"] in ("user", "assistant")]
+        if not starts or fits(0):
+            return self
+        return since(starts[bisect_left(starts, True, hi=len(starts) - 1, key=fits)])
 
     def prompt(self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, truncated: bool = False) -> Ids:
         """truncated: only the end will be used, so that a text of any length will do. Raises ApiError 400."""
         for name in _OWN_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
-        messages, variables = dialect.for_template(self.messages, self.offer.shown if self.offer else ())
+        shown, may_answer = (self.offer.shown, not self.offer.required) if self.offer else ((), True)
+        messages, variables = dialect.for_template(self.messages, shown, self.answer_schema if may_answer else None)
+        variables |= {} if self.thinks is None else {"enable_thinking": self.thinks}
         variables |= self.variables
         others = [*variables.values(), *(message["tool_calls"] for message in messages if "tool_calls" in message)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
@@ -60,20 +97,42 @@ def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Co
     if continues and fields.add_generation_prompt:
         message = "continue_final_message: add_generation_prompt would begin a new message; keep one of them"
         raise bad_request(message, "continue_final_message")
-    offer = tool_offer(
-        {f"tools[{index}].function": tool.function for index, tool in enumerate(fields.tools or ())},
-        choice.type if choice else "auto",
-        choice.function.name if choice and choice.function else None,
-        fields.parallel_tool_calls,
-    )
+    box = Toolbox()
+    for index, tool in enumerate(fields.tools or ()):
+        path = f"tools[{index}].{tool.type}"
+        if tool.type == "function":
+            box.add_function(path, present(tool.function, path, "an object with name, description and parameters"))
+        elif tool.type == "custom":
+            box.add_custom(path, present(tool.custom, path, "an object with name, description and format"))
+        else:
+            box.passed_over.append(f"tools[{index}]")
+    effort = fields.reasoning_effort
     return Conversation(
         plain_messages(messages),
-        offer,
+        box.offer(*_chosen(choice), fields.parallel_tool_calls),
         fields.chat_template_kwargs or {},
         add_generation_prompt=fields.add_generation_prompt is not False and not continues,
         continues=continues,
         add_special=bool(fields.add_special_tokens),
+        thinks=None if effort is None else effort != "none",
+        passed_over=box.passed_over + unheard(("reasoning_effort", effort), ("verbosity", fields.verbosity)),
     )
+
+
+def unheard(effort: tuple[str, str | None], verbosity: tuple[str, str | None]) -> list[str]:
+    """The paths of those of the two that ask for a degree, which no model here can be given."""
+    return [path for (path, value), usual in ((effort, "none"), (verbosity, "medium")) if value not in (None, usual)]
+
+
+def _chosen(choice: ToolChoice | None) -> tuple[str, list[str | None] | None]:
+    """The mode and the names, for `Toolbox.offer`."""
+    if choice is None or choice.type in ("auto", "none", "required"):
+        return choice.type if choice else "auto", None
+    if choice.type != "allowed_tools":
+        named = choice.function or choice.custom
+        return choice.type, [named.name if named else None]
+    allowed = present(choice.allowed_tools, "tool_choice.allowed_tools", "an object with mode and tools")
+    return allowed.mode, [named.name for tool in allowed.tools if (named := tool.function or tool.custom)]
 
 
 def _last_bytes(messages: list[PlainMessage], room: int) -> list[PlainMessage]:

@@ -27,7 +27,8 @@ def docs_page(document: Mapping[str, Any]) -> str:
     return (
         '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
         f'<link rel="icon" href="data:,"><title>{title}</title><style>{_STYLE}</style><h1>{title}</h1>'
-        '<p>For programs: <a href="openapi.json">openapi.json</a>. Errors are an <a href="#ErrorBody">ErrorBody</a>.'
+        '<p>For programs: <a href="openapi.json">openapi.json</a>. Errors are an <a href="#ErrorBody">ErrorBody</a>,'
+        ' under /v1/messages a <a href="#MessagesErrorBody">MessagesErrorBody</a>.'
         f"<h2>Routes</h2>{''.join(routes)}<h2>Objects</h2>{''.join(objects)}</html>"
     )
 

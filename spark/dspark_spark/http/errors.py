@@ -1,5 +1,7 @@
 """Errors in the shape that OpenAI's clients parse: {"error": {"message", "type", "param", "code"}}.
 
+Under `ANTHROPIC_PATH` they have the shape of that API.
+
 Purpose: `ApiError`, the few ways to make one, and the handlers that turn any exception into that shape.
 Invariants: all four keys are always there; what a client sent is echoed at most `MAX_ECHO` characters long;
 a message never carries a path, an address or a traceback.
@@ -14,11 +16,22 @@ import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
 
 logger = logging.getLogger(__name__)
 
 MAX_ECHO = 200
 
+ANTHROPIC_PATH = "/v1/messages"
+
+_ANTHROPIC_TYPES = {
+    401: "authentication_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    429: "rate_limit_error",
+    500: "api_error",
+    503: "overloaded_error",
+}
 _HTTP_CODES = {404: "not_found", 405: "method_not_allowed"}
 
 
@@ -33,6 +46,12 @@ class ErrorFields(msgspec.Struct, kw_only=True):
 
 class ErrorBody(msgspec.Struct):
     """An error answer, or an error object inside a stream."""
+
+    error: ErrorFields
+
+
+class MessagesErrorBody(msgspec.Struct, tag="error"):
+    """An error of /v1/messages, whose `type` is one of Anthropic's."""
 
     error: ErrorFields
 
@@ -55,9 +74,28 @@ class ApiError(Exception):
         self.headers = headers or {}
         self.body = ErrorBody(ErrorFields(message=message, type=type, param=param, code=code))
 
+    @property
+    def anthropic_body(self) -> MessagesErrorBody:
+        kind = _ANTHROPIC_TYPES.get(self.status, "invalid_request_error")
+        return MessagesErrorBody(msgspec.structs.replace(self.body.error, type=kind))
+
     def response(self) -> Response:
         """The whole HTTP answer."""
-        return json_response(self.body, self.status, self.headers)
+        return _ErrorResponse(self)
+
+
+class _ErrorResponse(Response):
+    """It takes its shape from the path when it is sent, so that no middleware or handler has to know the two."""
+
+    def __init__(self, error: ApiError) -> None:
+        super().__init__(msgspec.json.encode(error.body), error.status, error.headers, media_type="application/json")
+        self._error = error
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope.get("path", "").startswith(ANTHROPIC_PATH):
+            await json_response(self._error.anthropic_body, self.status_code, self._error.headers)(scope, receive, send)
+        else:
+            await super().__call__(scope, receive, send)
 
 
 class ClientGoneError(Exception):

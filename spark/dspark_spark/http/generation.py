@@ -15,6 +15,7 @@ from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.engine.api import AsyncEngine, Delta, EngineBusyError, GenerateRequest, SpeculationStats, TokenLogprob
 from dspark_spark.http.errors import ApiError, bad_request, engine_error, unavailable
 from dspark_spark.http.meter import RequestMeter
+from dspark_spark.http.thinking import Thinking, ThoughtCount
 from dspark_spark.monitoring.metrics import Metrics
 
 logger = logging.getLogger(__name__)
@@ -26,7 +27,7 @@ CHOICES_AT_ONCE = 16
 class ChoiceState:
     """What one choice has received so far."""
 
-    def __init__(self, index: int, request: GenerateRequest) -> None:
+    def __init__(self, index: int, request: GenerateRequest, thinking: Thinking | None = None) -> None:
         self.index = index
         self.request = request
         self.text: list[str] = []
@@ -39,6 +40,11 @@ class ChoiceState:
         self.finish_reason: str | None = None
         self.stop_reason: str | int | None = None
         self.stats = SpeculationStats()
+        self._thought = None if thinking is None else ThoughtCount(thinking)
+
+    @property
+    def reasoning_tokens(self) -> int:
+        return 0 if self._thought is None else self._thought.count
 
     def add(self, delta: Delta) -> None:
         """Take the next delta."""
@@ -49,6 +55,8 @@ class ChoiceState:
         self.prompt_logprobs += delta.prompt_logprobs
         self.cached_tokens = delta.cached_tokens
         self.delta_count += 1
+        if self._thought is not None:
+            self._thought.add(delta.token_ids)
         if delta.finish_reason is not None:
             self.finish_reason = delta.finish_reason
             self.stop_reason = delta.stop_reason
@@ -89,8 +97,9 @@ class Generation:
         requests: Sequence[GenerateRequest],
         retry_after_s: int,
         record: dict[str, object],
+        thinking: Thinking | None = None,
     ) -> None:
-        self.choices = [ChoiceState(index, request) for index, request in enumerate(requests)]
+        self.choices = [ChoiceState(index, request, thinking) for index, request in enumerate(requests)]
         self._record = record
         self._places = asyncio.Semaphore(CHOICES_AT_ONCE)
         self._retry_after_s = retry_after_s
@@ -103,7 +112,8 @@ class Generation:
     @property
     def finished(self) -> bool:
         """Every choice has its finish reason."""
-        return all(choice.finish_reason is not None for choice in self.choices)
+        # The last are the last to begin, so that this seldom looks at many.
+        return all(choice.finish_reason is not None for choice in reversed(self.choices))
 
     async def next(self, timeout_s: float | None = None) -> Arrival | None:
         """The next delta of any choice, or None after `timeout_s` seconds of silence. Raises ApiError."""

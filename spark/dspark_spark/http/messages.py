@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from contextlib import suppress
+from typing import Any, TypeVar
 
-import msgspec
+from pydantic_core import from_json
 
 from dspark_spark.http.errors import ApiError, bad_request, unsupported_parameter
-from dspark_spark.http.schema import Message
+from dspark_spark.http.schema import EarlierCall, Message
+from dspark_spark.http.tools.offer import CUSTOM_INPUT
 
 PlainMessage = dict[str, Any]
+Value = TypeVar("Value")
 
-_TEXT_KEYS = {"text": "text", "input_text": "text", "output_text": "text", "refusal": "refusal"}
+THOUGHT = "reasoning_content"
+"""The key under which templates look for the thought of an earlier answer."""
+
+_TEXT_KEYS = {
+    "text": "text",
+    "input_text": "text",
+    "output_text": "text",
+    "reasoning_text": "text",
+    "refusal": "refusal",
+}
 
 
 def plain_messages(messages: Sequence[Message]) -> list[PlainMessage]:
@@ -30,11 +42,18 @@ def _plain(message: Message, path: str) -> PlainMessage:
     if message.tool_calls:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
-        plain["tool_calls"] = [
-            plain_call(call.id, call.function.name, call.function.arguments, f"{path}.tool_calls[{index}].function")
-            for index, call in enumerate(message.tool_calls)
-        ]
+        plain["tool_calls"] = [_earlier(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)]
+    if thought := message.reasoning or message.reasoning_content:
+        plain[THOUGHT] = thought
     return plain
+
+
+def _earlier(call: EarlierCall, path: str) -> dict[str, Any]:
+    if call.type == "custom":
+        custom = present(call.custom, f"{path}.custom", "an object with name and input")
+        return plain_call(call.id, custom.name, {CUSTOM_INPUT: custom.input or ""})
+    function = present(call.function, f"{path}.function", "an object with name and arguments")
+    return plain_call(call.id, function.name, arguments_of(function.arguments))
 
 
 def plain_message(role: str, content: object, path: str) -> PlainMessage:
@@ -43,18 +62,31 @@ def plain_message(role: str, content: object, path: str) -> PlainMessage:
     return {"role": "system" if role == "developer" else role, "content": "" if said_nothing else _text(content, path)}
 
 
-def plain_call(call_id: str, name: str, arguments: str | None, path: str) -> dict[str, Any]:
-    try:
-        values = msgspec.json.decode(arguments or "{}", type=dict)
-    except msgspec.DecodeError:
-        raise bad_request(f"{path}.arguments: give a whole JSON object in a string", f"{path}.arguments") from None
-    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": values}}
+def plain_call(call_id: str, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
 
 
-def present(value: str | None, path: str) -> str:
-    """A field that only some kinds of message need."""
+def arguments_of(text: str | None) -> dict[str, Any]:
+    """Never an error: what a model wrote comes back in every later turn.
+
+    Of a call that was cut off, as much as is there. Any other text that is no object is kept as a string.
+    """
+    with suppress(ValueError):
+        values = from_json((text or "").strip() or "{}", allow_inf_nan=False, allow_partial="trailing-strings")
+        if isinstance(values, dict):
+            return values
+    return {"arguments": text}
+
+
+def custom_input(arguments: str) -> str:
+    """The text in a call of a custom tool."""
+    return str(arguments_of(arguments).get(CUSTOM_INPUT, ""))
+
+
+def present(value: Value | None, path: str, allowed: str = "a string") -> Value:
+    """A field that only some kinds of message or tool need."""
     if value is None:
-        raise bad_request(f"{path}: missing; give a string", path, "missing_parameter")
+        raise bad_request(f"{path}: missing; give {allowed}", path, "missing_parameter")
     return value
 
 

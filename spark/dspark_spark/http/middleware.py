@@ -23,7 +23,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark import logs
 from dspark.api_keys import KeyFile, digest
-from dspark_spark.http.errors import ApiError, answer_any, clip
+from dspark_spark.http.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
 
 logger = logging.getLogger("dspark_spark.http.access")
 
@@ -63,6 +63,8 @@ class RequestEnvelope:
             if message["type"] == "http.response.start":
                 status = message["status"]
                 MutableHeaders(scope=message)[REQUEST_ID_HEADER] = request_id
+                if scope["path"].startswith(ANTHROPIC_PATH):
+                    MutableHeaders(scope=message)["request-id"] = request_id
             await send(message)
 
         try:
@@ -116,7 +118,7 @@ def _host_name(host: str) -> str:
 
 
 class ApiKeyGuard:
-    """401 for every path but `OPEN_PATHS` unless the request brings one of the keys as a bearer token."""
+    """401 for every path but `OPEN_PATHS` unless the request brings a key as a bearer token or `x-api-key`."""
 
     def __init__(self, app: ASGIApp, keys: KeyFile) -> None:
         self._app = app
@@ -134,18 +136,19 @@ class ApiKeyGuard:
     def _known(self, headers: Headers) -> bytes | None:
         """The digest of the request's key, if the file has it."""
         scheme, _, key = headers.get("authorization", "").partition(" ")
-        key = key.strip()
+        bearer = key if scheme.lower() == "bearer" else ""
+        keys = filter(None, (bearer.strip(), headers.get("x-api-key", "").strip()))
         # Headers are read as Latin-1. Clients send letters beyond ASCII as that, or as UTF-8, like the file.
-        sent = (digest(key.encode("utf-8")), digest(key.encode("latin-1")))
+        sent = [digest(one.encode(coding)) for one in keys for coding in ("utf-8", "latin-1")]
         # Every key is compared, so that the time does not tell which one came close.
         matches = [known for known in self._keys.digests() for one in sent if hmac.compare_digest(one, known)]
-        return matches[0] if matches and key and scheme.lower() == "bearer" else None
+        return matches[0] if matches else None
 
 
 def _unauthorized() -> ApiError:
     return ApiError(
         401,
-        "no valid API key; send it as 'Authorization: Bearer <key>'",
+        "no valid API key; send it as 'Authorization: Bearer <key>' or 'x-api-key: <key>'",
         code="invalid_api_key",
         headers={"WWW-Authenticate": "Bearer"},
     )

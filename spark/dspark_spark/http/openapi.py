@@ -16,8 +16,10 @@ from starlette.responses import HTMLResponse, Response
 from starlette.routing import Route
 
 from dspark_spark.http import chunks, refusals, schema, service
+from dspark_spark.http.anthropic.reply import MessageObject, TokenCount
+from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.docs_page import docs_page
-from dspark_spark.http.errors import ErrorBody, json_response
+from dspark_spark.http.errors import ANTHROPIC_PATH, ErrorBody, MessagesErrorBody, json_response
 from dspark_spark.http.middleware import OPEN_PATHS
 from dspark_spark.http.responses.objects import ResponseObject
 from dspark_spark.http.responses.request import ResponseRequest
@@ -26,6 +28,7 @@ from dspark_spark.http.settings import EndpointSettings
 _JSON = "application/json"
 _SCHEMAS = "#/components/schemas/"
 _QUESTION = "What is the capital of France?"
+_ASKED: dict[str, object] = {"messages": [{"role": "user", "content": _QUESTION}]}
 
 
 class ChatCompletion(chunks.Answer[chunks.ChatChoice]):
@@ -48,13 +51,16 @@ _SHAPES = {
     "/v1/chat/completions": _Shapes(
         ChatCompletion,
         schema.ChatRequest,
-        {"messages": [{"role": "user", "content": _QUESTION}], "max_tokens": 32},
+        _ASKED | {"max_tokens": 32},
         refusals.CHAT,
     ),
     "/v1/completions": _Shapes(TextCompletion, schema.CompletionRequest, {"prompt": "1 2 3"}, refusals.COMPLETION),
     "/v1/responses": _Shapes(
         ResponseObject, ResponseRequest, {"input": _QUESTION, "max_output_tokens": 32}, refusals.RESPONSE
     ),
+    "/v1/messages": _Shapes(MessageObject, MessageRequest, _ASKED | {"max_tokens": 32}, refusals.MESSAGES),
+    "/v1/messages/count_tokens": _Shapes(TokenCount, CountRequest, _ASKED),
+    "/tokenizer_info": _Shapes(service.TokenizerInfo),
     "/v1/models": _Shapes(service.ModelList),
     "/v1/models/{model_id}": _Shapes(service.ModelCard),
     "/tokenize": _Shapes(service.Tokenized, schema.TokenizeRequest, {"prompt": _QUESTION}),
@@ -83,14 +89,16 @@ class ApiDocs:
     @cached_property
     def _document(self) -> dict[str, Any]:
         shapes = [_SHAPES.get(route.path_format, _Shapes(dict)) for route in self._routes]
-        (error, *answers), structs = msgspec.json.schema_components(
-            [ErrorBody, *(one.answer for one in shapes)], ref_template=_SCHEMAS + "{name}"
+        (error, messages_error, *answers), structs = msgspec.json.schema_components(
+            [ErrorBody, MessagesErrorBody, *(one.answer for one in shapes)], ref_template=_SCHEMAS + "{name}"
         )
         paths = {}
         for route, one, answer in zip(self._routes, shapes, answers, strict=True):
-            operation = _operation(route, one, answer, error)
+            operation = _operation(
+                route, one, answer, messages_error if route.path.startswith(ANTHROPIC_PATH) else error
+            )
             if self._settings.api_key_file is not None and route.path not in OPEN_PATHS:
-                operation["security"] = [{"key": []}]
+                operation["security"] = [{"key": []}, {"x-api-key": []}]
             paths[route.path_format] = {"post" if one.request else "get": operation}
         return {
             "openapi": "3.1.0",
@@ -98,7 +106,10 @@ class ApiDocs:
             "paths": paths,
             "components": {
                 "schemas": _request_schemas(shapes) | structs,
-                "securitySchemes": {"key": {"type": "http", "scheme": "bearer"}},
+                "securitySchemes": {
+                    "key": {"type": "http", "scheme": "bearer"},
+                    "x-api-key": {"type": "apiKey", "in": "header", "name": "x-api-key"},
+                },
             },
         }
 

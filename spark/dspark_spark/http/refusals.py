@@ -39,9 +39,6 @@ CHAT: dict[str, Neutral] = _COMMON | {
     "function_call": ("none", "auto"),
     "modalities": (["text"],),
     "audio": (),
-    "reasoning_effort": ("none",),
-    "include_reasoning": (True,),
-    "verbosity": ("medium",),
     "web_search_options": (),
     "chat_template": (),
     "documents": ([],),
@@ -57,11 +54,11 @@ RESPONSE: dict[str, Neutral] = _COMMON | {
     "conversation": (),
     "prompt": (),
     "context_management": ([],),
-    "reasoning": ({}, {"effort": "none"}),
-    "truncation": ("disabled",),
     "max_tool_calls": (),
     "n": (1,),
 }
+
+MESSAGES: dict[str, Neutral] = _COMMON | {"container": (), "n": (1,)}
 
 _REMEDIES = {
     **dict.fromkeys(("grammar", "regex", "ebnf", "json_schema"), "use structured_outputs"),

@@ -19,11 +19,12 @@ from dspark_spark.http.chunks import Answer, Choice
 from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.logprobs import LogprobShapes, TextOffsets
-from dspark_spark.http.schema import ChoiceFields, CompletionRequest
+from dspark_spark.http.messages import custom_input
+from dspark_spark.http.reading import AnswerParser, Reading
+from dspark_spark.http.schema import ChatRequest, ChoiceFields, CompletionRequest
 from dspark_spark.http.stream import DONE, event
 from dspark_spark.http.tokenizer import spelled
-from dspark_spark.http.tools.formats import CallFormat
-from dspark_spark.http.tools.parser import CallParser, CallPiece
+from dspark_spark.http.tools.parser import Call, CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 
 
@@ -129,43 +130,57 @@ def _best(choices: Sequence[ChoiceState], shown: int, made: int) -> Sequence[Cho
 
 
 class ChatReply(ChoicesReply):
-    """/v1/chat/completions. calls: how the model writes them, if it may. echo: text that each choice begins with."""
+    """/v1/chat/completions. echo: text that each choice begins with."""
 
     whole_object = "chat.completion"
     chunk_object = "chat.completion.chunk"
 
-    def __init__(self, head: ReplyHead, fields: ChoiceFields, calls: CallFormat | None, echo: str) -> None:
+    def __init__(self, head: ReplyHead, fields: ChatRequest, reading: Reading, echo: str) -> None:
         super().__init__(head, fields)
-        self._parsers: dict[int, CallParser] = defaultdict(lambda: CallParser(calls))
+        self._parsers: dict[int, AnswerParser] = defaultdict(lambda: AnswerParser(reading))
+        self._reading, self._shows_thought = reading, fields.include_reasoning is not False
         self._echo = echo
 
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
-        parser = self._parsers[state.index]
-        text, pieces = parser.push(delta.text, delta.finish_reason is not None)
+        parser, is_last = self._parsers[state.index], delta.finish_reason is not None
+        thought, text, pieces = parser.push(delta.text, is_last)
         if is_first:
             text = self._echo + text
-        calls: list[chunks.ToolCall] | UnsetType = [self._call(piece) for piece in pieces] or UNSET
+        calls: list[chunks.ToolCall] | UnsetType = self._calls(pieces, parser.calls.calls[-1:], is_last) or UNSET
         choice: chunks.ChatChunkChoice | chunks.ChatChoice
         if self.fields.stream:
+            new: chunks.ChatDelta | chunks.ChatMessage
             new = chunks.ChatDelta(
                 role="assistant" if is_first else UNSET, content=text if text or is_first else UNSET, tool_calls=calls
             )
             choice = chunks.ChatChunkChoice(index=state.index, delta=new)
         else:
-            message = chunks.ChatMessage(content=text if text or not pieces else None, tool_calls=calls)
-            choice = chunks.ChatChoice(index=state.index, message=message)
-        choice.finish_reason = parser.finish_reason(delta.finish_reason)
+            new = chunks.ChatMessage(content=text if text or not pieces else None, tool_calls=calls)
+            choice = chunks.ChatChoice(index=state.index, message=new)
+        if thought and self._shows_thought:
+            new.reasoning = new.reasoning_content = thought
+        choice.finish_reason = parser.calls.finish_reason(delta.finish_reason)
         if self._with_logprobs:
             choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(delta.logprobs))
-        return choice, bool(text or pieces)
+        return choice, bool(text or calls or new.reasoning)
 
-    def _call(self, piece: CallPiece) -> chunks.ToolCall:
-        call = chunks.ToolCall(function=chunks.FunctionCall(arguments=piece.arguments))
-        if self.fields.stream:
-            call.index = piece.call.index
-        if piece.is_first:
-            call.id, call.type, call.function.name = piece.call.id, "function", piece.call.name
-        return call
+    def _calls(self, pieces: list[CallPiece], latest: list[Call], is_last: bool) -> list[chunks.ToolCall]:
+        """A custom tool's text is known when its call is complete, or cut off."""
+        if is_last and not pieces:
+            pieces = [CallPiece(call, "", False) for call in latest if not call.complete]
+        calls = []
+        for piece in pieces:
+            made, call = piece.call, chunks.ToolCall(index=piece.call.index if self.fields.stream else UNSET)
+            if not self._reading.tool(made.name).custom:
+                call.function = chunks.FunctionCall(arguments=piece.arguments)
+                if piece.is_first:
+                    call.id, call.type, call.function.name = made.id, "function", made.name
+                calls.append(call)
+            elif made.complete or is_last:
+                call.id, call.type = made.id, "custom"
+                call.custom = chunks.CustomCall(made.name, custom_input(made.arguments))
+                calls.append(call)
+        return calls
 
 
 class TextReply(ChoicesReply):

@@ -44,7 +44,7 @@ def sampling_params(
         top_k=max(_given(fields.top_k, defaults.top_k), 0),
         min_p=_given(fields.min_p, defaults.min_p),
         seed=_signed(fields.seed),
-        stop=tuple(fields.stop or ()),
+        stop=tuple(fields.stops()),
         stop_token_ids=check_ids(tokenizer, fields.stop_token_ids or (), "stop_token_ids"),
         ignore_eos=bool(fields.ignore_eos),
         logit_bias=bias_by_id(tokenizer, fields.logit_bias or {}),
@@ -96,17 +96,19 @@ def engine_requests(
 ) -> list[GenerateRequest]:
     """One request for each choice of each prompt. name: of the answer. key: the caller's. Raises ApiError 400."""
     shown, made = fields.choice_counts()
-    if made * len(prompts) > MAX_CHOICES:
+    if made > 1 and made * len(prompts) > MAX_CHOICES:
         param = "best_of" if made > shown else "n"
         raise bad_request(f"{param}: {made * len(prompts)} choices of all prompts, at most {MAX_CHOICES}", param)
     lane = _checked_lane(fields, params.temperature)
+    # When one prompt's masks are costly, the drafts of all are cut. With one seed that could tell of their own draws.
+    entangled = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
     kept = [_truncated(ids, fields, params, max_context) for ids in prompts]
     requests = [
         GenerateRequest(
             request_id=f"{name}-{index * made + choice}",
             prompt_ids=ids,
             params=_fitted(params, max_context, len(ids)),
-            speculate=fields.dspark_speculate is not False,
+            speculate=fields.dspark_speculate is not False and not entangled,
             lane=lane,
             choice=choice,
             priority=fields.priority or 0,
@@ -130,11 +132,15 @@ def _logprob_count(request: GenerateRequest) -> int:
     return sum(tokens * (top + 1) for tokens, top in scored if top is not None)
 
 
+def prompt_room(budget: int, max_context: int) -> int:
+    """How long a prompt that is cut to fit may be. A budget of the whole context says nothing about the answer."""
+    return max_context - (max(1, budget) if budget < max_context else max_context // 4)
+
+
 def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_context: int) -> Ids:
     count = fields.truncate_prompt_tokens
     if count == -1:
-        # A budget of the whole context or more says nothing about the answer's length.
-        count = max_context - (max(1, params.max_tokens) if params.max_tokens < max_context else max_context // 4)
+        count = prompt_room(params.max_tokens, max_context)
     return ids if count is None else ids[-count:]
 
 

@@ -7,7 +7,8 @@ work is done; the description of each field says what it takes, and is what a cl
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
 from pydantic_core import from_json
@@ -69,11 +70,15 @@ Content = Annotated[
     SkipValidation[str | list[dict[str, Any]] | None], Field(description="a string or a list of text parts")
 ]
 Mode = Literal["auto", "none", "required"]
-FunctionType = Annotated[Literal["function"], Field(description='"function"; other kinds of tool are not supported')]
+Name = Annotated[str, Field(pattern=f"^{NAME}$")]
+NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
+ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is passed over')]
+Effort = Annotated[str | None, Field(description='a string; "none" switches thinking off, any other on')]
+Verbosity = Annotated[str | None, Field(description='a string; any but "medium" is passed over')]
 FormatType = Annotated[
     Literal["text", "json_object", "json_schema"], Field(description='"text", "json_object" or "json_schema"')
 ]
-_Stops = Annotated[list[StopString], Field(max_length=MAX_STOPS)]
+Stops = Annotated[list[StopString], Field(max_length=MAX_STOPS)]
 _SchemaOrText = Annotated[dict[str, Any], BeforeValidator(_parsed, json_schema_input_type=dict[str, Any] | str)]
 _Regex = Annotated[str | None, Field(description="a regular expression")]
 _Grammar = Annotated[str | None, Field(description="a grammar in GBNF or Lark")]
@@ -82,13 +87,22 @@ _Choices = Annotated[list[str] | None, Field(min_length=1, description="a list o
 BUDGET = f"an integer from 1 to {_INT32_MAX}"
 TOOLS = f"a list of at most {MAX_TOOLS} functions"
 _SCHEMA = "a JSON schema"
-_MODEL = "the model's name, a string of at most 256 characters"
-_MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a content"
+MODEL = "the model's name, a string of at most 256 characters"
+MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a content"
 
 
 def optional(allowed: str) -> Any:
     """A field that may be left out; `allowed` is what a refusal tells the client to give."""
     return Field(default=None, description=allowed)
+
+
+class AnswerFormat(NamedTuple):
+    """What the answer's text must be. path: of the schema, for errors."""
+
+    path: str
+    type: str
+    schema: dict[str, Any] | None
+    strict: bool = False
 
 
 class StrictModel(BaseModel):
@@ -113,7 +127,7 @@ class Prediction(StrictModel):
 
 
 class NamedSchema(StrictModel):
-    """The schema is enforced whatever `strict` says; the model sees none of these fields."""
+    """With `strict`, a schema that cannot be enforced whole is refused."""
 
     json_schema: dict[str, Any] | None = Field(default=None, alias="schema", description=_SCHEMA)
     name: Text = None
@@ -142,7 +156,7 @@ class Structure(StrictModel):
 class GenerationFields(StrictModel):
     """What all generating routes accept; the meaning of each field is in docs/reference/http.md."""
 
-    model: ModelName | None = optional(_MODEL)
+    model: ModelName | None = optional(MODEL)
     temperature: Annotated[float, Field(ge=0, le=2)] | None = optional("a number from 0 to 2")
     top_p: Annotated[float, Field(ge=0, le=1)] | None = optional("a number from 0 to 1")
     top_k: Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None = optional(
@@ -153,7 +167,7 @@ class GenerationFields(StrictModel):
     )
     max_tokens: TokenBudget | None = optional(BUDGET)
     max_completion_tokens: TokenBudget | None = optional(BUDGET)
-    stop: Annotated[_Stops, BeforeValidator(_as_list, json_schema_input_type=StopString | _Stops)] | None = optional(
+    stop: Annotated[Stops, BeforeValidator(_as_list, json_schema_input_type=StopString | Stops)] | None = optional(
         f"a string of 1 to {MAX_STOP_CHARS} characters, or a list of at most {MAX_STOPS} of them"
     )
     stop_token_ids: Annotated[list[TokenId], Field(max_length=MAX_STOP_IDS)] | None = optional(
@@ -213,6 +227,9 @@ class GenerationFields(StrictModel):
         if self.truncate_prompt_tokens == 0:
             raise bad_request("truncate_prompt_tokens: keep 1 token or more, or send -1", "truncate_prompt_tokens")
 
+    def stops(self) -> Sequence[str]:
+        return self.stop or ()
+
     def asked_tokens(self) -> int | None:
         return self.max_completion_tokens or self.max_tokens
 
@@ -228,11 +245,11 @@ class GenerationFields(StrictModel):
         """The same for the prompt's tokens."""
         return None
 
-    def answer_format(self) -> tuple[str, str, dict[str, Any] | None]:
-        """OpenAI's format of the answer: the path that errors name, its type and its schema."""
+    def answer_format(self) -> AnswerFormat:
         given = self.response_format or ResponseFormat(type="text")
         path = "response_format.json_schema.schema" if given.type == "json_schema" else "response_format"
-        return path, given.type, given.json_schema.json_schema if given.json_schema else None
+        named = given.json_schema or NamedSchema()
+        return AnswerFormat(path, given.type, named.json_schema, bool(named.strict))
 
 
 class ChoiceFields(GenerationFields):
@@ -265,7 +282,7 @@ class ChoiceFields(GenerationFields):
 class FunctionName(StrictModel):
     """Names a function."""
 
-    name: Annotated[str, Field(pattern=f"^{NAME}$", description="a name of 1 to 128 letters, digits and _ . : / -")]
+    name: Annotated[Name, Field(description=NAMING)]
 
 
 class Function(FunctionName):
@@ -276,25 +293,45 @@ class Function(FunctionName):
     strict: Switch = None
 
 
+class CustomTool(FunctionName):
+    """A tool that takes one free text."""
+
+    description: Text = None
+    format: dict[str, Any] | None = optional('an object, for example {"type": "text"}')
+
+
 class Tool(StrictModel):
     """One entry of `tools`."""
 
-    type: FunctionType = "function"
-    function: Annotated[Function, Field(description="an object with name, description and parameters")]
+    type: ToolType = "function"
+    function: Function | None = optional("an object with name, description and parameters")
+    custom: CustomTool | None = optional("an object with name, description and format")
 
 
 class ToolMode(StrictModel):
     """Whether the model must call."""
 
     type: Annotated[
-        Literal[Mode, "function"], Field(description='"auto", "none", "required", or an object of the type "function"')
+        Literal[Mode, "function", "custom", "allowed_tools"],
+        Field(
+            description='"auto", "none", "required", or an object of the type "function", "custom" or "allowed_tools"'
+        ),
     ]
 
 
+class AllowedTools(StrictModel):
+    """The prompt lists all tools, and only these may be called."""
+
+    mode: Annotated[Literal["auto", "required"], Field(description='"auto" or "required"')]
+    tools: Annotated[list[Tool], Field(max_length=MAX_TOOLS, description=TOOLS)]
+
+
 class ToolChoice(ToolMode):
-    """With the type "function", the one to call."""
+    """With the type "function" or "custom", the one to call."""
 
     function: FunctionName | None = optional('{"name": NAME}')
+    custom: FunctionName | None = optional('{"name": NAME}')
+    allowed_tools: AllowedTools | None = optional("an object with mode and tools")
 
 
 class CalledFunction(FunctionName):
@@ -303,12 +340,19 @@ class CalledFunction(FunctionName):
     arguments: str | None = optional("a JSON object in a string")
 
 
+class CalledCustom(FunctionName):
+    """What a custom tool was given."""
+
+    input: Text = None
+
+
 class EarlierCall(StrictModel):
     """A call in the history."""
 
     id: Annotated[str, Field(description="a string")]
-    type: FunctionType = "function"
-    function: Annotated[CalledFunction, Field(description="an object with name and arguments")]
+    type: Annotated[Literal["function", "custom"], Field(description='"function" or "custom"')] = "function"
+    function: CalledFunction | None = optional("an object with name and arguments")
+    custom: CalledCustom | None = optional("an object with name and input")
 
 
 class Message(StrictModel):
@@ -322,9 +366,11 @@ class Message(StrictModel):
     name: Text = None
     tool_calls: list[EarlierCall] | None = optional("a list of calls, each with an id and a function")
     tool_call_id: Text = None
+    reasoning: Text = None
+    reasoning_content: Text = None
 
 
-Messages = Annotated[list[Message], Field(min_length=1, max_length=MAX_MESSAGES, description=_MESSAGES)]
+Messages = Annotated[list[Message], Field(min_length=1, max_length=MAX_MESSAGES, description=MESSAGES)]
 
 
 class TemplateFields(StrictModel):
@@ -339,12 +385,15 @@ class TemplateFields(StrictModel):
     continue_final_message: Switch = None
     add_special_tokens: Switch = None
     chat_template_kwargs: Variables = None
+    reasoning_effort: Effort = None
+    verbosity: Verbosity = None
 
 
 class ChatRequest(TemplateFields, ChoiceFields):
     """Body of POST /v1/chat/completions."""
 
     messages: Messages
+    include_reasoning: Switch = None
     logprobs: Switch = None
     top_logprobs: TopCount = None
     prediction: Prediction | None = optional('an object such as {"type": "content", "content": "the expected text"}')
@@ -382,13 +431,13 @@ class CompletionRequest(ChoiceFields):
 class TokenizeRequest(TemplateFields):
     """Body of POST /tokenize: either `prompt` or `messages`."""
 
-    model: ModelName | None = optional(_MODEL)
+    model: ModelName | None = optional(MODEL)
     prompt: Text = None
-    messages: Messages | None = optional(_MESSAGES)
+    messages: Messages | None = optional(MESSAGES)
 
 
 class DetokenizeRequest(StrictModel):
     """Body of POST /detokenize."""
 
-    model: ModelName | None = optional(_MODEL)
+    model: ModelName | None = optional(MODEL)
     tokens: Annotated[list[TokenId], Field(max_length=MAX_IDS, description=f"a list of at most {MAX_IDS} token ids")]

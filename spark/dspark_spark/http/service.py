@@ -22,7 +22,7 @@ from dspark_spark.http.errors import ApiError, bad_request, json_response
 from dspark_spark.http.prompts import Ids, check_ids, text_prompt
 from dspark_spark.http.schema import DetokenizeRequest, TokenizeRequest
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.http.tokenizer import ChatTokenizer
+from dspark_spark.http.tokenizer import ChatTokenizer, spelled
 from dspark_spark.http.tools.dialect import ToolDialect
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
 
@@ -59,6 +59,18 @@ class Detokenized(msgspec.Struct):
     prompt: str
 
 
+class TokenizerInfo(msgspec.Struct):
+    """What an evaluation harness needs to use the server's tokenizer as its own."""
+
+    eos_token: str | None
+    bos_token: str | None
+    pad_token: str | None
+    unk_token: str | None
+    chat_template: str | None
+    vocab_size: int
+    model_max_length: int
+
+
 @dataclass(frozen=True, slots=True)
 class ServiceRoutes:
     """All routes that do not generate."""
@@ -93,6 +105,17 @@ class ServiceRoutes:
         checked_model(self.engine, self.settings, fields.model)
         text = await asyncio.to_thread(self._text, fields.tokens)
         return json_response(Detokenized(text), headers=ignored_headers(fields))
+
+    async def tokenizer_info(self, request: Request) -> Response:
+        """The tokenizer's named tokens and its chat template."""
+        tokenizer = self.tokenizer
+        named = {
+            "eos_token": spelled(tokenizer, tokenizer.eos_ids[:1]).decode("utf-8", "replace"),
+            **tokenizer.named_tokens,
+        }
+        eos, bos, pad, unknown = (named.get(f"{name}_token") or None for name in ("eos", "bos", "pad", "unk"))
+        template, context = tokenizer.template_source or None, self.engine.max_context
+        return json_response(TokenizerInfo(eos, bos, pad, unknown, template, tokenizer.vocab_size, context))
 
     async def embeddings(self, request: Request) -> Response:
         """Refused by name. Not with 501, which clients would try again."""

@@ -22,8 +22,8 @@ class EndpointSettings:
     version: of dspark, for /version. system_fingerprint: sent with every completion, see `fingerprint`.
     defaults: sampling parameters of requests that leave them out.
     model_aliases: further names that `model` may carry. api_key_file: one key a line; None asks for no key.
-    max_body_bytes: larger request bodies get 413. max_prompts: choices that one /v1/completions call may
-    ask for. keepalive_s: seconds of silence in a stream before a comment line is sent. admission_grace_s:
+    max_body_bytes: larger request bodies get 413. max_prompts: prompts that one /v1/completions call may
+    bring. keepalive_s: seconds of silence in a stream before a comment line is sent. admission_grace_s:
     seconds that a stream's headers wait for the engine to refuse the request, so that "busy" is a 503 and
     not a broken stream. retry_after_s: value of the Retry-After header of a 503.
     The fields from `allowed_host` on are options of the command line, and described there.
@@ -35,7 +35,7 @@ class EndpointSettings:
     model_aliases: tuple[str, ...] = ()
     api_key_file: Path | None = None
     max_body_bytes: int = 4 * 1024 * 1024
-    max_prompts: int = 16
+    max_prompts: int = 2048
     keepalive_s: float = 15.0
     admission_grace_s: float = 0.02
     retry_after_s: int = 1
@@ -44,6 +44,7 @@ class EndpointSettings:
     max_requests_per_key: int | None = None
     requests_per_minute: int | None = None
     min_priority: int | None = None
+    reasoning_parser: str | None = None
 
     def __post_init__(self) -> None:
         for name in ("max_body_bytes", "max_prompts", "keepalive_s", "admission_grace_s", "retry_after_s"):

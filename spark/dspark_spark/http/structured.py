@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarError, GrammarSpec
+from dspark_spark.engine.api import AsyncEngine, CompiledGrammar, GrammarError, GrammarSpec, Schema, schema_text
 from dspark_spark.http.errors import bad_request
 from dspark_spark.http.schema import GenerationFields, Structure
 
@@ -16,17 +16,20 @@ ANY_OBJECT: dict[str, Any] = {"type": "object"}
 
 @dataclass(frozen=True, slots=True)
 class Constraint:
-    """A grammar, and the parameter that it came from."""
+    """A grammar, and the parameter that it came from. schema: as the client gave it, where the text is JSON."""
 
     param: str
     spec: GrammarSpec
+    schema: dict[str, Any] | None = None
 
-    async def compile(self, engine: AsyncEngine) -> Grammar:
-        """Raises ApiError 400."""
+    async def compile(self, engine: AsyncEngine) -> CompiledGrammar:
+        """Raises ApiError 400, for the schema that is at fault if one is."""
         try:
             return await engine.compile_grammar(self.spec)
         except GrammarError as error:
-            raise bad_request(f"{self.param}: cannot be enforced: {error}", self.param, "invalid_grammar") from None
+            param = next((one.name for one in self.spec.schemas if str(error).startswith(f"{one.name}: ")), self.param)
+            reason = str(error).removeprefix(f"{param}: ")
+            raise bad_request(f"{param}: cannot be enforced: {reason}", param, "invalid_grammar") from None
 
 
 def constraint_of(fields: GenerationFields) -> Constraint | None:
@@ -43,7 +46,7 @@ def constraint_of(fields: GenerationFields) -> Constraint | None:
 def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
     own = fields.structured_outputs or Structure()
     whitespace = own.whitespace_pattern or fields.guided_whitespace_pattern
-    param, kind, schema = fields.answer_format()
+    param, kind, schema, strict = fields.answer_format()
     if kind == "json_schema" and schema is None:
         raise bad_request(f"{param}: missing; give a JSON schema", param, "missing_parameter")
     given: list[tuple[str, Any, object]] = [
@@ -56,6 +59,8 @@ def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
         given.append((f"structured_outputs.{name}", name, getattr(own, name)))
         given.append((f"guided_{name}", name, getattr(fields, f"guided_{name}")))
     for path, language, value in given:
-        if value is not None:
-            source = value if isinstance(value, str) else json.dumps(value)
-            yield Constraint(path, GrammarSpec(language, source, whitespace))
+        if isinstance(value, dict):
+            named = Schema(path, schema_text(value), strict, whitespace=whitespace)
+            yield Constraint(path, GrammarSpec("lark", "start: schema_0", schemas=(named,)), value)
+        elif value is not None:
+            yield Constraint(path, GrammarSpec(language, value if isinstance(value, str) else json.dumps(value)))

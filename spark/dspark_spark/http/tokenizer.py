@@ -33,6 +33,16 @@ class ChatTokenizer(Protocol):
         """How the special tokens are spelled, by id."""
         ...
 
+    @property
+    def named_tokens(self) -> Mapping[str, Any]:
+        """The spellings of `eos_token`, `bos_token` and the like."""
+        ...
+
+    @property
+    def template_source(self) -> str:
+        """The chat template; empty where there is none."""
+        ...
+
     def encode(self, text: str, add_special: bool) -> list[int]:
         """Token ids of the text; `add_special` puts BOS and the like around it, as the tokenizer is
         configured."""

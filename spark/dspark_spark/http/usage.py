@@ -11,7 +11,6 @@ from collections.abc import Sequence
 
 from msgspec import UNSET, UnsetType
 
-from dspark_spark.engine.api import SpeculationStats
 from dspark_spark.http.chunks import (
     CompletionDetails,
     PromptDetails,
@@ -32,6 +31,7 @@ def usage_of(choices: Sequence[ChoiceState]) -> Usage:
         total_tokens=prompt_tokens + completion_tokens,
         prompt_tokens_details=PromptDetails(cached_tokens=cached_tokens),
         completion_tokens_details=CompletionDetails(
+            reasoning_tokens=sum(one.reasoning_tokens for one in choices),
             accepted_prediction_tokens=sum(one.stats.predicted[0] for one in choices),
             rejected_prediction_tokens=sum(one.stats.predicted[1] for one in choices),
         ),
@@ -49,7 +49,7 @@ def speculation_of(choices: Sequence[ChoiceState]) -> Speculation:
         verified=sum(item.verified for item in stats),
         accepted=sum(item.accepted for item in stats),
         target_only_steps=sum(item.target_only_steps for item in stats),
-        mean_tokens_per_step=_mean_tokens_per_step(stats),
+        mean_tokens_per_step=_mean_tokens_per_step(choices),
         forced=sum(item.forced for item in stats) or UNSET,
     )
 
@@ -73,8 +73,9 @@ def metrics_of(choices: Sequence[ChoiceState], depth: int) -> RequestMetrics | U
     return RequestMetrics(figures)
 
 
-def _mean_tokens_per_step(stats: Sequence[SpeculationStats]) -> float:
-    """Each step commits one token of the target's own (correction, bonus or plain) and the accepted drafts
-    and forced tokens around it."""
-    steps = sum(item.rounds + item.target_only_steps for item in stats)
-    return 1 + sum(item.accepted + item.forced for item in stats) / steps if steps else 0.0
+def _mean_tokens_per_step(choices: Sequence[ChoiceState]) -> float:
+    """Each step delivers accepted drafts, one token of the target's own (correction, bonus or plain) and forced tokens;
+    but a text that ends in a draft has lost its last step's own."""
+    steps = sum(one.stats.rounds + one.stats.target_only_steps for one in choices)
+    others = sum(one.stats.accepted + one.stats.forced - any(one.from_draft[-1:]) for one in choices)
+    return 1 + others / steps if steps else 0.0

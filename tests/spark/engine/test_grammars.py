@@ -128,7 +128,7 @@ def test_a_complete_text_can_only_end(spec, text):
         ("choice", "[]", "one or more"),
         ("json_schema", "[]", "JSON object"),
         ("json_schema", "[" * 100_000, "nested"),
-        ("json_schema", '{"uniqueItems": true}', "uniqueItems"),
+        ("json_schema", '{"properties": {"a": {"type": "list"}}}', "properties.a.type"),
         ("json_schema", '{"type": "integer", "minimum": 2, "maximum": 1}', "Unsatisfiable"),
         ("json_schema", '{"$ref": "#"}', "no text matches"),
         ("lark", "start: r0\n" + "".join(f'r{i}: "a" r{i + 1}\n' for i in range(10_000)), "nested too deeply"),

@@ -11,13 +11,15 @@ from functools import cache
 
 import numpy as np
 import pytest
-from llguidance import LLMatcher, LLTokenizer, grammar_from
+from llguidance import LLMatcher, LLTokenizer
 
 from dspark.lab.proof.chi_square import chi_square, z_test
 from dspark.lab.proof.tiny_pair import byte_tokenizer
 from dspark.models.segments import Segment
 from dspark.sampling import block_verification, guidance
-from dspark.sampling.grammar import GrammarSpec, with_json_layout
+from dspark.sampling.grammar import GrammarSpec
+from dspark.sampling.grammar_trial import translated
+from dspark.sampling.schemas.source import Schema
 from dspark.sampling.tickets import pick
 from tests.rig import LENGTH, build_rig, plain_settings
 
@@ -31,7 +33,7 @@ SCHEMA = {
     "required": ["a", "b"],
     "additionalProperties": False,
 }
-CALL = f'("f(" | "go(") %json {with_json_layout(SCHEMA)} ")"'
+CALL, ARGUMENTS = '("f(" | "go(") schema_0 ")"', (Schema("f", json.dumps(SCHEMA), arguments=True),)
 STOPS = tuple("aeiouAEIOU")
 PARAMETERS = {
     "temperature": {},
@@ -61,9 +63,11 @@ PARAMETERS = {
         )
     },
     "grammar": {"grammar": GrammarSpec("grammar", 'root ::= [0-~] [0-~] root ")" | [!-/]')},
-    "forced tool call": {"grammar": GrammarSpec("lark", f"start: {CALL}")},
+    "forced tool call": {"grammar": GrammarSpec("lark", f"start: {CALL}", schemas=ARGUMENTS)},
     "tool call in free text": {
-        "grammar": GrammarSpec("lark", f"start: (head {CALL})* TEXT\nhead[lazy]: TEXT /[A-Z]/\nTEXT: /(.|\\n)*/")
+        "grammar": GrammarSpec(
+            "lark", f"start: (head {CALL})* TEXT\nhead[lazy]: TEXT /[A-Z]/\nTEXT: /(.|\\n)*/", schemas=ARGUMENTS
+        )
     },
 }
 compiler_of = cache(guidance.GrammarCompiler)
@@ -136,7 +140,7 @@ def tokens_with_laws(parts, name, asked):
     p, slot, first = PARAMETERS[name], parts.model.new_cache(1, LENGTH), None
     if "grammar" in p:
         tokenizer = LLTokenizer(byte_tokenizer(VOCAB).to_str(), eos_token=EOS)
-        first = LLMatcher(tokenizer, grammar_from(*guidance.source_of(p["grammar"])))
+        first = LLMatcher(tokenizer, translated(*guidance.source_of(p["grammar"]))[0])
     for prompt, reader in asked:
         text, matcher = reader.ids, first and first.deep_copy()
         logits = parts.model.forward(slot, [Segment(0, 0, prompt + text)]).logits

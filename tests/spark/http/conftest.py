@@ -14,6 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from types import MappingProxyType
 
 import httpx
@@ -37,6 +38,8 @@ class ByteChatTokenizer:
     max_token_bytes = 4
     eos_ids = (EOS,)
     special_texts = MappingProxyType({BOS: "<s>", EOS: "</s>"})
+    named_tokens = MappingProxyType({"bos_token": "<s>"})
+    template_source = ""
 
     def encode(self, text: str, add_special: bool = False) -> list[int]:
         return [BOS] * add_special + list(text.encode())
@@ -51,6 +54,11 @@ class ByteChatTokenizer:
             raise ValueError("the conversation must not begin with the assistant")
         turns = "".join(f"<{message['role']}>{message['content']}" for message in messages)
         return self.encode(turns + ("<assistant>" if add_generation_prompt else ""), add_special)
+
+
+@cache
+def byte_compiler() -> GrammarCompiler:
+    return GrammarCompiler(ByteChatTokenizer(), ByteChatTokenizer.vocab_size)
 
 
 class ScriptedEngine:
@@ -73,7 +81,7 @@ class ScriptedEngine:
         self.alive = True
 
     async def compile_grammar(self, spec):
-        return GrammarCompiler(ByteChatTokenizer(), ByteChatTokenizer.vocab_size).compile(spec)
+        return byte_compiler().compile(spec)
 
     def is_ready(self) -> bool:
         return self.ready

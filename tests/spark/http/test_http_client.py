@@ -221,8 +221,8 @@ def test_errors_are_the_clients_exception_classes(endpoint: Any, client: Any) ->
         client.chat.completions.create(model="nope", messages=USER)
     assert (missing.value.code, missing.value.param) == ("model_not_found", "model")
     with pytest.raises(openai.BadRequestError) as refused:
-        client.chat.completions.create(model="toy", messages=USER, verbosity="low")
-    assert (refused.value.code, refused.value.param) == ("unsupported_parameter", "verbosity")
+        client.chat.completions.create(model="toy", messages=USER, modalities=["audio"])
+    assert (refused.value.code, refused.value.param) == ("unsupported_parameter", "modalities")
     endpoint.engine.script = [EngineBusyError("full")]
     with pytest.raises(openai.InternalServerError) as busy:
         client.chat.completions.create(model="toy", messages=USER)

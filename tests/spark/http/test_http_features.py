@@ -11,10 +11,8 @@ from pydantic import BaseModel
 
 from dspark_spark.engine.api import Delta, TokenLogprob
 from dspark_spark.http import EndpointSettings
+from tests.spark.http.answers import CITY, END, USER, last_prompt, rounds
 
-END = (257,)
-USER = [{"role": "user", "content": "hi"}]
-CITY = {"type": "object", "properties": {"city": {"type": "string"}}}
 FUNCTION = {"type": "function", "name": "weather", "parameters": CITY}
 TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": CITY}}]
 ARGUMENTS = ['{"city": "Köln"}', '{"city": "Oslo"}']
@@ -32,20 +30,11 @@ def client(endpoint):
     return openai.OpenAI(base_url=url, api_key="x", http_client=endpoint.http, _strict_response_validation=True)
 
 
-def rounds(text, width=5):
-    data = text.encode()
-    return [*(data[start : start + width] for start in range(0, len(data), width)), END]
-
-
 def chat(client, stream, **fields):
     if not stream:
         return client.chat.completions.create(model="toy", messages=USER, **fields).choices[0]
     with client.chat.completions.stream(model="toy", messages=USER, **fields) as events:
         return events.get_final_completion().choices[0]
-
-
-def last_prompt(endpoint):
-    return endpoint.tokenizer.decode_bytes(endpoint.engine.requests[-1].prompt_ids).decode()
 
 
 @pytest.mark.parametrize(("stream", "width"), [(False, 5), (True, 5), (True, 999)])
@@ -177,7 +166,6 @@ def test_special_tokens_and_the_echo_of_a_chat(endpoint):
     assert text.count('"completion_tokens":3') == 2
 
 
-CUT_CALL = {"type": "function_call", "call_id": "1", "name": "f", "arguments": '{"a'}
 WRONG = [
     ("chat/completions", {"tools": TOOLS * 2}, "tools[1].function.name"),
     ("chat/completions", {"tools": [{"function": {"name": 'a"b'}}]}, "tools[0].function.name"),
@@ -191,9 +179,12 @@ WRONG = [
     ("completions", {"prompt": ["a", "b"], "n": 65}, "n"),
     ("responses", {"previous_response_id": "resp_1"}, "previous_response_id"),
     ("responses", {"store": True}, "store"),
-    ("responses", {"tools": [{"type": "web_search"}]}, "tools[0].type"),
+    ("responses", {"tools": [{"type": "web_search"}], "tool_choice": {"type": "web_search"}}, "tool_choice.type"),
+    ("responses", {"tools": [{"type": "web_search"}], "tool_choice": "required"}, "tool_choice"),
+    ("responses", {"tools": [{"type": "namespace", "name": "a"}]}, "tools[0].tools"),
+    ("chat/completions", {"tools": [{"type": "custom"}]}, "tools[0].custom"),
     ("responses", {"input": [{"type": "item_reference", "id": "1"}]}, "input[0].type"),
-    ("responses", {"input": [CUT_CALL]}, "input[0].arguments"),
+    ("responses", {"input": [{"type": "reasoning"}]}, "input"),
 ]
 
 

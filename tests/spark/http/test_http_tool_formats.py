@@ -2,6 +2,7 @@
 
 import json
 import random
+from functools import cached_property
 from types import SimpleNamespace
 
 import pytest
@@ -64,18 +65,22 @@ class Model:
         self.tokenizer = ChatTokenizer(inner, source, special_tokens={"eos_token": "</s>"}, eos_ids=[self.end])
         self.dialect = find_dialect(self.tokenizer)
 
+    @cached_property
+    def compiler(self):
+        return GrammarCompiler(self.tokenizer, self.tokenizer.vocab_size)
+
     def prompt(self, **fields):
         request = ChatRequest.model_validate(fields)
         return chat_conversation(request, request.messages).prompt(self.tokenizer, self.dialect, 4096)
 
     async def grammar(self, **fields):
         async def compile_grammar(spec):
-            return GrammarCompiler(self.tokenizer, self.tokenizer.vocab_size).compile(spec)
+            return self.compiler.compile(spec)
 
         request = ChatRequest.model_validate({"messages": [USER], "tools": TOOLS} | fields)
         offer = chat_conversation(request, request.messages).offer
         engine = SimpleNamespace(compile_grammar=compile_grammar)
-        return await call_grammar(engine, self.tokenizer, self.dialect, offer, constraint_of(request))
+        return (await call_grammar(engine, self.tokenizer, self.dialect, offer, constraint_of(request)))[0]
 
     async def allows(self, text, **fields):
         state = await self.grammar(**fields)

@@ -10,7 +10,8 @@ together keep the ratio lane exact (see `dspark.sampling.stopping_rules`); the m
 any rule. Step times and load are those of the moment when the drafts were asked for: whatever was learned between
 asking and verifying could have been learned from a draw.
 
-`within_grammar` comes after that. It does read tokens, but drops only drafts that would change no outcome.
+`within_grammar` comes after that. It does read tokens, but drops only drafts that would change no outcome,
+or whose masks there is no time for, which it knows before it looks at them.
 
 It never draws and keeps no state.
 
@@ -43,15 +44,19 @@ def cut_proposals(curve: StepCurve, batch: Batch, proposals: dict[int, Proposal]
 def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:
     """The proposal up to its first draft that the grammar forbids: those behind it cannot be accepted by any rule.
 
-    That draft stays and is rejected, so that the correction comes from its row's residual.
+    That draft stays and is rejected, so that the correction comes from its row's residual. Once the request's masks
+    are costly, the proposal ends where they have been computed.
     """
     if proposal is None or (state := sequence.edit_state()) is None or (grammar := state.grammar) is None:
         return proposal
-    for depth, token in enumerate(proposal.tokens[:-1], start=1):
+    for depth, token in enumerate(proposal.tokens):
+        if grammar.costly:
+            return proposal.cut(depth)
         try:
             grammar = grammar.after(token)
+            grammar.allowed()
         except GrammarError:
-            return proposal.cut(depth)
+            return proposal.cut(depth + 1)
     return proposal
 
 

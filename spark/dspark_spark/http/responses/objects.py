@@ -34,6 +34,36 @@ class OutputCall(Struct, tag="function_call"):
     name: str
     arguments: str = ""
     status: str = "in_progress"
+    namespace: str | UnsetType = UNSET
+
+
+class OutputCustomCall(Struct, tag="custom_tool_call"):
+    """A call of a tool that takes one free text."""
+
+    id: str
+    call_id: str
+    name: str
+    input: str = ""
+    status: str = "in_progress"
+    namespace: str | UnsetType = UNSET
+
+
+class ReasoningText(Struct, tag="reasoning_text"):
+    """The one part of a thought."""
+
+    text: str = ""
+
+
+class OutputReasoning(Struct, tag="reasoning"):
+    """A thinking model's thought, whole and without a summary."""
+
+    id: str
+    status: str = "in_progress"
+    summary: list[Any] = field(default_factory=list)
+    content: list[ReasoningText] = field(default_factory=list)
+
+
+OutputItem = OutputReasoning | OutputMessage | OutputCall | OutputCustomCall
 
 
 class ResponseUsage(Struct, kw_only=True):
@@ -54,7 +84,7 @@ class ResponseObject(Struct, kw_only=True):
     created_at: int
     model: str
     status: str = "in_progress"
-    output: list[OutputMessage | OutputCall] = field(default_factory=list)
+    output: list[OutputItem] = field(default_factory=list)
     error: dict[str, str] | None = None
     incomplete_details: dict[str, str] | None = None
     usage: ResponseUsage | None = None

@@ -6,31 +6,43 @@ import itertools
 import uuid
 from collections.abc import Sequence
 
+from msgspec import UNSET
+
 from dspark.finish_reasons import FINISH_LENGTH
 from dspark_spark.engine.api import Delta, SamplingParams
 from dspark_spark.http.chunks import TokenEntry
 from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
+from dspark_spark.http.messages import custom_input
+from dspark_spark.http.reading import AnswerParser, Reading
 from dspark_spark.http.reply import ReplyHead
-from dspark_spark.http.responses.objects import OutputCall, OutputMessage, OutputText, ResponseObject, ResponseUsage
+from dspark_spark.http.responses.objects import (
+    OutputCall,
+    OutputCustomCall,
+    OutputItem,
+    OutputMessage,
+    OutputReasoning,
+    OutputText,
+    ReasoningText,
+    ResponseObject,
+    ResponseUsage,
+)
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.stream import event
-from dspark_spark.http.tools.formats import CallFormat
-from dspark_spark.http.tools.parser import CallParser, CallPiece
+from dspark_spark.http.tools.parser import CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 
 
 class ResponseReply:
-    """Implements `stream.Reply`. The output is a message, calls, or a message and then calls."""
+    """Implements `stream.Reply`. The output is a thought, a message and calls, or some of them."""
 
-    def __init__(
-        self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, calls: CallFormat | None
-    ) -> None:
+    def __init__(self, head: ReplyHead, fields: ResponseRequest, params: SamplingParams, reading: Reading) -> None:
         self._head = head
         self._streams = bool(fields.stream)
-        self._parser = CallParser(calls)
+        self._reading, self._parser = reading, AnswerParser(reading)
         self._numbers = itertools.count()
-        self._text = OutputText()
+        self._text, self._thought = OutputText(), ReasoningText()
+        self._arguments = ""  # of the latest call
         self._unsent: list[TokenEntry] = []  # logprobs of tokens whose text is held back
         given = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
         choice = given.get("tool_choice", {"type": "auto"})
@@ -44,9 +56,10 @@ class ResponseReply:
             top_p=params.top_p,
             text={"format": {"type": "text"}} | given.get("text", {}),
             tools=given.get("tools", []),
-            tool_choice=choice if choice["type"] == "function" else choice["type"],
+            tool_choice=choice["type"] if choice["type"] in ("auto", "none", "required") else choice,
             parallel_tool_calls=fields.parallel_tool_calls is not False,
             metadata=fields.metadata or {},
+            truncation=fields.truncation or "disabled",
         )
 
     def opening(self) -> bytes:
@@ -54,10 +67,12 @@ class ResponseReply:
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
         is_last = delta.finish_reason is not None
-        text, pieces = self._parser.push(delta.text, is_last)
+        thought, text, pieces = self._parser.push(delta.text, is_last)
         self._unsent += self._head.shapes.chat(delta.logprobs)
-        ends_message = is_last and not self._parser.calls and (self._unsent or not self._response.output)
-        return (self._add_text(text) if text or ends_message else b"") + b"".join(map(self._add_call, pieces))
+        events = self._add_thought(thought) if thought else b""
+        ends_message = is_last and not self._parser.calls.calls and (self._unsent or not self._response.output)
+        events += self._add_text(text) if text or ends_message else b""
+        return events + b"".join(map(self._add_call, pieces))
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
         response, usage = self._response, usage_of(choices)
@@ -68,11 +83,11 @@ class ResponseReply:
             input_tokens=usage.prompt_tokens,
             input_tokens_details={"cached_tokens": usage.prompt_tokens_details.cached_tokens, "cache_write_tokens": 0},
             output_tokens=usage.completion_tokens,
-            output_tokens_details={"reasoning_tokens": 0},
+            output_tokens_details={"reasoning_tokens": usage.completion_tokens_details.reasoning_tokens},
             total_tokens=usage.total_tokens,
         )
         response.speculation, response.metrics = speculation_of(choices), metrics_of(choices, self._head.depth)
-        calls = self._parser.calls
+        calls = self._parser.calls.calls
         complete = calls[-1].complete if calls else response.status == "completed"
         return self._end_item(complete) + self._event(response.status, response=response)
 
@@ -89,9 +104,18 @@ class ResponseReply:
         self.closing(choices)
         return self._response
 
-    def _add_text(self, text: str) -> bytes:
+    def _add_thought(self, text: str) -> bytes:
         events = b""
         if not self._response.output:
+            item = OutputReasoning(f"rs_{uuid.uuid4().hex}")
+            events = self._begin_item(item) + self._of_item("content_part.added", content_index=0, part=self._thought)
+            item.content.append(self._thought)
+        self._thought.text += text
+        return events + self._of_item("reasoning_text.delta", content_index=0, delta=text)
+
+    def _add_text(self, text: str) -> bytes:
+        events, output = b"", self._response.output
+        if not (output and isinstance(output[-1], OutputMessage)):
             message = OutputMessage(f"msg_{uuid.uuid4().hex}")
             events = self._begin_item(message) + self._of_item("content_part.added", content_index=0, part=self._text)
             message.content.append(self._text)
@@ -103,15 +127,17 @@ class ResponseReply:
     def _add_call(self, piece: CallPiece) -> bytes:
         events = b""
         if piece.is_first:
-            events = self._begin_item(OutputCall(f"fc_{uuid.uuid4().hex}", piece.call.id, piece.call.name))
-        item = self._response.output[-1]
-        assert isinstance(item, OutputCall)
-        item.arguments += piece.arguments
-        if piece.arguments:
+            tool = self._reading.tool(piece.call.name)
+            kind, prefix = (OutputCustomCall, "ctc") if tool.custom else (OutputCall, "fc")
+            call = kind(f"{prefix}_{uuid.uuid4().hex}", piece.call.id, tool.own_name, namespace=tool.namespace or UNSET)
+            events = self._begin_item(call)
+        item, self._arguments = self._response.output[-1], piece.call.arguments
+        if isinstance(item, OutputCall) and piece.arguments:
+            item.arguments = self._arguments
             events += self._of_item("function_call_arguments.delta", delta=piece.arguments)
         return events
 
-    def _begin_item(self, item: OutputMessage | OutputCall) -> bytes:
+    def _begin_item(self, item: OutputItem) -> bytes:
         output = self._response.output
         events = self._end_item(complete=True) if output else b""
         output.append(item)
@@ -123,6 +149,13 @@ class ResponseReply:
         item.status = "completed" if complete else "incomplete"
         if isinstance(item, OutputCall):
             events = self._of_item("function_call_arguments.done", name=item.name, arguments=item.arguments)
+        elif isinstance(item, OutputCustomCall):
+            item.input = custom_input(self._arguments)
+            events = self._of_item("custom_tool_call_input.delta", delta=item.input)
+            events += self._of_item("custom_tool_call_input.done", input=item.input)
+        elif isinstance(item, OutputReasoning):
+            events = self._of_item("reasoning_text.done", content_index=0, text=self._thought.text)
+            events += self._of_item("content_part.done", content_index=0, part=self._thought)
         else:
             events = self._of_item("output_text.done", content_index=0, text=part.text, logprobs=part.logprobs)
             events += self._of_item("content_part.done", content_index=0, part=part)

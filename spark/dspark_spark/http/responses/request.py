@@ -7,20 +7,22 @@ from typing import Annotated, Any, Literal
 from pydantic import BeforeValidator, Field
 
 from dspark_spark.http import schema
-from dspark_spark.http.conversation import Conversation
-from dspark_spark.http.messages import PlainMessage, plain_call, plain_message, present
+from dspark_spark.http.conversation import Conversation, unheard
+from dspark_spark.http.errors import unsupported_parameter
+from dspark_spark.http.messages import THOUGHT, PlainMessage, arguments_of, plain_call, plain_message, present
 from dspark_spark.http.schema import StrictModel, optional
-from dspark_spark.http.tools.offer import tool_offer
+from dspark_spark.http.tools.offer import CUSTOM_INPUT, Toolbox, full_name
 
 _LOGPROBS = "message.output_text.logprobs"
+_CALLS, _RESULTS = ("function_call", "custom_tool_call"), ("function_call_output", "custom_tool_call_output")
+_HOSTED = ("web_search_call", "file_search_call", "code_interpreter_call", "mcp_list_tools")
+"""Records of what another server did by itself; what came of it is in the message behind them."""
 
 
 class InputItem(StrictModel):
-    """A message (role, content), a call (call_id, name, arguments) or its result (call_id, output)."""
+    """A message (role, content), a thought (content), a call (call_id, name, arguments or input) or its `output`."""
 
-    type: Literal["message", "function_call", "function_call_output"] | None = optional(
-        '"message", "function_call" or "function_call_output"; nothing is stored, so send earlier items whole'
-    )
+    type: schema.Text = None
     role: Literal["system", "developer", "user", "assistant"] | None = optional(
         '"system", "developer", "user" or "assistant"'
     )
@@ -28,21 +30,61 @@ class InputItem(StrictModel):
     call_id: schema.Text = None
     name: schema.Text = None
     arguments: schema.Text = None
+    input: schema.Text = None
+    namespace: schema.Text = None
     output: schema.Content = None
+    summary: object = None
     id: object = None
     status: object = None
 
 
-class ResponseTool(schema.Function):
-    """A function; the server runs no tools of its own."""
+class InnerTool(StrictModel):
+    """A function or a custom tool. The server runs no tools of its own: one of another type is passed over."""
 
-    type: schema.FunctionType
+    type: schema.ToolType
+    name: schema.Name | None = optional(schema.NAMING)
+    description: schema.Text = None
+    parameters: dict[str, Any] | None = optional("the JSON schema of an object")
+    strict: schema.Switch = None
+    format: dict[str, Any] | None = optional('an object, for example {"type": "text"}')
+
+
+class ResponseTool(InnerTool):
+    """Or, with the type "namespace", a group of them."""
+
+    tools: Annotated[list[InnerTool], Field(max_length=schema.MAX_TOOLS)] | None = optional(schema.TOOLS)
+
+
+class NamedTool(StrictModel):
+    """One of the request's tools, or a namespace."""
+
+    type: schema.ToolType
+    name: schema.Text = None
+    namespace: schema.Text = None
 
 
 class ResponseToolChoice(schema.ToolMode):
-    """With the type "function", the one to call."""
+    """With the type "function" or "custom", the one to call; with "allowed_tools", those that may be called."""
 
     name: schema.Text = None
+    namespace: schema.Text = None
+    mode: Literal["auto", "required"] | None = optional('"auto" or "required"')
+    tools: Annotated[list[NamedTool], Field(max_length=schema.MAX_TOOLS)] | None = optional(schema.TOOLS)
+
+    def chosen(self) -> tuple[str, list[str | None] | None]:
+        """The mode and the names, for `Toolbox.offer`."""
+        if self.type == "allowed_tools":
+            tools = present(self.tools, "tool_choice.tools", schema.TOOLS)
+            own = [tool for tool in tools if tool.type in ("function", "custom", "namespace")]
+            return self.mode or "auto", [tool.name and full_name(tool.namespace, tool.name) for tool in own]
+        is_one = self.type in ("function", "custom")
+        return self.type, [self.name and full_name(self.namespace, self.name)] if is_one else None
+
+
+class ReasoningOptions(StrictModel):
+    """Whether a thinking model thinks. No summary is made."""
+
+    effort: schema.Effort = None
 
 
 class TextFormat(schema.NamedSchema):
@@ -55,7 +97,7 @@ class TextOptions(StrictModel):
     """About the answer's text."""
 
     format: TextFormat | None = optional('an object, for example {"type": "json_object"}')
-    verbosity: Literal["medium"] | None = optional('"medium"')
+    verbosity: schema.Verbosity = None
 
 
 def _as_items(value: object) -> object:
@@ -84,6 +126,8 @@ class ResponseRequest(schema.GenerationFields):
     text: TextOptions | None = optional('an object, for example {"format": {"type": "json_object"}}')
     top_logprobs: schema.TopCount = None
     include: list[str] | None = optional(f'a list of strings; "{_LOGPROBS}" adds logprobs')
+    reasoning: ReasoningOptions | None = optional('an object, for example {"effort": "none"}')
+    truncation: Literal["auto", "disabled"] | None = optional('"auto" or "disabled"')
     chat_template_kwargs: schema.Variables = None
 
     def asked_tokens(self) -> int | None:
@@ -92,32 +136,78 @@ class ResponseRequest(schema.GenerationFields):
     def top_count(self) -> int | None:
         return (self.top_logprobs or 0) if self.top_logprobs or _LOGPROBS in (self.include or ()) else None
 
-    def answer_format(self) -> tuple[str, str, dict[str, Any] | None]:
+    def answer_format(self) -> schema.AnswerFormat:
         if self.text is None or self.text.format is None:
             return super().answer_format()
-        return "text.format.schema", self.text.format.type, self.text.format.json_schema
+        given = self.text.format
+        return schema.AnswerFormat("text.format.schema", given.type, given.json_schema, bool(given.strict))
 
     def as_conversation(self) -> Conversation:
         """Raises ApiError 400."""
         messages = [plain_message("system", self.instructions, "instructions")] if self.instructions else []
+        box = Toolbox()
+        for index, tool in enumerate(self.tools or ()):
+            _offer(box, tool, f"tools[{index}]")
         for index, item in enumerate(self.input):
-            _add(messages, item, f"input[{index}]")
-        choice = self.tool_choice or ResponseToolChoice(type="auto")
-        functions: dict[str, schema.Function] = {f"tools[{i}]": tool for i, tool in enumerate(self.tools or ())}
-        offer = tool_offer(functions, choice.type, choice.name, self.parallel_tool_calls)
-        return Conversation(messages, offer, self.chat_template_kwargs or {}, "input")
+            if item.type in _HOSTED:
+                box.passed_over.append(f"input[{index}]")
+            else:
+                _add(messages, item, f"input[{index}]")
+        present(messages or None, "input", "at least one message")
+        effort, verbosity = (
+            self.reasoning.effort if self.reasoning else None,
+            self.text.verbosity if self.text else None,
+        )
+        return Conversation(
+            messages,
+            box.offer(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
+            self.chat_template_kwargs or {},
+            "input",
+            thinks=None if effort is None else effort != "none",
+            drops_oldest=self.truncation == "auto",
+            passed_over=box.passed_over + unheard(("reasoning.effort", effort), ("text.verbosity", verbosity)),
+        )
+
+
+def _offer(box: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = None) -> None:
+    is_group = tool.type == "namespace" and group is None
+    if not is_group and tool.type not in ("function", "custom"):
+        box.passed_over.append(path)
+        return
+    name, namespace = present(tool.name, f"{path}.name", schema.NAMING), group.name if group else None
+    text = "\n".join(filter(None, [group.description if group else None, tool.description]))
+    if is_group and isinstance(tool, ResponseTool):
+        for index, inner in enumerate(present(tool.tools, f"{path}.tools", schema.TOOLS)):
+            _offer(box, inner, f"{path}.tools[{index}]", tool)
+    elif tool.type == "custom":
+        box.add_custom(path, schema.CustomTool(name=name, description=text, format=tool.format), namespace)
+    else:
+        function = schema.Function(name=name, description=text, parameters=tool.parameters, strict=tool.strict)
+        box.add_function(path, function, namespace)
 
 
 def _add(messages: list[PlainMessage], item: InputItem, path: str) -> None:
-    """Calls are items of their own here; for a template they belong to the assistant's message before them."""
+    """Thoughts and calls are items of their own here; for a template they belong to the assistant's message."""
+    last = messages[-1] if messages else {}
     if item.type in (None, "message"):
-        messages.append(plain_message(present(item.role, f"{path}.role"), item.content, f"{path}.content"))
-        return
-    call_id = present(item.call_id, f"{path}.call_id")
-    if item.type == "function_call_output":
+        message = plain_message(present(item.role, f"{path}.role"), item.content, f"{path}.content")
+        if item.role == "assistant" and THOUGHT in last and not last["content"] and "tool_calls" not in last:
+            last |= message
+        else:
+            messages.append(message)
+    elif item.type == "reasoning":
+        if thought := plain_message("assistant", item.content, f"{path}.content")["content"]:
+            messages.append({"role": "assistant", "content": "", THOUGHT: thought})
+    elif item.type in _RESULTS:
+        call_id = present(item.call_id, f"{path}.call_id")
         messages.append(plain_message("tool", item.output, f"{path}.output") | {"tool_call_id": call_id})
-        return
-    if not messages or messages[-1]["role"] != "assistant":
-        messages.append({"role": "assistant", "content": ""})
-    call = plain_call(call_id, present(item.name, f"{path}.name"), item.arguments, path)
-    messages[-1].setdefault("tool_calls", []).append(call)
+    elif item.type in _CALLS:
+        if last.get("role") != "assistant":
+            messages.append({"role": "assistant", "content": ""})
+        name = full_name(item.namespace, present(item.name, f"{path}.name"))
+        values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
+        call = plain_call(present(item.call_id, f"{path}.call_id"), name, values)
+        messages[-1].setdefault("tool_calls", []).append(call)
+    else:
+        remedy = "send messages, reasoning, calls and their outputs, each whole: nothing is stored"
+        raise unsupported_parameter(f"{path}.type", remedy=remedy)

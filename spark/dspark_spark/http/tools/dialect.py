@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from dspark_spark.http.messages import PlainMessage
-from dspark_spark.http.schema import Function
+from dspark_spark.http.messages import THOUGHT, PlainMessage
 from dspark_spark.http.tokenizer import ChatTokenizer, spelled
 from dspark_spark.http.tools.formats import FORMATS, HERMES, CallFormat
+from dspark_spark.http.tools.offer import Offered
 
 _INSTRUCTIONS = """You can call these functions:
 <tools>
@@ -25,7 +25,9 @@ To call a function, answer in this form:
 <tool_call>
 {{"name": "the function's name", "arguments": {{"a parameter": "its value"}}}}
 </tool_call>
-If no function is needed, answer in words."""
+"""
+_IN_WORDS = "If no function is needed, answer in words."
+_IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,9 +46,9 @@ class ToolDialect:
         return {token: text.encode() for text, token in self.special.items() if text != self.form.lead}
 
     def for_template(
-        self, messages: list[PlainMessage], functions: Sequence[Function]
+        self, messages: list[PlainMessage], functions: Sequence[Offered], answer: Mapping[str, Any] | None = None
     ) -> tuple[list[PlainMessage], dict[str, Any]]:
-        """The messages and the variables that the template gets."""
+        """The messages and the variables that the template gets. answer: the schema of an answer without calls."""
         if not self.writes_calls:
             messages = _calls_as_text(messages)
         elif self.form.short_ids:
@@ -55,13 +57,17 @@ class ToolDialect:
             messages = [single for message in messages for single in _single_calls(message)]
         if not functions:
             return messages, {}
+        text, variables = "" if answer is None else _IN_JSON.format(schema=_json(answer)), {}
         if self.lists_tools:
-            return messages, {"tools": [{"type": "function", "function": _listed(one)} for one in functions]}
-        text = _INSTRUCTIONS.format(tools="\n".join(_json(_listed(one)) for one in functions))
+            variables["tools"] = [{"type": "function", "function": _listed(one)} for one in functions]
+        else:
+            text = _INSTRUCTIONS.format(tools="\n".join(_json(_listed(one)) for one in functions)) + (text or _IN_WORDS)
         first, *rest = messages
+        if not text:
+            return messages, variables
         if first["role"] == "system" or not self.takes_system:
-            return [{**first, "content": f"{first['content']}\n\n{text}"}, *rest], {}
-        return [{"role": "system", "content": text}, *messages], {}
+            return [{**first, "content": f"{first['content']}\n\n{text}"}, *rest], variables
+        return [{"role": "system", "content": text}, *messages], variables
 
 
 def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
@@ -75,7 +81,7 @@ def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
         return spelled(tokenizer, ids).decode("utf-8", "replace")
 
     name, user = "sample_function", {"role": "user", "content": "hello"}
-    tools = [{"type": "function", "function": _listed(Function(name=name))}]
+    tools = [{"type": "function", "function": _listed(Offered(name))}]
     call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1}}}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = rendered(user, tools=tools)
@@ -91,9 +97,9 @@ def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
     return ToolDialect(lists_tools=lists_tools, takes_system=takes_system)
 
 
-def _listed(function: Function) -> dict[str, Any]:
+def _listed(function: Offered) -> dict[str, Any]:
     parameters = function.parameters or {"type": "object", "properties": {}}
-    return {"name": function.name, "description": function.description or "", "parameters": parameters}
+    return {"name": function.name, "description": function.description, "parameters": parameters}
 
 
 def _json(value: object) -> str:
@@ -113,6 +119,7 @@ def _calls_as_text(messages: list[PlainMessage]) -> list[PlainMessage]:
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         before = written.pop()["content"] if previous == "tool" and role == "user" else ""
         written.append({"role": role, "content": "\n".join(filter(None, [before, text, *calls]))})
+        written[-1] |= {THOUGHT: message[THOUGHT]} if THOUGHT in message else {}
         previous = message["role"]
     return written
 

@@ -2,83 +2,73 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
 
-from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarError, GrammarSpec, with_json_layout
-from dspark_spark.http.errors import ApiError, bad_request
-from dspark_spark.http.schema import Function
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarSpec, Schema, StandIn, schema_text
+from dspark_spark.http.errors import bad_request
 from dspark_spark.http.structured import ANY_OBJECT, Constraint
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
 from dspark_spark.http.tools.formats import Pieces
-from dspark_spark.http.tools.offer import ToolOffer
+from dspark_spark.http.tools.offer import Offered, ToolOffer
 
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
-
-_COMPOSING = {"$ref", "allOf", "anyOf", "oneOf"}
+_SAYS_WHICH = {"$ref", "allOf", "anyOf", "oneOf", "required", "patternProperties", "minProperties"}
+_OPENINGS = (b'{"', b"{", b"[", b'"')
 
 
 async def call_grammar(
     engine: AsyncEngine, tokenizer: ChatTokenizer, dialect: ToolDialect, offer: ToolOffer, answer: Constraint | None
-) -> Grammar:
-    """answer: what an answer without calls must fit; it is known to compile. Raises ApiError 400."""
+) -> tuple[Grammar, tuple[str, ...]]:
+    """With the keywords that it leaves out. answer: what an answer without calls must fit. Raises ApiError 400."""
     form = dialect.form
-    if answer is not None and not offer.required and (answer.spec.kind != "json_schema" or form.first_only):
+    if answer is not None and not offer.required and (answer.schema is None or form.first_only):
         message = f'{answer.param}: such an answer cannot be told from a call; remove it, or send tool_choice "none"'
         raise bad_request(message, answer.param)
+    schemas = await asyncio.to_thread(lambda: tuple(map(_arguments, offer.allowed)))
+    answer_rule = None
+    if answer is not None and not offer.required:
+        answer_rule, schemas = f"schema_{len(schemas)}", schemas + answer.spec.schemas
+    rules = [*_start_rules(dialect, offer.required, answer_rule), *_call_rules(dialect, offer)]
+    grammar = await Constraint("tools", GrammarSpec("lark", "\n".join(rules), schemas=schemas)).compile(engine)
+    if answer is not None and not offer.required:
+        opening = _opening(tokenizer, await answer.compile(engine), grammar)
+        return grammar if opening is None else CallOrAnswer(grammar, opening), grammar.unenforced
+    if offer.required or form.first_only:
+        return grammar, grammar.unenforced
+    return FreeText(tokenizer, tuple(marker.encode() for marker in form.markers), grammar, grammar), grammar.unenforced
 
-    def spec(schemas: Sequence[Mapping[str, Any]]) -> GrammarSpec:
-        rules = [*_start_rules(dialect, offer.required, answer), *_call_rules(dialect, offer, schemas)]
-        return GrammarSpec("lark", "\n".join(rules))
 
-    try:
-        grammar = await engine.compile_grammar(spec([_arguments(*item) for item in offer.allowed.items()]))
-    except GrammarError:
-        schemas = [await _enforceable(engine, *item) for item in offer.allowed.items()]
-        grammar = await Constraint("tools", spec(schemas)).compile(engine)
-    if offer.required or answer is not None or form.first_only:
-        return grammar
-    return FreeText(tokenizer, tuple(marker.encode() for marker in form.markers), grammar, grammar)
+def _opening(tokenizer: ChatTokenizer, answer: Grammar, either: Grammar) -> int | None:
+    """The token that a JSON answer begins with. None for a number and the like, whose first token is its value."""
+    by_text = {tokenizer.decode_bytes((i,)): i for i in np.flatnonzero(answer.allowed() & either.allowed()).tolist()}
+    only = list(by_text.values()) if len(by_text) == 1 else []
+    return next(iter([by_text[text] for text in _OPENINGS if text in by_text] + only), None)
 
 
-def _arguments(path: str, function: Function) -> dict[str, Any]:
-    """The schema of the arguments. A function takes no parameter that it does not list, unless it says so."""
-    schema = ANY_OBJECT | (function.parameters or {"properties": {}})
-    # Lenient passes over keywords that cannot be enforced. A client's own options go: the parser relies on the layout.
-    schema["x-guidance"] = {"lenient": not function.strict}
+def _arguments(tool: Offered) -> Schema:
+    """A function whose list of parameters is empty takes none."""
+    path = f"{tool.path}.{tool.schema_field}"
+    schema = ANY_OBJECT | (tool.parameters or {"properties": {}}) | {"nullable": False}
     if schema["type"] != "object":
-        raise bad_request(f'{path}.parameters: give a schema of the type "object"', f"{path}.parameters")
-    if "properties" in schema and not _COMPOSING & schema.keys():
+        raise bad_request(f'{path}: give a schema of the type "object"', path)
+    if schema.get("properties") == {} and not _SAYS_WHICH & schema.keys():
         schema.setdefault("additionalProperties", False)
-    return schema
+    return Schema(path, schema_text(schema), tool.strict, arguments=True)
 
 
-async def _enforceable(engine: AsyncEngine, path: str, function: Function) -> Mapping[str, Any]:
-    """The schema if it compiles. If not, a strict function is refused, and another takes any object."""
-    schema = _arguments(path, function)
-    try:
-        await Constraint(f"{path}.parameters", GrammarSpec("json_schema", json.dumps(schema))).compile(engine)
-    except ApiError:
-        if function.strict:
-            raise
-        return ANY_OBJECT
-    return schema
-
-
-def _start_rules(dialect: ToolDialect, required: bool, answer: Constraint | None) -> list[str]:
+def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None) -> list[str]:
     form = dialect.form
     lead = f"{_lark(dialect, (form.lead,))}? " if form.lead and form.lead in dialect.special else ""
     calls = f"{lead}({' | '.join(_lark(dialect, (marker,)) for marker in form.markers)}) calls"
     if required:
         return [f"start: {calls}"]
-    if answer is not None:
-        schema = with_json_layout(json.loads(answer.spec.source), answer.spec.whitespace)
-        return [f"start: {calls} | answer", f"answer: %json {schema}"]
+    if answer_rule is not None:
+        return [f"start: {calls} | {answer_rule}"]
     words = ["ANY: /(?s:.*)/", f"MARKER: {' | '.join(map(json.dumps, form.markers))}"]
     if form.first_only:
         return [f"start: {calls} | TEXT", "TEXT: ANY & ~(MARKER ANY)", *words]
@@ -88,16 +78,15 @@ def _start_rules(dialect: ToolDialect, required: bool, answer: Constraint | None
     return ["start: ANY | to_marker calls", "to_marker[lazy]: ANY MARKER", *words]
 
 
-def _call_rules(dialect: ToolDialect, offer: ToolOffer, schemas: Sequence[Mapping[str, Any]]) -> list[str]:
+def _call_rules(dialect: ToolDialect, offer: ToolOffer) -> list[str]:
     form = dialect.form
     # A model that never learned calls does not know when to stop making them.
     parallel = dialect.lists_tools if offer.parallel is None else offer.parallel
     more = f"({_lark(dialect, form.between)} call)*" if parallel and form.between else ""
-    heads = [_lark(dialect, (function.name, *form.before_arguments)) for function in offer.allowed.values()]
+    heads = [_lark(dialect, (function.name, *form.before_arguments)) for function in offer.allowed]
     return [
         f"calls: {_lark(dialect, form.opening)} call {more} {_lark(dialect, form.closing)}",
-        "call: " + " | ".join(f"{head} arguments_{index}" for index, head in enumerate(heads)),
-        *(f"arguments_{index}: %json {with_json_layout(schema)}" for index, schema in enumerate(schemas)),
+        "call: " + " | ".join(f"{head} schema_{index}" for index, head in enumerate(heads)),
     ]
 
 
@@ -109,6 +98,31 @@ def _lark(dialect: ToolDialect, pieces: Pieces) -> str:
         else:
             words.append(f"<[{dialect.special[piece]}]>" if piece in dialect.special else json.dumps(piece))
     return " ".join(words)
+
+
+class CallOrAnswer:
+    """The first state where the answer is calls or JSON. The model chooses freely, and words begin the JSON.
+
+    A mask would leave a model that sets out to answer in words the choice of `{` or a call, and it would take the call.
+    """
+
+    def __init__(self, start: Grammar, opening: int) -> None:
+        self._start, self._opening = start, opening
+        self._any = np.ones_like(start.allowed())
+
+    @property
+    def costly(self) -> bool:
+        return self._start.costly
+
+    def prepare(self) -> bool:
+        return True
+
+    def allowed(self) -> NDArray[np.bool_]:
+        return self._any
+
+    def after(self, token: int) -> Grammar:
+        start = self._start
+        return start.after(token) if start.allowed()[token] else StandIn(self._opening, start.after(self._opening))
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -124,6 +138,13 @@ class FreeText:
     start: Grammar
     state: Grammar
     pending: bytes = b""
+
+    @property
+    def costly(self) -> bool:
+        return self.state.costly
+
+    def prepare(self) -> bool:
+        return self.state.prepare()
 
     def allowed(self) -> NDArray[np.bool_]:
         return self.state.allowed()

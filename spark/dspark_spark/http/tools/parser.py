@@ -65,15 +65,23 @@ class CallParser:
         self._held = ""
         self._in_calls = False
         self._end = _ObjectEnd()
+        self._taken: list[tuple[str, bool]] = []
 
     def push(self, text: str, is_last: bool) -> tuple[str, list[CallPiece]]:
         """New text of the message, and new parts of calls. A call that is cut off before its name is dropped."""
-        form = self._form
-        if form is None:
-            return text, []
+        form, self._taken = self._form, []
         self._held += text
+        if form is None:
+            return self._take(len(self._held)), []
         message = "" if self._in_calls else self._message(form, is_last)
         return message, self._pieces(form) if self._in_calls else []
+
+    def stretches(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
+        """Instead of `push`: the text itself, as far as it is known whether it is message or arguments, or frame."""
+        self.push(text, is_last)
+        if is_last:
+            self._take(len(self._held), is_frame=True)
+        return self._taken
 
     def finish_reason(self, reason: str | None) -> str | None:
         """The engine's reason, or "tool_calls" where the client can now make them."""
@@ -84,14 +92,16 @@ class CallParser:
         find = re.match if form.first_only else re.search
         if found := find("|".join(map(re.escape, form.markers)), held):
             self._in_calls = True
-            return self._take(found.start()).rstrip()
+            message = self._take(len(held[: found.start()].rstrip()))
+            self._take(found.start() - len(message), is_frame=True)
+            return message
         if is_last:
             return self._take(len(held))
         if form.first_only:
             if any(marker.startswith(held) for marker in form.markers):
                 return ""
             self._form = None
-            return held
+            return self._take(len(held))
         begun = max(size for marker in form.markers for size in range(len(marker)) if held.endswith(marker[:size]))
         # White space waits too: before a call it is layout.
         return self._take(len(held[: len(held) - begun].rstrip()))
@@ -104,7 +114,7 @@ class CallParser:
                 head = (form.next_head if self.calls else form.first_head).match(self._held)
                 if head is None:
                     break
-                self._take(head.end())
+                self._take(head.end(), is_frame=True)
                 self.calls.append(Call(len(self.calls), head[1]))
             call, end = self.calls[-1], self._end.find(self._held)
             arguments = self._take(end or len(self._held))
@@ -113,6 +123,7 @@ class CallParser:
             pieces.append(CallPiece(call, arguments, is_first))
         return pieces
 
-    def _take(self, count: int) -> str:
+    def _take(self, count: int, is_frame: bool = False) -> str:
         taken, self._held = self._held[:count], self._held[count:]
+        self._taken.append((taken, not is_frame))
         return taken

@@ -1,0 +1,217 @@
+"""A schema as the parts that a value must all fit: references and `allOf` are flattened, keywords are checked."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import combinations
+from typing import Any
+from urllib.parse import unquote
+
+Path = tuple[str | int, ...]
+TYPES = ("null", "boolean", "integer", "number", "string", "array", "object")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Part:
+    """Well-formed keywords, or a union of `branches`. lost: the keywords at this place that are not enforced."""
+
+    path: Path
+    keywords: dict[str, Any] = field(default_factory=dict)
+    branches: tuple[Parts, ...] | None = None
+    lost: tuple[Path, ...] = ()
+
+
+Parts = tuple[Part, ...]
+NOTHING = Part((), branches=())
+_NULL = Part((), {"type": ["null"]})
+
+
+def is_number(value: object) -> bool:
+    return type(value) is int or (type(value) is float and math.isfinite(value))
+
+
+def _is_count(value: Any) -> bool:
+    return is_number(value) and value >= 0 and value == int(value)
+
+
+def _is_schema(value: object) -> bool:
+    return isinstance(value, dict | bool)
+
+
+def _list_of(is_item: Callable[[Any], bool]) -> Callable[[Any], bool]:
+    return lambda value: isinstance(value, list) and all(map(is_item, value))
+
+
+_COUNTS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
+_FORMS: dict[str, Callable[[Any], bool]] = {
+    "type": _list_of(lambda name: name in TYPES),
+    "const": lambda _: True,
+    "required": _list_of(lambda name: isinstance(name, str)),
+    "uniqueItems": lambda value: isinstance(value, bool),
+    "multipleOf": lambda value: is_number(value) and value > 0,
+    **dict.fromkeys(("enum", "allOf", "anyOf", "oneOf", "prefixItems"), lambda value: isinstance(value, list)),
+    **dict.fromkeys(("$ref", "pattern", "format"), lambda value: isinstance(value, str)),
+    **dict.fromkeys(("properties", "patternProperties"), lambda value: isinstance(value, dict)),
+    **dict.fromkeys(("items", "additionalProperties", "propertyNames"), _is_schema),
+    **dict.fromkeys(("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"), is_number),
+    **dict.fromkeys(_COUNTS, _is_count),
+}
+"""The keywords that are translated, and the values that they take."""
+_NOT_TRANSLATED = (
+    *("not", "if", "contains", "dependencies", "dependentRequired", "dependentSchemas"),
+    *("unevaluatedItems", "unevaluatedProperties", "$dynamicRef", "$recursiveRef"),
+)
+"""They restrict values too. Any other keyword is an annotation."""
+
+
+def dotted(path: Path) -> str:
+    return "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in path)
+
+
+class PartReader:
+    """Reads one document. forgiving: a malformed keyword is lost; otherwise it raises ValueError."""
+
+    def __init__(self, root: object, forgiving: bool) -> None:
+        self._root, self._forgiving = root, forgiving
+        self._known: dict[Path, Parts] = {}
+
+    def at(self, path: Path, schema: object) -> Parts:
+        """The same objects whenever the same place is asked for, so that a recursive schema comes to an end."""
+        if path not in self._known:
+            self._known[path] = (NOTHING,)  # for a reference that leads back here without a value in between
+            self._known[path] = self._read(path, schema)
+        return self._known[path]
+
+    def below(self, part: Part, *steps: str | int) -> Parts:
+        schema: Any = part.keywords
+        for step in steps:
+            schema = schema[step]
+        return self.at((*part.path, *steps), schema)
+
+    def _read(self, path: Path, schema: object) -> Parts:
+        if not isinstance(schema, dict):
+            return (self._malformed(path),) if not _is_schema(schema) else () if schema else (NOTHING,)
+        if schema.get("not") in ({}, True):
+            return (NOTHING,)
+        given = {name: value for name, value in _modern(schema).items() if name in _FORMS}
+        keywords = {name: value for name, value in given.items() if _FORMS[name](value)}
+        keywords |= {name: int(keywords[name]) for name in _COUNTS if name in keywords}
+        lost = tuple((*path, name) for name in _NOT_TRANSLATED if name in schema)
+        own = Part(path, keywords, lost=lost)
+        parts = [own, *(self._malformed((*path, name)) for name in given if name not in keywords)]
+        if "$ref" in keywords:
+            target = self._target(keywords["$ref"])
+            parts += self.at(*target) if target else (self._malformed((*path, "$ref"), "leads nowhere"),)
+        for index in range(len(keywords.get("allOf", ()))):
+            parts += self.below(own, "allOf", index)
+        parts += [self._union(own, name, schema) for name in ("anyOf", "oneOf") if name in keywords]
+        if keywords.keys() <= {"$ref", "allOf", "anyOf", "oneOf"} and not lost:
+            parts.remove(own)  # so that all references to a definition share its rules
+        found = tuple(dict.fromkeys(parts))
+        return (Part(path, branches=(found, (_NULL,))),) if schema.get("nullable") is True else found
+
+    def _union(self, own: Part, keyword: str, schema: dict[str, Any]) -> Part:
+        branches = [self.below(own, keyword, index) for index in range(len(own.keywords[keyword]))]
+        # Readers of a tagged union need the tag, also where its schema gives it a default.
+        tag = schema["discriminator"].get("propertyName") if isinstance(schema.get("discriminator"), dict) else None
+        if isinstance(tag, str):
+            tagged = Part(own.path, {"required": [tag]})
+            branches = [(*branch, tagged) for branch in branches]
+        exact = keyword == "anyOf" or all(_exclusive(*pair) for pair in combinations(map(_marks, branches), 2))
+        return Part(own.path, branches=tuple(branches), lost=() if exact else ((*own.path, keyword),))
+
+    def _malformed(self, path: Path, why: str = "has a value that JSON Schema does not allow") -> Part:
+        if not self._forgiving:
+            raise ValueError(f"{dotted(path).removeprefix('.')} {why}")
+        return Part(path, lost=(path,))
+
+    def _target(self, reference: str) -> tuple[Path, object] | None:
+        base, _, fragment = reference.partition("#")
+        if fragment and not fragment.startswith("/"):
+            return self._named.get(f"#{fragment}")
+        if base and base not in self._named:
+            return None
+        path, schema = self._named[base] if base else ((), self._root)
+        for text in unquote(fragment).split("/")[1:]:
+            step = text.replace("~1", "/").replace("~0", "~")
+            if isinstance(schema, list) and step.isdecimal() and int(step) < len(schema):
+                path, schema = (*path, int(step)), schema[int(step)]
+            elif isinstance(schema, dict) and step in schema:
+                path, schema = (*path, step), schema[step]
+            else:
+                return None
+        return path, schema
+
+    @cached_property
+    def _named(self) -> dict[str, tuple[Path, object]]:
+        """The schemas that have an id or an anchor."""
+        named: dict[str, tuple[Path, object]] = {}
+        for path, schema in _objects((), self._root):
+            for keyword, prefix in (("$id", ""), ("id", ""), ("$anchor", "#")):
+                if isinstance(name := schema.get(keyword), str):
+                    for spelling in (name.removesuffix("#"), name.rpartition("/")[2]):
+                        named.setdefault(prefix + spelling, (path, schema))
+        return named
+
+
+def _objects(path: Path, value: object) -> Iterator[tuple[Path, dict[str, Any]]]:
+    if isinstance(value, dict):
+        yield path, value
+    if isinstance(value, dict | list):
+        for step, inner in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from _objects((*path, step), inner)
+
+
+def _modern(schema: dict[str, Any]) -> dict[str, Any]:
+    """In the spelling of draft 2020-12, with a list of types."""
+    modern = dict(schema)
+    if isinstance(schema.get("type"), str):
+        modern["type"] = [schema["type"]]
+    if isinstance(schema.get("items"), list):
+        modern |= {"prefixItems": schema["items"], "items": schema.get("additionalItems", True)}
+    for bound, exclusive in (("minimum", "exclusiveMinimum"), ("maximum", "exclusiveMaximum")):
+        if isinstance(schema.get(exclusive), bool) and modern.pop(exclusive) and bound in schema:
+            modern[exclusive] = modern.pop(bound)
+    return modern
+
+
+def values_of(parts: Iterable[Part], keyword: str) -> list[Any]:
+    return [part.keywords[keyword] for part in parts if keyword in part.keywords]
+
+
+def types_of(parts: Parts) -> set[str]:
+    """Those that `type` allows; an integer is a number too."""
+    allowed = ({*names, *(["integer"] if "number" in names else [])} for names in values_of(parts, "type"))
+    return set(TYPES).intersection(*allowed)
+
+
+def listed_values(schemas: Iterable[dict[str, Any]]) -> dict[str, Any] | None:
+    """What `enum` and `const` leave, by a text that equal values share; None where neither is there."""
+    found = None
+    for schema in schemas:
+        for values in (schema.get("enum"), [schema["const"]] if "const" in schema else None):
+            if isinstance(values, list):
+                whole = (int(one) if type(one) is float and one.is_integer() else one for one in values)
+                texts = {json.dumps(one, sort_keys=True): one for one in whole}
+                found = texts if found is None else {text: one for text, one in found.items() if text in texts}
+    return found
+
+
+def _marks(parts: Parts) -> dict[object, set[str]]:
+    """What tells a branch from others: its types, its values, and the values of the properties that it requires."""
+    marks: dict[object, set[str]] = {0: types_of(parts)}
+    if (values := listed_values(part.keywords for part in parts)) is not None:
+        marks[1] = set(values)
+    for name in (name for names in values_of(parts, "required") for name in names):
+        schemas = [one[name] for one in values_of(parts, "properties") if isinstance(one.get(name), dict)]
+        if (values := listed_values(schemas)) is not None:
+            marks[name] = set(values)
+    return marks
+
+
+def _exclusive(one: dict[object, set[str]], other: dict[object, set[str]]) -> bool:
+    return any(one[mark].isdisjoint(other[mark]) for mark in one.keys() & other.keys())

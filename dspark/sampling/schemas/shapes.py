@@ -1,0 +1,298 @@
+"""The values that fit some parts of a schema, as a graph of unions, objects, arrays and terminals."""
+
+from __future__ import annotations
+
+import json
+import operator
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from dspark.sampling.schemas import terminals
+from dspark.sampling.schemas.parts import (
+    TYPES,
+    Part,
+    PartReader,
+    Parts,
+    Path,
+    is_number,
+    listed_values,
+    types_of,
+    values_of,
+)
+from dspark.sampling.schemas.terminals import IMPOSSIBLE, problem
+
+_BOUNDS = {
+    "minimum": operator.ge,
+    "maximum": operator.le,
+    "exclusiveMinimum": operator.gt,
+    "exclusiveMaximum": operator.lt,
+}
+_OF_TYPE = {
+    "number": (*_BOUNDS, "multipleOf"),
+    "string": ("minLength", "maxLength", "format", "pattern"),
+    "array": ("items", "prefixItems", "minItems", "maxItems", "uniqueItems"),
+    "object": ("properties", "required", "additionalProperties", "patternProperties", "propertyNames"),
+}
+_PYTHON_TYPES = {type(None): "null", bool: "boolean", int: "integer", float: "number", str: "string", list: "array"}
+_LARGEST_MULTIPLE = 10**15
+_STRING = Part((), {"type": ["string"]})
+
+
+@dataclass(slots=True, eq=False)
+class Node:
+    """A value is one of its `options`; a string among them is a terminal or an inline schema.
+
+    values: all that it allows, where these are listed and no containers. lost: its keywords that are not enforced.
+    """
+
+    options: list[Option] = field(default_factory=list)
+    values: list[Any] | None = None
+    lost: list[Path] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Array:
+    """unique: where `uniqueItems` stands, if it does."""
+
+    first: list[Node]
+    rest: Node
+    least: int
+    most: int | None
+    unique: Path | None
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Object:
+    """others: the keys that are not listed, each kind with its value. counts: where `least` and `most` come from."""
+
+    listed: dict[str, Node]
+    required: set[str]
+    others: list[tuple[Node, Node]]
+    least: int
+    most: int | None
+    counts: list[Path]
+
+
+Option = str | Node | Array | Object
+
+
+class Shapes:
+    """The graph of one schema. possible: the nodes that a finite text fits."""
+
+    def __init__(self, schema: object, forgiving: bool) -> None:
+        self._reader = PartReader(schema, forgiving)
+        self._nodes: dict[Parts, Node] = {}
+        self._open: list[tuple[Parts, Node]] = []
+        self._keys: list[Node] = []
+        self.root = self._node(self._reader.at((), schema))
+        while self._open:
+            self._fill(*self._open.pop())
+        self.possible = set(self._keys)
+        left = list(reversed(self._nodes.values()))  # children first, so that few passes are needed
+        before = None
+        while before != len(left):
+            before, left = len(left), [node for node in left if not self._settle(node)]
+
+    def is_possible(self, option: Option) -> bool:
+        possible = self.possible
+        if isinstance(option, Array):
+            needed = [*option.first, option.rest][: option.least]
+            return (option.most is None or option.least <= option.most) and possible.issuperset(needed)
+        if isinstance(option, Object):
+            least = max(option.least, len(option.required))
+            if option.most is not None and least > option.most:
+                return False
+            is_open = any(possible.issuperset(pair) for pair in option.others)
+            enough = is_open or sum(node in possible for node in option.listed.values()) >= least
+            return enough and all(option.listed[name] in possible for name in option.required)
+        return isinstance(option, str) or option in possible
+
+    def _settle(self, node: Node) -> bool:
+        if found := any(map(self.is_possible, node.options)):
+            self.possible.add(node)
+        return found
+
+    def _node(self, parts: Parts) -> Node:
+        parts = tuple(dict.fromkeys(parts))
+        if parts not in self._nodes:
+            self._nodes[parts] = Node()
+            self._open.append((parts, self._nodes[parts]))
+        return self._nodes[parts]
+
+    def _fill(self, parts: Parts, node: Node) -> None:
+        for index, part in enumerate(parts):
+            if part.branches is not None:
+                node.lost += part.lost
+                node.options += [self._node((*parts[:index], *one, *parts[index + 1 :])) for one in part.branches]
+                return
+        node.lost += [path for part in parts for path in part.lost]
+        types = types_of(parts)
+        if (values := listed_values(part.keywords for part in parts)) is not None:
+            self._listed(parts, [one for one in values.values() if _fits(one, types, parts)], node)
+            return
+        if not values_of(parts, "type"):  # a schema with properties means an object
+            types = {kind for kind, names in _OF_TYPE.items() if any(values_of(parts, one) for one in names)} or types
+        for kind in filter(types.__contains__, TYPES):
+            if kind == "object":
+                node.options.append(self._object(parts, node.lost))
+            elif kind == "array":
+                node.options.append(self._array(parts))
+            elif kind != "integer" or "number" not in types:
+                node.options += _scalar(kind, parts, node.lost)
+
+    def _listed(self, parts: Parts, values: list[Any], node: Node) -> None:
+        scalars = [one for one in values if not isinstance(one, list | dict)]
+        node.options += [terminals.one_of(scalars)] if scalars else []
+        node.values = scalars if len(scalars) == len(values) else None
+        place = next(part.path for part in parts if part.keywords.keys() & {"enum", "const"})
+        for value in values:
+            # As a schema of its own: one terminal for it would swallow the bracket that other options begin with.
+            if isinstance(value, list | dict):
+                node.options.append(self._node(self._reader.at((*place, "const", repr(value)), _only(value))))
+
+    def _array(self, parts: Parts) -> Array:
+        def item(index: int) -> Node:
+            found: list[Part] = []
+            for part in parts:
+                if index < len(part.keywords.get("prefixItems", ())):
+                    found += self._reader.below(part, "prefixItems", index)
+                elif "items" in part.keywords:
+                    found += self._reader.below(part, "items")
+            return self._node(tuple(found))
+
+        count = max(map(len, values_of(parts, "prefixItems")), default=0)
+        unique = next(((*part.path, "uniqueItems") for part in parts if part.keywords.get("uniqueItems")), None)
+        return Array(list(map(item, range(count))), item(count), *_counts(parts, "Items"), unique)
+
+    def _object(self, parts: Parts, lost: list[Path]) -> Object:
+        required = [name for names in values_of(parts, "required") for name in names]
+        names = [*(name for one in values_of(parts, "properties") for name in one), *required]
+        least, most = _counts(parts, "Properties")
+        # Whoever lists properties expects no others, unless the schema speaks of them.
+        asked = values_of(parts, "additionalProperties") or least > len(set(names))
+        is_open = bool(asked) or not any(values_of(parts, "properties") + values_of(parts, "patternProperties"))
+        named = [part for part in parts if "propertyNames" in part.keywords]
+        keys = tuple(one for part in named for one in self._reader.below(part, "propertyNames"))
+        if (allowed := listed_values(key.keywords for key in keys)) is not None:
+            names += [name for name in allowed.values() if isinstance(name, str)]
+        patterns = self._patterns(parts, lost)
+        listed = {
+            name: self._value(parts, name, {one for one in patterns if _found(one, name)})
+            for name in names
+            if name in required or (_fits(name, {"string"}, keys) and (allowed is None or json.dumps(name) in allowed))
+        }
+        if allowed is not None:
+            others = []
+        elif not listed and not patterns:
+            others = [(self._node((_STRING, *keys)), self._value(parts, None, set()))] if is_open else []
+        else:
+            others = list(self._others(parts, list(listed), patterns, is_open))
+            if others and any(key.branches is not None or key.keywords.keys() - {"type"} for key in keys):
+                lost += [(*part.path, "propertyNames") for part in named]
+        counts = [(*p.path, name) for p in parts for name in ("minProperties", "maxProperties") if name in p.keywords]
+        return Object(listed, set(required), others, least, most, counts)
+
+    def _patterns(self, parts: Parts, lost: list[Path]) -> dict[str, str | None]:
+        """Each of `patternProperties`, with its terminal if it can have one."""
+        patterns: dict[str, str | None] = {}
+        for part in parts:
+            for pattern in part.keywords.get("patternProperties", ()):
+                key = terminals.key_with(pattern)
+                patterns[pattern] = key if problem(key) in ("", IMPOSSIBLE) else None
+                if patterns[pattern] is None:
+                    lost.append((*part.path, "patternProperties"))
+        return patterns
+
+    def _others(
+        self, parts: Parts, listed: list[str], patterns: dict[str, str | None], is_open: bool
+    ) -> Iterator[tuple[Node, Node]]:
+        """Keys that match one pattern and no other, and those that match none. A kind without any key is left out."""
+        for pattern in (*patterns, *([None] if is_open else [])):
+            own = None if pattern is None else patterns[pattern]
+            taken = [key for key in patterns.values() if key and key != own] + list(map(terminals.literal, listed))
+            conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY, *([own] if own else [])]
+            key = " & ".join(conditions + ([f"~({' | '.join(taken)})"] if taken else []))
+            if not patterns or not problem(key):
+                self._keys.append(Node([key]))
+                yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
+
+    def _value(self, parts: Parts, name: str | None, matched: set[str]) -> Node:
+        """Of the property with this name, or of an unlisted one, whose key matches these patterns."""
+        found: list[Part] = []
+        for part in parts:
+            given = part.keywords
+            places: list[Path] = [
+                ("patternProperties", one) for one in given.get("patternProperties", ()) if one in matched
+            ]
+            places += [("properties", name)] if name is not None and name in given.get("properties", ()) else []
+            for steps in places or ([("additionalProperties",)] if "additionalProperties" in given else []):
+                found += self._reader.below(part, *steps)
+        return self._node(tuple(found))
+
+
+def _counts(parts: Parts, of: str) -> tuple[int, int | None]:
+    return max(values_of(parts, f"min{of}"), default=0), min(values_of(parts, f"max{of}"), default=None)
+
+
+def _only(value: list[Any] | dict[str, Any]) -> dict[str, Any]:
+    if isinstance(value, list):
+        items = [{"const": item} for item in value]
+        return {"type": "array", "prefixItems": items, "minItems": len(items), "maxItems": len(items)}
+    properties = {name: {"const": item} for name, item in value.items()}
+    return {"type": "object", "properties": properties, "required": list(value), "additionalProperties": False}
+
+
+def _found(pattern: str, text: str) -> bool:
+    try:
+        return re.search(pattern, text) is not None
+    except re.error:  # such as \p{L}, which llguidance knows
+        return not problem(f"{terminals.key_with(pattern)} & {terminals.literal(text)}")
+
+
+def _fits(value: Any, types: set[str], parts: Parts) -> bool:
+    """Whether a listed value meets the keywords beside the list."""
+    if _PYTHON_TYPES.get(type(value), "object") not in types:
+        return False
+    if isinstance(value, str):
+        least, most = _counts(parts, "Length")
+        fitting = least <= len(value) and (most is None or len(value) <= most)
+        return fitting and all(_found(pattern, value) for pattern in values_of(parts, "pattern"))
+    if is_number(value):
+        within = all(holds(value, bound) for name, holds in _BOUNDS.items() for bound in values_of(parts, name))
+        return within and all(round(value / step, 9) % 1 == 0 for step in values_of(parts, "multipleOf"))
+    return True
+
+
+def _scalar(kind: str, parts: Parts, lost: list[Path]) -> list[str]:
+    """Its terminal or inline schema; none where no value fits."""
+    if kind in ("null", "boolean"):
+        return [terminals.one_of([None] if kind == "null" else [True, False])]
+    if kind == "string":
+        given = [(p, name) for name in _OF_TYPE[kind] for p in parts if name in p.keywords]
+        conditions = [((*p.path, name), terminals.string_keyword(name, p.keywords[name])) for p, name in given]
+        body = _enforceable(kind, [], conditions, lost)
+    else:
+        bounds = [(name, bound) for name in _BOUNDS for bound in values_of(parts, name)]
+        body = terminals.number(kind == "integer", bounds)
+        steps = [((*p.path, "multipleOf"), {"multipleOf": one}) for p in parts for one in values_of([p], "multipleOf")]
+        if steps:
+            # llguidance knows multiples, and only bounds that a double holds exactly.
+            near = [{name: max(-_LARGEST_MULTIPLE, min(bound, _LARGEST_MULTIPLE))} for name, bound in bounds]
+            ends = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
+            multiples = _enforceable(kind, [ends, *near], steps, lost)
+            body = multiples if "multipleOf" in multiples else body
+    return [] if problem(body) == IMPOSSIBLE else [body]
+
+
+def _enforceable(
+    kind: str, kept: list[dict[str, Any]], conditions: list[tuple[Path, dict[str, Any]]], lost: list[Path]
+) -> str:
+    """An inline schema with each condition that llguidance can follow together with those before it."""
+    for path, condition in conditions:
+        if problem(terminals.inline_schema(kind, [*kept, condition])) in ("", IMPOSSIBLE):
+            kept = [*kept, condition]
+        else:
+            lost.append(path)
+    return terminals.inline_schema(kind, kept)

@@ -1,0 +1,130 @@
+"""Strings, keys and numbers in Lark's syntax, and whether llguidance can follow them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from decimal import Decimal
+from functools import cache, lru_cache
+from typing import Any
+
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer, regex_to_lark
+
+MOST_DIGITS = 20
+"""Before a number's point, and behind it: as many as a 64-bit integer has. A model that may go on may never stop."""
+IMPOSSIBLE = "no text matches it"
+ANY_KEY = r'/"([^"\\\x00-\x1F\x7F]|\\["\\bfnrt])*"/'
+PLAIN_KEY = r'/"[^"\\\x00-\x1F\x7F]*"/'
+"""Without escapes, so that a pattern sees the key itself."""
+
+_EXACT_DIGITS = 15  # of a double: with more, a number below an exclusive bound could be read as the bound
+_FORMATS: dict[str, dict[str, Any]] = {
+    **{name: {"format": name} for name in ("date", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")},
+    **{name: {"format": name, "maxLength": 40} for name in ("date-time", "time", "duration")},
+    **{f"uuid{n}": {"format": "uuid", "pattern": f"^.{{14}}{n}.{{4}}[89abAB]"} for n in range(1, 9)},
+}
+
+
+def literal(value: object) -> str:
+    """The JSON text of a value, as a string of Lark."""
+    return json.dumps(json.dumps(value, ensure_ascii=False), ensure_ascii=False)
+
+
+def one_of(values: Iterable[object]) -> str:
+    return " | ".join(map(literal, values))
+
+
+def regex(pattern: str) -> str:
+    return f"/{regex_to_lark(pattern, 'dw')}/"
+
+
+def string_keyword(keyword: str, value: Any) -> dict[str, Any]:
+    """As llguidance takes it. A format that it does not know is an annotation, as JSON Schema has it."""
+    return _FORMATS.get(value, {}) if keyword == "format" else {keyword: value}
+
+
+def inline_schema(kind: str, conditions: Iterable[Mapping[str, Any]]) -> str:
+    schema = {"allOf": [{"type": kind}, *conditions], "x-guidance": {"whitespace_flexible": False}}
+    return f"%json {json.dumps(schema)}"
+
+
+@cache
+def _bytes() -> LLTokenizer:
+    return LLTokenizer("byte")
+
+
+@lru_cache(maxsize=4096)
+def problem(body: str) -> str:
+    """Why a terminal or an inline schema cannot be followed: IMPOSSIBLE, llguidance's words, or "" if it can."""
+    source = f"start: {body}" if body.startswith("%json") else f"start: T\nT: {body}"
+    matcher = LLMatcher(_bytes(), source, log_level=0, limits=LLParserLimits(verbose_errors=False))
+    for _ in range(3):  # past the opening quote
+        allowed = int.from_bytes(matcher.compute_bitmask(), "little")
+        if matcher.is_stopped() or not matcher.consume_token(allowed.bit_length() - 1):
+            break
+    error = matcher.get_error()
+    return IMPOSSIBLE if "Unsatisfiable" in error or "NoExtensionBias" in error else error
+
+
+def key_with(pattern: str) -> str:
+    """Keys in which the pattern is found. An anchor that is not at an end of it is left to be refused."""
+    options, depth, start = [], 0, 0
+    for found in re.finditer(r"\\.|\[(?:\\.|[^]\\])*\]|[()|]", pattern):
+        depth += {"(": 1, ")": -1}.get(found[0], 0)
+        if found[0] == "|" and not depth:
+            options.append(pattern[start : found.start()])
+            start = found.end()
+    whole = []
+    for option in (*options, pattern[start:]):
+        ends = re.search(r"(?<!\\)(\\\\)*\$\Z", option)
+        inner = (option[:-1] if ends else option).removeprefix("^")
+        whole.append(f"{'' if option.startswith('^') else '.*'}(?:{inner}){'' if ends else '.*'}")
+    return regex(f'"(?:{"|".join(whole)})"')
+
+
+def number(integer: bool, bounds: Iterable[tuple[str, float]]) -> str:
+    """bounds: keywords such as `minimum`, with their values."""
+    limits = [(keyword, Decimal(repr(value))) for keyword, value in bounds]
+    # The largest double, which generators give as a bound, says nothing about numbers of this length.
+    limits = [(name, at) for name, at in limits if at.adjusted() < MOST_DIGITS or (at < 0) != _is_lower(name)]
+    digits = max([MOST_DIGITS, *(at.adjusted() + 2 for _, at in limits if at.adjusted() >= MOST_DIGITS)])
+    shape = f"-?(0|[1-9][0-9]{{0,{digits - 1}}})"
+    if not integer and limits:
+        shape += rf"(\.[0-9]{{1,{max([_EXACT_DIGITS, *(2 - at.adjusted() for _, at in limits)])}}})?"
+    elif not integer:
+        shape += rf"(\.[0-9]{{1,{MOST_DIGITS}}})?([eE](-[0-9]{{1,3}}|\+?(1[0-9]|2[0-7]|[0-9])?[0-9]))?"
+    if not limits:
+        return f"/{shape}/"
+    return " & ".join([f"/{shape}/", r"~/-0(\.0*)?/", *(_within(keyword, at) for keyword, at in limits)])
+
+
+def _is_lower(keyword: str) -> bool:
+    return keyword.lower().endswith("minimum")
+
+
+def _within(keyword: str, bound: Decimal) -> str:
+    lower, exclusive = _is_lower(keyword), keyword.startswith("exclusive")
+    if not bound and not lower:
+        return "/-.*/" if exclusive else r"/-.*|0(\.0*)?/"
+    sign = "-" if bound < 0 else ""
+    # Either the numbers beyond the bound, seen from zero, or all but them.
+    outward = lower == (bound >= 0)
+    beyond = "|".join(_larger(format(bound.copy_abs(), "f"), or_equal=outward != exclusive))
+    return f"{'' if outward else '~'}/{sign}({beyond})/"
+
+
+def _larger(decimal: str, or_equal: bool) -> Iterator[str]:
+    """Patterns of the unsigned numbers above this one, among those without leading zeros."""
+    whole, _, fraction = decimal.partition(".")
+    fraction, rest = fraction.rstrip("0"), r"(\.[0-9]*)?"
+    yield f"[0-9]{{{len(whole) + 1},}}{rest}"
+    for index, digit in enumerate(whole):
+        if digit != "9":
+            yield f"{whole[:index]}[{int(digit) + 1}-9][0-9]{{{len(whole) - index - 1}}}{rest}"
+    for index, digit in enumerate(fraction):
+        if digit != "9":
+            yield rf"{whole}\.{fraction[:index]}[{int(digit) + 1}-9][0-9]*"
+    yield rf"{whole}\.{fraction}0*[1-9][0-9]*"
+    if or_equal:
+        yield rf"{whole}\.{fraction}0*" if fraction else rf"{whole}(\.0*)?"

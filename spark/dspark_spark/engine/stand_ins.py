@@ -1,0 +1,29 @@
+"""Tokens that a grammar lets the target choose, and has another committed in their place.
+
+The text ends at such a token for this round. What is committed is a function of a text that has the target's law, so
+it is the same with and without drafts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence as Tokens
+
+from dspark.sampling.grammar import GrammarError, StandIn
+from dspark_spark.engine.sequence import Sequence
+
+
+def with_stand_in(sequence: Sequence, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
+    """How many drafts to commit, and the token behind them. Raises GrammarError for a stand-in that is banned."""
+    state = sequence.edit_state()
+    grammar = None if state is None else state.grammar
+    if state is None or grammar is None:
+        return accepted, token
+    for index, chosen in enumerate((*drafts[:accepted], token)):
+        grammar = grammar.after(chosen)
+        if isinstance(grammar, StandIn):
+            for draft in drafts[:index]:
+                state = state.after(draft)
+            if state.bans(grammar.token):
+                raise GrammarError(f"the answer must begin with token {grammar.token}, which is banned; lift the ban")
+            return index, grammar.token
+    return accepted, token

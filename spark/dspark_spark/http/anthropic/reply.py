@@ -1,0 +1,146 @@
+"""Builds a message from the engine's deltas. A stream's events are the changes of that one object."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec import UNSET, Struct, UnsetType, field
+
+from dspark.finish_reasons import FINISH_LENGTH
+from dspark_spark.engine.api import Delta
+from dspark_spark.http.chunks import RequestMetrics, Speculation
+from dspark_spark.http.errors import ApiError
+from dspark_spark.http.generation import ChoiceState
+from dspark_spark.http.messages import arguments_of
+from dspark_spark.http.reading import AnswerParser, Reading
+from dspark_spark.http.reply import ReplyHead
+from dspark_spark.http.stream import event
+from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
+
+
+class TextBlock(Struct, tag="text"):
+    """The assistant's text."""
+
+    text: str = ""
+
+
+class ThinkingBlock(Struct, tag="thinking"):
+    """A thinking model's thought; it is not signed."""
+
+    thinking: str = ""
+    signature: str = ""
+
+
+class ToolUseBlock(Struct, tag="tool_use"):
+    """A call for the client to make; its result names `id`."""
+
+    id: str
+    name: str
+    input: dict[str, Any] = field(default_factory=dict)
+
+
+class MessageUsage(Struct, kw_only=True):
+    """Token counts; `input_tokens` are those of the prompt that the prefix cache did not have."""
+
+    input_tokens: int = 0
+    cache_read_input_tokens: int = 0
+    cache_creation_input_tokens: int = 0
+    output_tokens: int = 0
+    output_tokens_details: dict[str, int] = field(default_factory=dict)
+
+
+class MessageObject(Struct, kw_only=True, tag="message"):
+    """The answer of /v1/messages."""
+
+    id: str
+    role: str = "assistant"
+    model: str
+    content: list[TextBlock | ThinkingBlock | ToolUseBlock] = field(default_factory=list)
+    stop_reason: str | None = None
+    stop_sequence: str | None = None
+    usage: MessageUsage = field(default_factory=MessageUsage)
+    speculation: Speculation | UnsetType = UNSET
+    metrics: RequestMetrics | UnsetType = UNSET
+
+
+class TokenCount(Struct):
+    """The length of a prompt."""
+
+    input_tokens: int
+
+
+class MessageReply:
+    """Implements `stream.Reply`."""
+
+    def __init__(self, head: ReplyHead, streams: bool, reading: Reading) -> None:
+        self._head, self._streams = head, streams
+        self._parser = AnswerParser(reading)
+        self._message = MessageObject(id=head.id, model=head.model)
+        self._begun = False
+
+    def opening(self) -> bytes:
+        """Nothing: the first event has the prompt's counts, which come with the first delta."""
+        return b""
+
+    def events(self, state: ChoiceState, delta: Delta) -> bytes:
+        events = b""
+        if not self._begun:
+            self._begun, self._message.usage = True, _usage([state])
+            events = self._event("message_start", message=self._message)
+        thought, text, pieces = self._parser.push(delta.text, delta.finish_reason is not None)
+        for kind, name, new in ((ThinkingBlock, "thinking", thought), (TextBlock, "text", text)):
+            if new:
+                content = self._message.content
+                events += b"" if content and isinstance(content[-1], kind) else self._begin(kind())
+                setattr(content[-1], name, getattr(content[-1], name) + new)
+                events += self._of_block("delta", delta={"type": f"{name}_delta", name: new})
+        for piece in pieces:
+            events += self._begin(ToolUseBlock(piece.call.id, piece.call.name)) if piece.is_first else b""
+            events += self._of_block("delta", delta={"type": "input_json_delta", "partial_json": piece.arguments})
+        return events
+
+    def closing(self, choices: Sequence[ChoiceState]) -> bytes:
+        message, [state] = self._message, choices
+        reason = self._parser.calls.finish_reason(state.finish_reason)
+        message.stop_reason = {FINISH_LENGTH: "max_tokens", "tool_calls": "tool_use"}.get(reason or "", "end_turn")
+        if message.stop_reason == "end_turn" and isinstance(state.stop_reason, str):
+            message.stop_reason, message.stop_sequence = "stop_sequence", state.stop_reason
+        message.usage = _usage(choices)
+        message.speculation, message.metrics = speculation_of(choices), metrics_of(choices, self._head.depth)
+        end = {"stop_reason": message.stop_reason, "stop_sequence": message.stop_sequence}
+        events = self._of_block("stop") if message.content else b""
+        return events + self._event("message_delta", delta=end, usage=message.usage) + self._event("message_stop")
+
+    def failure(self, error: ApiError) -> bytes:
+        return b"event: error\n" + event(error.anthropic_body)
+
+    def whole(self, choices: Sequence[ChoiceState]) -> MessageObject:
+        self.events(choices[0], choices[0].as_one_delta())
+        self.closing(choices)
+        blocks = [block for block in self._message.content if isinstance(block, ToolUseBlock)]
+        for block, call in zip(blocks, self._parser.calls.calls, strict=True):
+            block.input = arguments_of(call.arguments)
+        return self._message
+
+    def _begin(self, block: TextBlock | ThinkingBlock | ToolUseBlock) -> bytes:
+        events = self._of_block("stop") if self._message.content else b""
+        self._message.content.append(block)
+        return events + self._of_block("start", content_block=block)
+
+    def _of_block(self, kind: str, **fields: object) -> bytes:
+        return self._event(f"content_block_{kind}", index=len(self._message.content) - 1, **fields)
+
+    def _event(self, kind: str, **fields: object) -> bytes:
+        return f"event: {kind}\n".encode() + event({"type": kind, **fields}) if self._streams else b""
+
+
+def _usage(choices: Sequence[ChoiceState]) -> MessageUsage:
+    usage = usage_of(choices)
+    cached = usage.prompt_tokens_details.cached_tokens
+    return MessageUsage(
+        input_tokens=usage.prompt_tokens - cached,
+        cache_read_input_tokens=cached,
+        output_tokens=usage.completion_tokens,
+        output_tokens_details={"thinking_tokens": usage.completion_tokens_details.reasoning_tokens},
+    )

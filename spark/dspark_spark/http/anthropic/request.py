@@ -1,0 +1,194 @@
+"""The bodies of POST /v1/messages and /v1/messages/count_tokens, and the conversation that they mean."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal
+
+from pydantic import BeforeValidator, Field
+
+from dspark_spark.http import schema
+from dspark_spark.http.conversation import Conversation
+from dspark_spark.http.errors import bad_request
+from dspark_spark.http.messages import THOUGHT, PlainMessage, plain_call, plain_message, present
+from dspark_spark.http.schema import StrictModel, optional
+from dspark_spark.http.tools.offer import Offered, Toolbox
+
+MAX_TOOLS = 1024
+"""The Messages API has no limit of 128, and its agents bring the tools of whole servers."""
+
+_MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
+
+
+class Block(StrictModel):
+    """A text, a call (id, name, input), its result (tool_use_id, content) or a thought."""
+
+    type: Annotated[
+        Literal["text", "tool_use", "tool_result", "thinking", "redacted_thinking"],
+        Field(description='"text", "tool_use", "tool_result" or "thinking"; other blocks are not supported'),
+    ]
+    text: schema.Text = None
+    id: schema.Text = None
+    name: schema.Text = None
+    input: dict[str, Any] | None = optional("an object")
+    tool_use_id: schema.Text = None
+    content: schema.Content = None
+    is_error: schema.Switch = None
+    thinking: schema.Text = None
+    signature: object = None
+    cache_control: object = None
+
+
+def _as_blocks(value: object) -> object:
+    return [{"type": "text", "text": value}] if isinstance(value, str) else value
+
+
+_Blocks = Annotated[list[Block], BeforeValidator(_as_blocks, json_schema_input_type=str | list[Block])]
+_BLOCKS = "a string or a list of blocks"
+
+
+class Turn(StrictModel):
+    """One message."""
+
+    role: Annotated[Literal["user", "assistant", "system"], Field(description='"user", "assistant" or "system"')]
+    content: Annotated[_Blocks, Field(description=_BLOCKS)]
+
+
+class MessageTool(StrictModel):
+    """A function. One of another `type`, whose schema only Anthropic knows, is passed over."""
+
+    type: schema.Text = None
+    name: schema.Name | None = optional(schema.NAMING)
+    description: schema.Text = None
+    input_schema: dict[str, Any] | None = optional("the JSON schema of an object")
+    strict: schema.Switch = None
+    cache_control: object = None
+
+
+class MessageToolChoice(StrictModel):
+    """With the type "tool", the one to call."""
+
+    type: Annotated[Literal["auto", "any", "tool", "none"], Field(description='"auto", "any", "tool" or "none"')]
+    name: schema.Text = None
+    disable_parallel_tool_use: schema.Switch = None
+
+
+class ThinkingSwitch(StrictModel):
+    """Whether a thinking model thinks."""
+
+    type: Annotated[
+        Literal["enabled", "adaptive", "disabled"], Field(description='"enabled", "adaptive" or "disabled"')
+    ]
+
+
+class OutputFormat(StrictModel):
+    """What the answer's text must be."""
+
+    type: Annotated[Literal["json_schema"], Field(description='"json_schema"')]
+    json_schema: dict[str, Any] = Field(alias="schema", description="a JSON schema")
+
+
+class OutputConfig(StrictModel):
+    """About the answer's text."""
+
+    format: OutputFormat | None = optional('an object such as {"type": "json_schema", "schema": {...}}')
+
+
+class CountRequest(StrictModel):
+    """Body of POST /v1/messages/count_tokens: what makes the prompt."""
+
+    model: schema.ModelName | None = optional(schema.MODEL)
+    messages: Annotated[list[Turn], Field(min_length=1, max_length=schema.MAX_MESSAGES, description=schema.MESSAGES)]
+    system: _Blocks | None = optional(_BLOCKS)
+    tools: Annotated[list[MessageTool], Field(max_length=MAX_TOOLS)] | None = optional(f"at most {MAX_TOOLS} tools")
+    tool_choice: MessageToolChoice | None = optional('an object, for example {"type": "auto"}')
+    thinking: ThinkingSwitch | None = optional('an object, for example {"type": "disabled"}')
+    output_config: OutputConfig | None = optional("an object with a format")
+    output_format: OutputFormat | None = optional("the older name of output_config.format")
+    chat_template_kwargs: schema.Variables = None
+    cache_control: object = None
+
+    def own_format(self) -> tuple[str, OutputFormat | None]:
+        if self.output_config is not None and self.output_config.format is not None:
+            return "output_config.format.schema", self.output_config.format
+        return "output_format.schema", self.output_format
+
+    def as_conversation(self, sets_thoughts_apart: bool) -> Conversation:
+        """A last message of the assistant is continued. Raises ApiError 400."""
+        messages = _plain("system", self.system, "system") if self.system else []
+        for index, turn in enumerate(self.messages):
+            for message in _plain(turn.role, turn.content, f"messages[{index}].content"):
+                _append(messages, message)
+        box = Toolbox()
+        for index, tool in enumerate(self.tools or ()):
+            path = f"tools[{index}]"
+            if tool.type in (None, "custom"):
+                name, text = present(tool.name, f"{path}.name"), tool.description or ""
+                box.tools.append(Offered(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
+            else:
+                box.passed_over.append(path)
+        choice = self.tool_choice or MessageToolChoice(type="auto")
+        parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
+        thinks = None if self.thinking is None else self.thinking.type != "disabled"
+        continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
+        answer = self.own_format()[1]
+        return Conversation(
+            messages,
+            box.offer(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
+            self.chat_template_kwargs or {},
+            add_generation_prompt=not continues,
+            continues=continues,
+            thinks=thinks,
+            answer_schema=answer.json_schema if answer else None,
+            passed_over=[*box.passed_over, *(["thinking"] if thinks and not sets_thoughts_apart else [])],
+        )
+
+
+class MessageRequest(CountRequest, schema.GenerationFields):
+    """Body of POST /v1/messages."""
+
+    max_tokens: Annotated[schema.TokenBudget, Field(description=schema.BUDGET)]
+    stop_sequences: schema.Stops | None = optional(
+        f"a list of at most {schema.MAX_STOPS} strings of 1 to {schema.MAX_STOP_CHARS} characters"
+    )
+
+    def stops(self) -> Sequence[str]:
+        return self.stop_sequences or super().stops()
+
+    def answer_format(self) -> schema.AnswerFormat:
+        path, given = self.own_format()
+        return super().answer_format() if given is None else schema.AnswerFormat(path, given.type, given.json_schema)
+
+
+def _plain(role: str, blocks: Sequence[Block], path: str) -> list[PlainMessage]:
+    """Results are messages of their own for a template, and stand before the user's words."""
+    results, texts, thoughts, calls = [], [], [], []
+    for index, block in enumerate(blocks):
+        at = f"{path}[{index}]"
+        if block.type == "text":
+            texts.append(present(block.text, f"{at}.text"))
+        elif role != ("user" if block.type == "tool_result" else "assistant"):
+            raise bad_request(f"{at}.type: a {block.type} block does not belong to the role {role}", f"{at}.type")
+        elif block.type == "tool_result":
+            result = plain_message("tool", block.content, f"{at}.content")
+            result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]
+            results.append(result | {"tool_call_id": present(block.tool_use_id, f"{at}.tool_use_id")})
+        elif block.type == "tool_use":
+            calls.append(
+                plain_call(present(block.id, f"{at}.id"), present(block.name, f"{at}.name"), block.input or {})
+            )
+        elif block.thinking:
+            thoughts.append(block.thinking)
+    message: PlainMessage = {"role": role, "content": "\n".join(texts)}
+    message |= {"tool_calls": calls} if calls else {}
+    message |= {THOUGHT: "\n".join(thoughts)} if thoughts else {}
+    return results if results and not texts else [*results, message]
+
+
+def _append(messages: list[PlainMessage], message: PlainMessage) -> None:
+    """Messages of one role that follow each other are one turn in this API, and many templates want them so."""
+    last = messages[-1] if messages else None
+    if last is None or last["role"] != message["role"] or message["role"] == "tool" or "tool_calls" in last:
+        messages.append(message)
+    else:
+        last |= message | {"content": "\n".join(filter(None, [last["content"], message["content"]]))}
