@@ -2,7 +2,8 @@
 
 A server rests from drafting where it measures that the target is quicker alone. That is always so with a tiny pair, and
 on a busy machine with any, so a check would verify no drafts. Here depths still follow acceptance and the number of
-requests, and confidences still stop rounds early. The simulator checks measured times and rests.
+requests, and confidences still stop rounds early. Drafting takes no time, also in passes, so a copy gets the rounds in
+which it promises more tokens for its rows than the drafter. The simulator checks measured times and rests.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ ROW_COST = 0.02
 
 
 class SteadyPlanner(DepthPlanner):
-    def __init__(self, depth: int, most_rows: int, _measure: Callable[[int], float]) -> None:
-        super().__init__(depth, most_rows, lambda rows: 1 + ROW_COST * rows)
+    def __init__(self, depth: int, most_rows: int, _measure: Callable[[int], float], **how: bool) -> None:
+        super().__init__(depth, most_rows, lambda rows: 1 + ROW_COST * rows, **how)
 
     def timed(self, turn: TurnTimes) -> None:
         """The machine's times are not looked at."""
