@@ -217,7 +217,8 @@ class Engine:
                 tally.audits_passed += answers.audits_passed
                 tally.audits_failed += answers.audits_failed
                 if round_.curve is not None:
-                    proposals = cut_proposals(round_.curve, round_.batch, proposals)
+                    asked = {slot: request.depth for slot, request in round_.asked.items()}
+                    proposals = cut_proposals(round_.curve, round_.batch, proposals, asked)
             turn.batch.decoding += [
                 (s, within_grammar(s, copy or proposals.get(s.slot))) for s, copy in round_.batch.decoding
             ]

@@ -107,9 +107,14 @@ def test_requests_without_a_proposal_are_only_load() -> None:
 # -- the batch -------------------------------------------------------------------------------------------------
 
 
+def cut_whole(curve, batch, proposals):
+    """No chain has ended before the depth that was asked for."""
+    return cut_proposals(curve, batch, proposals, depths(proposals))
+
+
 def test_proposals_are_cut_to_their_first_drafts() -> None:
     made = {0: proposal(0.9, 0.9, 0.0, 0.9), 2: proposal(0.0, 1.0)}
-    cut = cut_proposals(curve(), batch_of(1, 2, 3), made)
+    cut = cut_whole(curve(), batch_of(1, 2, 3), made)
     assert depths(cut) == {0: 2, 2: 0}
     assert cut[0].tokens == [0, 1]
     assert cut[0].rows == made[0].rows[:2]
@@ -125,9 +130,9 @@ def test_prefill_rows_are_no_load(monkeypatch: pytest.MonkeyPatch) -> None:
         return dict.fromkeys(confidences, 1)
 
     monkeypatch.setattr("dspark_spark.engine.pacing.early_stop.worth_verifying", note)
-    cut_proposals(curve(), batch_of(1, 2, prefilling=17), {0: proposal(0.5, 0.5)})
+    cut_whole(curve(), batch_of(1, 2, prefilling=17), {0: proposal(0.5, 0.5)})
     assert seen == [(2, 2)]
-    cut_proposals(curve(), batch_of(1, 1, 1), {0: proposal(0.5), 1: proposal(0.5, 0.5), 2: proposal(0.5)})
+    cut_whole(curve(), batch_of(1, 1, 1), {0: proposal(0.5), 1: proposal(0.5, 0.5), 2: proposal(0.5)})
     assert seen[1] == (3, 3 + 2 + 1)
 
 
@@ -144,7 +149,7 @@ def test_confidences_of_one_request_do_not_select_the_drafts_of_its_twin(order: 
 
     def verified(x: int) -> int:
         chains = {0: proposal(0.9, 1.0 if x == 0 else 0.0), 1: proposal(0.5)}
-        return depths(cut_proposals(curve(cost), batch_of(*order), chains))[1]
+        return depths(cut_whole(curve(cost), batch_of(*order), chains))[1]
 
     if order[0] == order[1]:
         assert [verified(x) for x in (0, 1)] == [1, 1]
@@ -152,10 +157,18 @@ def test_confidences_of_one_request_do_not_select_the_drafts_of_its_twin(order: 
         assert [verified(x) for x in (0, 1)] == [0, 1]
 
 
+def test_the_length_of_a_chain_does_not_select_the_drafts_of_its_twin() -> None:
+    """A draft model ends a chain by what it has drawn, and the twin has drawn with the same numbers."""
+    steep = curve(lambda rows: 0.010 if rows <= 4 else 0.010 * rows)
+    chains = [{0: proposal(0.5), 1: proposal(*[0.9] * length)} for length in (1, 2)]
+    assert [depths(cut_proposals(steep, batch_of(7, 7), one, {0: 2, 1: 2}))[0] for one in chains] == [0, 0]
+    assert [depths(cut_whole(steep, batch_of(7, 7), one))[0] for one in chains] == [1, 0]
+
+
 def test_the_first_of_a_seed_takes_part() -> None:
     chains = {slot: proposal(0.0, 0.0) for slot in (0, 1, 2, 3)}
-    assert depths(cut_proposals(curve(), batch_of(5, 6, 5, 6), chains)) == {0: 0, 1: 0, 2: 2, 3: 2}
-    assert depths(cut_proposals(curve(), batch_of(5, 5), {1: proposal(0.0)})) == {1: 0}
+    assert depths(cut_whole(curve(), batch_of(5, 6, 5, 6), chains)) == {0: 0, 1: 0, 2: 2, 3: 2}
+    assert depths(cut_whole(curve(), batch_of(5, 5), {1: proposal(0.0)})) == {1: 0}
 
 
 # -- in the engine ---------------------------------------------------------------------------------------------

@@ -381,7 +381,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
             known.append(planner.curve.seconds(3))
         return round_
 
-    def note_cut(curve: object, batch: Batch, proposals: dict[int, Any]) -> dict[int, Any]:
+    def note_cut(curve: object, batch: Batch, proposals: dict[int, Any], asked: object) -> dict[int, Any]:
         used.append(curve.seconds(3))
         return proposals
 

@@ -29,13 +29,16 @@ from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.sequence import Sequence as Request
 
 
-def cut_proposals(curve: StepCurve, batch: Batch, proposals: dict[int, Proposal]) -> dict[int, Proposal]:
+def cut_proposals(
+    curve: StepCurve, batch: Batch, proposals: dict[int, Proposal], asked: Mapping[int, int]
+) -> dict[int, Proposal]:
     """Proposals by slot, each cut to what is worth verifying; none of them grows.
 
     curve, batch: step times, and the step's requests without proposals, as they were when the drafts were asked for.
+    asked: depths by slot. A twin counts with that many rows, since the length of its chain tells of the shared draws.
     """
     chosen = {slot: proposals[slot].confidences for slot in _one_per_seed(batch, proposals)}
-    whole = sum(len(proposal.tokens) for slot, proposal in proposals.items() if slot not in chosen)
+    whole = sum(asked[slot] for slot in proposals if slot not in chosen)
     rows = batch.decode_rows() + whole
     depths = worth_verifying(curve, chosen, Load(len(batch.decoding), rows))
     return {slot: proposal.cut(depths.get(slot, len(proposal.tokens))) for slot, proposal in proposals.items()}
