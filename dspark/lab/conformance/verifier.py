@@ -295,10 +295,11 @@ class LinkTestee(InProcess):
 
 
 def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
-    """Our verifier, without a secret and with one."""
+    """Our verifier, without a secret, with one, and without taps."""
 
     def opened(transport: str, facts: Facts) -> Testee:
         return LinkTestee(parts, facts, transport)
 
-    found = [replace(reference_facts(secret), deadline_ms=PATIENCE_MS) for secret in (b"", REFERENCE_SECRET)]
+    kinds = (reference_facts(), reference_facts(REFERENCE_SECRET), reference_facts(reads_taps=False))
+    found = [replace(facts, deadline_ms=PATIENCE_MS) for facts in kinds]
     return tuple(Peer("own verifier", Role.VERIFIER, facts, opened) for facts in found)

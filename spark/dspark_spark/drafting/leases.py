@@ -78,7 +78,7 @@ class DraftLease:
     def raw_taps(self, first: int, end: int | None = None) -> memoryview | bytes:
         """The bytes of the taps from position `first` to `end`, by default to the last known one."""
         rows = self.taps[first : self.known if end is None else end]
-        return rows.data.cast("B") if len(rows) else b""
+        return rows.data.cast("B") if rows.size else b""
 
     def raw_tokens(self, first: int, end: int | None = None) -> memoryview:
         """The same of the token ids, as int32."""

@@ -36,7 +36,7 @@ def results() -> list[CaseResult]:
 
 def test_the_link_passes_every_case(results: list[CaseResult]) -> None:
     assert [(r.case.id, r.note, r.expected, r.actual) for r in results if not r.good] == []
-    assert {r.case.id for r in results} == {case.id for case in harness.select(Role.VERIFIER) if not case.without_taps}
+    assert {r.case.id for r in results} == {case.id for case in harness.select(Role.VERIFIER)}
     assert {(r.closure, r.residue) for r in results} == {(Closure.CLEAN, Residue.NONE)}
 
 
