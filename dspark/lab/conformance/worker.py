@@ -1,11 +1,11 @@
-"""The product's worker as a testee: the real one, with a tiny drafter that is made for the run."""
+"""The product's worker as a testee: the real one, with tiny drafters that are made for the run."""
 
 from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -61,8 +61,7 @@ class WorkerMachine:
 class _Tiny:
     """A tiny drafter, loaded."""
 
-    network: Any
-    draft_ids: Any
+    new_drafter: Callable[[], Any]
     facts: Facts
     depth: int
 
@@ -78,18 +77,21 @@ class _Tiny:
             versions=spoken_versions(facts.compatibility, drafter=True, allow_v1=True),
             authentication=facts.authentication,
         )
-        drafter = BlockDrafter(self.network, self.draft_ids, slots=4, length=512)
-        return WorkerMachine(worker_class(drafter, parameters, slots=4, length=512))
+        return WorkerMachine(worker_class(self.new_drafter(), parameters, slots=4, length=512))
 
 
 @lru_cache(maxsize=1)
-def _tiny() -> _Tiny:
+def _tiny() -> tuple[_Tiny, _Tiny]:
+    """A drafter that reads taps, and the tiny target as its own draft model."""
+    from dspark.drafter_kinds import draft_model
     from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
+    from dspark.drafter_kinds.small_model.drafter import ModelDrafter
     from dspark.identity import tokenizer_hash
     from dspark.lab.proof.tiny_pair import write_drafter, write_target
     from dspark.models.files.source import open_target
     from dspark.models.on_torch.drafter import DrafterCheckpoint
     from dspark.models.on_torch.loading import load_embedding
+    from dspark.models.serving import load_for_serving
 
     with tempfile.TemporaryDirectory(prefix="dspark-conformance-") as folder:
         root = Path(folder)
@@ -98,18 +100,26 @@ def _tiny() -> _Tiny:
         source, checkpoint = open_target(str(target)), DrafterCheckpoint(drafter)
         network = checkpoint.network(load_embedding(source), max_positions=512)
         identity = CheckpointSpec(drafter, checkpoint.config).compatibility(source, tokenizer_hash(source.tokenizer()))
-    return _Tiny(network, checkpoint.draft_ids, Facts(identity, version_1=True), checkpoint.config.block_size)
+        spec = draft_model.read(str(target), source.config)
+        without_taps = spec.compatibility(source, identity.tokenizer_hash)
+        model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=512)
+    blocks = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
+    chains = partial(ModelDrafter, model, spec.vocab_size, spec.vocab_size, 4, 512, draft_model.STOP_BELOW)
+    return (
+        _Tiny(blocks, Facts(identity, version_1=True), checkpoint.config.block_size),
+        _Tiny(chains, Facts(without_taps, deterministic=True), spec.max_depth),
+    )
 
 
 def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
-    """Our worker, without a secret and with one; each connection has its own."""
-    tiny = _tiny()
+    """Our worker, without a secret, with one, and with a draft model; each connection has its own."""
+    blocks, chains = _tiny()
 
     def opened(transport: str, facts: Facts) -> Testee:
         def make() -> WorkerMachine:
-            return tiny.worker(worker_class, facts)
+            return (blocks if facts.compatibility.reads_taps else chains).worker(worker_class, facts)
 
         return InProcess(Role.DRAFTER, facts, make, transport)
 
-    found = [replace(tiny.facts, secret=secret) for secret in (b"", REFERENCE_SECRET)]
+    found = [blocks.facts, replace(blocks.facts, secret=REFERENCE_SECRET), chains.facts]
     return tuple(Peer("own worker", Role.DRAFTER, facts, opened) for facts in found)
