@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import shutil
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -67,6 +68,18 @@ def packed_pair(tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
     root = tmp_path_factory.mktemp("packed")
     target = write_target(root / "target", scale=0.04, head_dim=32, max_position_embeddings=2048)
     return TinyPair(target, write_drafter(root / "drafter", target))
+
+
+@pytest.fixture(scope="session")
+def sibling_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
+    """The packed target, and a draft model that is the target with some noise: often right, and not always."""
+    from safetensors.torch import load_file, save_file
+
+    sibling = shutil.copytree(packed_pair.target, tmp_path_factory.mktemp("small") / "sibling")
+    weights, noise = load_file(packed_pair.target / "model.safetensors"), torch.Generator().manual_seed(1)
+    noisy = {name: w + 0.05 * w.std() * torch.randn(w.shape, generator=noise) for name, w in weights.items()}
+    save_file(noisy, sibling / "model.safetensors")
+    return TinyPair(packed_pair.target, sibling)
 
 
 def worker_arguments(pair: TinyPair, **options: object) -> list[str]:

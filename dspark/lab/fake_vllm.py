@@ -21,6 +21,8 @@ def request_data(
         prefill_token_ids=list(tokens),
         prompt_len=len(tokens),
         sampling_params=SimpleNamespace(temperature=temperature, max_tokens=max_tokens, seed=seed),
+        num_computed_tokens=0,
+        block_ids=([],),
         lora_request=None,
         prompt_embeds=None,
         mm_features=[],

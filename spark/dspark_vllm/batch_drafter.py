@@ -18,7 +18,7 @@ from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.tally import LinkReporter, Tally
-from dspark_vllm.requests import Computed, Request, new_request
+from dspark_vllm.requests import Computed, PrefixOwners, Request, new_request
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +32,7 @@ class BatchDrafter:
         self.failures = 0
         self._client, self._metrics, self._running, self._rows = client, metrics, running, rows
         self._requests: dict[int, Request] = {}
+        self._owners = PrefixOwners()
         self._tally, self._reporter = Tally(), LinkReporter(metrics)
         self._lock = threading.Lock()
 
@@ -39,8 +40,14 @@ class BatchDrafter:
         """A new or resumed request has the slot. data: vLLM's `NewRequestData`."""
         with self._lock, self._contained():
             self._remove(slot)
-            if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is not None:
-                self._requests[slot] = request
+            if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
+                return
+            self._requests[slot] = request
+            if self._client.taps is None:  # the worker takes the prompt in while the target does
+                self._remove_preempted()
+                request.salt = self._owners.of(data)
+                self._client.link.pump()
+                self._lease(slot, request)
 
     def finish(self, ids: Collection[str]) -> None:
         """These requests have ended or were aborted."""
@@ -53,19 +60,19 @@ class BatchDrafter:
         """Take in what the target has computed, and wait for the next drafts. Returns proposals by slot."""
         with self._lock:
             started = time.perf_counter()
-            # vLLM does not tell of a preemption.
-            for slot in [slot for slot, request in self._requests.items() if self._running.get(request.id) != slot]:
-                self._remove(slot)
+            self._remove_preempted()
             self._client.link.pump()
             pending = self._client.ask(self._asks(batch, depth))
             sent = time.perf_counter()
             answers, tally = self._client.collect(pending, rows=self._rows), self._tally
             for slot, asked in pending.asked.items():
-                if slot in answers.proposals:
-                    self._requests[slot].drafts = answers.proposals[slot].tokens
-                else:
+                if (proposal := answers.proposals.get(slot)) is None:
                     tally.asked(asked.depth)
                     tally.target_only["discarded"] += 1
+                elif proposal.tokens:
+                    self._requests[slot].drafts = proposal.tokens
+                else:  # a draft model that is still taking the prompt in; there will be no verdict to count
+                    tally.asked(0)
             tally.target_only.update(pending.reasons.values())
             tally.audits_passed, tally.audits_failed = answers.audits_passed, answers.audits_failed
             link_s = max(0.0, time.perf_counter() - sent - answers.drafter_s)
@@ -140,21 +147,33 @@ class BatchDrafter:
         tokens += computed.tokens[len(tokens) - first :]
         if computed.anchor is not None:
             tokens[first + len(computed.tokens) :] = [computed.anchor]
-        if lease is not None and lease.known != first:  # vLLM goes back, for instance after a failed KV transfer
+        # vLLM goes back, for instance after a failed KV transfer. It may then take back tokens that a worker has.
+        if lease is not None and (first != request.computed or lease.known >= len(tokens)):
             self._client.end(lease)
-            lease = request.lease = None
-        if lease is None:
-            lease = request.lease = self._client.begin(
-                computed.slot,
-                tokens,
+            request.lease = None
+        request.computed = first
+        lease = self._lease(computed.slot, request)
+        self._client.context(lease, *computed.taps, send=computed.anchor is None)
+        request.computed += len(computed.tokens)
+        return lease
+
+    def _lease(self, slot: int, request: Request) -> DraftLease:
+        if request.lease is None:
+            request.lease = self._client.begin(
+                slot,
+                request.tokens,
                 lane=request.lane,
                 temperature=request.temperature,
                 seed=request.seed,
-                computed=first,
+                computed=request.computed,
                 salt=request.salt,
             )
-        self._client.context(lease, *computed.taps, send=computed.anchor is None)
-        return lease
+        return request.lease
+
+    def _remove_preempted(self) -> None:
+        """vLLM does not tell of a preemption."""
+        for slot in [slot for slot, request in self._requests.items() if self._running.get(request.id) != slot]:
+            self._remove(slot)
 
     def _remove(self, slot: int) -> None:
         request = self._requests.pop(slot, None)

@@ -12,6 +12,8 @@ from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
 from dspark_vllm import METHOD, metrics_relay, versions
 from dspark_vllm.pair import find_pair
 
+logger = logging.getLogger(__name__)
+
 # vLLM gives handlers and a level to its own logger only.
 for _root in ("dspark", "dspark_proto", "dspark_spark", "dspark_vllm"):
     logging.getLogger(_root).parent = logging.getLogger("vllm")
@@ -28,7 +30,7 @@ class RemoteConfig(SpeculatorConfig):
         super().configure(spec)
         if spec.target_parallel_config.pipeline_parallel_size > 1:
             spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
-        drafter = find_pair(spec).drafter
+        drafter = find_pair(spec, logger.info).drafter
         spec.num_speculative_tokens = drafter.depth
         # vLLM reads the layers to tap from the draft model's configuration, and counts the embedding as layer 0.
         draft = spec.draft_model_config = copy.copy(spec.target_model_config)
@@ -38,4 +40,4 @@ class RemoteConfig(SpeculatorConfig):
 
     @property
     def uses_aux_hidden_states(self) -> bool:
-        return True
+        return bool(self.spec_config.draft_model_config.hf_config.eagle_aux_hidden_state_layer_ids)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from dspark.drafter_choice import usual_drafter
 from dspark.errors import UserError
 from dspark.models.outline import TargetOutline, open_outline
-from dspark.speculative import ResolvedDrafter, SpeculativeConfig, resolve, shipped_drafter
+from dspark.speculative import COPY_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
 from dspark_vllm.options import Options, field_names, parse
+
+_OTHERWISE = '"drafter" in speculator_options (copies need no worker: they are vLLM\'s own "method": "ngram")'
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,18 +22,22 @@ class Pair:
     drafter: ResolvedDrafter
 
 
-def find_pair(spec: Any) -> Pair:
-    """spec: vLLM's `SpeculativeConfig`. Raises UserError for options, or a drafter, that do not fit."""
+def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair:
+    """spec: vLLM's `SpeculativeConfig`. Raises UserError for options, or a drafter, that do not fit.
+
+    Where none is named, the drafter is the one that `dspark worker` chooses, and `say` is told which.
+    """
     options, model = parse(spec.speculator_options), spec.target_model_config
     if options.drafter and spec.model and options.drafter != spec.model:
         raise UserError('speculator_options.drafter and "model" name two drafters: leave one out')
     name = options.target or model.model
     with field_names():
         target = open_outline(name, options.digest_whole_files, None if options.target else model.revision)
-        remedy = '"drafter": "run/checkpoint" to speculator_options'
+        where = options.drafter or spec.model or usual_drafter(name, _OTHERWISE, say)
+        if where in COPY_METHODS:
+            raise UserError(f'{where} is no drafter for a worker: give vLLM its own "method": "{where}"')
         wanted = SpeculativeConfig(
-            method="dspark",
-            model=options.drafter or spec.model or str(shipped_drafter(name, remedy)),
+            model=where,
             num_speculative_tokens=spec.num_speculative_tokens or None,
             draft_temperature=options.draft_temperature,
             draft_support=options.draft_support,

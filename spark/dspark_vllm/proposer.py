@@ -86,7 +86,8 @@ class Proposer:
         count = batch.num_reqs
         starts = batch.query_start_loc_np[: count + 1].tolist()
         rows = starts[-1]  # CUDA graphs pad the tensors
-        parts = [tap.bfloat16() for tap in taps] if self._device.type == "cpu" else [self._download(taps, rows)]
+        downloads = bool(taps) and self._device.type != "cpu"
+        parts = [self._download(taps, rows)] if downloads else [tap.bfloat16() for tap in taps]
         firsts = batch.positions.index_select(0, batch.query_start_loc[:count])
         anchors = last_sampled.view(-1).index_select(0, batch.idx_mapping)
         numbers = torch.cat([firsts, anchors, sampled[:count], rejected[:count], batch.input_ids[:rows]]).tolist()

@@ -32,7 +32,10 @@ class Computed(NamedTuple):
 
 @dataclass(slots=True)
 class Request:
-    """longest: how many tokens it may come to. lease: from its first step on. drafts: those not yet verified."""
+    """longest: how many tokens it may come to. computed: the position at which its next step should begin.
+
+    lease: from its first step on, or from the start without taps. drafts: those not yet verified.
+    """
 
     id: str
     tokens: list[int]
@@ -41,6 +44,7 @@ class Request:
     temperature: float
     seed: int
     salt: Hashable
+    computed: int
     lease: DraftLease | None = None
     drafts: list[int] = field(default_factory=list)
 
@@ -62,7 +66,29 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Reque
         temperature=draft_temperature,
         seed=_draft_seed(params.seed),
         salt=_salt(data),
+        computed=data.num_computed_tokens,
     )
+
+
+class PrefixOwners:
+    """Tells which requests may share a prefix in a draft model's cache: those that share one in vLLM's.
+
+    vLLM does not show a speculator `cache_salt`, but a request that hits its cache begins with another's first block.
+    There is at most one entry for each of vLLM's blocks.
+    """
+
+    def __init__(self) -> None:
+        self._by_block: dict[int, str] = {}
+
+    def of(self, data: Any) -> str:
+        """The id of the request that has computed this one's first block. data: vLLM's `NewRequestData`."""
+        own: str = data.req_id
+        block = next((blocks[0] for blocks in data.block_ids if blocks), None)
+        if block is None:
+            return own
+        if not data.num_computed_tokens:
+            self._by_block[block] = own
+        return self._by_block.get(block, own)
 
 
 def _draft_seed(seed: int | None) -> int:

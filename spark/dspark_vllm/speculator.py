@@ -39,8 +39,9 @@ class RemoteSpeculator(BaseSpeculator):
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
         if self._pair is not None:
             self._pair.options.check_files()
-            with field_names():
-                tap_positions(self._pair.options.tap_memory_gib, self._pair.drafter, self._slots)
+            if self._pair.drafter.config.tap_width:
+                with field_names():
+                    tap_positions(self._pair.options.tap_memory_gib, self._pair.drafter, self._slots)
         logits = None
         if spec.draft_sample_method == "probabilistic":
             vocab = vllm_config.model_config.get_vocab_size()
@@ -95,7 +96,7 @@ class RemoteSpeculator(BaseSpeculator):
         attn_metadata: Any,
         slot_mappings: Any,
         last_hidden_states: torch.Tensor,
-        aux_hidden_states: list[torch.Tensor],
+        aux_hidden_states: list[torch.Tensor] | None,
         num_sampled: torch.Tensor,
         num_rejected: torch.Tensor,
         last_sampled: torch.Tensor,
@@ -108,8 +109,9 @@ class RemoteSpeculator(BaseSpeculator):
     ) -> torch.Tensor:
         if dummy_run:
             return self._proposer.fillers(input_batch.num_reqs)
+        taps = aux_hidden_states or ()
         return self._proposer.propose(
-            input_batch, aux_hidden_states, num_sampled, num_rejected, last_sampled, temperature, num_speculative_tokens
+            input_batch, taps, num_sampled, num_rejected, last_sampled, temperature, num_speculative_tokens
         )
 
     def shutdown(self) -> None:

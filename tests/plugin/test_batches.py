@@ -12,7 +12,7 @@ import torch
 from dspark.lab.bench import plugin_step
 from dspark.lab.fake_vllm import input_batch, request_data
 from dspark.sampling.dyadic import MASS, RowError
-from dspark_proto import MessageType
+from dspark_proto import MessageType, prefix_digest
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.proposals import read_tokens
@@ -44,7 +44,7 @@ class Runner:
         self.wire = Wire(parts.worker(step_deadline_ms=600_000, **hello))
         self.link = DraftLink("memory", parts.parameters(step_deadline_ms=50), 50, self.wire, self.clock)
         self.link.pump()
-        self.client = DraftClient(parts.drafter, self.link, TapStore(1024, 128, 1024))
+        self.client = DraftClient(parts.drafter, self.link, None if parts.load else TapStore(1024, 128, 1024))
         self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
         self.temperature, self.last = torch.zeros(SLOTS), torch.zeros(SLOTS, 1, dtype=torch.int64)
         self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf) if rows else None for _ in range(2)]
@@ -52,17 +52,18 @@ class Runner:
         self.ranks = [Proposer(SLOTS, DEPTH, TABLE.device, casts[i], self.q[i], SUPPORT) for i in range(2)]
         metrics = Metrics(DEPTH)
         self.drafter = self.ranks[0].drafter = BatchDrafter(self.client, metrics, self.running, rows=rows)
-        self.series = metrics_relay.DraftingSeries(metrics, self.client.contexts, 0)
+        self.series = metrics_relay.DraftingSeries(metrics, self.client.taps, 0)
 
     def clock(self):
         self.now += self.tick
         return self.now
 
-    def add(self, name, slot, tokens=PROMPT, computed=0, adapter=None, **params):
+    def add(self, name, slot, tokens=PROMPT, computed=0, adapter=None, block=1, **params):
         self.running[name], self.texts[name], self.computed[name] = slot, list(tokens), computed
         self.drafts.pop(name, None)
         self.temperature[slot] = params.get("temperature", 0)
         data = request_data(name, tokens, **params)
+        data.num_computed_tokens, data.block_ids = computed, ([block],)
         data.lora_request = adapter and SimpleNamespace(lora_name=adapter)
         self.drafter.add(slot, data)
 
@@ -83,7 +84,7 @@ class Runner:
                 text += [*(drafts or [])[:number], 100 + self.computed[name]]
                 self.last[self.running[name]] = text[-1]
         batch = input_batch(scheduled)
-        taps = taps_of(batch.input_ids, batch.positions).chunk(2, dim=1)
+        taps = taps_of(batch.input_ids, batch.positions).chunk(2, dim=1) if self.client.taps else ()
         arguments = (batch, taps, *torch.tensor(counts, dtype=torch.int32).T, self.last, self.temperature, depth)
         first, second = (rank.propose(*arguments).tolist() for rank in self.ranks)
         assert first == second
@@ -99,6 +100,9 @@ class Runner:
         for name, slot in self.running.items():
             lease, text = self.link._slots.leases[slot], self.texts[name]
             assert (lease.tokens, lease.known) == (text, self.computed[name])
+            if self.client.taps is None:
+                assert lease.digest == prefix_digest(text[:-1], lease.start_digest)
+                continue
             taps = taps_of(torch.tensor(text), torch.arange(len(text)))[lease.start : lease.known]
             assert bytes(lease.raw_taps(lease.start)) == taps.bfloat16().view(torch.int16).numpy().tobytes()
         self.finish(*self.running)

@@ -111,8 +111,8 @@ def in_rig(command, port, worker=None):
 
 
 @contextmanager
-def with_plugin(pair, *options, method="greedy", depth=3):
-    worker = LocalWorker([*worker_arguments(pair), "--no-copy"], restart=True)
+def with_plugin(pair, *options, method="greedy", depth=3, **of_worker):
+    worker = LocalWorker([*worker_arguments(pair, **of_worker), "--no-copy"], restart=True)
     worker.start()
     own = {"workers": [worker.endpoint], "drafter": str(pair.drafter), "draft_deadline_ms": 20_000}
     speculative = {
@@ -244,6 +244,27 @@ class TestOneRank:
         before = server.count(f"dspark:{ACCEPTED}")
         server.complete(PROMPTS[:2])
         assert server.count(f"dspark:{ACCEPTED}") > before
+
+
+def test_a_draft_model_drafts_through_chunks_cache_hits_and_preemption(sibling_pair, capfd):
+    pair, short = sibling_pair, [prompt[-22:] for prompt in PROMPTS[3:7]]
+    with with_plugin(pair, "--num-gpu-blocks-override", 7, dtype="auto", stop_below=0) as server:
+        accepted = []
+        for _ in range(2):
+            check_greedy(pair, PROMPTS[9:], server.complete(PROMPTS[9:]))
+            accepted.append(server.count(f"dspark:{ACCEPTED}"))
+        assert server.count("vllm:prefix_cache_hits_total") == 64
+        assert accepted[1] == 2 * accepted[0] > 0
+        check_greedy(pair, short, server.complete(short, 24), 24)
+        assert server.count("vllm:num_preemptions_total") > 0
+        verified = server.count("dspark:spec_decode_num_verified_tokens_total")
+        assert verified / 2 < server.count(f"dspark:{ACCEPTED}") <= server.count(f"vllm:{ACCEPTED}")
+        assert server.count("dspark:target_only_steps_total", "discarded") == 0
+        assert "dspark:tap_" not in server.http.get("/metrics").text
+    printed = "".join(capfd.readouterr())
+    with capfd.disabled():
+        print(*filter(is_shown, printed.splitlines()), sep="\n")
+    assert "auxiliary layers" not in printed
 
 
 def test_a_grammar_holds_with_drafts_and_with_fillers(pair):

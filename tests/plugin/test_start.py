@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from dspark import drafter_choice
 from dspark.errors import UserError
+from dspark.siblings import Sibling
 from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
 from dspark_vllm.options import Options, field_names, parse
@@ -51,12 +53,24 @@ def test_the_drafter_may_be_named_as_for_vllms_own_methods_and_gives_the_depth(t
     assert find_pair(spec(tiny_pair, drafter=None, model=str(tiny_pair.drafter))).drafter.depth == 4
 
 
+@pytest.mark.parametrize("field", ["drafter", "model", None])
+def test_a_draft_model_is_named_or_chosen_as_a_worker_chooses(sibling_pair, monkeypatch, field):
+    small, said = str(sibling_pair.drafter), []
+    monkeypatch.setattr(drafter_choice, "sibling_of", lambda target: Sibling(small, 1, ()))
+    drafter = find_pair(
+        spec(sibling_pair, **{"drafter": None} | ({field: small} if field else {})), said.append
+    ).drafter
+    assert (drafter.directory, drafter.config.target_layer_ids, drafter.depth) == (sibling_pair.drafter, (), 8)
+    assert [small in line for line in said] == [True] * (field is None)
+
+
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
         ({"depth": 5}, "num_speculative_tokens 5 .* use 4 or less"),
         ({"drafter": None}, 'no drafter ships .* "drafter"'),
         ({"model": "another"}, "two drafters"),
+        ({"drafter": "ngram"}, 'its own "method": "ngram"'),
         ({"vocab": 200}, "speculator_options.target: .* 288 tokens"),
         ({"target": "/nowhere"}, "speculator_options.target '/nowhere'"),
     ],
