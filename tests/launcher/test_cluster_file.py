@@ -25,9 +25,9 @@ def cluster(tmp_path):
     return of
 
 
-def commands(cluster):
+def commands(cluster, **site):
     sites = {
-        host: Site(f"fd00::{number}", "/state", "/cwd", "/home/u", f"if{number}", cores=8, gpus=2)
+        host: Site(f"fd00::{number}", "/state", "/cwd", "/home/u", f"if{number}", cores=8, gpus=2, **site)
         for number, host in enumerate(cluster.hosts, 1)
     }
     layout = Layout(cluster, sites, fixed_ports(cluster.replicas))
@@ -54,6 +54,11 @@ def parsed(command):
         ("groups: {../g: {}}", "is no name"),
         ("groups: {p-0: {}}\nworkers: {p: {}}", "p-0 is taken"),
         ("groups: {g: {speculative_config: {depth: 3}}}", "speculative_config: depth"),
+        ("groups: {g: {speculative_config: {method: eagle3}}}", "'eagle3' is unknown"),
+        ("groups: {g: {engine: vllm, speculative_config: {method: eagle3}}}", "'eagle3' is unknown"),
+        ("groups: {g: {speculative_config: {method: draft_model, model: m}}}", "runs in a worker"),
+        ("groups: {g: {speculative_config: {method: draft_model}}}\nworkers: {p: {}}", "give its pool a `drafter`"),
+        ("groups: {g: {workers: [p], speculative_config: {method: ngram}}}\nworkers: {p: {}}", "need no worker"),
         ("groups: {g: {engine: vllm, args: [--api-key=hush]}}", "secrets as files"),
         ("groups: {g: {engine: vllm, ranks: [a, a, b]}}", "same number"),
         ("groups: {g: {engine: vllm, speculative_config: {speculator_options: {draftr: x}}}}", "mean drafter"),
@@ -94,6 +99,41 @@ def test_options_reach_the_roles_that_have_them(cluster):
     assert (rank["device"], rank["master_addr"]) == ("cuda:1", "fd00::1")
     assert [str(worker[key]) for key in ("slots", "copy", "drafter")] == ["3", "False", "/home/u/d"]
     assert worker["listen"] == "tcp://[fd00::1]:7001"
+
+
+def speculative(command):
+    return json.loads(command.words[command.words.index("--speculative-config") + 1])
+
+
+@pytest.mark.parametrize(
+    ("config", "pools", "wanted"),
+    [
+        ({}, "{p: {}}", {}),
+        ({}, "{p: {drafter: small}}", {"model": "small"}),
+        ({"method": "draft_model"}, "{p: {drafter: small}}", {"method": "draft_model", "model": "small"}),
+        ({"method": "dspark"}, "{p: {}}", {"method": "dspark"}),
+        ({"method": "dspark"}, "{}", {"method": "dspark", "num_speculative_tokens": 0}),
+        ({}, "{}", {"method": "dspark", "num_speculative_tokens": 0}),
+    ],
+)
+def test_the_method_is_the_files_or_the_drafters(cluster, config, pools, wanted):
+    made = commands(cluster(f"groups: {{g: {{speculative_config: {config}}}}}\nworkers: {pools}"))
+    assert speculative(made["g"]) == wanted
+
+
+def test_a_group_of_the_release_before_is_told_its_one_method(cluster):
+    assert speculative(commands(cluster(ONE + "workers: {p: {}}"), release="0.1.0")["g"]) == {"method": "dspark"}
+
+
+@pytest.mark.parametrize("engine", ["dspark", "vllm"])
+@pytest.mark.parametrize("config", [{"method": "suffix"}, {"model": "ngram", "prompt_lookup_max": 4}])
+def test_a_group_that_copies_leaves_the_pools_to_the_others(cluster, engine, config):
+    groups = {"g": {"engine": engine, "speculative_config": config}, "h": {"port": 0}}
+    described = cluster(f"groups: {groups}\nworkers: {{p: {{drafter: small}}}}")
+    made = commands(described)
+    assert (speculative(made["g"]), speculative(made["h"])) == (config, {"model": "small"})
+    assert "--workers-file" not in made["g"].words
+    assert described.drafters(described.services["g"]) == described.workers_of(described.services["g"]) == []
 
 
 def test_a_vllm_group(tmp_path, monkeypatch):

@@ -16,6 +16,15 @@ FOLLOWED_FILES = ("--api-key-file", "--curve-clients")
 """Roles read these again when they change. A copy would keep a revoked key alive."""
 
 
+def is_copying(fields: Mapping[str, Any]) -> bool:
+    """Of a --speculative-config, in which `model` may name the method too."""
+    if not (named := fields.get("method") or fields.get("model")):
+        return False
+    from dspark.speculative import COPY_METHODS  # it brings numpy, which a launcher does without otherwise
+
+    return named in COPY_METHODS
+
+
 @dataclass(frozen=True, slots=True)
 class Host:
     """ssh: the client's options and its destination. target: where the model lies on this host, if elsewhere."""
@@ -48,6 +57,16 @@ class Service:
 
     def option(self, flag: str) -> str | None:
         return next(iter(self.options.get(flag, ())), None)
+
+    @property
+    def speculative(self) -> dict[str, Any]:
+        """The fields of its --speculative-config."""
+        return dict(json.loads(self.option("--speculative-config") or "{}"))
+
+    @property
+    def copies_only(self) -> bool:
+        """Whether its method needs no worker."""
+        return is_copying(self.speculative)
 
     @property
     def on_gpu(self) -> bool:
@@ -154,7 +173,14 @@ class Cluster:
         return self.hosts[host].target or service.options["--target"][0]
 
     def drafters(self, service: Service) -> list[str]:
-        """The checkpoints that a service reads: a verifier needs the digests of those that its workers serve."""
-        own = json.loads(service.option("--speculative-config") or "{}").get("model") or service.option("--drafter")
+        """The named drafters that a service reads: a verifier needs the digests of those that its workers serve."""
+        if service.copies_only:
+            return []
+        own = service.speculative.get("model") or service.option("--drafter")
         named = [own, *(self.services[pool].option("--drafter") for pool in service.pools)]
         return [path for path in dict.fromkeys(named) if path]
+
+    def chooses_drafter(self, service: Service) -> bool:
+        """Whether it needs a drafter and none is named, so that it takes the target's usual one."""
+        asks = bool(service.pools) and service.speculative.get("num_speculative_tokens") != 0
+        return (service.kind == WORKER or asks) and not self.drafters(service)

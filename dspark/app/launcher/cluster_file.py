@@ -7,6 +7,7 @@ import json
 import re
 import sys
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -150,8 +151,12 @@ class _Reader:
         if any(word.partition("=")[0].replace("_", "-") in ("--api-key", "--hf-token") for word in args):
             raise section.error("args", "every user of a host can read arguments: give secrets as files")
         placements = self._placements(name, section, "ranks", () if counted else listed, size)
-        pools = tuple(dict.fromkeys(self._pools if pools is None else pools))
-        return self._service(name, kind, section, placements, {"port": 8000}, pools=pools, args=args)
+        group = self._service(name, kind, section, placements, {"port": 8000}, args=args)
+        if group.copies_only:
+            if pools:
+                raise section.error("workers", "copies need no worker: delete this line, or choose another method")
+            return group
+        return replace(group, pools=tuple(dict.fromkeys(self._pools if pools is None else pools)))
 
     def _pool(self, name: str, section: Section) -> Service:
         size = section.number("ranks_per_worker", 1, high=MOST_RANKS)
@@ -222,10 +227,20 @@ class _Reader:
                 raise section.value.error("other machines reach these workers: add `secrets: {secret_file: PATH}`")
         for name, section in self._groups.items():
             group = cluster.services[name]
+            if (
+                group.speculative.get("method") == "draft_model"
+                and group.speculative.get("num_speculative_tokens") != 0
+            ):
+                if not group.pools:
+                    raise section.value.error("a draft model runs in a worker: add `workers: {pool: {drafter: MODEL}}`")
+                if not cluster.drafters(group):
+                    raise section.value.error("give its pool a `drafter`, or leave `method` out to let dspark choose")
             if len(cluster.workers_of(group)) > MOST_WORKERS:
                 raise section.error("workers", f"a group uses at most {MOST_WORKERS} workers: name fewer pools")
             for pool in (cluster.services[pool] for pool in group.pools):
                 for flag in protections & (group.options.keys() ^ pool.options.keys()):
                     raise section.value.error(f"give {flag[2:]} to both this group and {pool.name}, or to neither")
                 if cluster.drafters(group) and not cluster.drafters(pool):
-                    raise self._pools[pool.name].error("drafter", f"{name} does not use the shipped one: name it")
+                    raise self._pools[pool.name].error(
+                        "drafter", f"{name} does not leave the choice to dspark: name it"
+                    )

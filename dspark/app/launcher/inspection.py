@@ -22,15 +22,20 @@ import psutil
 from dspark import __version__
 from dspark.api_keys import read_api_keys
 from dspark.app import cores
-from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM
+from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
+from dspark.drafter_choice import usual_drafter
+from dspark.drafter_kinds import draft_model
+from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.errors import UserError
+from dspark.identity import tokenizer_hash
 from dspark.models.drafters import drafter_config
 from dspark.models.files import hub
-from dspark.models.files.source import file_digest, open_target
+from dspark.models.files.source import TargetSource, file_digest, open_target
 from dspark.models.files.weight_files import weight_files
 from dspark.models.outline import open_outline
 from dspark.models.shares import check_ranks
+from dspark.speculative import SHIPPED
 from dspark_proto.transports.security import read_private, read_secret
 
 Facts = dict[str, Any]
@@ -49,7 +54,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
         "services": {
             name: {
                 "target": _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"]),
-                "drafters": {path: _tried(_drafter, path, wanted["whole"]) for path in wanted["drafters"]},
+                "drafters": _drafters(wanted),
                 "keys": {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()},
             }
             for name, wanted in services.items()
@@ -97,17 +102,51 @@ def _target(name: str, kind: str, ranks: int, whole: bool) -> Facts:
     if kind != SPARK:  # workers and vLLM take any family, and a worker does not have all its weights
         return {"digest": open_outline(name, whole).identity()}
     source = open_target(name, whole)
+    return {"digest": source.identity(), **_weights(source, ranks, "ranks")}
+
+
+def _weights(source: TargetSource, ranks: int, key: str) -> Facts:
+    """Their size, and an error if so many ranks cannot share them. key: what the file calls that number."""
+    path: Path = vars(source)["path"]
+    facts: Facts = {"bytes": sum(file.stat().st_size for file in (weight_files(path) if path.is_dir() else [path]))}
     if ranks > 1:
         try:
             check_ranks(source.config, ranks)
         except UserError as error:
-            return {"digest": source.identity(), "error": str(error).replace("--tensor-parallel-size", "ranks")}
-    path: Path = vars(source)["path"]
-    files = weight_files(path) if path.is_dir() else [path]
-    return {"digest": source.identity(), "bytes": sum(file.stat().st_size for file in files)}
+            facts["error"] = str(error).replace("--tensor-parallel-size", key)
+    return facts
 
 
-def _drafter(name: str, whole: bool) -> Facts:
+def _drafters(wanted: Facts) -> dict[str, Facts]:
+    """By name. A launcher of release 0.1 does not ask for the usual one."""
+    if not wanted.get("chooses"):
+        return {name: _tried(_drafter, name, wanted) for name in wanted["drafters"]}
+    try:
+        name = usual_drafter(wanted["target"], "a pool's `drafter`; or delete the pool and give the method suffix")
+    except Exception as error:  # as in `_tried`
+        return {"drafter": {"error": str(error)}}
+    # Where a shipped one lies differs from host to host.
+    return {"drafter" if Path(name) in SHIPPED.values() else name: _tried(_drafter, name, wanted)}
+
+
+def _drafter(name: str, wanted: Facts) -> Facts:
+    kind, method = kind_of(name), wanted.get("method")
+    facts = _draft_model(name, wanted) if kind is draft_model else _checkpoint(name, wanted["whole"])
+    if method in METHODS and method != kind.METHOD:
+        facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
+    return facts
+
+
+def _draft_model(name: str, wanted: Facts) -> Facts:
+    target = open_outline(wanted["target"], wanted["whole"])
+    spec = draft_model.read(name, target.config)
+    digest = spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity
+    facts = _weights(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
+    facts["bytes"] //= 4  # at least: a worker on a CPU packs floats into bytes
+    return facts | {"digest": digest, "directory": str(vars(spec.source)["path"].absolute())}
+
+
+def _checkpoint(name: str, whole: bool) -> Facts:
     directory = hub.locate_drafter(name).absolute()
     drafter_config.read(directory)
     files = weight_files(directory)

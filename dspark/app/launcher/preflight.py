@@ -114,6 +114,8 @@ class Preflight:
             "target": self._cluster.target(service, host),
             "whole": "--digest-whole-files" in service.options,
             "drafters": self._cluster.drafters(service),
+            "chooses": self._cluster.chooses_drafter(service),
+            "method": service.speculative.get("method"),
             "keys": {flag: service.option(flag) for flag in keys},
         }
 
@@ -160,6 +162,7 @@ class Preflight:
             facts["cores"],
             facts["gpus"],
             self.drafters(host),
+            facts["versions"]["dspark"],
         )
         self._note(host, "interface", f"{address} on {interface}")
 

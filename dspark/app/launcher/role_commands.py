@@ -19,7 +19,8 @@ USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}
 class Site:
     """What is known of a host. state: the folder of its workers files. cores, gpus: 0 where unknown.
 
-    drafters: the directory that each drafter's name stands for, which may be in the hub's cache.
+    drafters: the directory or GGUF that each drafter's name stands for, which may be in the hub's cache.
+    release: of its dspark.
     """
 
     address: str
@@ -30,6 +31,7 @@ class Site:
     cores: int = 0
     gpus: int = 0
     drafters: dict[str, str] = field(default_factory=dict)
+    release: str = ""
 
     def expanded(self, word: str) -> str:
         return self.home + word[1:] if word.startswith("~/") else word
@@ -90,7 +92,7 @@ class Layout:
             words = [*python, "dspark.app.launcher.vllm_role", *self._vllm(replica, site, options), *service.args]
         else:
             if service.kind != WORKER:
-                options["--speculative-config"] = (json.dumps(self._speculative(service)),)
+                options["--speculative-config"] = (json.dumps(self._speculative(service, site)),)
             words = [*python, "dspark.cli", service.kind, *_words(options)]
         return Command(words, {**env, **service.env, **host.env})
 
@@ -99,7 +101,8 @@ class Layout:
         if replica.service.kind == WORKER:
             return {"--listen": self.address(replica), "--http-host": address, "--http-port": ports["http_port"]}
         host = replica.service.option("--host") or address
-        return {"--host": host, "--port": ports["port"], "--workers-file": self.workers_file(replica)}
+        workers = {} if replica.service.copies_only else {"--workers-file": self.workers_file(replica)}
+        return {"--host": host, "--port": ports["port"], **workers}
 
     def _ranks(self, replica: Replica, rank: int) -> dict[str, object]:
         flags: dict[str, object] = {"--tensor-parallel-size": len(replica.ranks)} if len(replica.ranks) > 1 else {}
@@ -125,10 +128,13 @@ class Layout:
             flags["--device"] = f"cuda:{order.index((replica.name, rank)) % site.gpus}"
         return flags
 
-    def _speculative(self, group: Service) -> dict[str, object]:
+    def _speculative(self, group: Service, site: Site) -> dict[str, object]:
+        if group.copies_only:
+            return group.speculative
         if not group.pools:
             return {"method": "dspark", "num_speculative_tokens": 0}
-        config = {**json.loads(group.option("--speculative-config") or "{}"), "method": "dspark"}
+        # Release 0.1 has one method, and insists on its name.
+        config = ({"method": "dspark"} if site.release.startswith("0.1.") else {}) | group.speculative
         drafters = self.cluster.drafters(group)
         return config | ({"model": drafters[0]} if drafters else {})
 
@@ -147,7 +153,9 @@ class Layout:
         if options.pop("--digest-whole-files", None) is not None:
             plugin["digest_whole_files"] = True
         plugin |= {key: config.pop(key) for key in ("draft_temperature", "draft_support") if key in config}
-        if replica.service.pools and config.get("num_speculative_tokens") != 0:
+        if replica.service.copies_only:
+            options["--speculative-config"] = (json.dumps(replica.service.speculative),)
+        elif replica.service.pools and config.get("num_speculative_tokens") != 0:
             config |= {"method": "dspark_remote", "speculator_options": plugin | config.get("speculator_options", {})}
             options["--speculative-config"] = (json.dumps(config),)
         names = options.pop("--served-model-name", ())

@@ -9,7 +9,7 @@ from typing import Any
 import typer
 
 from dspark.app.config_file import Value
-from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM
+from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, is_copying
 from dspark.app.launcher.file_section import written
 
 SET_BY_LAUNCHER = {
@@ -75,13 +75,17 @@ def _check_speculative(text: str, value: Value, kind: str) -> None:
     from dspark import speculative
 
     try:
-        fields = {**json.loads(text), "method": "dspark"}
+        fields = {**json.loads(text)}
     except (ValueError, TypeError):
         raise value.error("give a mapping, such as {num_speculative_tokens: 5}") from None
     try:
+        if kind == VLLM and is_copying(fields):
+            return  # vLLM makes these itself, by its own rules
         if kind == VLLM:
-            from dspark_vllm import options
+            from dspark_vllm import METHOD, options
 
+            if fields.get("method") == METHOD:
+                del fields["method"]
             own = {name: fields[name] for name in ("draft_temperature", "draft_support") if name in fields}
             options.parse({"workers_file": "the launcher's", **own, **fields.pop("speculator_options", {})})
             fields.pop("draft_sample_method", None)

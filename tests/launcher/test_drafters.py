@@ -1,0 +1,61 @@
+"""Draft models and copies in a cluster: what preflight finds out about them, and a launch."""
+
+import httpx
+import pytest
+
+from dspark import drafter_choice
+from dspark.app.launcher import inspection
+from dspark.app.launcher.preflight import Preflight
+from dspark.lab.proof.tiny_pair import write_target
+from dspark.models.files.source import open_target
+from dspark.siblings import Sibling
+from tests.launcher.conftest import read
+
+
+def found(user, service, **fields):
+    """What preflight learns of a service's drafters."""
+    cluster = read(user.write(**fields))
+    return inspection._drafters(Preflight(cluster, {})._questions(cluster.services[service], "local"))
+
+
+@pytest.mark.parametrize("service", ["main", "pool"])
+def test_preflight_looks_at_the_drafter_that_the_roles_will_choose(user, sibling_pair, monkeypatch, service):
+    def chosen(target):
+        file = user.home / "open.yaml"
+        file.write_text(f"target: {target}\ngroups: {{main: {{}}}}\nworkers: {{pool: {{}}}}")
+        monkeypatch.setattr(user, "write", lambda: file)
+        return found(user, service)
+
+    assert "smollm2-135m-instruct" in chosen("embedded")["drafter"]["directory"]
+    assert "no small sibling is known" in chosen(user.pair.target)["drafter"]["error"]
+    small = str(sibling_pair.drafter)
+    monkeypatch.setattr(drafter_choice, "sibling_of", lambda target: Sibling(small, 1, ()))
+    assert chosen(user.pair.target)[small]["digest"] == open_target(small).identity()
+
+
+def test_preflight_refuses_a_draft_model_that_cannot_work(user, sibling_pair):
+    def error(service, drafter, pool=None, **fields):
+        return found(user, service, drafter=str(drafter), workers={"pool": pool or {}}, **fields)[str(drafter)]["error"]
+
+    small, other = sibling_pair.drafter, write_target(user.home / "other")
+    tokenizer = other / "tokenizer.json"
+    tokenizer.write_text(tokenizer.read_text().replace('"a":', '"swap":').replace('"b":', '"a":').replace("swap", "b"))
+    assert "another tokenizer" in error("main", other)
+    assert "ranks_per_worker" in error("pool", small, {"ranks_per_worker": 5})
+    assert "its method is draft_model" in error("main", small, speculative_config={"method": "dspark"})
+    assert "its method is dspark" in error("main", user.pair.drafter, speculative_config={"method": "draft_model"})
+
+
+def test_one_group_drafts_with_a_pools_model_and_another_by_copies(user, sibling_pair):
+    groups = {"main": {"port": 0}, "copying": {"port": 0, "speculative_config": {"method": "suffix"}}}
+    patient = {"fixed_depth": True, "draft_deadline_ms": 60_000}
+    user.launch(groups=groups, workers={"pool": {}}, drafter=str(sibling_pair.drafter), **patient)
+    user.await_pool(1)
+    body = {"prompt": "abcabcabc", "max_tokens": 100, "temperature": 0, "ignore_eos": True}
+    drafted, copied = (
+        httpx.post(f"{user.replica(name)['address']}/v1/completions", json=body, timeout=120).json() for name in groups
+    )
+    assert drafted["choices"][0]["text"] == copied["choices"][0]["text"]
+    assert min(answer["speculation"]["accepted"] for answer in (drafted, copied)) > 10
+    assert user.run("status").exit_code == 0
+    assert user.run("stop").exit_code == 0
