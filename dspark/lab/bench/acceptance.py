@@ -24,6 +24,8 @@ import torch
 from torch import Tensor
 
 from dspark import speculative
+from dspark.drafter_kinds import dspark_checkpoint
+from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.models.files.source import open_target
@@ -102,7 +104,14 @@ class Text:
 def load_pair(target: str, speculative_config: str) -> Pair:
     """Target and drafter in this process, in fp32: this measurement needs no link."""
     source = open_target(target)
-    resolved = speculative.resolve(speculative.parse(speculative_config), target, source.config)
+    config = speculative.parse(speculative_config)
+    named = kind_of(config.model, config.method).METHOD if config.model else config.method or dspark_checkpoint.METHOD
+    ships = config.model is not None or speculative.model_mark(target) in speculative.SHIPPED
+    if config.enabled and not (named == dspark_checkpoint.METHOD and ships):
+        raise UserError(
+            "`bench acceptance` needs a DSpark checkpoint: name one in --speculative-config, or use `dspark bench spec`"
+        )
+    resolved = speculative.resolve(config, target, source.config)
     if resolved is None:
         raise UserError("--speculative-config: num_speculative_tokens is 0: there is no drafter to measure")
     checkpoint = DrafterCheckpoint(resolved.directory)

@@ -9,7 +9,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from dspark.lab.bench.acceptance import block_survival, lane_names, match_survival, ratio_survival, reply_bytes
+from dspark.errors import UserError
+from dspark.lab.bench.acceptance import (
+    block_survival,
+    lane_names,
+    load_pair,
+    match_survival,
+    ratio_survival,
+    reply_bytes,
+)
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
 from dspark.sampling.dyadic import sparse_row
 from dspark.sampling.row import Row
@@ -107,3 +115,9 @@ def test_the_command_measures_a_pair(tmp_path: Path) -> None:
             assert 1 > positions[0] >= positions[-1] >= 0
             assert figures["tokens_per_step"] == pytest.approx(1 + sum(positions), abs=1e-3)
         assert lanes["dense"]["tokens_per_step"] > lanes["k16"]["tokens_per_step"] > lanes["match"]["tokens_per_step"]
+
+
+@pytest.mark.parametrize("config", ["{}", '{"method": "suffix"}', '{"model": "embedded"}', '{"method": "draft_model"}'])
+def test_anything_but_a_dspark_checkpoint_is_refused_in_one_line(tiny_pair, config):
+    with pytest.raises(UserError, match=r"^`bench acceptance` needs a DSpark checkpoint: .*`dspark bench spec`$"):
+        load_pair(str(tiny_pair.target), config)
