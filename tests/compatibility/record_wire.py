@@ -35,9 +35,10 @@ def started(tree, *words):
     paths = os.pathsep.join(str(tree / room) for room in (".", "proto", "spark", "workers"))
     environment = os.environ if tree == ROOT else os.environ | {"PYTHONPATH": paths, "DSPARK_NATIVE": "0"}
     command = [sys.executable, "-m", "dspark.cli", *words]
+    ready = r"^ready: (\S+)" if words[0] == "serve" else r"ready:? (\S+://\S+)"  # `serve` shows its workers' lines too
     with subprocess.Popen(command, cwd=tree, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:
-            yield next(found[1] for line in process.stdout if (found := re.search(r"ready:? (\S+://\S+)", line)))
+            yield next(found[1] for line in process.stdout if (found := re.search(ready, line)))
         finally:
             process.terminate()
 

@@ -248,14 +248,16 @@ class TestOneRank:
 
 def test_a_draft_model_drafts_through_chunks_cache_hits_and_preemption(sibling_pair, capfd):
     pair, short = sibling_pair, [prompt[-22:] for prompt in PROMPTS[3:7]]
+    with vllm(pair.target) as server:
+        long_alone, short_alone = server.complete(PROMPTS[9:]), server.complete(short, 24)
     with with_plugin(pair, "--num-gpu-blocks-override", 7, dtype="auto", stop_below=0) as server:
         accepted = []
         for _ in range(2):
-            check_greedy(pair, PROMPTS[9:], server.complete(PROMPTS[9:]))
+            assert server.complete(PROMPTS[9:]) == long_alone
             accepted.append(server.count(f"dspark:{ACCEPTED}"))
         assert server.count("vllm:prefix_cache_hits_total") == 64
         assert accepted[1] == 2 * accepted[0] > 0
-        check_greedy(pair, short, server.complete(short, 24), 24)
+        assert server.complete(short, 24) == short_alone
         assert server.count("vllm:num_preemptions_total") > 0
         verified = server.count("dspark:spec_decode_num_verified_tokens_total")
         assert verified / 2 < server.count(f"dspark:{ACCEPTED}") <= server.count(f"vllm:{ACCEPTED}")

@@ -29,7 +29,7 @@ def check(
     address: Annotated[str, typer.Argument(help="The worker, as --worker of `dspark spark` takes it.")],
     target: Annotated[str | None, typer.Option(help="Fail unless the worker serves this target.")] = None,
     drafter: Annotated[
-        str | None, typer.Option(help="With --target: its drafter; default the one that ships for the target.")
+        str | None, typer.Option(help="With --target: its drafter; by default the one that a worker chooses.")
     ] = None,
     digest_whole_files: Annotated[
         bool, typer.Option("--digest-whole-files", help="With --target: give it if the worker has it.")

@@ -1,0 +1,126 @@
+"""Draft models and copies over real processes: the text is the target's own, and drafts are accepted."""
+
+import json
+from collections import defaultdict
+from contextlib import contextmanager, suppress
+
+import httpx
+import psutil
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.app.local_worker import free_port
+from dspark.models.files.source import open_target
+from dspark.models.packed import step_library
+from tests.compatibility.record_wire import ROOT, started
+from tests.e2e.test_faults import wait_until
+
+pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
+
+TOKENS, PATIENCE_S = 120, 300
+BODY = {"prompt": "abc abc abc abc", "temperature": 0, "max_tokens": TOKENS, "ignore_eos": True}
+
+
+def role(name, pair, *options):
+    return started(ROOT, name, pair.target, "--threads", "1", "--max-context", "2000", "--slots", "2", *options)
+
+
+@contextmanager
+def verifier(name, pair, *options, **config):
+    drafting = ("--speculative-config", json.dumps(config), "--fixed-depth") if config else ()
+    with (
+        role(name, pair, "--port", "0", "--draft-deadline-ms", "60000", *drafting, *options) as url,
+        httpx.Client(base_url=url, timeout=PATIENCE_S, trust_env=False) as client,
+    ):
+        yield client
+
+
+def worker(pair, *options):
+    return role("worker", pair, "--drafter", pair.drafter, "--listen", "tcp://127.0.0.1:0", *options)
+
+
+def count(client, name, url="/metrics"):
+    return sum(float(line.split()[-1]) for line in client.get(url).text.splitlines() if line.startswith(name))
+
+
+def await_workers(client, number):
+    wait_until(lambda: count(client, 'dspark:pool_workers{state="up"}') == number, PATIENCE_S)
+
+
+def drafted(client):
+    """The statistics of a greedy answer, which must be that of the target alone."""
+    alone, answer = (
+        client.post("/v1/completions", json=BODY | {"dspark_speculate": on}).json() for on in (False, True)
+    )
+    assert answer["choices"][0]["text"] == alone["choices"][0]["text"]
+    assert answer["speculation"]["accepted"] > 10
+    return answer["speculation"]
+
+
+def workers():
+    return [one for one in psutil.Process().children(recursive=True) if "--parent-pid" in one.cmdline()]
+
+
+def test_a_target_on_two_ranks_and_the_options_of_its_worker(sibling_pair):
+    options = ("--tp", "2", "--stop-below", "1", "--work-ahead", "on")
+    others = workers()
+    with verifier("serve", sibling_pair, *options, model=str(sibling_pair.drafter)) as client:
+        await_workers(client, 1)
+        stats = drafted(client)
+        (words,) = (one.cmdline() for one in workers() if one not in others and "worker" in one.cmdline())
+    assert stats["drafted"] + stats["accepted"] <= TOKENS  # one draft a round, where --fixed-depth alone gives eight
+    assert words[words.index("--work-ahead") + 1] == "on"
+
+
+def test_a_worker_on_two_ranks_works_ahead_and_passes_the_check(sibling_pair, packed_pair):
+    def check(*options):
+        return json.loads(CliRunner().invoke(app, ["check", address, "--timeout", "60", "--json", *options]).stdout)
+
+    port, target, small = free_port(), str(sibling_pair.target), str(sibling_pair.drafter)
+    with worker(sibling_pair, "--tp", "2", "--work-ahead", "on", "--http-port", str(port)) as address:
+        with verifier("spark", sibling_pair, "--worker", address, method="draft_model", model=small) as client:
+            await_workers(client, 1)
+            drafted(client)
+            assert count(client, "dspark:worker_ahead_", f"http://127.0.0.1:{port}/metrics") > 0
+        for report in (check(), check("--target", target, "--drafter", small)):
+            assert (report["ok"], report["wire_version"], report["tap_layers"]) == (True, "2.1", [])
+            assert report["draft_identity"] == open_target(small).identity()
+        assert "reads no taps" in check("--target", target, "--drafter", str(packed_pair.drafter))["problem"]
+        assert "its drafter is not" in check("--target", target, "--drafter", target)["problem"]
+
+
+def test_the_request_of_a_killed_worker_is_taken_over(sibling_pair):
+    others, options = workers(), ("--workers", "2", "--no-restart-worker")
+    one_for_each = BODY | {"prompt": [BODY["prompt"]] * 2, "stream": True, "dspark_token_origins": True}
+    with verifier("serve", sibling_pair, *options, model=str(sibling_pair.drafter)) as client:
+        await_workers(client, 2)
+        alone = client.post("/v1/completions", json=BODY | {"dspark_speculate": False}).json()["choices"][0]["text"]
+        victim, pieces = next(one for one in workers() if one not in others), defaultdict(list)
+        victim.suspend()  # so that its request cannot end before the kill
+        try:
+            with client.stream("POST", "/v1/completions", json=one_for_each) as stream:
+                choices = (json.loads(line[6:])["choices"][0] for line in stream.iter_lines() if "{" in line)
+                while len(pieces) < 2:
+                    choice = next(choices)
+                    pieces[choice["index"]].append(choice)
+                victim.kill()
+                for choice in choices:
+                    pieces[choice["index"]].append(choice)
+        finally:
+            with suppress(psutil.NoSuchProcess):
+                victim.kill()
+        for own in pieces.values():
+            assert "".join(choice["text"] for choice in own) == alone
+            assert sum(sum(choice.get("dspark", {}).get("from_draft", ())) for choice in own) > TOKENS / 2
+        assert count(client, "dspark:lease_takeovers_total") == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "options", "config"), [("spark", (), {"method": "ngram"}), ("serve", ("--fixed-depth",), {})]
+)
+def test_copies_need_no_worker_and_are_what_a_model_without_a_drafter_gets(packed_pair, name, options, config):
+    others = workers()
+    with verifier(name, packed_pair, *options, **config) as client:
+        drafted(client)
+        assert workers() == others
