@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 ENOUGH = 0.95
 """Workers suffice when they give this share of what one worker for each session would."""
 MOST_WORKERS_OF_A_GROUP = 64
+TOKEN_BYTES = 4
+"""What a drafter without taps gets of a position."""
 FRAMING_UP, FRAMING_DOWN = 200, 300
 """Bytes around the taps and the rows of one request's round, roughly."""
 
@@ -34,6 +36,7 @@ class Setup:
     groups: int = 1
     workers: int = 1
     worker_slots: int = 16
+    draft_depth_ms: float = 0.0
 
     @property
     def drafted(self) -> int:
@@ -51,9 +54,18 @@ class Setup:
 
     @property
     def round_bytes(self) -> tuple[float, float]:
-        """Of one request, to the worker and back: taps of each committed token; an id and a q for each entry."""
-        up = tokens_per_step(self.acceptance, self.depth) * self.tap_bytes
+        """Of one request, to the worker and back: each committed token or its taps; an id and a q for each entry."""
+        up = tokens_per_step(self.acceptance, self.depth) * (self.tap_bytes or TOKEN_BYTES)
         return FRAMING_UP + up, FRAMING_DOWN + 8 * self.support * self.depth
+
+    @property
+    def draft_times(self) -> tuple[float, float]:
+        """Milliseconds of a worker's round at this depth: for one request, and for each further one.
+
+        A draft model takes a pass for each draft, and every pass has a row for each request: so both grow alike.
+        """
+        growth = 1 + self.draft_depth_ms * (self.depth - 1) / self.draft_ms
+        return growth * self.draft_ms, growth * self.draft_request_ms
 
     def pass_ms(self, depth: int) -> float:
         return self.step_ms + self.row_ms * ((self.sessions + depth * self.drafted) / self.groups - 1)
@@ -92,14 +104,15 @@ def _round_at(setup: Setup, period_ms: float) -> Round:
     asked = min(workers, max(1.0, of_group), MOST_WORKERS_OF_A_GROUP)
     own = max(1.0, of_group / asked)
     others = max(0.0, setup.drafted / workers - own)
-    alone_ms = setup.draft_ms + setup.draft_request_ms * (own - 1)
+    first_ms, request_ms = setup.draft_times
+    alone_ms = first_ms + request_ms * (own - 1)
     period_ms = max(period_ms, 1e-9)
     busy = min(1.0, others / own * alone_ms / period_ms)
     # A worker that cannot serve the groups one by one keeps up through larger batches, which share the fixed cost.
-    spare_ms = period_ms - (own + others) * setup.draft_request_ms
-    batch = (own + others) * (setup.draft_ms - setup.draft_request_ms) / spare_ms if spare_ms > 0 else own + others
+    spare_ms = period_ms - (own + others) * request_ms
+    batch = (own + others) * (first_ms - request_ms) / spare_ms if spare_ms > 0 else own + others
     beside = min(others, max(0.0, batch - own))
-    batch_ms = alone_ms + setup.draft_request_ms * beside
+    batch_ms = alone_ms + request_ms * beside
     # The longest rest of a running batch among the workers asked, each uniform if that worker is busy.
     rest = 1 - (1 - (1 - busy) ** (asked + 1)) / ((asked + 1) * busy) if busy > 1e-6 else 0.0
     link_ms = setup.rtt_ms + 8e-6 * max(of_group, own + beside) * sum(setup.round_bytes) / setup.gbit_s

@@ -47,7 +47,8 @@ class BatchingWorker(ToyWorker):
         self._waiting.clear()
         self._busy = bool(batch)
         if batch:
-            ms = self.setup.draft_ms + self.setup.draft_request_ms * (sum(len(job[2]) for job in batch) - 1)
+            first_ms, request_ms = self.setup.draft_times
+            ms = first_ms + request_ms * (sum(len(job[2]) for job in batch) - 1)
             self.after(int(ms * MS), lambda: self._turn(batch))
 
 

@@ -11,6 +11,7 @@ from typer import Option
 
 from dspark.app import roles
 from dspark.app.options import DEFAULT_SPECULATIVE, Device, Dtype, Json, Speculative, Target, Threads
+from dspark.app.settings import Drafting
 
 _REPORT = """\
 with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a session, {tokens_per_step:.2f} a step
@@ -33,13 +34,18 @@ def register(app: typer.Typer, bench: typer.Typer) -> None:
 def plan(
     step_ms: Annotated[float, Option(min=0.001, help="A step of the target alone, for one request.")] = 25.0,
     row_ms: Annotated[float, Option(min=0, help="What each further row (request or draft) adds to it.")] = 0.05,
-    draft_ms: Annotated[float, Option(min=0.001, help="A worker's round for one request.")] = 4.0,
+    draft_ms: Annotated[float, Option(min=0.001, help="A worker's round for one request and one draft.")] = 4.0,
     draft_request_ms: Annotated[float, Option(min=0, help="What each further request adds to it.")] = 0.5,
+    draft_depth_ms: Annotated[
+        float, Option(min=0, help="What each further draft adds to it: a draft model's pass; 0 for DSpark.")
+    ] = 0.0,
     acceptance: Annotated[float, Option(min=0, max=1, help="Chance that a draft holds if those before it did.")] = 0.6,
     depth: Annotated[int, Option(min=1, max=64, help="Drafts a round.")] = 5,
     rtt_ms: Annotated[float, Option(min=0, help="Round trip of the link.")] = 0.3,
     gbit_s: Annotated[float, Option(min=0.0001, help="Bandwidth of a host.")] = 10.0,
-    tap_bytes: Annotated[int, Option(min=0, help="Of a token: 2 x hidden size x tapped layers.")] = 40960,
+    tap_bytes: Annotated[
+        int, Option(min=0, help="Of a token: 2 x hidden size x tapped layers; 0 for a draft model.")
+    ] = 40960,
     support: Annotated[int, Option(min=1, help="Entries of a draft's row; 1 for greedy requests.")] = 32,
     sessions: Annotated[int, Option(min=1, max=100_000, help="Requests that decode at once, in all groups.")] = 8,
     groups: Annotated[int, Option(min=1, help="Groups that share the pool.")] = 1,
@@ -70,6 +76,7 @@ def plan(
         min(groups, sessions),
         workers,
         worker_slots,
+        draft_depth_ms,
     )
     for name, value in asdict(setup).items():
         if not math.isfinite(value):
@@ -103,10 +110,14 @@ def bench_plan(
     if simulated:
         result = benchmark.simulated()
     else:
-        with roles.one_local_worker(machine, speculative, restart=False, log=lambda line: None) as worker:
-            drafter = roles.resolve_drafter(target, speculative) if worker else None
-            if worker is None or drafter is None:
-                raise typer.BadParameter("without a drafter there is nothing to plan")
+        whole_chains = Drafting(stop_below=0.0)  # the model is of a fixed depth
+        with roles.local_workers(
+            machine, speculative, 1, whole_chains, restart=False, log=lambda line: None
+        ) as workers:
+            drafter = roles.resolve_drafter(target, speculative) if workers else None
+            if drafter is None:
+                raise typer.BadParameter("without a drafter in a worker there is nothing to plan")
+            (worker,) = workers
             worker.wait_ready()
             result = benchmark.measured(
                 lambda relay: roles.build_spark(machine, speculative, relay, 5000),

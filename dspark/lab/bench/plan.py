@@ -1,7 +1,7 @@
 """`dspark bench plan`: the capacity model against a real engine and worker, or against simulated fleets.
 
-The model's times come from three loads; the loads and links that it must then predict are others. Acceptance is an
-input of the model, so each case gives it its own.
+The model's times come from three loads, and a fourth for a draft model; the loads and links that it must then predict
+are others. Acceptance is an input of the model, so each case gives it its own.
 """
 
 from __future__ import annotations
@@ -52,7 +52,10 @@ def simulated() -> dict[str, Any]:
 
 def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafter, repetitions: int) -> dict[str, Any]:
     """build: makes a Spark rank, not started, whose worker is at the address that it is given."""
-    cases = [(1, 0.0, False), (1, 0.0, True), (SEVERAL, 0.0, True), *((n, ms, True) for n, ms in PREDICTED)]
+    depth = drafter.depth
+    cases = [(1, 0.0, 0), (1, 0.0, depth), (SEVERAL, 0.0, depth), *((n, ms, depth) for n, ms in PREDICTED)]
+    if depth > 1 and not drafter.config.tap_width:  # it takes a pass for each draft
+        cases.append((1, 0.0, 1))
     runs: list[list[Rounds]] = [[] for _ in cases]
     with DelayedLink(worker) as link:
         spark = build(link.endpoint)
@@ -62,19 +65,22 @@ def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafte
             if spark.engine.link is None or not spark.engine.link.wait_up(30):
                 raise RuntimeError("the drafter worker did not come up")
             for _ in range(repetitions):
-                for run, (requests, delay_ms, speculate) in zip(runs, cases, strict=True):
+                for run, (requests, delay_ms, deepest) in zip(runs, cases, strict=True):
                     link.delay(delay_ms)
-                    run.append(_decode(spark, requests, speculate))
+                    spark.engine.core.rounds.deepest = deepest or depth
+                    run.append(_decode(spark, requests, speculate=deepest > 0))
         finally:
             spark.engine.stop()
     alone, one, several, *others = (Rounds(*map(median, zip(*run, strict=True))) for run in runs)
+    first_ms = min(one.wait_ms, others.pop().wait_ms) if len(others) > len(PREDICTED) else one.wait_ms
     inputs: dict[str, Any] = {
         "step_ms": alone.ms,
-        "row_ms": max(0, several.ms - several.wait_ms - alone.ms) / (SEVERAL * (drafter.depth + 1) - 1),
-        "draft_ms": one.wait_ms,
-        "draft_request_ms": max(0, several.wait_ms - one.wait_ms) / (SEVERAL - 1),
-        "acceptance": capacity.acceptance_for(several.tokens, drafter.depth),
-        "depth": drafter.depth,
+        "row_ms": max(0, several.ms - several.wait_ms - alone.ms) / (SEVERAL * (depth + 1) - 1),
+        "draft_ms": first_ms,
+        "draft_request_ms": max(0, several.wait_ms - one.wait_ms) / (SEVERAL - 1) * first_ms / one.wait_ms,
+        "draft_depth_ms": (one.wait_ms - first_ms) / max(1, depth - 1),
+        "acceptance": capacity.acceptance_for(several.tokens, depth),
+        "depth": depth,
         "tap_bytes": 2 * drafter.config.tap_width,
     }
     results = [
@@ -98,7 +104,7 @@ def _decode(spark: Spark, requests: int, speculate: bool) -> Rounds:
         if delta.finish_reason:
             ends.put(None)
 
-    params = SamplingParams(temperature=0.0, max_tokens=150, ignore_eos=True)
+    params = SamplingParams(temperature=0.0, max_tokens=180, ignore_eos=True)
     for number, prompt in enumerate(PROMPT_SETS["self"][:requests], 1):
         ids = spark.tokenizer.encode(spark.tokenizer.apply_chat_template([{"role": "user", "content": prompt}]))
         request = GenerateRequest(f"plan-{number}", tuple(ids[-64:]), params, speculate=speculate)

@@ -37,7 +37,7 @@ class DraftRounds:
         self._counts_late = client is not None and client.taps is None
         self.under_way: list[GroupRound] = []
         self._client, self._link = client, client.link if client else None
-        self._deepest, self._groups, self._planner = depth, groups, planner
+        self.deepest, self._groups, self._planner = depth, groups, planner
 
     def start(self, decoding: list[Sequence], tally: Tally) -> list[GroupRound]:
         """Start a round for requests that have none under way; returns the rounds to verify in this turn."""
@@ -141,7 +141,7 @@ class DraftRounds:
         """Drafts that drafter, worker and the request's budgets allow."""
         if sequence.lease is None or self._link is None:
             return 0
-        return max(0, min(self._deepest, self._link.depth_limit(sequence.lease), sequence.depth_limit()))
+        return max(0, min(self.deepest, self._link.depth_limit(sequence.lease), sequence.depth_limit()))
 
     def _depth(self, sequence: Sequence, planned: int | None) -> tuple[int, str]:
         """How deep to draft, or 0 and why not. Looks at budgets, plan and link, never at tokens or confidences."""

@@ -104,7 +104,7 @@ def test_every_token_reaches_the_worker_also_after_rounds_without_it(make, monke
     for rest in (1, 3, 20):
         rig.turns(3)
         with monkeypatch.context() as patch:
-            patch.setattr(rig.engine.core.rounds, "_deepest", 0)
+            patch.setattr(rig.engine.core.rounds, "deepest", 0)
             rig.turns(rest)
     rig.finish(reader)
     assert len(same) > 10
