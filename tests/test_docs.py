@@ -80,10 +80,7 @@ def run_make(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) ->
     printed = subprocess.run(words, capture_output=True, text=True, check=True, cwd=ROOT, env=clean).stdout
     if "serve" in line:
         assert "dspark serve --port 8123 --dtype fp32" in printed
-        assert json.loads(shlex.split(printed.strip().splitlines()[-1])[-1]) == {
-            "method": "dspark",
-            "num_speculative_tokens": 3,
-        }
+        assert json.loads(shlex.split(printed.strip().splitlines()[-1])[-1]) == {"num_speculative_tokens": 3}
     else:
         assert "-m pytest" in printed
 
@@ -102,7 +99,8 @@ def run_doctor(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) 
 def run_serve(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
     options = options_of(line)
     given = json.loads(options[options.index("--speculative-config") + 1]) if "--speculative-config" in options else {}
-    config = {"method": "dspark", **given, "model": str(pair.drafter), "num_speculative_tokens": 3}
+    model = {"dspark": pair.drafter, "draft_model": pair.target}.get(given.get("method", "dspark"))
+    config = {**given, "model": model and str(model), "num_speculative_tokens": 3}
     command = replaced(
         line, target=pair.target, port=0, threads=1, max_context=128, speculative_config=json.dumps(config)
     )
@@ -111,8 +109,9 @@ def run_serve(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -
         url = ready.split()[1]
         with urllib.request.urlopen(f"{url}/ready", timeout=20) as response:
             engine = json.load(response)["engine"]
-        assert engine["worker"] == "up"
-        assert len(engine["workers"]) == int(options[options.index("--workers") + 1] if "--workers" in options else 1)
+        assert (engine["worker"], engine["num_speculative_tokens"]) == ("up" if model else "none", 3)
+        count = int(options[options.index("--workers") + 1] if "--workers" in options else bool(model))
+        assert len(engine.get("workers", ())) == count
     finally:
         end(process)
 

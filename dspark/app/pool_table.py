@@ -50,7 +50,8 @@ def render(facts: Mapping[str, Any]) -> str:
     rows += [["-" if worker.get(key) is None else str(worker[key]) for key in _COLUMNS] for worker in workers]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     table = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-    lines = table if workers else ["no workers: the target runs alone"]
+    alone = "only copies draft" if facts.get("num_speculative_tokens") else "the target runs alone"
+    lines = table if workers else [f"no workers: {alone}"]
     if facts.get("worker_error") not in (None, *(worker["last_error"] for worker in workers)):
         lines.append(f"error: {facts['worker_error']}")
     lines += [f"alarm {name}: {reason}" for name, reason in facts.get("alarms", {}).items()]
