@@ -50,8 +50,13 @@ def needs_worker(wanted: SpeculativeConfig, target_name: str) -> bool:
     return sibling_of(open_outline(target_name).config) is not None or model_mark(target_name) in SHIPPED
 
 
-def choose(wanted: SpeculativeConfig, target_name: str, say: Callable[[str], None]) -> SpeculativeConfig:
-    """The config with a model or a method filled in. One that names either, or is off, stays as it is."""
+def choose(
+    wanted: SpeculativeConfig, target_name: str, say: Callable[[str], None], *, has_workers: bool = False
+) -> SpeculativeConfig:
+    """The config with a model or a method filled in. One that names either, or is off, stays as it is.
+
+    has_workers: the user has started a drafter somewhere, so not knowing which is an error: NoDrafterError.
+    """
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted
     try:
@@ -59,5 +64,7 @@ def choose(wanted: SpeculativeConfig, target_name: str, say: Callable[[str], Non
     except NoSiblingError as error:
         say(f"warning: drafts are copied from each request's own text instead, because {error}")
     except NoDrafterError as error:
+        if has_workers:
+            raise
         say(f"drafts are copied from each request's own text, because {error}")
     return wanted.model_copy(update={"method": SUFFIX})

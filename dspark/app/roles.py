@@ -113,12 +113,14 @@ def sampling_defaults(target: str, generation_config: str, override: str) -> Sam
     return chosen
 
 
-def choose_drafter(target: str, speculative: str, log: Callable[[str], None] = say) -> str:
+def choose_drafter(target: str, speculative: str, log: Callable[[str], None] = say, has_workers: bool = False) -> str:
     """A --speculative-config that leaves the choice open, with the choice made and said. May download."""
     from dspark import drafter_choice
     from dspark.speculative import parse
 
-    return drafter_choice.choose(parse(speculative), target, log).model_dump_json(exclude_none=True)
+    return drafter_choice.choose(parse(speculative), target, log, has_workers=has_workers).model_dump_json(
+        exclude_none=True
+    )
 
 
 def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:

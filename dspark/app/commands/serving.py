@@ -73,7 +73,7 @@ def serve(
     machine = roles.prepare(place.share_of(machine))
     whole = replace(machine, threads=all_threads)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    decoding = replace(decoding, speculative=roles.choose_drafter(machine.target, decoding.speculative))
+    decoding = _with_drafter(machine, decoding, has_workers=False)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
     with roles.local_workers(whole, decoding.speculative, workers, drafting, restart=restart_worker) as started:
@@ -119,40 +119,41 @@ def spark(
     Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
     those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
     """
-    from dspark.drafter_choice import needs_worker
-    from dspark.speculative import parse
-
     place, machine = placement.place(ranks), _with_model(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
         groups.follow_spark(place, machine, link.secret_file)
         return
-    if (worker and workers_file) or (
-        not (worker or workers_file) and needs_worker(parse(decoding.speculative), machine.target)
-    ):
-        raise typer.BadParameter(
-            "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
-            param_hint="--worker",
-        )
+    _check_workers(machine, decoding, bool(worker) + bool(workers_file))
     security = roles.link_security(link)
     endpoint = roles.open_endpoint(http)
     machine = roles.prepare(place.share_of(machine))
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    decoding = replace(decoding, speculative=roles.choose_drafter(machine.target, decoding.speculative))
-    if (worker or workers_file) and parse(decoding.speculative).copies_only:
-        roles.say("warning: copies need no drafter, so the workers are not asked")
-    load = partial(
-        roles.load_spark,
-        machine,
-        decoding,
-        link,
-        worker=worker,
-        workers_file=workers_file,
-        security=security,
-        copy=copy,
-    )
+    decoding = _with_drafter(machine, decoding, bool(worker or workers_file))
+    sources = {"worker": worker, "workers_file": workers_file, "copy": copy}
+    load = partial(roles.load_spark, machine, decoding, link, security=security, **sources)
     run = partial(roles.serve_endpoint, defaults=defaults, tls=security.tls)
     groups.serve(place, machine, link.secret_file, endpoint, load, run)
+
+
+def _check_workers(machine: Machine, decoding: Decoding, options_given: int) -> None:
+    from dspark.drafter_choice import needs_worker
+    from dspark.speculative import parse
+
+    if options_given > 1 or (not options_given and needs_worker(parse(decoding.speculative), machine.target)):
+        raise typer.BadParameter(
+            "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
+            param_hint="--worker",
+        )
+
+
+def _with_drafter(machine: Machine, decoding: Decoding, has_workers: bool) -> Decoding:
+    from dspark.speculative import parse
+
+    chosen = roles.choose_drafter(machine.target, decoding.speculative, has_workers=has_workers)
+    if has_workers and parse(chosen).copies_only:
+        roles.say("warning: copies need no drafter, so the workers are not asked")
+    return replace(decoding, speculative=chosen)
 
 
 def worker(
