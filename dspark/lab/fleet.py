@@ -100,6 +100,8 @@ def simulate(setup: Setup, seed: int = 1) -> tuple[float, float]:
         abort_permille=0,
         watched=False,
         prefill_chunk=256,
+        predictions=False,
+        period=0,
     )
     fleet = Fleet(seed, 0, 0, only=(), options=options)
     for worker in fleet.workers:

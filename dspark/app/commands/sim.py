@@ -76,6 +76,9 @@ def _table(result: dict[str, Any]) -> str:
     ]
     lines += [f"{'fault':20} {'set':>8} {'injected':>9} {'verified':>9}"]
     lines += [f"{kind:20} {n['set']:>8} {n['injected']:>9} {n['verified']:>9}" for kind, n in result["by_kind"].items()]
+    lines += [f"{'source of drafts':20} {'rounds':>8} {'verified':>9} {'accepted':>9}"]
+    for source, n in result["by_source"].items():
+        lines += [f"{source:20} {n['rounds']:>8} {n['verified']:>9} {n['accepted']:>9}"]
     return "\n".join(lines)
 
 

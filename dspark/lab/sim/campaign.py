@@ -14,7 +14,7 @@ from hashlib import blake2b
 from typing import Any, TextIO
 
 from dspark.lab.sim.faults import KINDS
-from dspark.lab.sim.ledger import EXERCISED, VIOLATIONS, Violation
+from dspark.lab.sim.ledger import EXERCISED, SOURCES, VIOLATIONS, Violation
 from dspark.lab.sim.randomness import branch
 from dspark.lab.sim.world import Result, World
 
@@ -25,6 +25,8 @@ AIMED = 20
 KEPT = 20
 ENOUGH, ONE_IN = 5000, 200
 """In so many rounds that allow it, a run must do a thing at least once in so many, or it has not checked that thing."""
+ALL_SOURCES = 100_000
+"""Rounds after which every source must have had a draft accepted, unless given kinds of faults rule one out."""
 
 
 @dataclass
@@ -42,6 +44,7 @@ class Tally:
     discards: Counter[str] = field(default_factory=Counter)
     exercised: Counter[str] = field(default_factory=Counter)
     violations: Counter[str] = field(default_factory=Counter)
+    given_kinds: bool = False
     liveness_ms: list[float] = field(default_factory=list)
     failures: list[tuple[int, int, Violation]] = field(default_factory=list)
     hashes: Any = field(default_factory=lambda: blake2b(digest_size=16))
@@ -73,14 +76,20 @@ class Tally:
     @property
     def unexercised(self) -> list[str]:
         """What came about too rarely for the run to have checked it."""
-        done = self.exercised
+        done = self.exercised.copy()
         chances = {
             "verified_drafts": self.rounds,
             "accepted_drafts": self.rounds,
             "cut_drafts": done["adaptive_rounds"],
             "cached_tokens": done["caching_rounds"],
+            "fillers": done["tokens_rounds"],
         }
-        return [name for name, rounds in chances.items() if rounds >= ENOUGH and done[name] * ONE_IN < rounds]
+        for source in SOURCES:
+            done[f"{source}_rejected"] = done[f"{source}_verified"] - done[f"{source}_accepted"]
+            chances |= dict.fromkeys((f"{source}_accepted", f"{source}_rejected"), done[f"{source}_rounds"])
+        rare = [name for name, rounds in chances.items() if rounds >= ENOUGH and done[name] * ONE_IN < rounds]
+        is_swarm = self.rounds >= ALL_SOURCES and not self.given_kinds
+        return rare + [source for source in SOURCES if is_swarm and not done[f"{source}_accepted"]]
 
     @property
     def clean(self) -> bool:
@@ -102,7 +111,7 @@ def run(
     kinds: tuple[str, ...] = (),
 ) -> Tally:
     """Run worlds until `rounds` rounds are complete or `stopped()`; `show` is told after each, with the seconds."""
-    tally, started = Tally(), time.monotonic()
+    tally, started = Tally(given_kinds=bool(kinds)), time.monotonic()
     while tally.rounds < rounds and not stopped():
         wanted = min(world_rounds(seed, tally.worlds), max(1, rounds - tally.rounds))
         tally.add(World(seed, tally.worlds, wanted, None, lines, kinds).run(), wanted)
@@ -121,6 +130,11 @@ def report(tally: Tally, seed: int, seconds: float) -> dict[str, Any]:
         "proposals": tally.proposals,
         "target_only_rounds": tally.rounds - tally.proposals,
         **{name: tally.exercised[name] for name in EXERCISED},
+        "fillers": tally.exercised["fillers"],
+        "by_source": {
+            source: {count: tally.exercised[f"{source}_{count}"] for count in ("rounds", "verified", "accepted")}
+            for source in SOURCES
+        },
         "unexercised": ", ".join(tally.unexercised) or None,
         "virtual_hours": round(tally.virtual_ns / 3.6e12, 3),
         "faults": sum(tally.injected.values()),

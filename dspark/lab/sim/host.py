@@ -16,7 +16,7 @@ from dspark.lab.sim.client import SimClient, poison
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault
 from dspark.lab.sim.ledger import Ledger
-from dspark.lab.sim.options import Options
+from dspark.lab.sim.options import Options, Source
 from dspark.lab.sim.oracle import Consumed, Oracle
 from dspark.lab.sim.process import Process
 from dspark.lab.sim.ranks import Ranks
@@ -24,7 +24,8 @@ from dspark.lab.sim.system import SimSystem
 from dspark.lab.sim.toy_models import ToyModels
 from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, toy_drafter
 from dspark.lab.sim.trace import Trace
-from dspark.lab.sim.traffic import Traffic, session_of
+from dspark.lab.sim.traffic import Traffic
+from dspark.speculative import CopySettings
 from dspark_spark.drafting.leases import DraftLease, DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.engine import Engine, EngineSettings
@@ -38,7 +39,8 @@ LONGEST_IDLE = 64
 class Host(Process):
     """Rank 0 of Spark group number `index`. `world` sets the fields without a value before it calls `begin`.
 
-    asked, proposals: how many proposals were asked for, and consumed. progress_ns: when each slot consumed its last.
+    asked, proposals: how many proposals were asked for, and consumed. progress_ns: when each slot consumed its last
+    of a worker, or without one had its last round.
     looks: called after the stages that release staging. ranks: None where one rank holds the whole target.
     """
 
@@ -59,7 +61,7 @@ class Host(Process):
     ) -> None:
         super().__init__(f"g{index}", clock)
         self.index = index
-        self.traffic = Traffic(Random(rng.getrandbits(64)), options, oracle, ledger, trace)
+        self.traffic = Traffic(Random(rng.getrandbits(64)), options, models, oracle, ledger, trace)
         self.target_only: Counter[str] = Counter()
         self.discards: Counter[str] = Counter()
         self.asked = self.proposals = self._idle_turns = 0
@@ -67,6 +69,7 @@ class Host(Process):
         self.looks: list[Callable[[], None]] = []
         self._rng, self._options, self._ledger, self._trace = rng, options, ledger, trace
         self._asked_ns: dict[object, int] = {}  # of the rounds under way
+        self._drawn: dict[int, int] = {}  # by slot, the drafts of this turn's replies
         self._last_session = (index + 1) * SESSIONS_PER_HOST  # one ledger for all groups
         self.system = SimSystem(self)
         self.target = ToyTarget(models, options.context_max, self.traffic.text, ledger)
@@ -116,13 +119,13 @@ class Host(Process):
             return (options.forward_us[0] + rows * options.row_us) / 1e6
 
         target = self.ranks.form() if self.ranks else self.target
-        engine = Engine(target, ToyTokenizer(), settings, toy_drafter(options), self.source, pass_seconds)
-        assert engine.contexts is not None
-        engine.contexts.client.last_session = self._last_session
+        drafter, copies = toy_drafter(options), CopySettings(own_text=options.copies_own_text)
+        engine = Engine(target, ToyTokenizer(), settings, drafter, drafter and self.source, pass_seconds, copies)
+        if engine.contexts is not None:
+            engine.contexts.client.last_session = self._last_session
         return engine
 
     def _fail_requests(self, engine: Engine, error: GroupBrokenError) -> None:
-        assert engine.contexts is not None
         if engine.stage in (Stage.VERIFY, Stage.JUDGE):
             self.discards["group_failed"] += sum(proposal is not None for _, proposal in engine.turn.batch.decoding)
         running = engine.scheduler.sequences()
@@ -131,9 +134,11 @@ class Host(Process):
         self.traffic.failing = False
         if self.traffic.open:
             self._ledger.violate("leaked", f"requests {list(self.traffic.open)} outlive their group")
-        for sequence in running:
-            engine.contexts.end(sequence)
-        self.engine, self._last_session = None, engine.contexts.client.last_session
+        self.engine = None
+        if engine.contexts is not None:
+            for sequence in running:
+                engine.contexts.end(sequence)
+            self._last_session = engine.contexts.client.last_session
 
     def _turn(self, engine: Engine) -> None:
         traffic, options = self.traffic, self._options
@@ -170,7 +175,7 @@ class Host(Process):
             self.discards.update(output.record.discards)
             self.target_only.update(output.record.target_only)
             declined = bool(output.record.target_only.get("adaptive_depth"))
-            self._idle_turns = 0 if output.record.drafts else self._idle_turns + declined
+            self._idle_turns += declined
             if self._idle_turns > LONGEST_IDLE:
                 self._ledger.violate("not_live", f"{self.name}: adaptive depth does not try drafting again")
         return output
@@ -178,23 +183,29 @@ class Host(Process):
     def _ask(self, engine: Engine) -> None:
         for sequence in engine.scheduler.sequences():
             # The link would refuse such a STEP and start over, which costs drafts and shows in no token.
-            if sequence.lease is not None and sequence.lease.known != sequence.computed:
-                self._ledger.violate("wrong_context", f"session {session_of(sequence)}: taps and cache end apart")
+            lease = sequence.lease
+            if lease is not None and self._options.source is Source.TAPS and lease.known != sequence.computed:
+                self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
         self._step(engine, Stage.ASK)
         rounds = [round_ for round_ in (*engine.turn.due, *engine.rounds.under_way) if round_.asked]
         self._asked_ns = {round_: self._asked_ns.get(round_, self._world_clock.now_ns) for round_ in rounds}
         if rounds:
+            self._idle_turns = 0
             self.after(self._options.deadline_ms * MS + 1, self._pump)
 
     def _read(self, engine: Engine) -> dict[int, int]:
         """Let the engine read the replies, and overwrite their memory. Returns the generations of their keys."""
-        generations, blocks = {}, []
+        generations, blocks, self._drawn = {}, [], {}
         for round_ in engine.turn.due:
             for slot, reply in round_.replies.ready.items() if round_.replies else ():
                 request = round_.asked[slot]
                 self._ledger.reads(self.index, request.lease.session, request.round, self._asked_ns[round_])
                 generations[slot] = self.source.proposal_keys(request).generation
                 blocks.append(reply.lease)
+                self._drawn[slot] = request.depth
+                if self._options.source is Source.TOKENS:
+                    self._drawn[slot] = [*reply.confidences, 0].index(0)
+                    self._ledger.counts["fillers"] += request.depth - self._drawn[slot]
         self._step(engine, Stage.READ)
         for block in blocks:
             poison(block)
@@ -203,21 +214,26 @@ class Host(Process):
     def _commit(self, engine: Engine, generations: dict[int, int]) -> None:
         consumed = self.traffic.consumed = {}
         for outcome in engine.turn.outcomes:
-            if outcome.proposal is not None:
-                slot = outcome.sequence.slot
-                rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in outcome.proposal.rows]
-                consumed[slot] = Consumed(generations[slot], outcome.proposal.tokens, rows)
+            sequence, proposal, slot = outcome.sequence, outcome.proposal, outcome.sequence.slot
+            if sequence.lease is None or (proposal is not None and not proposal.copied):
                 self.progress_ns[slot] = self._world_clock.now_ns
+            if proposal is None:
+                continue
+            rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in proposal.rows]
+            consumed[slot] = Consumed(None if proposal.copied else generations[slot], proposal.tokens, rows)
+            if sequence.lease is not None and not proposal.copied and self._options.source is Source.TOKENS:
+                self._ledger.scoped(
+                    sequence.lease.session, sequence.round, self.index, int(sequence.request.cache_salt)
+                )
         self.proposals += len(consumed)
         self._count_drafts(engine)
         self._step(engine, Stage.COMMIT)
 
     def _count_drafts(self, engine: Engine) -> None:
-        asked = {slot: request.depth for round_ in engine.turn.due for slot, request in round_.asked.items()}
         for outcome in engine.turn.outcomes:
             if outcome.proposal is not None:
                 verified = len(outcome.proposal.tokens)
-                cut = asked[outcome.sequence.slot] - verified
+                cut = 0 if outcome.proposal.copied else self._drawn[outcome.sequence.slot] - verified
                 self._ledger.counts.update(verified_drafts=verified, accepted_drafts=outcome.accepted, cut_drafts=cut)
 
     def _watch_quarantines(self) -> None:

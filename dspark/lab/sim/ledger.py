@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from dspark.lab.sim.faults import Fault
 from dspark.lab.sim.trace import Trace
@@ -30,13 +30,16 @@ had not lied, with nothing forged, or a group of ranks ended without a fault tha
 
 EXERCISED = ("verified_drafts", "accepted_drafts", "cut_drafts", "cached_tokens", "groups_ended")
 """What is counted to show that a run has checked something."""
+SOURCES = ("taps", "tokens", "copies_alone", "copies_beside", "prediction")
+"""Of drafts: a worker that reads taps, or tokens; the request's own text without a worker, or beside one; its
+prediction. Each has the counts NAME_verified and NAME_accepted, and NAME_rounds for the rounds that allowed it."""
 
 _REMEMBERED = 8
 
 
 @dataclass(frozen=True, slots=True)
 class Drafted:
-    """One proposal as it was drawn: its key, by whom, under which generation, where, on what, and the tokens."""
+    """One proposal as it was drawn: its key, by whom, under which generation, where, on what, the tokens, its scope."""
 
     keys: Keys
     epoch: int
@@ -44,6 +47,7 @@ class Drafted:
     anchor_position: int
     context: int
     tokens: tuple[int, ...]
+    scope: bytes = field(default=b"", repr=False)  # keyed by a secret, so no two runs have the same
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +73,7 @@ class Ledger:
         self._drafted: dict[int, list[Drafted]] = {}
         self._lies: dict[tuple[int, int], Fault] = {}
         self._tainted: set[int] = set()
+        self._scopes: dict[bytes, tuple[int, int]] = {}
         self._quarantined: dict[tuple[int, int], int] = {}
 
     def violate(self, kind: str, detail: str) -> None:
@@ -84,6 +89,14 @@ class Ledger:
                 self.violate("keys_reused", f"session {session}: {one} after {other}")
         known.append(one)
         del known[:-_REMEMBERED]
+
+    def scoped(self, session: int, round_: int, group: int, salt: int) -> None:
+        """A proposal of a worker without taps is consumed. Its scope must be that of no other group or salt."""
+        drawn = self.drawn_in(session, round_)
+        if drawn is None or session in self._tainted:
+            return
+        if self._scopes.setdefault(drawn.scope, (group, salt)) != (group, salt):
+            self.violate("wrong_context", f"session {session} has the scope of another group or salt")
 
     def recent(self, session: int) -> list[Drafted]:
         """The session's last proposals, of all workers."""

@@ -135,7 +135,7 @@ class Nemesis:
     def _clog_one(self, fault: Fault, channel: Channel) -> None:
         if self.over:
             return
-        channel.clog = fault
+        channel.hold(fault)
 
         def mend() -> None:
             if channel.clog is fault:

@@ -96,6 +96,12 @@ class Channel:
             fault.verified = True
             self.counts["lost"] += 1
 
+    def hold(self, fault: Fault) -> None:
+        """Clog the channel. What an earlier clog holds is this one's effect too: its sender may send no more."""
+        self.clog = fault
+        if self._held:
+            fault.hit()
+
     def release(self) -> None:
         """The clog is gone: what was held arrives."""
         self.clog = None

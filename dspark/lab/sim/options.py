@@ -6,6 +6,7 @@ Times are chosen so that watchdogs fire in earnest: a delay may exceed every dea
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from enum import StrEnum
 from random import Random
 
 from dspark.lab.sim import faults
@@ -13,6 +14,14 @@ from dspark.lab.sim.randomness import branch
 from dspark.speculative import RejectionMethod
 from dspark_proto import SupportPolicy
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
+
+
+class Source(StrEnum):
+    """What drafts: a worker that reads taps, one that reads tokens and ends chains early, or copies alone."""
+
+    TAPS = "taps"
+    TOKENS = "tokens"
+    COPIES = "copies"
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +34,8 @@ class Options:
     Delays are microseconds, lowest and highest. fault_every: rounds of the world per fault. refuses: a send to a dead
     worker fails at once, as on a socket whose peer has closed. direct: rows are written into staging by the transport.
     watched: every event of the ledgers is checked against the model. priorities: how many its requests have.
+    predictions: some requests bring one. period: positions after which the target's rows repeat, 0 for never; texts
+    that repeat themselves are worth copying from.
     """
 
     groups: int
@@ -59,6 +70,14 @@ class Options:
     prefix_caching: bool = True
     sampler: str = VOCABULARY
     row_us: int = 0
+    source: Source = Source.TAPS
+    predictions: bool = False
+    period: int = 0
+
+    @property
+    def copies_own_text(self) -> bool:
+        """As it is served: beside a worker only at an adaptive depth."""
+        return self.source is Source.COPIES or self.adaptive_depth
 
     @property
     def context_max(self) -> int:
@@ -75,6 +94,10 @@ def draw_options(seed: int, world: int, kinds: tuple[str, ...] = ()) -> Options:
     drawn = _drawn(seed, world)
     # A forged OPEN can raise a worker's generation above its verifier's, which no honest trace does.
     drawn = replace(drawn, watched=drawn.watched and "forge" not in (kinds or drawn.kinds))
+    if drawn.source is Source.COPIES and set(kinds) <= set(faults.RANK_KINDS):  # no link is used, so none is hurt
+        drawn = replace(drawn, kinds=faults.RANK_KINDS, workers=1, ranks=2, period=1, vocab=min(drawn.vocab, 12))
+    elif drawn.source is Source.COPIES:
+        drawn = replace(drawn, source=Source.TOKENS)
     if kinds:
         ranks = 2 if set(kinds) & set(faults.RANK_KINDS) else drawn.ranks
         return replace(drawn, kinds=kinds, fault_every=DENSE_EVERY, ranks=ranks)
@@ -122,6 +145,9 @@ def _drawn(seed: int, world: int) -> Options:
         prefix_caching=rng.random() < 0.9,
         row_us=forward_us[0] // 25,  # enough that some drafts are not worth their rows
         sampler=rng.choice((VOCABULARY, VOCABULARY, REQUESTS, REPLICATED)),
+        source=Source.COPIES if world % 9 == 8 else Source.TOKENS if world % 3 == 1 else Source.TAPS,
+        predictions=rng.random() < 0.5,
+        period=rng.choice((0, 0, 1, 3)),
     )
 
 

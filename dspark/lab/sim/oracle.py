@@ -8,11 +8,12 @@ toy models are all that it shares with the world.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from zlib import crc32
 
 from dspark.lab.sim.ledger import Ledger
-from dspark.lab.sim.toy_models import ToyModels, tap_row
+from dspark.lab.sim.options import Source
+from dspark.lab.sim.toy_models import ToyModels
 from dspark_proto import Lane
 
 N, M, COIN = 1 << 60, 1 << 24, 1 << 64
@@ -44,22 +45,26 @@ def chosen(masses: Sequence[int], number: int) -> int:
 
 @dataclass(slots=True)
 class Consumed:
-    """What a round consumed: the drafted tokens, the rows that were read with them, and the worker's generation."""
+    """What a round consumed: the drafted tokens, the rows that were read with them, and the worker's generation.
 
-    generation: int
+    A copy has no generation.
+    """
+
+    generation: int | None
     tokens: list[int]
     rows: list[Counts]
 
 
 @dataclass(slots=True)
 class Committed:
-    """A session as the oracle knows it. `context` is a checksum over the taps of every position before the last."""
+    """A session as the oracle knows it. `context` is a checksum over what a drafter reads before the last token."""
 
     session: int
     seed: int
     lane: Lane
     tokens: list[int]
     salt: int
+    prediction: Sequence[int] = ()
     context: int = 0
     keys: set[int] = field(default_factory=set)
 
@@ -67,15 +72,17 @@ class Committed:
 class Oracle:
     """Judges all sessions of a world; what is wrong goes to the ledger."""
 
-    def __init__(self, models: ToyModels, ledger: Ledger, rule: str) -> None:
+    def __init__(self, models: ToyModels, ledger: Ledger, rule: str, source: Source) -> None:
         self.sessions: dict[int, Committed] = {}
-        self._models, self._ledger, self._rule = models, ledger, rule
+        self._models, self._ledger, self._rule, self._source = models, ledger, rule, source
 
-    def opened(self, session: int, seed: int, lane: Lane, prompt: Sequence[int], salt: int) -> None:
+    def opened(
+        self, session: int, seed: int, lane: Lane, prompt: Sequence[int], salt: int, prediction: Sequence[int]
+    ) -> None:
         """A request begins."""
-        one = Committed(session, seed, lane, list(prompt), salt)
+        one = Committed(session, seed, lane, list(prompt), salt, prediction)
         for position in range(len(prompt) - 1):
-            one.context = crc32(tap_row(salt, position, prompt[position]), one.context)
+            one.context = crc32(self._models.context_row(salt, position, prompt[position]), one.context)
         self.sessions[session] = one
 
     def closed(self, session: int) -> None:
@@ -86,7 +93,16 @@ class Oracle:
         """`run` is about to be committed in this round: drafts that survived, and the token after them."""
         one = self.sessions[session]
         if consumed is not None:
-            self._judge_drafts(one, round_, consumed)
+            source: str | None = self._source
+            if consumed.generation is None:
+                source = self._judge_copy(one, consumed)
+            else:
+                self._judge_drafts(one, round_, consumed, consumed.generation)
+            if source is not None:
+                counts = {f"{source}_verified": len(consumed.tokens), f"{source}_accepted": len(run) - 1}
+                self._ledger.counts.update(counts)
+        if consumed is not None and consumed.generation is None and one.lane is Lane.RATIO:
+            consumed = replace(consumed, rows=[((token,), (M,)) for token in consumed.tokens])
         expected = self._run(one, round_, consumed)
         if run != expected:
             self._ledger.violate(
@@ -102,18 +118,31 @@ class Oracle:
         start = len(one.tokens) - 1
         one.tokens += run
         for position in range(start, len(one.tokens) - 1):
-            one.context = crc32(tap_row(one.salt, position, one.tokens[position]), one.context)
+            one.context = crc32(self._models.context_row(one.salt, position, one.tokens[position]), one.context)
 
     # Drafts
 
-    def _judge_drafts(self, one: Committed, round_: int, consumed: Consumed) -> None:
+    def _judge_copy(self, one: Committed, consumed: Consumed) -> str | None:
+        """A copy stands in the request's prediction, or earlier in its text behind the last token, where it may run on
+        into itself. Returns its source, None where it could be of both.
+        """
+        copy, text = bytes(consumed.tokens), bytes(one.tokens)
+        predicted = copy in bytes(one.prediction)
+        own = (text + copy).find(text[-1:] + copy) < len(text) - 1
+        if not (predicted or own):
+            self._ledger.violate("wrong_context", f"session {one.session}: {consumed.tokens} is no copy of its texts")
+        if predicted == own:
+            return None
+        return "prediction" if predicted else "copies_alone" if self._source is Source.COPIES else "copies_beside"
+
+    def _judge_drafts(self, one: Committed, round_: int, consumed: Consumed, generation: int) -> None:
         """The worker's rows and tokens are those of this very prefix, key and position."""
         if self._ledger.tainted(one.session):
-            expected = self._draws(one, round_, consumed)
+            expected = self._draws(one, round_, consumed, generation)
             if expected != consumed.tokens:
                 self._ledger.violate("wrong_tokens", f"session {one.session} round {round_}: drafts are no draws")
             return
-        tokens, rows = self._ideal(one, round_, consumed.generation, len(consumed.tokens))
+        tokens, rows = self._ideal(one, round_, generation, len(consumed.tokens))
         if (tokens, rows) == (consumed.tokens, consumed.rows):
             return
         self._ledger.violate(
@@ -125,25 +154,28 @@ class Oracle:
         """How drafts came to be wrong, from what the workers drew."""
         kind = "corrupt_accepted"
         for drawn in self._ledger.recent(one.session):
-            if list(drawn.tokens) != consumed.tokens:
+            if list(drawn.tokens[: None if self._models.taps else len(consumed.tokens)]) != consumed.tokens:
                 continue
             if (drawn.keys.round, drawn.keys.generation) == (round_, consumed.generation):
                 return "wrong_context" if drawn.context != one.context else "corrupt_accepted"
             kind = "stale_accepted"
         return kind
 
-    def _draws(self, one: Committed, round_: int, consumed: Consumed) -> list[int]:
+    def _draws(self, one: Committed, round_: int, consumed: Consumed, generation: int) -> list[int]:
         """The draws that the rows, as they were read, give under the round's key."""
         tokens = []
         for index, (ids, counts) in enumerate(consumed.rows):
-            number = self._number(one, PROPOSAL, len(one.tokens) + index, round_, consumed.generation) >> 40
+            number = self._number(one, PROPOSAL, len(one.tokens) + index, round_, generation) >> 40
             tokens.append(ids[chosen(counts, number)])
         return tokens
 
     def _ideal(self, one: Committed, round_: int, generation: int, depth: int) -> tuple[list[int], list[Counts]]:
-        """What an honest worker with the right context drafts under this key."""
-        previous, tokens, rows = one.tokens[-1], [], []
+        """What an honest worker with the right context drafts under this key, without its fillers."""
+        previous, survival, tokens, rows = one.tokens[-1], 1.0, [], []
         for position in range(len(one.tokens), len(one.tokens) + depth):
+            if not self._models.goes_on(one.context, survival):
+                break
+            survival *= self._models.confidence(one.context, previous, position)
             row = self._models.drafts[self._models.draft_index(one.context, previous, position)]
             if one.lane is Lane.GREEDY:
                 previous = row.ids[row.counts.index(max(row.counts))]

@@ -11,6 +11,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
+
 import dspark_proto.connection_state as state_module
 import dspark_proto.frame as frame_module
 import dspark_proto.replies as replies_module
@@ -19,6 +21,7 @@ from dspark.parallel.connection import Connection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import Heartbeats
 from dspark.sampling.audit import AuditPlan
+from dspark.sampling.dyadic import MASS, Row
 from dspark.sampling.philox import Keys
 from dspark_proto import Key, Lease, SlotState, StepItem, body_checksum, crc32c
 from dspark_proto.drafter import credit as drafter_credit
@@ -31,7 +34,11 @@ from dspark_proto.verifier.leases import Leases
 from dspark_proto.verifier.slot_table import SlotTable
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.proposals import Proposal
+from dspark_spark.drafting.reply_reader import ReplyReader
 from dspark_spark.drafting.tap_store import TapStore
+from dspark_spark.drafting.token_contexts import TokenContexts
+from dspark_spark.engine.copies import choice
+from dspark_spark.engine.copies.copier import Prediction
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.rest import DraftAccount
@@ -292,6 +299,53 @@ def _endless_rest() -> list[Change]:
     return [(DraftAccount, "pass_turn", lambda self: False)]
 
 
+# Sources without taps
+
+
+def _kept_fillers() -> list[Change]:
+    read = ReplyReader.read
+
+    def whole(self: ReplyReader, *arguments: Any) -> Any:
+        self._fillers = False
+        return read(self, *arguments)
+
+    return [(ReplyReader, "read", whole)]
+
+
+def _one_scope() -> list[Change]:
+    begin = TokenContexts.begin
+    return [(TokenContexts, "begin", lambda self, lease, computed, _salt: begin(self, lease, computed, None))]
+
+
+def _unsure_copy() -> list[Change]:
+    def halves(token: int) -> Row:
+        return Row(np.array(sorted((token, token ^ 1)), np.int32), np.array([MASS // 2] * 2))
+
+    return [(choice, "greedy_row", halves)]
+
+
+def _foreign_prediction() -> list[Change]:
+    make, first = Prediction.__init__, []
+
+    def shared(self: Prediction, predicted: Any, text: list[int], prompt_length: int) -> None:
+        first.append(predicted)
+        make(self, first[0], text, prompt_length)
+
+    return [(Prediction, "__init__", shared)]
+
+
+def _free_copy() -> list[Change]:
+    ask = DraftRounds._ask
+
+    def stay(self: DraftRounds, batch: Any, tally: Any) -> Any:
+        round_ = ask(self, batch, tally)
+        for sequence, copy in batch.decoding:
+            sequence.round -= copy is not None and sequence.lease is not None
+        return round_
+
+    return [(DraftRounds, "_ask", stay)]
+
+
 # The prefix cache
 
 
@@ -398,6 +452,11 @@ PLANTS: dict[str, Plant] = {
     "waiting-stays": Plant("the engine ignores the cancellation of a request that waits", _waiting_stays),
     "cut-front": Plant("an early stop keeps the last drafts of a proposal, not the first", _cut_front),
     "endless-rest": Plant("drafting that has come to rest is never tried again", _endless_rest),
+    "kept-fillers": Plant("the rows behind the end of a chain are verified as drafts", _kept_fillers),
+    "one-scope": Plant("a worker without taps may share prefixes between cache salts", _one_scope),
+    "unsure-copy": Plant("a copy is verified as if it had been drawn from two tokens", _unsure_copy),
+    "foreign-prediction": Plant("every request with a prediction copies from the first one's", _foreign_prediction),
+    "free-copy": Plant("a copy that takes a worker's round does not use the round up", _free_copy),
     "long-hit": Plant("a hit in the prefix cache is one token longer than the shared prefix", _long_hit),
     "no-salt-check": Plant("requests of different cache salts share rows and taps", _any_salt),
     "unheld-taps": Plant("cached taps are evicted although a request has just taken them", _unheld_taps),

@@ -2,7 +2,7 @@
 
 The rows are made once per world, as the integers that production code uses: tickets with sum 2^60 and counts with sum
 2^24. A target row depends on the token before it and its position. A draft row also depends on a checksum over every
-tap row behind the anchor, so that a worker with another context drafts visibly otherwise.
+tap row, or token, behind the anchor, so that a worker with another context drafts visibly otherwise.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from dspark.sampling.tickets import TOTAL
 
 ROWS = 64
 TAP_LAYERS, TAP_WIDTH = (1,), 8
+STOP_BELOW = 0.3
 
 _TAPS = Struct("<IIII")
 _WORD = 0xFFFFFFFF
@@ -50,18 +51,27 @@ class DraftRow:
 
 
 class ToyModels:
-    """`logits[i]` is a target row and `masses[i]` its tickets at temperature 1; `drafts[i]` guesses it."""
+    """`logits[i]` is a target row and `masses[i]` its tickets at temperature 1; `drafts[i]` guesses it.
 
-    def __init__(self, rng: Random, vocab: int, support: int) -> None:
-        self.vocab = vocab
+    period: see `Options`. taps: whether the drafter reads them; else it reads tokens, and ends chains with `fillers`.
+    """
+
+    def __init__(self, rng: Random, vocab: int, support: int, period: int = 0, *, taps: bool = True) -> None:
+        self.vocab, self.taps, self._period = vocab, taps, period
         with np.errstate(divide="ignore"):
             self.logits = np.log([_weights(rng, vocab) for _ in range(ROWS)]).astype(np.float32)
         self.masses: list[list[int]] = [target_row(row, SamplingPolicy(1.0)).tolist() for row in self.logits]
         self.drafts = [_draft_row(rng, row, support) for row in self.masses]
         self.one_hot = [_one_hot(token, vocab) for token in range(vocab)]
+        self.fillers = [made_row([token], [MASS], support, vocab) for token in range(vocab)]
+
+    def context_row(self, salt: int, position: int, token: int) -> bytes:
+        """What the drafter is told of one position."""
+        return tap_row(salt, position, token) if self.taps else token.to_bytes(4, "little")
 
     def target_index(self, previous: int, position: int) -> int:
         """Which target row predicts `position` after the token `previous`."""
+        position = position % self._period if self._period else position
         return ((previous * 0x9E3779B1 + position * 0x85EBCA77) >> 7) % ROWS
 
     def draft_index(self, context: int, previous: int, position: int) -> int:
@@ -73,7 +83,12 @@ class ToyModels:
     def confidence(self, context: int, previous: int, position: int) -> float:
         """Of the draft at `position`, before it is drawn: mostly high where its row guesses the target's."""
         guesses = self.draft_index(context, previous, position) == self.target_index(previous, position)
-        return (0.5 if guesses else 0.0) + (context + previous) % 7 / 14
+        confidence = (0.5 if guesses else 0.0) + (context + previous) % 7 / 14
+        return confidence if self.taps else max(confidence, 1 / 16)  # 0 marks a filler
+
+    def goes_on(self, context: int, survival: float) -> bool:
+        """Whether a chain gets another draft. Some get none at all, as if their context were not taken in yet."""
+        return self.taps or (survival >= STOP_BELOW and context % 13 > 0)
 
 
 def _weights(rng: Random, vocab: int) -> list[int]:

@@ -9,13 +9,15 @@ from typing import cast
 
 import numpy as np
 
+from dspark.drafter_kinds.draft_model import ModelSpec
 from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
 from dspark.lab.sim.ledger import Ledger
-from dspark.lab.sim.options import Options
+from dspark.lab.sim.options import Options, Source
 from dspark.lab.sim.oracle import Committed
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.files.source import TargetSource
 from dspark.models.segments import ForwardResult, Segment
 from dspark.models.shares import Share
 from dspark.parallel.group import RankGroup
@@ -121,8 +123,13 @@ class ToyTokenizer:
         return bytes(token_ids)
 
 
-def toy_drafter(options: Options) -> ResolvedDrafter:
-    """Of the network's sizes the engine reads only those of the taps."""
+def toy_drafter(options: Options) -> ResolvedDrafter | None:
+    """Of the network's sizes the engine reads only those of the taps, and of a draft model no file."""
+    if options.source is Source.COPIES:
+        return None
+    if options.source is Source.TOKENS:
+        model = ModelSpec(Path(), cast(TargetSource, None), options.vocab, options.context_max)
+        return ResolvedDrafter(model, options.depth, None, int(options.support), options.rule)
     config = DrafterConfig(
         hidden_size=TAP_WIDTH,
         layers=1,

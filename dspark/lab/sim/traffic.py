@@ -11,6 +11,7 @@ from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.oracle import Committed, Consumed, Oracle
+from dspark.lab.sim.toy_models import ToyModels
 from dspark.lab.sim.trace import Trace
 from dspark_proto import Lane
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
@@ -19,11 +20,6 @@ from dspark_spark.engine.sequence import NO_SLOT, Sequence
 
 _LANES = ("ratio",) * 8 + ("match", "greedy")
 _SALTS = (0,) * 7 + (1,)
-
-
-def session_of(sequence: Sequence) -> int:
-    assert sequence.lease is not None
-    return sequence.lease.session
 
 
 class Traffic:
@@ -35,13 +31,16 @@ class Traffic:
     failing: the group of ranks has broken, so every request must end with an error.
     """
 
-    def __init__(self, rng: Random, options: Options, oracle: Oracle, ledger: Ledger, trace: Trace) -> None:
+    def __init__(
+        self, rng: Random, options: Options, models: ToyModels, oracle: Oracle, ledger: Ledger, trace: Trace
+    ) -> None:
         self.open: dict[str, Sequence | None] = {}
         self.consumed: dict[int, Consumed] = {}
         self.closing = self.failing = False
         self.first_tokens = 0
         self.on_ended: list[Callable[[int], None]] = [oracle.closed, ledger.forget]
         self._rng, self._options, self._oracle, self._ledger, self._trace = rng, options, oracle, ledger, trace
+        self._models = models
         self._sessions: dict[int, int] = {}
         self._texts: dict[str, Committed] = {}  # the oracle's, of each request's last session
         self._cancelled: set[str] = set()
@@ -62,7 +61,7 @@ class Traffic:
     def admitted(self, running: list[Sequence]) -> None:
         """Tell the oracle of requests that have got a slot, as their users wrote them or as it left them."""
         for name, held in self.open.items():
-            if held is not None and (held.slot == NO_SLOT or session_of(held) != self._texts[name].session):
+            if held is not None and (held.slot == NO_SLOT or self._session(held) != self._texts[name].session):
                 self._trace.emit("preempt", name)
                 self.open[name] = None
                 self._end_session(name)
@@ -71,15 +70,22 @@ class Traffic:
             if self.open[request.request_id] is None:
                 assert request.params.seed is not None
                 self.open[request.request_id] = sequence
-                session = self._sessions[sequence.slot] = session_of(sequence)
+                session = self._sessions[sequence.slot] = sequence.lease.session if sequence.lease else self._unused()
                 before = self._texts.get(request.request_id)
                 tokens = before.tokens if before else request.prompt_ids
                 lane, salt = Lane[request.lane.upper()], int(request.cache_salt)
-                self._oracle.opened(session, request.params.seed, lane, tokens, salt)
+                self._oracle.opened(session, request.params.seed, lane, tokens, salt, request.prediction)
                 self._recent.append(self._oracle.sessions[session].tokens)
                 self._texts[request.request_id] = self._oracle.sessions[session]
                 self._oracle.sessions[session].keys.update(before.keys if before else ())
                 self._trace.emit("open", sequence.slot, session)
+
+    def _session(self, sequence: Sequence) -> int | None:
+        return sequence.lease.session if sequence.lease else self._sessions.get(sequence.slot)
+
+    def _unused(self) -> int:
+        """A number for a session that has no lease."""
+        return self._rng.getrandbits(62)
 
     def text(self, slot: int) -> Committed | None:
         """The oracle's text of the request that has this slot."""
@@ -94,6 +100,16 @@ class Traffic:
         self._recent.append(prompt)
         return tuple(prompt)
 
+    def _prediction(self, prompt: tuple[int, ...], length: int) -> tuple[int, ...]:
+        """One request in four expects the likeliest text, of which a token here and there is wrong, or left out."""
+        rng, models, text = self._rng, self._models, list(prompt)
+        if not self._options.predictions or rng.randrange(4):
+            return ()
+        for _ in range(length):
+            text.append(int(models.logits[models.target_index(text[-1], len(text))].argmax()))
+        kept = (token for token in text[len(prompt) :] if rng.randrange(30))
+        return tuple(token if rng.randrange(30) else rng.randrange(models.vocab) for token in kept)
+
     def _submit(self) -> Submit:
         rng, options = self._rng, self._options
         self._count += 1
@@ -104,7 +120,11 @@ class Traffic:
             max_tokens=rng.randint(2, options.tokens_max),
         )
         priority, salt = self._count % options.priorities, str(rng.choice(_SALTS))
-        request = GenerateRequest(name, self._prompt(), params, lane=lane, priority=priority, cache_salt=salt)
+        prompt = self._prompt()
+        expected = self._prediction(prompt, params.max_tokens)
+        request = GenerateRequest(
+            name, prompt, params, lane=lane, priority=priority, cache_salt=salt, prediction=expected
+        )
         self.open[name] = None
         return Submit(request, partial(self._receive, request, []))
 
@@ -136,7 +156,7 @@ class Traffic:
             tell(self._texts[name].session)
 
     def _judge(self, sequence: Sequence, run: list[int]) -> None:
-        session, consumed = session_of(sequence), self.consumed.get(sequence.slot)
+        session, consumed = self._texts[sequence.request.request_id].session, self.consumed.get(sequence.slot)
         self._ledger.rounds += 1
         self._oracle.judge(session, sequence.round, consumed, run)
         self._trace.emit("commit", session, sequence.round, len(run) - 1, run[-1], int(consumed is not None))

@@ -45,22 +45,27 @@ Send = Callable[[int, list[bytes]], None]
 
 @dataclass(slots=True)
 class ToySlot:
-    """What the drafter keeps of one lease; `context` is a checksum over all tap rows so far."""
+    """What the drafter keeps of one lease; `context` is a checksum over all tap rows or tokens so far.
+
+    scope: the digest that its context starts from, by which a real worker shares prefixes.
+    """
 
     seed: int
     choice: int
     support: SupportPolicy
     lane: Lane
     session: int
+    scope: bytes
     context: int = 0
 
 
 @dataclass(slots=True)
 class Draft:
-    """One proposal: the drafted tokens, the row behind each, and the row that is sent for it."""
+    """One proposal: the drafted tokens, and the row and the confidence that are sent for each."""
 
     tokens: list[int]
     sent: list[DraftRow]
+    confidences: list[int]
 
 
 class ToyWorker(Process):
@@ -169,11 +174,11 @@ class ToyWorker(Process):
                 self._begin(group, connection, event.items)
             case ContextArrived():
                 slot = self.slots[group, event.slot]
-                slot.context = crc32(event.taps, slot.context)
+                slot.context = crc32(event.taps if self._models.taps else event.token_ids or b"", slot.context)
                 connection.context_consumed(event.rows)
             case SlotOpened():
                 self.slots[group, event.slot] = ToySlot(
-                    event.seed, event.choice, event.support, event.lane, event.session
+                    event.seed, event.choice, event.support, event.lane, event.session, event.start_digest
                 )
             case SlotReset():
                 self.slots[group, event.slot].context = 0
@@ -191,7 +196,7 @@ class ToyWorker(Process):
         work = []
         for item in items:
             slot = self.slots[group, item.slot]
-            slot.context = crc32(item.taps, slot.context)
+            slot.context = crc32(item.taps if self._models.taps else item.token_ids, slot.context)
             work.append((item, slot.context))
         pause = self._rng.randint(*self._draft_us) * 1000
         self.after(pause, lambda: self._answer(group, connection, work))
@@ -213,13 +218,12 @@ class ToyWorker(Process):
         try:
             keys = Keys(slot.seed, connection.reset_count(item.slot), item.round, slot.choice)
             draft = self._draft(item, slot, context, keys)
-            drawn = Drafted(keys, self.epoch, item.generation, item.anchor_position, context, tuple(draft.tokens))
+            tokens = tuple(draft.tokens)
+            drawn = Drafted(keys, self.epoch, item.generation, item.anchor_position, context, tokens, slot.scope)
             if self.lie is not None:
                 self._tell_a_lie(self.lie, item, slot, draft, keys)
-            before = enumerate([item.anchor_token, *drawn.tokens[:-1]], item.anchor_position + 1)
-            confidences = [int(CONFIDENCE_MAX * self._models.confidence(context, token, at)) for at, token in before]
             entries, ids, q = self._packed(draft.sent, slot.support)
-            frames = connection.reply(item, draft.tokens, entries, ids, q, confidences=confidences)
+            frames = connection.reply(item, draft.tokens, entries, ids, q, confidences=draft.confidences)
             if frames:
                 self._ledger.drafted(item.session, drawn)
             return frames
@@ -227,10 +231,15 @@ class ToyWorker(Process):
             return connection.fail(item, ErrorCode.DRAFT_FAILED)
 
     def _draft(self, item: StepItem, slot: ToySlot, context: int, keys: Keys) -> Draft:
-        draft = Draft([], [])
-        previous = item.anchor_token
+        draft = Draft([], [], [])
+        previous, survival = item.anchor_token, 1.0
         for position in range(item.anchor_position + 1, item.anchor_position + 1 + item.depth):
-            row = self._models.drafts[self._models.draft_index(context, previous, position)]
+            confidence, row = 0.0, self._models.fillers[previous]
+            if self._models.goes_on(context, survival):
+                confidence = self._models.confidence(context, previous, position)
+                row = self._models.drafts[self._models.draft_index(context, previous, position)]
+            survival *= confidence
+            draft.confidences.append(int(CONFIDENCE_MAX * confidence))
             if slot.lane is Lane.GREEDY:
                 previous = row.ids[row.counts.index(max(row.counts))]
             else:
@@ -255,9 +264,8 @@ class ToyWorker(Process):
         if kind == 0 and len(row.ids) > 1:
             draft.tokens[0] = next(token for token in row.ids if token != truth[0])
         elif kind == 1:
-            old = replace(keys, round=max(0, item.round - 1))
-            draft.tokens[:] = self._draft(item, slot, slot.context, old).tokens
-            draft.sent[:] = self._draft(item, slot, slot.context, old).sent
+            old = self._draft(item, slot, slot.context, replace(keys, round=max(0, item.round - 1)))
+            draft.tokens, draft.sent, draft.confidences = old.tokens, old.sent, old.confidences
         elif kind == 2 and row.counts[0] > 1:
             nothing = bytes(len(row.dense_bytes))
             draft.sent[0] = replace(row, q_bytes=bytes(4) + row.q_bytes[4:], dense_bytes=nothing)

@@ -25,7 +25,7 @@ from dspark.lab.sim.host import Host
 from dspark.lab.sim.ledger import Ledger, Violation
 from dspark.lab.sim.nemesis import Nemesis
 from dspark.lab.sim.network import Channel, Sink
-from dspark.lab.sim.options import Options, draw_options
+from dspark.lab.sim.options import Options, Source, draw_options
 from dspark.lab.sim.oracle import Oracle
 from dspark.lab.sim.randomness import branch
 from dspark.lab.sim.ranks import Ranks
@@ -33,7 +33,16 @@ from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.watch import ModelWatch
 from dspark.lab.sim.worker import ToyWorker
-from dspark_proto import Compatibility, Dtype, HelloParameters, LeaseState, MessageType, SlotState, SupportPolicy
+from dspark_proto import (
+    Compatibility,
+    Dtype,
+    HelloParameters,
+    LeaseState,
+    MessageType,
+    SlotState,
+    SupportPolicy,
+    WireVersion,
+)
 from dspark_proto.limits import SILENT_HEARTBEATS
 from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
 from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
@@ -54,7 +63,7 @@ SETTLE_MS = 4000
 class Result:
     """What became of a world. liveness_ms: from healing until each slot's next proposal, one figure per slot.
 
-    exercised: the counts of `ledger.EXERCISED`, and the rounds in which drafts could be cut and prompts cached.
+    exercised: the counts of `ledger.EXERCISED` and `ledger.SOURCES`, and the rounds that allowed them.
     """
 
     world: int
@@ -105,8 +114,16 @@ class World:
         self.ledger = Ledger(self.trace)
         self._forgeries = Forgeries(self.ledger.taint)
         self._seed = seed
-        self.models = ToyModels(self._branch("models"), options.vocab, int(options.support))
-        self.oracle = Oracle(self.models, self.ledger, options.rule)
+        self.models = ToyModels(
+            self._branch("models"),
+            options.vocab,
+            int(options.support),
+            options.period,
+            taps=options.source is Source.TAPS,
+        )
+        self.oracle = Oracle(
+            self.models, self.ledger, "block" if options.source is Source.COPIES else options.rule, options.source
+        )
         whole = program(
             self._branch("program"),
             int(rounds * PHASE_ONE),
@@ -138,9 +155,9 @@ class World:
             draft_identity="toy drafter",
             target_identity="toy target",
             tokenizer_hash=sha256(b"none").digest(),
-            tap_layers=TAP_LAYERS,
+            tap_layers=TAP_LAYERS if self.models.taps else (),
             tap_dtype=Dtype.BF16,
-            tap_width=TAP_WIDTH,
+            tap_width=TAP_WIDTH if self.models.taps else 0,
         )
         return HelloParameters(
             compatibility,
@@ -153,6 +170,7 @@ class World:
             heartbeat_ms=options.heartbeat_ms,
             step_deadline_ms=options.deadline_ms,
             dense_rows=options.support is SupportPolicy.DENSE,
+            versions=(WireVersion.V2_0 if self.models.taps else WireVersion.V2_1,),
         )
 
     def _worker(self, index: int) -> ToyWorker:
@@ -388,8 +406,15 @@ class World:
             discards += spark.discards
         proposals = sum(spark.proposals for spark in self.sparks)
         options, exercised = self.options, self.ledger.counts.copy()
-        exercised["adaptive_rounds"] = self.ledger.rounds * options.adaptive_depth
-        exercised["caching_rounds"] = self.ledger.rounds * (options.prefix_caching and options.prompt_max > BLOCK)
+        alone = options.source is Source.COPIES
+        allowed = {
+            "adaptive": options.adaptive_depth and not alone,
+            "caching": options.prefix_caching and options.prompt_max > BLOCK,
+            "copies_alone" if alone else options.source: True,
+            "copies_beside": options.copies_own_text and not alone and options.period > 0,
+            "prediction": options.predictions,
+        }
+        exercised.update({f"{name}_rounds": self.ledger.rounds * allows for name, allows in allowed.items()})
         return Result(
             self.number,
             self.ledger.rounds,

@@ -84,3 +84,14 @@ def test_the_copy_of_a_hello_begins_a_connection_too(kind: str) -> None:
     assert greeting.verified
     assert fault.verified
     assert wire.channel.unaccounted == 0
+
+
+def test_a_clog_that_takes_over_held_frames_has_acted() -> None:
+    """A fault ends once it has acted, and a rank that waits for its answer sends nothing more."""
+    wire, first, second = Wire(), Fault(0, "clog", 0, 0, 0, 0, 0), Fault(1, "clog", 0, 0, 0, 0, 0)
+    wire.channel.hold(first)
+    assert not first.verified
+    wire.channel.send([PING])
+    wire.run(2)
+    wire.channel.hold(second)
+    assert second.verified

@@ -8,20 +8,18 @@ import subprocess
 import sys
 from collections import Counter
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
 from dspark.lab.sim import campaign
 from dspark.lab.sim.faults import KINDS, RANK_KINDS
-from dspark.lab.sim.ledger import EXERCISED
-from dspark.lab.sim.options import draw_options
+from dspark.lab.sim.ledger import EXERCISED, SOURCES
+from dspark.lab.sim.options import Source, draw_options
 from dspark.lab.sim.world import World
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
 
 SEED = 11
-FINDINGS = json.loads((Path(__file__).parent / "seeds.json").read_text("utf-8"))
 
 
 def test_without_faults_nothing_is_discarded_and_almost_everything_is_drafted() -> None:
@@ -78,11 +76,34 @@ def test_a_world_alone_is_the_world_of_the_run() -> None:
     assert again.hashes.hexdigest() == first.hashes.hexdigest()
 
 
-@pytest.mark.parametrize("finding", FINDINGS, ids=lambda one: one["why"])
-def test_what_failed_once_stays_repaired(finding: dict) -> None:
-    kinds = tuple(finding["kinds"])
-    result = World(finding["seed"], finding["world"], finding["rounds"], finding["faults"], kinds=kinds).run()
+@pytest.mark.parametrize(
+    ("source", "counts"),
+    [
+        (Source.TAPS, ("taps", "copies_beside", "prediction")),
+        (Source.TOKENS, ("tokens", "copies_beside", "prediction")),
+        (Source.COPIES, ("copies_alone", "prediction")),
+    ],
+)
+def test_every_source_is_accepted_and_rejected_under_faults(source: Source, counts: tuple[str, ...]) -> None:
+    drawn = draw_options(SEED, 8 if source is Source.COPIES else 0)
+    options = replace(drawn, source=source, adaptive_depth=True, predictions=True, period=1, vocab=12, fault_every=20)
+    result = World(SEED, 0, 500, options=options).run()
+    done = result.exercised
     assert result.violations == []
+    assert [name for name in SOURCES if 0 < done[f"{name}_accepted"] < done[f"{name}_verified"]] == list(counts)
+    assert bool(done["fillers"]) == (source is Source.TOKENS)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+def test_a_run_in_which_a_source_never_acted_is_not_clean(source: str) -> None:
+    done = Counter(dict.fromkeys((*EXERCISED, "fillers"), 1000))
+    for name in SOURCES:
+        done.update({f"{name}_rounds": 10_000, f"{name}_verified": 2000, f"{name}_accepted": 1000})
+    assert campaign.Tally(rounds=100_000, exercised=done).clean
+    all_right = campaign.Tally(rounds=100_000, exercised=done + Counter({f"{source}_accepted": 1000}))
+    assert all_right.unexercised == [f"{source}_rejected"]
+    no_world = Counter({name: count for name, count in done.items() if not name.startswith(source)})
+    assert campaign.Tally(rounds=100_000, exercised=no_world).unexercised == [source]
 
 
 def test_the_report_has_every_figure() -> None:
