@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, zoo
+from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, source_laws, zoo
 from dspark.lab.proof.admission_laws import (
     A_CURVE,
     Memory,
@@ -145,7 +145,7 @@ def _all() -> list[Mutant]:
     found += [
         _mutant("sharded", name, bug, seen, shard_steps.SHARD_MUTANTS[name]) for name, (bug, seen) in _SHARDS.items()
     ]
-    return [*found, *_admission(), *_worker()]
+    return [*found, *_admission(), *_worker(), *_sources()]
 
 
 def _admission() -> list[Mutant]:
@@ -209,6 +209,39 @@ def _worker() -> list[Mutant]:
     ]
 
 
+def _sources() -> list[Mutant]:
+    return [
+        _mutant(
+            "chain",
+            "stop looks at its own draw",
+            "a chain ends before a draft because that draft is unlikely",
+            True,
+            source_laws.stops_at_its_own_draw,
+        ),
+        _mutant(
+            "chain",
+            "filler declares another row",
+            "a filler is verified with a row that it was not drawn from",
+            False,
+            source_laws.fillers_with_another_row,
+        ),
+        _mutant(
+            "ahead",
+            "branch chosen by its draw",
+            "which prepared branch is sent depends on what was drawn in it",
+            False,
+            source_laws.branch_by_its_draw,
+        ),
+        _mutant(
+            "source",
+            "source chosen by a draw",
+            "the copy takes the round where the worker has drawn something else",
+            True,
+            source_laws.copy_where_the_worker_differs,
+        ),
+    ]
+
+
 def _equivalents() -> list[Mutant]:
     found = [_mutant("ratio", name, "same law", None, step) for name, step in zoo.EQUIVALENTS.items()]
     found += [_mutant("block", name, "same law", None, step) for name, step in block_steps.BLOCK_EQUIVALENTS.items()]
@@ -227,6 +260,7 @@ def _equivalents() -> list[Mutant]:
     found.append(
         _mutant("drawn", "draw in order of probability", "other tokens, same law", None, in_order_of_probability)
     )
+    found.append(_mutant("chain", "fillers are verified", "their rows are true", None, source_laws.fillers_as_drafts))
     return found
 
 

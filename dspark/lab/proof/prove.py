@@ -106,27 +106,38 @@ _ZOO_CLAIMS = tier0.zoo_claims()
 
 def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> None:
     """The real path; the only place of this module that starts something."""
-    from dspark.lab.proof import tier2, tier3
+    from dspark.lab.proof import served_sources, tier2, tier3
     from dspark.lab.proof.observer import Observer
-    from dspark.lab.proof.served_pair import serve, tiny_pair, worker_process
+    from dspark.lab.proof.served_pair import serve, tiny_pair, with_draft_model, worker_process
 
     sizes = tier2.Sizes(700, 80, 48) if options.quick else tier2.Sizes(6000, 600, 64)
     faulty = tier2.Sizes(300, 32, 48) if options.quick else tier2.Sizes(2500, 250, 64)
     evidence = Evidence()
     observer = Observer(None if subject is PRODUCTION else subject.ratio)
+    each = tier2.Sizes(300, 24, 48) if options.quick else tier2.Sizes(2000, 160, 64)
+    sources = served_sources.Run(observer, each, options.seed, evidence, log)
     log("tier 2: starting a worker and an endpoint on a tiny pair")
     started = time.monotonic()
-    with tiny_pair() as pair, worker_process(pair) as worker:
+    with (
+        tiny_pair() as pair,
+        worker_process(pair) as worker,
+        worker_process(siblings := with_draft_model(pair)) as sibling,
+    ):
         drafts: dict[str, Any] = {"draft_temperature": tier2.DRAFT_TEMPERATURE}
         with serve(pair, worker, observer, deadline_ms=tier2.DEADLINE_MS, **drafts) as served:
             tier2.run(served, sizes, options.seed, evidence, log)
+            sources.series(served, served_sources.BESIDE)
             proof.configuration = served.configuration()
         with serve(pair, worker, observer, deadline_ms=tier2.DEADLINE_MS, adaptive_depth=False, **drafts) as served:
             tier2.run_fixed(served, sizes, options.seed, evidence, log)
+        sources.draft_model(siblings, sibling)
+        sources.without_a_worker(pair)
         between = time.monotonic()
         with serve(pair, worker, observer, deadline_ms=tier3.DEADLINE_MS, **drafts) as served:
             tier3.run(served, faulty, options.seed, evidence, log)
-    settle(proof, evidence, (*tier2.DECLARED, *tier3.DECLARED), (between - started, time.monotonic() - between))
+        sources.under_faults(siblings, sibling)
+    declared = (*tier2.DECLARED, *tier3.DECLARED, *served_sources.DECLARED)
+    settle(proof, evidence, declared, (between - started, time.monotonic() - between))
 
 
 def settle(proof: Proof, evidence: Evidence, declared: Sequence[tuple[str, str]], seconds: tuple[float, float]) -> None:

@@ -118,7 +118,8 @@ def _test_rows(proof: Proof) -> Rows:
 def _intro(proof: Proof) -> list[str]:
     served = (
         f"Tiers 2 and 3 served a tiny pair of random weights with {proof.configuration}. Depths were planned on "
-        "fixed step times, and the long texts of the token-by-token rule in Tier 2 were drafted at a fixed depth."
+        "fixed step times, and the long texts of the token-by-token rule in Tier 2 were drafted at a fixed depth. "
+        "Tests of the other sources of drafts carry their names."
     )
     return [
         f"**{_verdict(proof)}.**",

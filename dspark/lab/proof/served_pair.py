@@ -22,11 +22,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from unittest import mock
 
 from dspark.app import local_worker, roles
 from dspark.app.settings import Decoding, Machine
+from dspark.lab.chaos.endpoint_view import EndpointView, Metrics
 from dspark.lab.proof.observer import Observer
 from dspark.lab.proof.target_law import checked_dtype
 
@@ -46,10 +47,10 @@ class ServingError(RuntimeError):
 
 @dataclass(frozen=True)
 class Pair:
-    """Directories of a target and of a drafter that fits it. method: the source of drafts, as users name it."""
+    """Directories of a target and of a drafter that fits it, if any. method: the source, as users name it."""
 
     target: Path
-    drafter: Path
+    drafter: Path | None
     method: str = "dspark"
 
 
@@ -63,40 +64,68 @@ def tiny_pair() -> Iterator[Pair]:
         yield Pair(target, write_drafter(Path(name) / "drafter", target))
 
 
+def with_draft_model(pair: Pair) -> Pair:
+    """The same target, for which a sibling drafts."""
+    from dspark.lab.proof.tiny_pair import write_sibling
+
+    return Pair(pair.target, write_sibling(pair.target.with_name("sibling"), pair.target), "draft_model")
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A worker's process, and its metrics."""
+
+    process: local_worker.LocalWorker
+    view: EndpointView
+
+    def count(self, name: str) -> float:
+        return self.view.metrics().total(f"worker_{name}_total")
+
+
+class Drafts(NamedTuple):
+    verified: float
+    accepted: float
+
+
 @contextmanager
-def worker_process(pair: Pair) -> Iterator[local_worker.LocalWorker]:
-    """A drafter worker that is started again when it dies."""
+def worker_process(pair: Pair) -> Iterator[Worker]:
+    """A drafter worker that is started again when it dies. A draft model works ahead."""
+    port = local_worker.ReservedPort()
     options = {"target": pair.target, "drafter": pair.drafter, "dtype": checked_dtype(), "threads": 1, "slots": SLOTS}
+    options |= {"work-ahead": "on", "http-port": port.number}
     arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
     worker = local_worker.LocalWorker(arguments, restart=True, log=lambda line: None)
     worker.start()
     try:
         worker.wait_ready()
-        yield worker
+        yield Worker(worker, EndpointView(f"http://{_LOCAL}:{port.number}"))
     finally:
         worker.stop()
+        port.close()
 
 
 @dataclass
 class Served:
-    """A running endpoint with its engine, worker and observer."""
+    """A running endpoint with its engine, worker and observer. clients: requests that are sent at once."""
 
     pair: Pair
     spark: Spark
-    worker: local_worker.LocalWorker
+    worker: Worker | None
     port: int
     observer: Observer
+    clients: int = CLIENTS
     _clients: threading.local = field(default_factory=threading.local)
 
     def complete(self, **fields: object) -> dict[str, Any]:
         """Answer of POST /v1/completions: token ids, and which of them were drafts, under ``dspark`` of the choice.
 
-        Sampled ones are in the ratio lane, whose law is the harder one.
+        Sampled ones are in the ratio lane, whose law is the harder one. With ``messages`` it is a chat.
         """
         lane = "ratio" if fields.get("temperature", 1) else "auto"
-        body = {"prompt": list(PROMPT), "ignore_eos": True, "dspark_token_origins": True, "dspark_lane": lane, **fields}
+        path, prompt = ("chat/completions", {}) if "messages" in fields else ("completions", {"prompt": list(PROMPT)})
+        body = {**prompt, "ignore_eos": True, "dspark_token_origins": True, "dspark_lane": lane, **fields}
         connection = self._connection()
-        connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
+        connection.request("POST", f"/v1/{path}", json.dumps(body), {"Content-Type": "application/json"})
         response = connection.getresponse()
         answer: dict[str, Any] = json.loads(response.read())
         if response.status != 200:
@@ -108,17 +137,17 @@ class Served:
         return tuple(self.complete(**fields)["choices"][0]["dspark"]["token_ids"])
 
     def many(self, seeds: Sequence[int], **fields: object) -> list[tuple[int, ...]]:
-        """Completions of many seeds, ``CLIENTS`` at once."""
+        """Completions of many seeds, ``clients`` at once."""
         return self.each([{"seed": seed, **fields} for seed in seeds])
 
     def each(self, bodies: Sequence[Mapping[str, object]]) -> list[tuple[int, ...]]:
-        """Completions of many requests, ``CLIENTS`` at once, in their order."""
-        with ThreadPoolExecutor(CLIENTS) as pool:
+        """Completions of many requests, ``clients`` at once, in their order."""
+        with ThreadPoolExecutor(self.clients) as pool:
             return list(pool.map(lambda body: self.tokens(**body), bodies))
 
     def many_in_lane(self, lane: str, seeds: Sequence[int], length: int, top_k: int) -> list[tuple[int, ...]]:
         """The same through the engine alone: the endpoint has no field for the lane."""
-        with ThreadPoolExecutor(CLIENTS) as pool:
+        with ThreadPoolExecutor(self.clients) as pool:
             return list(pool.map(lambda seed: self._in_lane(lane, seed, length, top_k), seeds))
 
     def _in_lane(self, lane: str, seed: int, length: int, top_k: int) -> tuple[int, ...]:
@@ -146,18 +175,20 @@ class Served:
 
     def count(self, name: str, **labels: str) -> float:
         """Sum of a series of the engine's metrics over the labels that are not given."""
-        lines = self.spark.metrics.render().decode().splitlines()
-        wanted = [f'{label}="{value}"' for label, value in labels.items()]
-        found = (line.rpartition(" ") for line in lines if line.partition("{")[0].partition(" ")[0] == f"dspark:{name}")
-        return sum(float(value) for series, _, value in found if all(label in series for label in wanted))
+        return Metrics.parse(self.spark.metrics.render().decode()).total(name, **labels)
+
+    def drafts(self, *, copied: bool = False) -> Drafts:
+        """The worker's so far, or the copies."""
+        kinds = ("verified", "accepted", "copied", "accepted_copied")
+        verified, accepted, *copies = (self.count(f"spec_decode_num_{kind}_tokens_total") for kind in kinds)
+        return Drafts(*copies) if copied else Drafts(verified - copies[0], accepted - copies[1])
 
     @contextmanager
     def block_rule(self) -> Iterator[None]:
         """Proposals of the ratio lane are judged as blocks. For an engine at rest."""
         engine = self.spark.engine.core
         drafter = engine.drafter
-        assert drafter is not None
-        engine.drafter = replace(drafter, rejection_sample_method="block")
+        engine.drafter = drafter and replace(drafter, rejection_sample_method="block")
         try:
             yield
         finally:
@@ -167,7 +198,8 @@ class Served:
         """What runs, in words."""
         settings, facts = self.spark.engine.settings, self.spark.facts
         return (
-            f"{self.pair.method} drafts, {facts['dtype']} weights ({facts['kernels']} kernels), "
+            f"{self.pair.method} drafts with copies beside them, "
+            f"{facts['dtype']} weights ({facts['kernels']} kernels), "
             f"{'an adaptive' if settings.adaptive_depth else 'a fixed'} depth, "
             f"{'the' if settings.enable_prefix_caching else 'no'} prefix cache and "
             f"{settings.request_groups or 'the measured choice of'} request groups"
@@ -187,7 +219,12 @@ class Served:
 
     def kill_worker(self) -> None:
         """SIGKILL to the worker, by its process id. Its supervisor starts another one."""
-        os.kill(self.worker.pid, signal.SIGKILL)
+        os.kill(self._worker_pid, signal.SIGKILL)
+
+    @property
+    def _worker_pid(self) -> int:
+        assert self.worker is not None
+        return self.worker.process.pid
 
     @contextmanager
     def stutter(self, running_s: float, stopped_s: float) -> Iterator[None]:
@@ -196,7 +233,7 @@ class Served:
 
         def alternate() -> None:
             while not done.wait(running_s):
-                pid = self.worker.pid
+                pid = self._worker_pid
                 try:
                     os.kill(pid, signal.SIGSTOP)
                     done.wait(stopped_s)
@@ -215,7 +252,7 @@ class Served:
 @contextmanager
 def serve(
     pair: Pair,
-    worker: local_worker.LocalWorker,
+    worker: Worker | None,
     observer: Observer,
     *,
     deadline_ms: int,
@@ -231,18 +268,19 @@ def serve(
     """
     from dspark.lab.steady_depth import steady_depth
 
-    usual = {"method": pair.method, "model": str(pair.drafter), "rejection_sample_method": "standard"}
+    usual = {"method": pair.method, "model": pair.drafter and str(pair.drafter), "rejection_sample_method": "standard"}
     config = json.dumps({**usual, **speculative})
     machine = Machine(str(pair.target), "cpu", checked_dtype(), 1, SLOTS, CONTEXT)
     with ExitStack() as stack:
         with steady_depth():
             decoding = Decoding(config, deadline_ms, adaptive_depth=adaptive_depth)
-            spark = roles.load_spark(machine, decoding, worker=worker.endpoint)
+            spark = roles.load_spark(machine, decoding, worker=worker and worker.process.endpoint)
         stack.enter_context(_observed(observer))
         stack.callback(spark.engine.stop)
         spark.engine.start()
         served = Served(pair, spark, worker, stack.enter_context(_endpoint(spark)), observer)
-        served.wait_up()
+        if worker is not None:
+            served.wait_up()
         yield served
 
 

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, toys
+from dspark.lab.proof import block_steps, edited_toys, lanes, shard_steps, source_laws, toys
 from dspark.lab.proof.admission_laws import FRESH, Depth, Depths, Memory, early_stop, shared_budget
 from dspark.lab.proof.shard_steps import Rank
+from dspark.lab.proof.source_laws import Reply, TakesCopy
 from dspark.lab.proof.toys import Drawn, Step
 from dspark.lab.proof.worker_steps import ReadDense, ReadSparse
 from dspark.sampling.dense import validate_dense_reply
@@ -26,6 +27,8 @@ class Subject:
     admission, shared: depth of one request, depths of two.
     memory: keys of the rounds, and whether old drafts may admit new ones.
     read_sparse, read_dense: validation of a reply.
+    chain, ahead: a draft model's reply, and its reply where it has guessed the outcome of the round before.
+    source: whether a copy takes the round from a worker.
     """
 
     ratio: Step = toys.production
@@ -40,6 +43,9 @@ class Subject:
     memory: Memory = FRESH
     read_sparse: ReadSparse = validate_reply
     read_dense: ReadDense = validate_dense_reply
+    chain: Reply = source_laws.served_reply
+    ahead: Reply = source_laws.served_reply
+    source: TakesCopy = source_laws.copy_as_planned
 
 
 PRODUCTION = Subject()

@@ -37,6 +37,7 @@ from dspark.lab.proof.block_steps import TINY, exact_block_grid, expected_accept
 from dspark.lab.proof.claims import Claim, FactClaim, LawClaim, first_difference, parts, total_variation
 from dspark.lab.proof.edited_toys import EDITED_TOYS
 from dspark.lab.proof.shard_steps import sharded_law
+from dspark.lab.proof.source_laws import ahead_law, chain_law, copies_law
 from dspark.lab.proof.subject import Subject
 from dspark.lab.proof.toys import MEDIUM, SMALL, Step, Toy, joint_law, proposals, round_law, verdict_law
 from dspark.lab.proof.worker_steps import FAULTY_DENSE, FAULTY_SPARSE, SOUND_DENSE, SOUND_SPARSE
@@ -64,6 +65,7 @@ MASKED = Toy("masked shard", SMALL, vocab=4, policy=SamplingPolicy(top_k=1, temp
 def claims(*, long: bool = False) -> list[Claim]:
     """All of Tier 0; ``long`` adds depths and lengths that take minutes."""
     found: list[Claim] = [*_lanes(), *_rounds(), *_edited(4 if long else 3), *_shards(), *_admission(), *_other()]
+    found += _sources(("ratio", "block", "match"))
     if long:
         found += _deep()
     return found
@@ -77,7 +79,8 @@ def zoo_claims() -> list[Claim]:
     lanes += [_lane_claim("greedy", toy, 2, 3) for toy in COLD]
     lanes += [_lane_claim("block", replace(toy, grid=TINY), 2, 3) for toy in (*ZOO_TOYS, DENSE)]
     lanes.append(_lane_claim("block", replace(NARROW, grid=TINY), 3, 3))
-    return [*ratio, *lanes, *_edited(3, depths=(1, 2)), *_shards(few=True), *_admission(), *_other()]
+    sources = _sources(("ratio",), few=True)
+    return [*ratio, *lanes, *_edited(3, depths=(1, 2)), *_shards(few=True), *_admission(), *_other(), *sources]
 
 
 # --- lanes -----------------------------------------------------------------------------------------------------------
@@ -310,6 +313,37 @@ def _stopped_law(toy: Toy, head: Confidence, rule: StoppingRule, _: Subject) -> 
 
 def _pair_law(head: Confidence, subject: Subject) -> SequenceLaw:
     return pair_law(subject.shared, head, 2)
+
+
+# --- sources of drafts without taps ----------------------------------------------------------------------------------
+
+
+def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[LawClaim]:
+    """Each names the part of its source alone: the lanes' mutants have claims that cost less."""
+    for lane in lanes:
+        toy = replace(PLAIN, grid=TINY if lane == "block" else SMALL)
+        laws: dict[tuple[str, str, int], Callable[[Subject], SequenceLaw]] = {
+            ("a chain stops by its survival", "chain", 3): partial(_chain, toy, lane, False),
+            ("a chain stops, then the early stop", "chain", 3): partial(_chain, toy, lane, True),
+            ("copies alone", "source", 4): partial(_copies, toy, lane, False, False),
+            ("copies and a prediction beside a worker", "source", 4): partial(_copies, toy, lane, True, True),
+        }
+        for slices in (4,) if few else (4, 20):
+            laws[f"a reply prepared in up to {slices} passes", "ahead", 3] = partial(_ahead, toy, lane, slices)
+        for (name, part, length), law in laws.items():
+            yield LawClaim(f"{lane}, {name}: joint law of {length} tokens", parts(part), law, _target(toy, length))
+
+
+def _chain(toy: Toy, lane: str, cut: bool, subject: Subject) -> SequenceLaw:
+    return chain_law(toy, subject.chain, getattr(subject, lane), subject.admission if cut else len)
+
+
+def _ahead(toy: Toy, lane: str, slices: int, subject: Subject) -> SequenceLaw:
+    return ahead_law(toy, subject.ahead, getattr(subject, lane), slices)
+
+
+def _copies(toy: Toy, lane: str, predicted: bool, beside: bool, subject: Subject) -> SequenceLaw:
+    return copies_law(toy, subject.source, getattr(subject, lane), predicted=predicted, beside=beside)
 
 
 # --- seed regressions, replies ---------------------------------------------------------------------------------------

@@ -43,7 +43,7 @@ PROCESSED = Sampling(
     SamplingPolicy(0.8, 5, 0.9, 0.02),
     LogitEdits(logit_bias={7: 0.5, 80: -0.5}, presence_penalty=0.25, frequency_penalty=0.5, repetition_penalty=1.1),
 )
-_JOINT = "joint of tokens 1 to 3"
+JOINT = "joint of tokens 1 to 3"
 _NUMBERS = {
     "acceptance, correction": (Domain.ACCEPTANCE, Domain.CORRECTION),
     "proposal, acceptance": (Domain.PROPOSAL, Domain.ACCEPTANCE),
@@ -52,15 +52,15 @@ _NUMBERS = {
 }
 _DEPTH = 4
 _TESTS = (
-    f"ratio over HTTP: {_JOINT}, chi2",
-    f"ratio over HTTP: {_JOINT}, G",
+    f"ratio over HTTP: {JOINT}, chi2",
+    f"ratio over HTTP: {JOINT}, G",
     "ratio over HTTP: two consecutive drafted tokens, chi2",
     "ratio over HTTP: token 2 given token 1, chi2",
     "ratio over HTTP: token 3 given tokens 1 and 2, chi2",
-    f"processors over HTTP: {_JOINT}, chi2",
-    f"processors over HTTP: {_JOINT}, G",
-    f"match lane: {_JOINT}, chi2",
-    f"match lane: {_JOINT}, G",
+    f"processors over HTTP: {JOINT}, chi2",
+    f"processors over HTTP: {JOINT}, G",
+    f"match lane: {JOINT}, chi2",
+    f"match lane: {JOINT}, G",
     "long texts, ratio: places in the target rows, chi2",
     "long texts, ratio: places of consecutive tokens, chi2",
     "long texts, ratio: how often the most likely token came, z",
@@ -71,8 +71,8 @@ _TESTS = (
     "proposal numbers of consecutive rounds are independent, chi2",
 )
 _BLOCK_TESTS = (
-    f"block rule over HTTP: {_JOINT}, chi2",
-    f"block rule over HTTP: {_JOINT}, G",
+    f"block rule over HTTP: {JOINT}, chi2",
+    f"block rule over HTTP: {JOINT}, G",
     "long texts, block rule: places in the target rows, chi2",
     "long texts, block rule: places of consecutive tokens, chi2",
     "long texts, block rule: how often the most likely token came, z",
@@ -122,14 +122,16 @@ def run_fixed(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: 
 
 
 @contextmanager
-def drafted(served: Served, evidence: Evidence, tier: str, series: str, requests: int) -> Iterator[None]:
-    """A series says nothing about speculation unless many drafts were accepted in it, and some rejected."""
-    names = ("spec_decode_num_verified_tokens_total", "spec_decode_num_accepted_tokens_total")
-    before = [served.count(name) for name in names]
+def drafted(
+    served: Served, evidence: Evidence, tier: str, series: str, requests: int, *, copied: bool = False
+) -> Iterator[None]:
+    """A series says nothing about a source unless many of its drafts were accepted, and some rejected."""
+    before = served.drafts(copied=copied)
     yield
-    verified, accepted = (served.count(name) - start for name, start in zip(names, before, strict=True))
+    verified, accepted = (now - start for now, start in zip(served.drafts(copied=copied), before, strict=True))
     holds = accepted >= requests / 4 and verified - accepted >= requests / 20
-    detail = f"{accepted:.0f} of {verified:.0f} verified drafts accepted in {requests} requests"
+    source = "copies" if copied else "drafts of the worker"
+    detail = f"{accepted:.0f} of {verified:.0f} verified {source} accepted in {requests} requests"
     evidence.fact(tier, f"{series}: drafts were accepted and rejected", holds, detail)
 
 
@@ -144,7 +146,7 @@ def depth_fact(served: Served, evidence: Evidence, tier: str) -> None:
 
 def request_seeds(seed: int, series: int, count: int) -> list[int]:
     """Seeds that no two series of one run share."""
-    start = seed * 10_000_000 + series * 1_000_000
+    start = seed * 100_000_000 + series * 1_000_000
     return list(range(start, start + count))
 
 
@@ -159,7 +161,7 @@ def joint_tests(
     """Declared tests of a joint law."""
     make: Mapping[str, Callable[[list[list[tuple[float, float]]]], Outcome]] = {"chi2": chi_square, "G": g_test}
     for kind in kinds:
-        evidence.test(tier, f"{of}{_JOINT}, {kind}", len(samples), partial(_joint, make[kind], samples, law))
+        evidence.test(tier, f"{of}{JOINT}, {kind}", len(samples), partial(_joint, make[kind], samples, law))
 
 
 def _joint(

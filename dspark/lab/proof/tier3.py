@@ -61,7 +61,7 @@ def run(served: Served, sizes: Sizes, seed: int, evidence: Evidence, log: Callab
 
 def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evidence) -> None:
     before = served.count("proposal_discards_total", reason="late")
-    accepted = served.count("spec_decode_num_accepted_tokens_total")
+    accepted = served.drafts().accepted
     served.observer.clear()
     with served.stutter(_RUNNING_S, _STOPPED_S):
         with served.block_rule():
@@ -79,7 +79,7 @@ def _late(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Evid
     _tests(served, _LATE, short, law, evidence)
     late = served.count("proposal_discards_total", reason="late") - before
     evidence.fact(TIER, "deadlines were missed", late > 0, f"{late:.0f} proposals came late and were discarded")
-    taken = served.count("spec_decode_num_accepted_tokens_total") - accepted
+    taken = served.drafts().accepted - accepted
     evidence.fact(TIER, "drafts were accepted between missed deadlines", taken > 0, f"{taken:.0f} accepted")
 
 
@@ -109,13 +109,13 @@ def _killed(served: Served, law: TokenLaw, sizes: Sizes, seed: int, evidence: Ev
         short += firsts(served.many([next(series) for _ in range(50)], max_tokens=4, **PLAIN.body()), 3)
     killer.join()
     _wait_for_successor(served, reconnects)
-    after = served.count("spec_decode_num_accepted_tokens_total")
+    after = served.drafts().accepted
     short += firsts(served.many([next(series) for _ in range(half)], max_tokens=4, **PLAIN.body()), 3)
     served.many([next(series) for _ in range(sizes.long)], max_tokens=sizes.length, temperature=1.0)
     _tests(served, _KILLED, short, law, evidence)
     came = served.count("worker_reconnects_total") - reconnects
     evidence.fact(TIER, "the link reconnected to a new worker", came >= 1, f"{came:.0f} reconnects")
-    taken = served.count("spec_decode_num_accepted_tokens_total") - after
+    taken = served.drafts().accepted - after
     evidence.fact(TIER, "drafts of the new worker were accepted", taken > 0, f"{taken:.0f} accepted")
 
 

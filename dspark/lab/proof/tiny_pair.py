@@ -8,10 +8,11 @@ The drafter is good on purpose and never perfect.
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
@@ -29,6 +30,8 @@ CHAT_TEMPLATE = (
     "{% if add_generation_prompt %}<|assistant|>{% endif %}"
 )
 SPECIALS = ("<|mask|>", "<|end|>", "<|user|>", "<|assistant|>", "<|system|>")
+LETTERS = (64, 65, 66)
+"""The ids of a, b and c."""
 
 
 def hf_config(architecture: str = "LlamaForCausalLM", **changes: object) -> dict[str, object]:
@@ -120,6 +123,15 @@ def write_target(directory: Path, seed: int = 0, scale: float = 0.08, **changes:
 def write_packable_target(directory: Path) -> Path:
     """The target of the checks: its sizes let the compiled pass run it and its drafter, as it does users' models."""
     return write_target(directory, scale=0.04, head_dim=32)
+
+
+def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
+    """A draft model that is often right: the target with noise on every weight."""
+    shutil.copytree(target, directory)
+    weights, noise = load_file(target / "model.safetensors"), torch.Generator().manual_seed(seed)
+    noisy = {name: w + 0.15 * w.std() * torch.randn(w.shape, generator=noise) for name, w in weights.items()}
+    save_file(noisy, str(directory / "model.safetensors"), metadata={"format": "pt"})
+    return directory
 
 
 def drafter_config(target: DecoderConfig, **changes: object) -> DrafterConfig:

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from dspark.errors import UserError
-from dspark.lab.proof import prove, report, tier0, tier1, tier2, tier3
+from dspark.lab.proof import prove, report, served_sources, tier0, tier1, tier2, tier3
 from dspark.lab.proof.chi_square import (
     ImpossibleError,
     Outcome,
@@ -33,7 +33,7 @@ from dspark.lab.proof.claims import about, parts
 from dspark.lab.proof.mutants import EQUIVALENTS, MUTANTS
 from dspark.lab.proof.observer import Observer, acceptance_test, correction_test, likeness_test
 from dspark.lab.proof.prove import ProveOptions
-from dspark.lab.proof.served_pair import Served, serve, tiny_pair, worker_process
+from dspark.lab.proof.served_pair import Served, serve, tiny_pair, with_draft_model, worker_process
 from dspark.lab.proof.subject import PRODUCTION, Subject
 from dspark.lab.proof.toys import Case
 from dspark.lab.proof.trials import Evidence, Trial, in_declared_order
@@ -172,7 +172,7 @@ def test_a_test_that_is_missing_or_not_declared_is_noticed() -> None:
 
 
 def test_the_suite_is_declared_once() -> None:
-    declared = [*tier2.DECLARED, *tier3.DECLARED]
+    declared = [*tier2.DECLARED, *tier3.DECLARED, *served_sources.DECLARED]
     assert len(set(declared)) == len(declared) >= 25
 
 
@@ -319,6 +319,29 @@ def test_a_short_tier_2(served: Served) -> None:
     assert len(evidence.rates) == 4
 
 
+def test_a_short_tier_2_of_the_sources_without_taps(served: Served) -> None:
+    evidence, siblings = Evidence(), with_draft_model(served.pair)
+    run = served_sources.Run(Observer(), tier2.Sizes(60, 8, 32), 0, evidence, silent)
+    run.series(served, served_sources.BESIDE)
+    with worker_process(siblings) as worker:
+        run.draft_model(siblings, worker)
+    run.without_a_worker(served.pair)
+    tests = judge(in_declared_order(evidence.trials, served_sources.OF_TIER_2))
+    assert [test.trial for test in tests if not test.passed] == []
+    assert [fact for fact in evidence.facts if not fact.holds] == []
+
+
+def test_the_workers_drafts_are_no_evidence_for_copies(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dspark_spark.engine.copies.choice.by_gain", lambda offers, plan: {})
+    evidence = Evidence()
+    with (
+        tier2.drafted(served, evidence, "2", "worker", 4),
+        tier2.drafted(served, evidence, "2", "copy", 4, copied=True),
+    ):
+        served.many(range(4), max_tokens=24)
+    assert [fact.holds for fact in evidence.facts] == [False, True]
+
+
 def test_a_series_without_drafts_fails(served: Served) -> None:
     evidence = Evidence()
     with tier2.drafted(served, evidence, "2", "alone", 8):
@@ -410,7 +433,7 @@ def test_the_command_is_green_and_writes_its_report(tmp_path: Path) -> None:
     assert found["failed"] == 0
     assert found["mutants_killed"] == found["mutants"] >= 26
     assert [tier["tier"] for tier in found["tiers"]] == ["0", "1", "2", "3"]
-    assert len(found["tests"]) == len(tier2.DECLARED) + len(tier3.DECLARED)
+    assert len(found["tests"]) == len(tier2.DECLARED) + len(tier3.DECLARED) + len(served_sources.DECLARED)
     assert "everything holds" in (tmp_path / report.MARKDOWN).read_text("utf-8")
     assert "residual-from-p" in (tmp_path / report.PAGE).read_text("utf-8")
 

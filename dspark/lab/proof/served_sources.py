@@ -1,0 +1,154 @@
+"""Tiers 2 and 3 for the sources of drafts without taps: a draft model, copies and a prediction.
+
+Invariants: as in ``tier2``. Every series has the same tests, and fails unless its own source was accepted and rejected
+in it. Part of the composition root, as ``served_pair``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+
+from dspark.lab.proof import tier2, tier3
+from dspark.lab.proof.observer import Observer, best_token_test, neighbour_test, place_test
+from dspark.lab.proof.served_pair import PROMPT, Pair, Served, Worker, serve
+from dspark.lab.proof.target_law import Sampling, target_law
+from dspark.lab.proof.tier2 import TIER, Sizes
+from dspark.lab.proof.tiny_pair import LETTERS, byte_tokenizer
+from dspark.lab.proof.trials import Evidence
+from dspark.sampling.logit_edits import LogitEdits
+from dspark.sampling.processors import SamplingPolicy
+
+Log = Callable[[str], None]
+_FEW = Sampling(SamplingPolicy(2.0, top_k=3), LogitEdits(logit_bias=dict.fromkeys(LETTERS, 50.0)))
+"""Texts of three letters repeat themselves, and can be written into a `prediction`."""
+_QUESTION = "aabacbbcca" * 2
+
+
+@dataclass(frozen=True)
+class Series:
+    """copied: the drafts on trial are copies, and no worker's. ahead: whether the worker works ahead, None for none."""
+
+    name: str
+    copied: bool
+    ahead: bool | None = None
+    predicted: bool = False
+
+
+BESIDE = Series("copies beside DSpark", copied=True)
+IN_TURN = Series("draft model in turn", copied=False, ahead=False)
+AHEAD = Series("draft model working ahead", copied=False, ahead=True)
+BESIDE_MODEL = Series("copies and a prediction beside a draft model", copied=True, predicted=True)
+ALONE = Series("copies alone", copied=True)
+PREDICTED = Series("a prediction alone", copied=True, predicted=True)
+SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED)
+_LONG_TESTS = {
+    "places in the target rows, chi2": place_test,
+    "places of consecutive tokens, chi2": neighbour_test,
+    "how often the most likely token came, z": best_token_test,
+}
+_UNDER_FAULTS = "draft model, "
+OF_TIER_2 = tuple((TIER, f"{one.name}: {test}") for one in SERIES for test in (f"{tier2.JOINT}, chi2", *_LONG_TESTS))
+DECLARED = (*OF_TIER_2, *((tier, _UNDER_FAULTS + name) for tier, name in tier3.DECLARED))
+
+
+@dataclass(frozen=True)
+class Run:
+    """What all series of a run share."""
+
+    observer: Observer
+    sizes: Sizes
+    seed: int
+    evidence: Evidence
+    log: Log
+
+    def draft_model(self, pair: Pair, worker: Worker) -> None:
+        """The worker works ahead only while it holds few requests, so the number of clients decides on that."""
+        with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
+            self.series(served, IN_TURN)
+            self.series(replace(served, clients=1), AHEAD)
+            self.series(served, BESIDE_MODEL)
+
+    def without_a_worker(self, pair: Pair) -> None:
+        """No match is as long as the second server wants it, so all that it drafts is from the prediction."""
+        with self._serve(Pair(pair.target, None, "suffix"), None) as served:
+            self.series(served, ALONE)
+        with self._serve(Pair(pair.target, None, "ngram"), None, prompt_lookup_min=1000) as served:
+            self.series(served, PREDICTED)
+
+    def under_faults(self, pair: Pair, worker: Worker) -> None:
+        """All of Tier 3 for a draft model that works ahead, with copies beside it."""
+        found = Evidence()
+        with (
+            serve(pair, worker, self.observer, deadline_ms=tier3.DEADLINE_MS) as served,
+            _guesses(worker, found, tier3.TIER, "after the restart", ahead=True, restarts=True),
+        ):
+            tier3.run(replace(served, clients=2), self.sizes, self.seed, found, self.log)
+        self.evidence.trials += [replace(one, name=_UNDER_FAULTS + one.name) for one in found.trials]
+        self.evidence.facts += [replace(one, name=_UNDER_FAULTS + one.name) for one in found.facts]
+
+    def series(self, served: Served, series: Series) -> None:
+        """Short texts under the block rule, which is the served one; long ones under both rules."""
+        sizes, evidence, name = self.sizes, self.evidence, series.name
+        self.log(f"tier 2: {sizes.short} requests and {sizes.long} texts, {name}")
+        seeds = tier2.request_seeds(self.seed, 10 + SERIES.index(series), sizes.short + sizes.long)
+        sampling, prompt, fields = _requests(served, series)
+        with (
+            tier2.drafted(served, evidence, TIER, name, len(seeds), copied=series.copied),
+            _guesses(served.worker, evidence, TIER, name, ahead=series.ahead),
+        ):
+            served.observer.clear()
+            served.many(seeds[sizes.short :: 2], max_tokens=sizes.length, **fields)
+            with served.block_rule():
+                served.many(seeds[sizes.short + 1 :: 2], max_tokens=sizes.length, **fields)
+                committed = list(served.observer.committed)
+                samples = tier2.firsts(served.many(seeds[: sizes.short], max_tokens=4, **fields), 3)
+        law = target_law(served.pair.target, prompt, sampling, 3)
+        tier2.joint_tests(evidence, TIER, f"{name}: ", samples, law, ("chi2",))
+        for title, test in _LONG_TESTS.items():
+            evidence.test(TIER, f"{name}: {title}", len(committed), partial(test, committed))
+        seeded = [{"seed": seed, "dspark_lane": "match"} for seed in seeds[:3]]
+        bodies = [{**fields, "max_tokens": 32, **one} for one in (*seeded, {"temperature": 0.0})]
+        on, off = (served.each([{**body, "dspark_speculate": drafts} for body in bodies]) for drafts in (True, False))
+        detail = f"{len(bodies)} texts of 32 tokens"
+        evidence.fact(TIER, f"{name}: greedy and seeded texts are those without speculation", on == off, detail)
+
+    @contextmanager
+    def _serve(self, pair: Pair, worker: Worker | None, **speculative: object) -> Iterator[Served]:
+        with serve(
+            pair, worker, self.observer, deadline_ms=tier2.DEADLINE_MS, adaptive_depth=True, **speculative
+        ) as up:
+            yield up
+
+
+def _requests(served: Served, series: Series) -> tuple[Sampling, list[int], dict[str, object]]:
+    """How a series samples, its prompt, and the fields of its requests. Only a chat takes a prediction."""
+    if not series.copied:
+        return tier2.PLAIN, list(PROMPT), tier2.PLAIN.body()
+    tokenizer, fields = byte_tokenizer(0), _FEW.body()
+    if not series.predicted:
+        prompt = tokenizer.encode(_QUESTION).ids
+        return _FEW, prompt, {**fields, "prompt": prompt}
+    fields["messages"] = [{"role": "user", "content": _QUESTION}]
+    likeliest = served.tokens(**{**fields, "temperature": 0.0, "max_tokens": 64})
+    fields["prediction"] = {"type": "content", "content": tokenizer.decode(list(likeliest))}
+    return _FEW, tokenizer.encode(f"<|user|>{_QUESTION}<|end|><|assistant|>").ids, fields
+
+
+@contextmanager
+def _guesses(
+    worker: Worker | None, evidence: Evidence, tier: str, series: str, *, ahead: bool | None, restarts: bool = False
+) -> Iterator[None]:
+    """Working ahead had hits and misses; or most rounds were drafted in turn. restarts: the counters begin anew."""
+    if worker is None or ahead is None:
+        yield
+        return
+    names = ("rounds", "ahead_hits", "ahead_misses")
+    before = [0 if restarts else worker.count(name) for name in names]
+    yield
+    rounds, hits, misses = (worker.count(name) - start for name, start in zip(names, before, strict=True))
+    holds = min(hits, misses) > 0 if ahead else hits + misses < rounds / 2
+    name = "guesses were right and wrong" if ahead else "most rounds followed no guess"
+    evidence.fact(tier, f"{series}: {name}", holds, f"{hits:.0f} hits and {misses:.0f} misses in {rounds:.0f} rounds")

@@ -1,0 +1,295 @@
+"""Exact laws of the sources of drafts that read no taps, and wrong ways to build them.
+
+Purpose: three settings. A draft model whose chain ends by its survival; its second round, prepared ahead while the
+first is verified; and copies, whose source and depth follow the committed text.
+
+Invariants: the chain sampler, the drafter with its memory, the guesses, the copier and its choice of depth are the
+served ones. The draft model is a table whose rows have one token, or two of equal weight, so the top bit of a random
+number decides a draw and all draws can be enumerated. A setting that never met its cases raises ValueError.
+
+It never serves.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from functools import cache, partial
+from typing import TypeVar, cast
+
+import numpy as np
+
+from dspark.drafter_kinds.kind import Chain, DraftPolicy
+from dspark.drafter_kinds.small_model.drafter import ModelDrafter
+from dspark.lab import oracle
+from dspark.lab.oracle import Prefix, SequenceLaw
+from dspark.lab.proof.admission_laws import CURVE, Depth
+from dspark.lab.proof.toys import Case, Step, Toy, proposals, verdict_law
+from dspark.models.segments import ForwardResult, Segment
+from dspark.sampling.dyadic import MASS, Row, greedy_row
+from dspark.sampling.philox import Domain, Keys
+from dspark.speculative import CopySettings
+from dspark_proto import CONFIDENCE_MAX, Lane
+from dspark_spark.engine.copies import choice
+from dspark_spark.engine.copies.copier import Copier, Prediction
+from dspark_workers.ahead import Guesses
+from dspark_workers.chain import ChainSampler, Draft, Proposal
+
+Found = TypeVar("Found")
+Script = dict[tuple[int, int], int]
+"""Random numbers by round and position."""
+Reply = Callable[[ChainSampler, Draft], Proposal]
+"""What a worker sends for a round."""
+TakesCopy = Callable[[int, Prefix, Prefix], bool]
+"""Whether the copy is verified, from its planned depth, its tokens and the worker's drafts. Only the depth counts."""
+_Rows = tuple[tuple[tuple[int, Fraction], ...], ...]
+
+_WIDTH, _STOP_BELOW, _FIRST_ROUND = 16, 0.4, 100
+_SUPPORTS = ((0, 2), (1,), (1,), (0, 1), (1, 2), (0, 1), (0,))
+
+
+def _support(text: Sequence[int]) -> tuple[int, ...]:
+    return _SUPPORTS[sum((token + 2) * (place + 1) ** 2 for place, token in enumerate(text[1:])) % len(_SUPPORTS)]
+
+
+class _TableModel:
+    """A `Model` whose next row depends on all that its cache holds, so a line with a wrong token shows."""
+
+    def new_cache(self, slots: int, length: int) -> list[list[int]]:
+        return [[] for _ in range(slots)]
+
+    def copy_rows(self, cache: list[list[int]], source: int, slot: int, count: int) -> None:
+        cache[slot] = cache[source][:count]
+
+    def forward(
+        self, cache: list[list[int]], segments: Sequence[Segment], *, logit_rows: Sequence[int] | None = None
+    ) -> ForwardResult:
+        logits = np.full((len(segments), _WIDTH), -1e4, np.float32)
+        for row, segment in zip(logits, segments, strict=True):
+            cache[segment.slot][segment.start :] = segment.tokens
+            row[list(_support(cache[segment.slot]))] = 0
+        return ForwardResult(logits, np.empty((0, 0), np.uint16))
+
+
+@dataclass(frozen=True)
+class _ScriptedKeys:
+    """A number that is not in the script is 0, and is noted there."""
+
+    script: Script
+    round: int
+
+    def draw24(self, domain: Domain, position: int) -> int:
+        return self.script.setdefault((self.round, position), 0)
+
+
+def _explored(run: Callable[[Script], Found], given: Script) -> Iterator[tuple[Script, Found, Fraction]]:
+    """Every way in which the numbers that ``run`` asks for, beyond the given ones, can fall; and its chance."""
+    scripts = [dict(given)]
+    while scripts:
+        script = scripts.pop()
+        known, found = len(script), run(script)
+        asked = list(script.items())
+        scripts += [dict([*asked[:new], (asked[new][0], MASS // 2)]) for new in range(known, len(asked))]
+        yield script, found, Fraction(1, 2 ** (len(script) - len(given)))
+
+
+class _Worker:
+    """One request at a worker. Its prompt is the token 0."""
+
+    def __init__(self, script: Script, depth: int) -> None:
+        self.drafter = ModelDrafter(_TableModel(), _WIDTH, _WIDTH, 1, 32, _STOP_BELOW)
+        self.sampler = ChainSampler(self.drafter, _WIDTH)
+        self.drafter.open(0, None)
+        self._script, self._depth = script, depth
+
+    def step(self, prefix: Prefix, round_: int) -> Draft:
+        *context, anchor = 0, *prefix
+        self.drafter.add_tokens(0, 0, context)
+        chain = Chain(0, self._depth, DraftPolicy(1.0, _WIDTH, Lane.RATIO), [anchor], remember=True)
+        return Draft(chain, len(context), cast(Keys, _ScriptedKeys(self._script, round_)))
+
+
+def served_reply(sampler: ChainSampler, draft: Draft) -> Proposal:
+    """The code that serves."""
+    sampler.sample([draft])
+    if draft.error is not None:
+        raise draft.error
+    return draft.proposal
+
+
+def _drafts(reply: Proposal) -> int:
+    """Rows from the first confidence of 0 on are fillers."""
+    return [*reply.confidences, 0].index(0)
+
+
+def _verified(toy: Toy, prefix: Prefix, tokens: Sequence[int], rows: Sequence[Row], step: Step) -> SequenceLaw:
+    """Law of what a round appends. The rows are at the serving constants."""
+    shares = (zip(row.ids.tolist(), (Fraction(n, MASS) for n in row.counts.tolist()), strict=True) for row in rows)
+    return _appended(toy, prefix, tuple(tokens), tuple(map(tuple, shares)), step)
+
+
+@cache
+def _appended(toy: Toy, prefix: Prefix, tokens: Prefix, shares: _Rows, step: Step) -> SequenceLaw:
+    if any(share.denominator > 2 for row in shares for _, share in row):
+        raise ValueError("a draw depends on more than the top bit of its number")
+    rows = tuple(
+        Row(np.array([token for token, _ in row], np.int32), np.array([int(q * toy.grid.mass) for _, q in row]))
+        for row in shares
+    )
+    return _case_law(Case(toy, prefix, rows, tokens), step)
+
+
+def _case_law(case: Case, step: Step) -> SequenceLaw:
+    law: SequenceLaw = defaultdict(Fraction)
+    for verdict, chance in verdict_law(partial(step, case), case.grid.coin).items():
+        law[*case.tokens[: verdict.accepted], verdict.token] += chance
+    return law
+
+
+def _add(law: SequenceLaw, share: Fraction, more: SequenceLaw, before: Prefix = ()) -> None:
+    for tokens, chance in more.items():
+        law[before + tokens] += share * chance
+
+
+def _met(seen: set[Found], least: int, what: str) -> None:
+    if len(seen) < least:
+        raise ValueError(f"the toy shows too little: {what} {sorted(map(str, seen))}")
+
+
+# --- a chain that stops ----------------------------------------------------------------------------------------------
+
+
+def chain_law(toy: Toy, reply: Reply, step: Step, depth_of: Depth = len) -> SequenceLaw:
+    """Joint law of 3 tokens. Rounds ask for 3 drafts, drop the fillers, and verify as many as ``depth_of`` says."""
+    lengths: set[int] = set()
+
+    def sent(prefix: Prefix, script: Script) -> Proposal:
+        worker = _Worker(script, 3)
+        draft = worker.step(prefix, _FIRST_ROUND)
+        proposal = reply(worker.sampler, draft)
+        lengths.update(() if prefix else (draft.drawn,))
+        return proposal
+
+    @cache
+    def one_round(prefix: Prefix) -> SequenceLaw:
+        law: SequenceLaw = defaultdict(Fraction)
+        for _, proposal, share in _explored(partial(sent, prefix), {}):
+            depth = depth_of([Fraction(units, CONFIDENCE_MAX) for units in proposal.confidences[: _drafts(proposal)]])
+            _add(law, share, _verified(toy, prefix, proposal.tokens[:depth], proposal.rows[:depth], step))
+        return law
+
+    law = oracle.joint_law(one_round, 3)
+    _met(lengths, 2, "the first round's chains have the lengths")
+    return law
+
+
+def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
+    """A draft that is not the first of its row is thought unlikely, and becomes a filler."""
+    reply = served_reply(sampler, draft)
+    drawn = zip(reply.tokens, reply.rows, reply.confidences, strict=True)
+    return replace(reply, confidences=[units * (token == int(row.ids[0])) for token, row, units in drawn])
+
+
+def fillers_as_drafts(sampler: ChainSampler, draft: Draft) -> Proposal:
+    """Fillers are verified, each with its row of one entry: that wastes rows, and is exact."""
+    reply = served_reply(sampler, draft)
+    return replace(reply, confidences=[units or CONFIDENCE_MAX for units in reply.confidences])
+
+
+def fillers_with_another_row(sampler: ChainSampler, draft: Draft) -> Proposal:
+    """Fillers are verified as if they had been drawn from two tokens."""
+    reply = fillers_as_drafts(sampler, draft)
+    for place in range(draft.drawn, len(reply.tokens)):
+        ids = sorted((reply.tokens[place], (reply.tokens[place] + 1) % 3))
+        reply.rows[place] = Row(np.array(ids, np.int32), np.array([MASS // 2] * 2))
+    return reply
+
+
+# --- a reply prepared ahead ------------------------------------------------------------------------------------------
+
+
+def ahead_law(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw:
+    """Joint law of 3 tokens of two rounds of depth 2, between which the worker gets ``slices`` passes of guesses done.
+
+    How far those get depends on the second round's draws, since they decide how long each guessed chain is.
+    """
+    hits: set[bool] = set()
+
+    def first(script: Script) -> tuple[_Worker, Draft]:
+        worker = _Worker(script, 2)
+        draft = worker.step((), _FIRST_ROUND)
+        served_reply(worker.sampler, draft)
+        return worker, draft
+
+    def second(committed: Prefix, script: Script) -> Proposal:
+        worker, sent = first(script)
+        guesses = Guesses(worker.drafter, worker.sampler, sent)
+        for _ in range(slices):
+            guesses.advance()
+        hits.add(hit := guesses.foresaw([0, *committed]))
+        return (on_a_hit if hit else served_reply)(worker.sampler, worker.step(committed, _FIRST_ROUND + 1))
+
+    def judged(prefix: Prefix, reply: Proposal) -> SequenceLaw:
+        return _verified(toy, prefix, reply.tokens[: _drafts(reply)], reply.rows[: _drafts(reply)], step)
+
+    both: SequenceLaw = defaultdict(Fraction)
+    for script, (_, draft), share in _explored(first, {}):
+        for committed, chance in judged((), draft.proposal).items():
+            if len(committed) == 3:
+                both[committed] += share * chance
+                continue
+            for _, reply, again in _explored(partial(second, committed), script):
+                _add(both, share * chance * again, judged(committed, reply), committed)
+    _met(hits, 2, "guesses were right:")
+    return oracle.joint_law(lambda prefix: oracle.round_law(toy.p, toy.q, prefix, 0) if prefix else both, 3)
+
+
+def branch_by_its_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
+    """Two branches are ready, the drawn one and the likeliest token alone; the first is sent where they agree."""
+    reply = served_reply(sampler, draft)
+    likeliest = int(reply.rows[0].ids[0])
+    return reply if reply.tokens[0] == likeliest else Proposal([likeliest], [greedy_row(likeliest)], [CONFIDENCE_MAX])
+
+
+# --- copies ----------------------------------------------------------------------------------------------------------
+
+_PROMPT, _PREDICTED = (0, 1, 2, 0, 0, 1, 1, 0, 1, 2), (1, 2, 2, 0, 1)
+
+
+def copies_law(toy: Toy, takes_copy: TakesCopy, step: Step, *, predicted: bool, beside: bool) -> SequenceLaw:
+    """Joint law of 4 tokens. beside: a worker has the rounds in which its one draft promises more than the copy."""
+    depths: set[int] = set()
+    worker = {0: (1, 0.4)} if beside else {}
+    plan = choice.Plan(CURVE, 1 + beside, 1 + 0.4 * beside, float(CURVE.seconds(1 + beside)), worker, 0.0)
+
+    @cache
+    def one_round(prefix: Prefix) -> SequenceLaw:
+        text = [*_PROMPT, *prefix]
+        prediction = Prediction(_PREDICTED, text, len(_PROMPT)) if predicted else None
+        offer = Copier(CopySettings(), text, len(_PROMPT), prediction).offer(3)
+        depth = choice.by_gain({0: offer}, plan).get(0, 0) if offer else 0
+        depths.add(depth)
+        copy = choice.proposal(offer, depth or 1, Lane.RATIO) if offer else None
+        law: SequenceLaw = defaultdict(Fraction)
+        for case, share in proposals(toy, prefix, int(beside)):
+            if copy is not None and takes_copy(depth, tuple(copy.tokens), case.tokens):
+                _add(law, share, _verified(toy, prefix, copy.tokens, copy.rows, step))
+            else:
+                _add(law, share, _case_law(case, step))
+        return law
+
+    law = oracle.joint_law(one_round, 4)
+    _met(depths, 3, "copies have the depths")
+    return law
+
+
+def copy_as_planned(depth: int, copy: Prefix, drafts: Prefix) -> bool:
+    """As the engine does it, which does not even ask the worker then."""
+    return depth > 0
+
+
+def copy_where_the_worker_differs(depth: int, copy: Prefix, drafts: Prefix) -> bool:
+    """Both sources draft, and the worker keeps the round if it agrees with the copy."""
+    return drafts[:1] != copy[:1]
