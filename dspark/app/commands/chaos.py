@@ -20,6 +20,14 @@ class PairName(StrEnum):
     EMBEDDED = "embedded"
 
 
+class Method(StrEnum):
+    """Sources of drafts, as `--speculative-config` names them."""
+
+    DSPARK = "dspark"
+    DRAFT_MODEL = "draft_model"
+    SUFFIX = "suffix"
+
+
 class Scenario(StrEnum):
     """Names of `programs.PROGRAMS`."""
 
@@ -34,8 +42,11 @@ def chaos(
     concurrency: Annotated[int | None, typer.Option(min=1, max=64, help="Requests at once.")] = None,
     fault_every: Annotated[float, typer.Option(min=0.5, help="Seconds from one fault to the next.")] = 10.0,
     pair: Annotated[
-        PairName, typer.Option(help="'tiny': random weights, made on the fly; 'embedded': what ships.")
+        PairName, typer.Option(help="'tiny': random weights, made on the fly; 'embedded': real weights.")
     ] = PairName.EMBEDDED,
+    method: Annotated[
+        Method, typer.Option(help="Source of drafts: 'draft_model' works ahead; 'suffix' copies, and has no workers.")
+    ] = Method.DSPARK,
     workers: Annotated[int, typer.Option(min=1, max=8, help="Worker processes, each behind a proxy of its own.")] = 2,
     scenario: Annotated[
         Scenario,
@@ -53,16 +64,20 @@ def chaos(
     from dspark.lab.chaos import report as reports
     from dspark.lab.chaos import run as runs
 
+    usual = 8 if scenario is Scenario.TAKEOVER else SOAK_CONCURRENCY
+    if method is Method.DRAFT_MODEL and not soak:
+        usual = 2 * workers  # a worker that holds more requests does not work ahead
     options = runs.Options(
         seconds=60 * (SOAK_MINUTES if soak else minutes),
         seed=seed,
-        concurrency=concurrency or (8 if scenario is Scenario.TAKEOVER else SOAK_CONCURRENCY),
+        concurrency=concurrency or usual,
         fault_every_s=SOAK_FAULT_EVERY_S if soak else fault_every,
         pair=pair.value,
         workers=workers,
         report=report or Path("runs") / time.strftime("chaos-%Y%m%d-%H%M%S"),
         deadline_s=deadline,
         program=scenario.value,
+        method=method.value,
     )
     with runs.interruptible() as interrupt:
         values = runs.run(options, interrupt, lambda text: print(text, file=sys.stderr, flush=True))

@@ -9,7 +9,7 @@ Draws nothing.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 LAW_PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
@@ -17,6 +17,8 @@ LAW_PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
 LAW_TOKENS, LAW_TOP_K, LAW_SEED = 3, 3, 1_000_000
 LONG_PROMPT = tuple(32 + i * 7 % 200 for i in range(272))
 """Longer than a prefill chunk, which is the shortest hit where the target runs on torch."""
+LETTERS = (65, 66, 67)
+"""Ids of single characters in the tiny vocabulary and in SmolLM2's."""
 
 PROMPTS = (
     "Explain why the sky is blue.",
@@ -42,7 +44,8 @@ class Lane(StrEnum):
 class Case:
     """One request. chat: the prompt is a user's message; else it is completed as it stands.
 
-    cache_salt: only requests of one salt share cached prefixes.
+    cache_salt: only requests of one salt share cached prefixes. letters: the answer has three different tokens at
+    most, so it repeats itself and is valid text with any weights. prediction: what a chat expects.
     """
 
     key: str
@@ -52,11 +55,20 @@ class Case:
     seed: int = 0
     chat: bool = False
     cache_salt: str = "load"
+    letters: bool = False
+    prediction: str = ""
+    speculate: bool = True
 
     def body(self) -> dict[str, object]:
         """Fields beside prompt, model and stream. End-of-text is ignored, so that lengths are the same."""
         sampling: dict[str, object] = {"temperature": 0.0}
         extra: dict[str, object] = {"ignore_eos": True, "dspark_token_origins": True, "cache_salt": self.cache_salt}
+        if self.letters:
+            extra["logit_bias"] = dict.fromkeys(map(str, LETTERS), 50)
+        if self.prediction:
+            extra["prediction"] = {"type": "content", "content": self.prediction}
+        if not self.speculate:
+            extra["dspark_speculate"] = False
         if self.lane is Lane.MATCH:
             sampling = {"temperature": 1.0, "seed": self.seed}
             extra["dspark_lane"] = "match"
@@ -73,7 +85,14 @@ def fixed_cases(max_tokens: int) -> list[Case]:
         chat = number % 2 == 1
         cases.append(Case(f"greedy-{number}", Lane.GREEDY, prompt, max_tokens, chat=chat))
         cases.append(Case(f"match-{number}", Lane.MATCH, prompt, max_tokens, seed=7 + number, chat=chat))
+    cases += [replace(case, key=f"{case.key}-letters", letters=True) for case in cases[:4]]
     return [*cases, Case("greedy-long", Lane.GREEDY, LONG_PROMPT, min(max_tokens, 32))]
+
+
+def predicting(case: Case, text: str) -> Case:
+    """The same chat, which expects its right text with a piece cut out and another put in."""
+    third = len(text) // 3
+    return replace(case, prediction=text[:third] + text[third + 3 : 2 * third] + " or so " + text[2 * third :])
 
 
 def law_case(number: int) -> Case:

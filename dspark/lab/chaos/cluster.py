@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -32,11 +32,12 @@ UP_S = 90.0
 
 @dataclass(eq=False)
 class Link:
-    """One worker and the proxy in front of it. `version`: which of the pair's drafters it serves."""
+    """One worker and the proxy in front of it. `version`: which of the pair's drafters it serves. `view`: metrics."""
 
     number: int
     worker: Child
     proxy: ProxyHandle
+    view: EndpointView
     version: int = 0
     lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -119,42 +120,44 @@ def running(
 
 
 def _start_link(pair: Pair, number: int, slots: int, seed: int, report: Path, stack: ExitStack) -> Link:
-    port = ReservedPort()
-    stack.callback(port.close)
+    port, http = (stack.enter_context(closing(ReservedPort())) for _ in range(2))
     address = f"tcp://127.0.0.1:{port.number}"
-    worker = Child(
-        f"worker {number}", _worker_command(pair, address, slots), READY_PREFIX, report / f"worker{number}.log"
-    )
+    command = _worker_command(pair, address, http.number, slots)
+    worker = Child(f"worker {number}", command, READY_PREFIX, report / f"worker{number}.log")
     stack.callback(worker.stop)
     worker.start()
     proxy = ProxyHandle(f"proxy {number}", address, seed + number, report / f"proxy{number}.log")
     stack.callback(proxy.child.stop)
-    return Link(number, worker, proxy)
+    return Link(number, worker, proxy, EndpointView(f"http://127.0.0.1:{http.number}"))
 
 
-def _worker_command(pair: Pair, address: str, slots: int) -> list[str]:
+def _worker_command(pair: Pair, address: str, http_port: int, slots: int) -> list[str]:
     options: dict[str, object] = {
         "--listen": address,
         "--target": pair.target,
         "--drafter": pair.drafters[0],
         "--slots": slots,
         **_common(pair),
+        "--work-ahead": "on",
+        "--http-port": http_port,
         "--parent-pid": os.getpid(),
     }
     return _command("worker", options)
 
 
 def _start_endpoint(pair: Pair, workers_file: Path, slots: int, report: Path, stack: ExitStack) -> Child:
+    model = {"model": str(pair.drafters[0])} if pair.drafters else {}
     options: dict[str, object] = {
-        "--workers-file": workers_file,
+        **({"--workers-file": workers_file} if pair.drafters else {}),
         "--target": pair.target,
         "--port": 0,
         "--slots": slots,
         **_common(pair),
         "--draft-deadline-ms": pair.draft_deadline_ms,
-        "--speculative-config": json.dumps({"method": pair.method, "model": str(pair.drafters[0])}),
+        "--speculative-config": json.dumps({"method": pair.method, **model}),
     }
-    endpoint = Child("endpoint", _command("spark", options), "ready: ", report / "endpoint.log")
+    command = [*_command("spark", options), *([] if pair.copy else ["--no-copy"])]
+    endpoint = Child("endpoint", command, "ready: ", report / "endpoint.log")
     stack.callback(endpoint.stop)
     endpoint.start()
     return endpoint

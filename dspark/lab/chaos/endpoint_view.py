@@ -75,7 +75,7 @@ class EndpointView:
     def workers(self) -> dict[str, dict[str, Any]]:
         """State, leases and last error of each worker, by address. Raises OSError."""
         engine = json.loads(self._get("/version"))["engine"]
-        return {worker["address"]: worker for worker in engine["workers"]}
+        return {worker["address"]: worker for worker in engine.get("workers") or ()}
 
     def state(self, address: str) -> str:
         """State of a worker; "gone" when the endpoint does not know it (any more)."""

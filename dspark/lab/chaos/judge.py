@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 
 from dspark.lab.chaos.catalogue import LAW_PROMPT, Lane
 from dspark.lab.chaos.client import Answer
+from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.law import LawOutcome
 from dspark.lab.chaos.memory import MemoryRow
 from dspark.lab.chaos.nemesis import Injected
@@ -22,8 +23,15 @@ EXERCISED = {
     "cached_tokens": "prefix_cache_hits_total",
 }
 """Keys of the result, and the endpoint's counters whose growth under the load they hold."""
+COPIED = {
+    "verified_copies": "spec_decode_num_copied_tokens_total",
+    "accepted_copies": "spec_decode_num_accepted_copied_tokens_total",
+}
+"""The part of those drafts that no worker made."""
+GUESSES = {"ahead_hits": "worker_ahead_hits_total", "ahead_misses": "worker_ahead_misses_total"}
+"""The same for workers that work ahead. They do so only while they hold few requests, so one of each is enough."""
 ONE_IN = 50
-"""A run shows nothing unless each of them has grown by one for so many tokens that were answered."""
+"""A run shows nothing unless each other count has grown by one for so many tokens that were answered."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +48,7 @@ class Findings:
     """All that is judged. leaks: what was still held after the end, in words.
 
     alarm: highest value of the acceptance alarm, None when the endpoint never reported one. deadline_s: of a request.
-    exercised: see `EXERCISED`.
+    exercised: see `exercised`.
     """
 
     answers: Sequence[Answer]
@@ -85,6 +93,14 @@ COUNTS = (
     "faults",
     "faults_unverified",
 )
+
+
+def exercised(before: Metrics, after: Metrics, *, workers: bool, copies: bool) -> dict[str, int]:
+    """How the counts have grown that a run with these sources must show. Copies are no evidence for a worker."""
+    counts = {key: int(after.total(name) - before.total(name)) for key, name in (EXERCISED | COPIED).items()}
+    if workers:
+        counts["accepted_from_workers"] = counts["accepted_drafts"] - counts["accepted_copies"]
+    return {key: count for key, count in counts.items() if copies or key not in COPIED}
 
 
 def judge(findings: Findings) -> Verdict:
@@ -161,7 +177,7 @@ def _judge_whole(findings: Findings, verdict: Verdict) -> None:
         verdict.problems.append("nothing that was answered had been drafted: the run shows nothing")
     tokens = sum(len(answer.ids) for answer in findings.answers)
     for name, count in findings.exercised.items():
-        if count * ONE_IN < tokens:
+        if count == 0 if name in GUESSES else count * ONE_IN < tokens:
             verdict.problems.append(
                 f"{name}: only {count} for {tokens} tokens that were answered: the run shows little"
             )

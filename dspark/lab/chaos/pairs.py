@@ -1,7 +1,8 @@
 """The models of a run: a target, two versions of a drafter that fits it, and how much is asked of them.
 
 ``tiny`` is a pair of random weights, written on the fly, for quick runs; ``embedded`` is the target and the drafter
-that ship. The second version of a drafter has another identity: a worker that serves it is another worker.
+that ship, or with a draft model SmolLM2-360M and its small sibling. The second version of a drafter has another
+identity: a worker that serves it is another worker.
 
 torch is imported when a pair is written.
 """
@@ -13,43 +14,48 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+DSPARK, DRAFT_MODEL, COPIES = "dspark", "draft_model", "suffix"
+LARGER, SIBLING = "HuggingFaceTB/SmolLM2-360M-Instruct", "HuggingFaceTB/SmolLM2-135M-Instruct"
+
 
 @dataclass(frozen=True)
 class Pair:
-    """target: as `--target` takes it. drafters: directories of the two versions. max_tokens: of an answer.
+    """target: as `--target` takes it. drafters: directories of the two versions, none for copies.
 
-    context: of endpoint and workers, in tokens. draft_deadline_ms: the watchdog of a round.
-    method: the source of drafts, as users name it.
+    max_tokens: of an answer. context: of endpoint and workers, in tokens. draft_deadline_ms: the watchdog of a round.
+    method: the source of drafts, as users name it. copy: copies may take rounds from a drafter, as they do when served.
     """
 
     target: str
-    drafters: tuple[Path, Path]
+    drafters: tuple[Path, ...]
     max_tokens: int
     context: int
     draft_deadline_ms: int
-    method: str = "dspark"
+    method: str = DSPARK
+    copy: bool = True
 
 
-def tiny_pair(directory: Path) -> Pair:
+def tiny_pair(directory: Path, method: str = DSPARK) -> Pair:
     """Random weights, the same in every run."""
-    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target
+    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target, write_sibling
 
     target = write_packable_target(directory / "target")
-    first, second = (write_drafter(directory / f"drafter-{seed}", target, seed=seed) for seed in (1, 2))
-    return Pair(str(target), (first, second), max_tokens=128, context=320, draft_deadline_ms=300)
+    write = write_sibling if method == DRAFT_MODEL else write_drafter
+    seeds = () if method == COPIES else (1, 2)
+    drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
+    return Pair(str(target), drafters, max_tokens=128, context=320, draft_deadline_ms=300, method=method)
 
 
-def embedded_pair(directory: Path) -> Pair:
-    """What ships; the second version has the same weights in another file."""
+def embedded_pair(directory: Path, method: str = DSPARK) -> Pair:
+    """Real weights; the second version has the same ones in another file. Raises UserError without a download."""
+    from dspark.models.files import hub
     from dspark.speculative import EMBEDDED_DRAFTER
 
-    return Pair(
-        "embedded",
-        (EMBEDDED_DRAFTER, _as_another_version(EMBEDDED_DRAFTER, directory / "drafter-2")),
-        max_tokens=48,
-        context=320,
-        draft_deadline_ms=1000,
+    target, first = (
+        (str(hub.locate(LARGER)), hub.locate(SIBLING)) if method == DRAFT_MODEL else ("embedded", EMBEDDED_DRAFTER)
     )
+    drafters = () if method == COPIES else (first, _as_another_version(first, directory / "drafter-2"))
+    return Pair(target, drafters, max_tokens=48, context=320, draft_deadline_ms=1000, method=method)
 
 
 def _as_another_version(drafter: Path, directory: Path) -> Path:
@@ -66,4 +72,4 @@ def _as_another_version(drafter: Path, directory: Path) -> Path:
     return directory
 
 
-PAIRS: Mapping[str, Callable[[Path], Pair]] = {"tiny": tiny_pair, "embedded": embedded_pair}
+PAIRS: Mapping[str, Callable[[Path, str], Pair]] = {"tiny": tiny_pair, "embedded": embedded_pair}

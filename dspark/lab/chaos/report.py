@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from dspark.lab.chaos.judge import COUNTS, EXERCISED, SHOWN_PROBLEMS, Findings, Verdict
+from dspark.lab.chaos.judge import COPIED, COUNTS, EXERCISED, GUESSES, SHOWN_PROBLEMS, Findings, Verdict
 from dspark.lab.chaos.latency import Window, inter_token_s, percentile, respeculation_s
 from dspark.lab.chaos.nemesis import Injected
 
@@ -24,6 +24,7 @@ def result(
     return {
         **verdict.counts,
         **findings.exercised,
+        "predictions": sum(bool(answer.case.prediction) for answer in findings.answers),
         "ok": verdict.ok,
         "kinds": _kinds(findings.faults),
         "inter_token_ms": _inter_token(findings),
@@ -90,7 +91,8 @@ def as_json(values: Mapping[str, Any]) -> str:
 
 def as_text(values: Mapping[str, Any]) -> str:
     """Tables for people."""
-    lines = [f"{name:20} {values[name]:>10,}" for name in (*COUNTS, *EXERCISED)]
+    names = (*COUNTS, *EXERCISED, "accepted_from_workers", *COPIED, *GUESSES, "predictions")
+    lines = [f"{name:22} {values[name]:>10,}" for name in names if name in values]
     lines += ["", f"{'fault':16}{'injected':>10}{'verified':>10}{'longest, s':>12}"]
     for kind, row in values["kinds"].items():
         lines.append(f"{kind:16}{row['injected']:>10}{row['verified']:>10}{row['window_s_max'] or '-':>12}")

@@ -1,8 +1,8 @@
 """A run from its first process to its verdict.
 
-Order: the law of the ratio lane, the processes, the undisturbed text of every case (one request at a time, in the same
-processes), then load, faults and samples together; at the end faults are healed, requests waited for, and what is still
-held is looked for. An interrupt ends the load early and keeps the summary.
+Order: the law of the ratio lane, the processes, the undisturbed text of every case (one request at a time, without
+speculation), then load, faults and samples together; at the end faults are healed, requests waited for, and what is
+still held is looked for. An interrupt ends the load early and keeps the summary.
 
 Invariants: what was started is ended, whatever happens; the history is whole at every moment.
 """
@@ -18,20 +18,20 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
-from typing import Any
+from typing import Any, cast
 
 from dspark.errors import UserError
 from dspark.lab.chaos import report as reports
-from dspark.lab.chaos.catalogue import Case, Lane, fixed_cases
+from dspark.lab.chaos.catalogue import Case, Lane, fixed_cases, predicting
 from dspark.lab.chaos.client import Answer, Client
-from dspark.lab.chaos.cluster import Cluster, running
+from dspark.lab.chaos.cluster import Cluster, Link, running
 from dspark.lab.chaos.faults import FAULTS, Fault
 from dspark.lab.chaos.history import History
-from dspark.lab.chaos.judge import EXERCISED, Findings, Reference, judge
+from dspark.lab.chaos.judge import GUESSES, Findings, Reference, exercised, judge
 from dspark.lab.chaos.law import Law, exact_law, judge_law
 from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.nemesis import Nemesis
-from dspark.lab.chaos.pairs import PAIRS
+from dspark.lab.chaos.pairs import COPIES, DRAFT_MODEL, DSPARK, PAIRS
 from dspark.lab.chaos.programs import LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
@@ -45,7 +45,9 @@ HISTORY, RESULT = "history.ndjson", "result.json"
 class Options:
     """What to run. seconds and fault_every_s hold for the mixed program. deadline_s: of one request, from its start.
 
-    report: directory for history, result and the logs of all processes.
+    report: directory for history, result and the logs of all processes. method: the source of drafts.
+
+    Raises UserError for a program that needs workers, where the method has none.
     """
 
     seconds: float
@@ -57,6 +59,11 @@ class Options:
     report: Path
     deadline_s: float
     program: str = "mixed"
+    method: str = DSPARK
+
+    def __post_init__(self) -> None:
+        if self.method == COPIES and self.program != "mixed":
+            raise UserError(f"--scenario {self.program} needs workers, and --method {COPIES} has none: use another one")
 
 
 class Interrupt:
@@ -87,12 +94,14 @@ def interruptible() -> Iterator[Interrupt]:
 
 def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
     """The result object; it is also in the report directory. Raises UserError when the processes do not come up."""
+    if options.method == COPIES:
+        options = replace(options, workers=0)
     options.report.mkdir(parents=True, exist_ok=True)
     program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
     history = History(options.report / HISTORY)
     with tempfile.TemporaryDirectory(prefix="dspark-chaos-") as directory, closing(history):
         say(f"preparing the {options.pair} pair")
-        pair = PAIRS[options.pair](Path(directory))
+        pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
         law = exact_law(pair.target)
         slots = min(options.concurrency, 16)
         with running(pair, options.workers, slots, options.seed, options.report, say) as cluster:
@@ -118,9 +127,10 @@ class _Run:
         references = record(self._client(), self._cases)
         for key, reference in references.items():
             self._history.write("reference", case=key, ids=reference.ids, prompt_tokens=reference.prompt_tokens)
+        chats = [case for case in self._cases if case.chat and self._program.copies]
         load = Load(
             self._client,
-            self._cases,
+            [*self._cases, *(predicting(case, references[case.key].text) for case in chats)],
             self._options.concurrency,
             self._options.seed,
             self._history.answer,
@@ -141,8 +151,8 @@ class _Run:
         held = leaks(self._cluster)
         sampler.finish()
         after = self._cluster.view.metrics()
-        exercised = {key: int(after.total(name) - before.total(name)) for key, name in EXERCISED.items()}
-        findings = self._findings(load, nemesis, sampler, references, held, exercised)
+        counts = exercised(before, after, workers=bool(self._cluster.links), copies=self._program.copies)
+        findings = self._findings(load, nemesis, sampler, references, held, counts)
         name = "request_respeculate_seconds"
         count, total = (after.total(f"{name}_{part}") - before.total(f"{name}_{part}") for part in ("count", "sum"))
         server = {"n": count, "mean_ms": round(1000 * total / count, 1) if count else 0.0}
@@ -159,7 +169,8 @@ class _Run:
         return Client(self._cluster.view.url, self._model, self._options.deadline_s)
 
     def _fault(self, planned: Planned, load: Load) -> Fault:
-        link = self._cluster.links[planned.link]
+        links = self._cluster.links
+        link = links[planned.link] if links else cast(Link, None)  # the one fault of a run without links reads none
         return FAULTS[planned.kind](self._cluster, link, load, Random(planned.draw))
 
     def _announce(self, fault: Any) -> None:
@@ -187,8 +198,10 @@ class _Run:
         sampler: Sampler,
         references: dict[str, Reference],
         held: Sequence[str],
-        exercised: dict[str, int],
+        counts: dict[str, int],
     ) -> Findings:
+        if self._options.method == DRAFT_MODEL:
+            counts |= {key: sum(one[key] for one in sampler.guesses.values()) for key in GUESSES}
         whole = [a for a in load.answers if a.case.lane is Lane.LAW and len(a.ids) == a.case.max_tokens]
         return Findings(
             answers=load.answers,
@@ -199,7 +212,7 @@ class _Run:
             memory=sampler.memory.rows(),
             law=judge_law(whole, self._law),
             alarm=sampler.alarm,
-            exercised=exercised,
+            exercised=counts,
         )
 
     def _facts(self) -> dict[str, object]:
@@ -207,6 +220,7 @@ class _Run:
         return {
             "program": options.program,
             "pair": options.pair,
+            "method": options.method,
             "dtype": self._cluster.view.dtype(),
             "seed": options.seed,
             "workers": options.workers,
@@ -216,11 +230,11 @@ class _Run:
 
 
 def record(client: Client, cases: Sequence[Case]) -> dict[str, Reference]:
-    """What each case answers when nothing else goes on and nothing is cached. Raises UserError when a request fails."""
+    """What each case answers alone, with no drafts and nothing cached. Raises UserError when a request fails."""
     references = {}
     for case in cases:
         answer = Answer(case, False, time.monotonic())
-        client.ask(replace(case, cache_salt=case.key), answer)
+        client.ask(replace(case, cache_salt=case.key, speculate=False), answer)
         if answer.error is not None or answer.usage is None or not answer.ids:
             raise UserError(f"the undisturbed request {case.key} failed: {answer.error or 'it was empty'}")
         references[case.key] = Reference(tuple(answer.ids), answer.text, answer.usage[0])

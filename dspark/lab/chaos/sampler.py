@@ -7,21 +7,29 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
+from contextlib import suppress
 
 from dspark.lab.chaos.cluster import Cluster
 from dspark.lab.chaos.history import History
+from dspark.lab.chaos.judge import GUESSES
 from dspark.lab.chaos.memory import MemoryTable
-from dspark.lab.chaos.processes import rss_kib
+from dspark.lab.chaos.pairs import DRAFT_MODEL
+from dspark.lab.chaos.processes import process_state, rss_kib
 
 EVERY_S = 1.0
 
 
 class Sampler:
-    """`memory` holds what was seen; `alarm` the highest value of the acceptance alarm, None before the first."""
+    """`memory` holds what was seen; `alarm` the highest value of the acceptance alarm, None before the first.
+
+    guesses: the last counts of `GUESSES` by process, since they begin anew in a worker that is started again.
+    """
 
     def __init__(self, cluster: Cluster, history: History) -> None:
         self.memory = MemoryTable()
         self.alarm: float | None = None
+        self.guesses: dict[int, Counter[str]] = {}
         self._cluster, self._history = cluster, history
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._run, name="sampler", daemon=True)
@@ -45,6 +53,11 @@ class Sampler:
         sizes = {child.name: (child.pid, rss_kib(child.pid)) for child in self._cluster.children()}
         for name, (pid, kib) in sizes.items():
             self.memory.add(name, pid, at, kib)
+        for link in self._cluster.links if self._cluster.pair.method == DRAFT_MODEL else ():
+            with suppress(OSError, ValueError):
+                if process_state(pid := link.worker.pid) != "T":  # a stopped one would hold up the samples
+                    counts = link.view.metrics()
+                    self.guesses[pid] = Counter({key: int(counts.total(name)) for key, name in GUESSES.items()})
         try:
             metrics = self._cluster.view.metrics()
         except (OSError, ValueError):

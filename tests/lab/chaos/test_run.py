@@ -8,8 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from dspark.errors import UserError
 from dspark.lab.chaos import run as runs
-from dspark.lab.chaos.judge import COUNTS
+from dspark.lab.chaos.endpoint_view import Metrics
+from dspark.lab.chaos.judge import COPIED, COUNTS, EXERCISED, exercised
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.pairs import PAIRS, tiny_pair
 from dspark.lab.chaos.processes import process_state
@@ -26,14 +28,28 @@ def four_faults(_links: int, _seconds: float, _every_s: float, _seed: int) -> Pr
     return Program([Planned(n, 1.0, kind, min(n, 1), n) for n, kind in enumerate(KINDS)], Mix(law=0.5), None)
 
 
-def test_a_short_run_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_copies_have_no_workers_to_take_over_from(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match="--scenario takeover needs workers"):
+        runs.Options(0.0, 1, 2, 0.0, "tiny", 2, tmp_path, 120.0, "takeover", "suffix")
+    assert {fault.kind for fault in PROGRAMS["mixed"](0, 60, 5, 1).faults} == {"disconnect"}
+
+
+def test_copies_are_no_evidence_for_workers() -> None:
+    after = Metrics({EXERCISED["accepted_drafts"]: 90, COPIED["accepted_copies"]: 90})
+    assert exercised(Metrics({}), after, workers=True, copies=True)["accepted_from_workers"] == 0
+
+
+@pytest.mark.parametrize("method", ["dspark", "draft_model"])
+def test_a_short_run_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     monkeypatch.setitem(PROGRAMS, "mixed", four_faults)
-    monkeypatch.setitem(PAIRS, "tiny", lambda directory: replace(tiny_pair(directory), max_tokens=40))
+    monkeypatch.setitem(PAIRS, "tiny", lambda *how: replace(tiny_pair(*how), max_tokens=40))
     monkeypatch.setattr(runs, "LEAD_S", 0.5)
-    options = runs.Options(0.0, 1, 2, 0.0, "tiny", 2, tmp_path, 120.0)
+    options = runs.Options(0.0, 1, 2, 0.0, "tiny", 2, tmp_path, 120.0, method=method)
     values = runs.run(options, runs.Interrupt(), lambda text: None)
     assert values["problems"] == []
     assert values["ok"]
+    assert min(values["accepted_from_workers"], values["accepted_copies"]) > 0
+    assert (values.get("ahead_hits", 0) > 0) == (method == "draft_model")
     assert values["dtype"] == checked_dtype()
     assert {name: values[name] for name in COUNTS if name not in ("requests", "completed", "cancelled")} == {
         **dict.fromkeys(COUNTS[3:], 0),
