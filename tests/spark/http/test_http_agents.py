@@ -30,6 +30,16 @@ def test_with_a_format_the_prompt_asks_for_that_and_not_for_words(endpoint, clie
     assert "in words" in last_prompt(endpoint)
 
 
+def test_an_untaught_model_is_told_what_to_do_with_results_in_every_turn_alike(endpoint, client):
+    made = {"role": "assistant", "tool_calls": [{"id": "1", "function": {"name": "weather"}}]}
+    turn = [made, *[{"role": "tool", "tool_call_id": "1", "content": "rain"}] * 2]
+    endpoint.chat(messages=[*USER, *turn], tools=[TOOL])
+    first = last_prompt(endpoint)
+    assert (first.count("Explain"), first.endswith("unless you need more.<assistant>")) == (1, True)
+    endpoint.chat(messages=[*USER, *turn, *turn], tools=[TOOL])
+    assert last_prompt(endpoint).startswith(first)
+
+
 def test_words_begin_the_json_and_not_a_call(endpoint, client):
     endpoint.chat(tools=[TOOL], response_format={"type": "json_object"})
     first = endpoint.engine.requests[-1].params.grammar

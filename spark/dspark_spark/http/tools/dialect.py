@@ -10,6 +10,7 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from typing import Any
 
 from dspark_spark.http.messages import THOUGHT, PlainMessage
@@ -28,6 +29,8 @@ To call a function, answer in this form:
 """
 _IN_WORDS = "If no function is needed, answer in words."
 _IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
+_BEHIND_RESULTS = "Explain the result, unless you need more."
+"""Without a word of what to do next, a model that never learned tools makes the same call again, turn after turn."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +53,7 @@ class ToolDialect:
     ) -> tuple[list[PlainMessage], dict[str, Any]]:
         """The messages and the variables that the template gets. answer: the schema of an answer without calls."""
         if not self.writes_calls:
-            messages = _calls_as_text(messages)
+            messages = _calls_as_text(messages, "" if self.lists_tools else _BEHIND_RESULTS)
         elif self.form.short_ids:
             messages = [_with_short_ids(message) for message in messages]
         elif self.form.between is None:
@@ -107,15 +110,16 @@ def _json(value: object) -> str:
     return json.dumps(value, ensure_ascii=False).replace("<|", "<\\u007c")
 
 
-def _calls_as_text(messages: list[PlainMessage]) -> list[PlainMessage]:
+def _calls_as_text(messages: list[PlainMessage], behind_results: str) -> list[PlainMessage]:
     """Results, and a user's words behind them, become one user turn: many templates want roles to alternate."""
     written: list[PlainMessage] = []
     previous = ""
-    for message in messages:
+    for message, following in zip_longest(messages, (message["role"] for message in messages[1:])):
         role, text = message["role"], message["content"]
         if role == "tool":
             # In words: a small model that sees a result in tags answers in tags.
             role, text = "user", f"The function returned: {text}"
+            text += f"\n{behind_results}" if behind_results and following not in ("tool", "user") else ""
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         before = written.pop()["content"] if previous == "tool" and role == "user" else ""
         written.append({"role": role, "content": "\n".join(filter(None, [before, text, *calls]))})
