@@ -18,6 +18,7 @@ Value = TypeVar("Value")
 THOUGHT = "reasoning_content"
 """The key under which templates look for the thought of an earlier answer."""
 
+_THOUGHT_PARTS = ("thinking", "reasoning", "redacted_thinking")
 _TEXT_KEYS = {
     "text": "text",
     "input_text": "text",
@@ -58,8 +59,17 @@ def _earlier(call: EarlierCall, path: str) -> dict[str, Any]:
 
 def plain_message(role: str, content: object, path: str) -> PlainMessage:
     """`developer` is OpenAI's newer name for `system`; chat templates know only the older one."""
+    if role == "assistant" and isinstance(content, list) and (thoughts := list(filter(_is_thought, content))):
+        texts = (part.get(key) for part in thoughts for key in ("thinking", "reasoning", "text"))
+        said = (_part_text(part, f"{path}[{i}]") for i, part in enumerate(content) if not _is_thought(part))
+        thought = "\n".join(text for text in texts if isinstance(text, str))
+        return {"role": role, "content": "\n".join(said)} | ({THOUGHT: thought} if thought else {})
     said_nothing = role in ("assistant", "tool") and content in (None, [])
     return {"role": "system" if role == "developer" else role, "content": "" if said_nothing else _text(content, path)}
+
+
+def _is_thought(part: object) -> bool:
+    return isinstance(part, dict) and part.get("type") in _THOUGHT_PARTS
 
 
 def plain_call(call_id: str, name: str, arguments: dict[str, Any]) -> dict[str, Any]:

@@ -141,6 +141,8 @@ def test_the_template_gets_switch_and_earlier_thoughts_and_decides_where_the_tex
     blocks = said | {"content": [{"type": "thinking", "thinking": "a"}, {"type": "text", "text": "b"}]}
     count = CountRequest.model_validate({"messages": [*USER, blocks, *USER]})
     conversations = (chat_conversation(chat, chat.messages), response.as_conversation(), count.as_conversation(True))
+    as_parts = ChatRequest.model_validate({"messages": [*USER, blocks, *USER]})
+    assert chat_conversation(as_parts, as_parts.messages).messages == conversations[0].messages
     prompts = [one.prompt(tokenizer, dialect, 999) for one in conversations]
     assert all("[|hi][a|b][|hi]" in tokenizer.decode(ids) for ids in prompts)
     places = [tokens.first_place(ids, None) for ids in prompts]

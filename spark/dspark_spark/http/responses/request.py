@@ -195,7 +195,7 @@ def _add(messages: list[PlainMessage], item: InputItem, path: str) -> None:
             last |= message
         else:
             messages.append(message)
-    elif item.type == "reasoning":
+    elif item.type in ("reasoning", "thinking"):
         if thought := plain_message("assistant", item.content, f"{path}.content")["content"]:
             messages.append({"role": "assistant", "content": "", THOUGHT: thought})
     elif item.type in _RESULTS:
