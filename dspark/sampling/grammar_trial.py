@@ -33,8 +33,8 @@ _WALKED_TOKENS = 8
 _LIMITS = LLParserLimits(verbose_errors=False)
 _WIDE_LIMITS = LLParserLimits(
     verbose_errors=False,
-    max_items_in_row=4 * MOST_PROPERTIES,
-    step_max_items=100 * MOST_PROPERTIES,
+    max_items_in_row=16 * MOST_PROPERTIES,
+    step_max_items=400 * MOST_PROPERTIES,
     initial_lexer_fuel=10_000_000,
     step_lexer_fuel=2_000_000,
 )
@@ -142,7 +142,7 @@ def _answer_all() -> None:
             definition, unenforced = translated(kind, source, [Schema(*one) for one in schemas])
             _walk(new_matcher(tokenizer, definition, bool(schemas)))
             answer = [definition, unenforced, None]
-        except ValueError as error:
+        except (ValueError, OverflowError) as error:
             answer = [None, None, str(error)]
         except RecursionError:
             answer = [None, None, "it is nested too deeply: flatten it"]

@@ -117,6 +117,9 @@ WHOLLY_ENFORCED = [
     {"type": "number", "exclusiveMinimum": 0, "maximum": 1.7976931348623157e308},
     {"type": "number", "exclusiveMinimum": 1e-30, "exclusiveMaximum": 1e-29},
     {"type": "integer", "minimum": 10**30},
+    {"enum": [{"a": 1}, {"a": 1, "b": 2}, [], [1]], "minProperties": 2, "maxItems": 0},
+    obj(ABC, "", propertyNames={"type": "integer"}, additionalProperties=True),
+    {"type": "array", "items": TEXT | {"maxLength": 2**31 - 1}, "maxItems": 2**63 - 1},
 ]
 
 
@@ -273,6 +276,11 @@ def test_a_strict_union_keeps_to_the_branches_that_can_be_enforced():
     assert (grammar.unenforced, allows(grammar, 1.5), allows(grammar, "x")) == ((), True, False)
     with pytest.raises(GrammarError, match="pattern"):
         grammar_of({"anyOf": [{"type": "null"}, odd]}, strict=True)
+
+
+def test_bounds_beyond_those_of_multiples_win():
+    grammar = grammar_of(WHOLE | {"multipleOf": 2, "minimum": 2**63})
+    assert (grammar.unenforced, allows(grammar, 2**63), allows(grammar, 10**15)) == (("s.multipleOf",), True, False)
 
 
 def test_branches_that_may_overlap_are_named():

@@ -47,6 +47,8 @@ def _list_of(is_item: Callable[[Any], bool]) -> Callable[[Any], bool]:
 
 
 _COUNTS = ("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties")
+_NO_LIMIT = 2**24
+"""No answer is so long. Generators write the largest integer where they mean no limit, which llguidance would count."""
 _FORMS: dict[str, Callable[[Any], bool]] = {
     "type": _list_of(lambda name: name in TYPES),
     "const": lambda _: True,
@@ -100,9 +102,10 @@ class PartReader:
         given = {name: value for name, value in _modern(schema).items() if name in _FORMS}
         keywords = {name: value for name, value in given.items() if _FORMS[name](value)}
         keywords |= {name: int(keywords[name]) for name in _COUNTS if name in keywords}
+        keywords = {k: v for k, v in keywords.items() if not (k in _COUNTS and k.startswith("max") and v >= _NO_LIMIT)}
         lost = tuple((*path, name) for name in _NOT_TRANSLATED if name in schema)
         own = Part(path, keywords, lost=lost)
-        parts = [own, *(self._malformed((*path, name)) for name in given if name not in keywords)]
+        parts = [own, *(self._malformed((*path, name)) for name in given if not _FORMS[name](given[name]))]
         if "$ref" in keywords:
             target = self._target(keywords["$ref"])
             parts += self.at(*target) if target else (self._malformed((*path, "$ref"), "leads nowhere"),)

@@ -150,7 +150,8 @@ class Shapes:
         for value in values:
             # As a schema of its own: one terminal for it would swallow the bracket that other options begin with.
             if isinstance(value, list | dict):
-                node.options.append(self._node(self._reader.at((*place, "const", repr(value)), _only(value))))
+                only = self._reader.at((*place, "const", repr(value)), _only(value))
+                node.options.append(self._node((*only, *map(_unlisted, parts))))
 
     def _array(self, parts: Parts) -> Array:
         def item(index: int) -> Node:
@@ -181,16 +182,19 @@ class Shapes:
         listed = {
             name: self._value(parts, name, {one for one in patterns if _found(one, name)})
             for name in names
-            if name in required or (_fits(name, {"string"}, keys) and (allowed is None or json.dumps(name) in allowed))
+            if name in required
+            or (_fits(name, types_of(keys), keys) and (allowed is None or json.dumps(name) in allowed))
         }
-        if allowed is not None:
+        if allowed is not None or "string" not in types_of(keys):
             others = []
         elif not listed and not patterns:
             others = [(self._node((_STRING, *keys)), self._value(parts, None, set()))] if is_open else []
         else:
             others = list(self._others(parts, list(listed), patterns, is_open))
-            if others and any(key.branches is not None or key.keywords.keys() - {"type"} for key in keys):
+            if others and any(key.keywords.keys() - {"type"} for key in keys):
                 lost += [(*part.path, "propertyNames") for part in named]
+        if (listed or patterns) and any(key.branches is not None or key.lost for key in keys):
+            lost += [(*part.path, "propertyNames") for part in named]
         counts = [(*p.path, name) for p in parts for name in ("minProperties", "maxProperties") if name in p.keywords]
         return Object(listed, set(required), others, least, most, counts)
 
@@ -236,6 +240,10 @@ def _counts(parts: Parts, of: str) -> tuple[int, int | None]:
     return max(values_of(parts, f"min{of}"), default=0), min(values_of(parts, f"max{of}"), default=None)
 
 
+def _unlisted(part: Part) -> Part:
+    return Part(part.path, {name: value for name, value in part.keywords.items() if name not in ("enum", "const")})
+
+
 def _only(value: list[Any] | dict[str, Any]) -> dict[str, Any]:
     if isinstance(value, list):
         items = [{"const": item} for item in value]
@@ -277,7 +285,9 @@ def _scalar(kind: str, parts: Parts, lost: list[Path]) -> list[str]:
         bounds = [(name, bound) for name in _BOUNDS for bound in values_of(parts, name)]
         body = terminals.number(kind == "integer", bounds)
         steps = [((*p.path, "multipleOf"), {"multipleOf": one}) for p in parts for one in values_of([p], "multipleOf")]
-        if steps:
+        if any(abs(at) > _LARGEST_MULTIPLE and not _BOUNDS[name](0, at) for name, at in bounds):
+            lost += [path for path, _ in steps]
+        elif steps:
             # llguidance knows multiples, and only bounds that a double holds exactly.
             near = [{name: max(-_LARGEST_MULTIPLE, min(bound, _LARGEST_MULTIPLE))} for name, bound in bounds]
             ends = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
