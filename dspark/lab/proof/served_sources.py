@@ -109,8 +109,9 @@ class Run:
         tier2.joint_tests(evidence, TIER, f"{name}: ", samples, law, ("chi2",))
         for title, test in _LONG_TESTS.items():
             evidence.test(TIER, f"{name}: {title}", len(committed), partial(test, committed))
-        seeded = [{"seed": seed, "dspark_lane": "match"} for seed in seeds[:3]]
-        bodies = [{**fields, "max_tokens": 32, **one} for one in (*seeded, {"temperature": 0.0})]
+        seeded: list[dict[str, object]] = [{"seed": seed, "dspark_lane": "match"} for seed in seeds[:3]]
+        seeded.append({"temperature": 0.0})
+        bodies = [{**fields, "max_tokens": 32, **one} for one in seeded]
         on, off = (served.each([{**body, "dspark_speculate": drafts} for body in bodies]) for drafts in (True, False))
         detail = f"{len(bodies)} texts of 32 tokens"
         evidence.fact(TIER, f"{name}: greedy and seeded texts are those without speculation", on == off, detail)

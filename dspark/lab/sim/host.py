@@ -120,7 +120,8 @@ class Host(Process):
 
         target = self.ranks.form() if self.ranks else self.target
         drafter, copies = toy_drafter(options), CopySettings(own_text=options.copies_own_text)
-        engine = Engine(target, ToyTokenizer(), settings, drafter, drafter and self.source, pass_seconds, copies)
+        link = self.source if drafter else None
+        engine = Engine(target, ToyTokenizer(), settings, drafter, link, pass_seconds, copies)
         if engine.contexts is not None:
             engine.contexts.client.last_session = self._last_session
         return engine
