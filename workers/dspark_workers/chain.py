@@ -7,13 +7,18 @@ whatever distribution it came from.
 
 A position's confidence, and whether the chain ends before it, are settled before its draw: the verifier may stop a
 round at a confidence (`dspark.sampling.stopping_rules`).
+
+The length of a chain that stops early depends on its draws, so in the ratio lane it must not decide whether the reply
+is in time. Such a chain gets no more positions than fit well into the deadline, by the passes of earlier rounds.
 """
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from math import tanh
+from math import inf, tanh
 
 from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, Drafter, DraftPolicy, Outlook
 from dspark.models.segments import Logits
@@ -21,6 +26,11 @@ from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import Row, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
+
+DEADLINE_SHARE = 0.5
+"""Of a deadline, what a chain may take; the link and the tokens that are still to be taken in need the rest."""
+SURE_POSITIONS = 2
+"""Whether a chain has a second draft is settled before its first draw."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,12 +47,14 @@ class Draft:
     """A proposal in the making, after the last token of `chain`, which stands at `anchor_position`.
 
     drawn: its drafts without the fillers. survival: the chance that they are all accepted. error: what has ended it,
-    such as a confidence that is no number, or logits that give no row.
+    such as a confidence that is no number, or logits that give no row. most: drafts for which there is time.
     """
 
     chain: Chain
     anchor_position: int
     keys: Keys
+    deadline_s: float = inf
+    most: float = inf
     proposal: Proposal = field(default_factory=Proposal)
     drawn: int = 0
     survival: float = 1.0
@@ -71,12 +83,21 @@ class ChainSampler:
 
     def __init__(self, drafter: Drafter, vocab_size: int) -> None:
         self._drafter, self._ids, self._vocab_size = drafter, drafter.draft_ids, vocab_size
+        self._pass_times = deque([1e-9], maxlen=16)
 
     def sample(self, drafts: Sequence[Draft]) -> None:
         """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
         self._drafter.begin([draft.chain for draft in drafts])
+        for draft in drafts:
+            if self._drafter.stop_below and not draft.chain.policy.ids_only:
+                draft.most = max(SURE_POSITIONS, DEADLINE_SHARE * draft.deadline_s / max(self._pass_times))
+        is_first = True  # that pass also takes committed tokens in
         while drafts := [draft for draft in drafts if draft.grows]:
+            started = time.perf_counter()
             self.extend(drafts)
+            if not is_first:
+                self._pass_times.append(time.perf_counter() - started)
+            is_first = False
 
     def extend(self, drafts: Sequence[Draft]) -> None:
         """Draw the next token of each."""
@@ -99,7 +120,7 @@ class ChainSampler:
         draft.add(draw(row, word), row, confidence)
         draft.drawn += 1
         draft.survival *= confidence / CONFIDENCE_MAX
-        if draft.survival < self._drafter.stop_below:
+        if draft.survival < self._drafter.stop_below or draft.drawn + 1 > draft.most:
             draft.fill()
 
     def _row(self, logits: Logits, policy: DraftPolicy, word: int) -> Row:

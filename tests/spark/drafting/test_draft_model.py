@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import count
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -88,6 +90,18 @@ def test_sampled_rows_pass_the_audit(make, support):
     stats = rig.answer(PROMPT, max_tokens=60, **LANES["ratio"]).last.stats
     assert rig.labelled("draft_audits_total") == {"passed": stats.verified}
     assert stats.accepted > 15
+
+
+@pytest.mark.parametrize(("lane", "deepest"), [("ratio", 3), ("greedy", 6)])
+def test_no_chain_of_the_ratio_lane_is_so_long_that_it_would_be_late(make, monkeypatch, lane, deepest):
+    """Else the draws, which decide on its length, would decide whether it is discarded."""
+    rig = build_rig(make(stop_below=1e-9))
+    rig.turns(1)
+    (peer,) = rig.wire.worker.peers.values()
+    clock = count(step=peer.connection.negotiated.step_deadline_ms / 7000)  # a pass takes a seventh of the deadline
+    monkeypatch.setattr("dspark_workers.chain.time", SimpleNamespace(perf_counter=lambda: next(clock)))
+    stats = rig.answer(PROMPT, max_tokens=60, **LANES[lane]).last.stats
+    assert (stats.per_step_verified[0], max(stats.per_step_verified[1:])) == (6, deepest)
 
 
 def test_every_token_reaches_the_worker_also_after_rounds_without_it(make, monkeypatch):
