@@ -47,7 +47,7 @@ class BatchDrafter:
                 self._remove_preempted()
                 request.salt = self._owners.of(data)
                 self._client.link.pump()
-                self._lease(slot, request)
+                self._client.context(self._lease(slot, request), send=True)
 
     def finish(self, ids: Collection[str]) -> None:
         """These requests have ended or were aborted."""

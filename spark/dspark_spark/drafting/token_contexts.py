@@ -25,18 +25,24 @@ class TokenContexts:
         """
         scope = hashlib.blake2b(repr(salt).encode(), key=self._key, digest_size=len(lease.digest)).digest()
         lease.start_digest = lease.digest = scope
-        self.extend(lease)
+        self._move_window(lease)
         lease.restart = False  # no worker has it yet
 
     def extend(self, lease: DraftLease, *taps: Taps) -> bool:
         """The context is all tokens but the last, whatever the engine has computed of them."""
-        tokens, end = lease.tokens, len(lease.tokens) - 1
-        lease.digest, lease.known = prefix_digest(tokens[lease.known : end], lease.digest), end
+        end = len(lease.tokens) - 1
+        lease.digest, lease.known = prefix_digest(lease.tokens[lease.known : end], lease.digest), end
+        self._move_window(lease)
+        return True
+
+    def _move_window(self, lease: DraftLease) -> None:
+        tokens = lease.tokens
         if self._window is not None and len(tokens) - lease.start > self._window:
             start = len(tokens) - self._window // 2  # by half its length, since the worker takes the rest in again
             lease.start_digest = prefix_digest(tokens[lease.start : start], lease.start_digest)
             lease.start, lease.restart = start, True
-        return True
+            if lease.known < start:
+                lease.known, lease.digest = start, lease.start_digest
 
     def end(self, lease: DraftLease) -> None:
         """Nothing was kept."""

@@ -148,6 +148,15 @@ def test_the_prompt_is_taken_in_by_slices_before_the_target_has_computed_it(make
     assert seen == [[32]] * 4 + [[21]]
 
 
+def test_no_prompt_goes_to_a_worker_that_rests(make, monkeypatch):
+    rig = build_rig(make(), settings=plain_settings(4, LENGTH, 32, adaptive_depth=True), pass_seconds=float)
+    rig.engine.core.planner.timed = lambda turn: None
+    rig.answer(PROMPT, max_tokens=4)  # each row costs a whole step, so nothing is planned
+    seen = passes(rig.wire.worker, monkeypatch)
+    assert rig.answer(LONG, max_tokens=4).finish == "length"
+    assert seen == []
+
+
 def test_a_round_does_not_wait_for_a_long_prompt(make, monkeypatch):
     monkeypatch.setattr(small_drafter, "ROUND_BACKLOG", 40)
     rig = build_rig(make())
