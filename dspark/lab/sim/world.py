@@ -57,6 +57,7 @@ RESTS: dict[str, Any] = {"FIRST_REST": 2, "LONGEST_REST": 8}
 PHASE_ONE = 0.9
 """Share of a world's rounds that run under faults."""
 SETTLE_MS = 4000
+MOST_PATIENCE = 5
 
 
 @dataclass(slots=True)
@@ -334,12 +335,15 @@ class World:
         return max(1000 * max(pauses), silence, options.deadline_ms, options.rank_deadline_ms)
 
     def _heal(self) -> None:
-        """Whole again: every slot must come to a proposal within two watchdogs."""
+        """Whole again: every slot must come to a proposal within two watchdogs.
+
+        A copy may take a slot's only chance in that time, which then begins anew, up to `MOST_PATIENCE` times.
+        """
         self.nemesis.heal()
         healed = self.clock.now_ns
         self.trace.emit("heal")
         missing = {(spark.index, slot) for spark in self.sparks for slot in range(self.options.slots)}
-        limit = healed + int(2 * self.watchdog_ms * MS)
+        patience = int(2 * self.watchdog_ms * MS)
 
         def waiting() -> bool:
             for group, slot in sorted(missing):
@@ -347,7 +351,8 @@ class World:
                 if at > healed:
                     missing.discard((group, slot))
                     self.liveness_ms.append((at - healed) / MS)
-            return bool(missing) and self.clock.now_ns < limit
+            since = (max(healed, self.sparks[group].copied_ns.get(slot, 0)) for group, slot in missing)
+            return bool(missing) and self.clock.now_ns < min(min(since) + patience, healed + MOST_PATIENCE * patience)
 
         self._run_while(waiting)
         if missing and not self.ledger.violations:

@@ -15,6 +15,7 @@ from dspark.lab.sim import campaign
 from dspark.lab.sim.faults import KINDS, RANK_KINDS
 from dspark.lab.sim.ledger import EXERCISED, SOURCES
 from dspark.lab.sim.options import Source, draw_options
+from dspark.lab.sim.worker import ToyWorker
 from dspark.lab.sim.world import World
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
@@ -104,6 +105,16 @@ def test_a_run_in_which_a_source_never_acted_is_not_clean(source: str) -> None:
     assert all_right.unexercised == [f"{source}_rejected"]
     no_world = Counter({name: count for name, count in done.items() if not name.startswith(source)})
     assert campaign.Tally(rounds=100_000, exercised=no_world).unexercised == [source]
+
+
+def test_copies_do_not_hide_a_worker_that_never_drafts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ToyWorker, "_answer", lambda *_: None)
+    monkeypatch.setattr(World, "watchdog_ms", 1000)
+    result = World(
+        SEED, 0, 30, [], options=replace(draw_options(SEED, 0), adaptive_depth=True, period=1, vocab=8)
+    ).run()
+    assert result.exercised["copies_beside_accepted"]
+    assert [one.kind for one in result.violations] == ["not_live"]
 
 
 def test_the_report_has_every_figure() -> None:
