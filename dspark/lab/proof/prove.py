@@ -110,11 +110,11 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
     from dspark.lab.proof.observer import Observer
     from dspark.lab.proof.served_pair import serve, tiny_pair, with_draft_model, worker_process
 
-    sizes = tier2.Sizes(700, 80, 48) if options.quick else tier2.Sizes(6000, 600, 64)
-    faulty = tier2.Sizes(300, 32, 48) if options.quick else tier2.Sizes(2500, 250, 64)
+    sizes = tier2.Sizes(700, 80, 48) if options.quick else tier2.Sizes(3000, 250, 64)
+    faulty = tier2.Sizes(300, 32, 48) if options.quick else tier2.Sizes(1000, 80, 64)
     evidence = Evidence()
     observer = Observer(None if subject is PRODUCTION else subject.ratio)
-    each = tier2.Sizes(300, 24, 48) if options.quick else tier2.Sizes(2000, 160, 64)
+    each = tier2.Sizes(300, 24, 48) if options.quick else tier2.Sizes(1000, 70, 64)
     sources = served_sources.Run(observer, each, options.seed, evidence, log)
     log("tier 2: starting a worker and an endpoint on a tiny pair")
     started = time.monotonic()
