@@ -85,7 +85,10 @@ def fixed_cases(max_tokens: int) -> list[Case]:
         chat = number % 2 == 1
         cases.append(Case(f"greedy-{number}", Lane.GREEDY, prompt, max_tokens, chat=chat))
         cases.append(Case(f"match-{number}", Lane.MATCH, prompt, max_tokens, seed=7 + number, chat=chat))
-    cases += [replace(case, key=f"{case.key}-letters", letters=True) for case in cases[:4]]
+    # No drafter knows of their bias: long ones could raise the alarm for a drafter that is never right.
+    cases += [
+        replace(case, key=f"{case.key}-letters", letters=True, max_tokens=min(max_tokens, 24)) for case in cases[:4]
+    ]
     return [*cases, Case("greedy-long", Lane.GREEDY, LONG_PROMPT, min(max_tokens, 32))]
 
 
