@@ -18,18 +18,31 @@ from dspark.lab.proof.tiny_pair import write_drafter, write_target
 torch.set_num_threads(1)
 
 
-SYSTEM = ("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "training", "test_docs.py")
-"""What starts processes, trains or proves: `make test` leaves it to `make test-all`, as it does tests that are
-marked."""
-SERVED_ANSWER = "test_embedded.py"
+SYSTEM = (
+    *("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "training", "test_docs.py"),
+    *(f"app/test_{name}.py" for name in ("chat", "cli", "conformance_command", "wire_fuzz_command")),
+    "models/test_embedded.py",
+)
+"""What starts processes, trains or proves: `make test` leaves it to `make test-all`, like marked tests."""
+SERVED_ANSWER = "e2e/test_embedded.py"
 """The real model behind the real endpoint is part of every run."""
+TESTS = Path(__file__).parent
+
+
+def is_system(file: Path) -> bool:
+    return file != TESTS / SERVED_ANSWER and any(file.is_relative_to(TESTS / place) for place in SYSTEM)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Importing these files only to deselect their tests takes each process seconds."""
+    quick = config.option.markexpr.startswith("not system")
+    return True if quick and collection_path.is_file() and is_system(collection_path) else None
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    tests = Path(__file__).parent
     for item in items:
-        if item.path.relative_to(tests).parts[0] in SYSTEM and item.path.name != SERVED_ANSWER:
+        if is_system(item.path):
             item.add_marker(pytest.mark.system)
 
 

@@ -149,7 +149,6 @@ def test_wrong_options_are_refused_before_anything_is_loaded() -> None:
         assert not answer["torch"]
 
 
-@pytest.mark.system
 def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_path: Path) -> None:
     private, latin = tmp_path / "secret", tmp_path / "latin"
     private.write_bytes(b"0123456789abcdef")

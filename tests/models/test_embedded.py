@@ -86,7 +86,6 @@ def answered(embedded: GgufSource, embedded_tokenizer: ChatTokenizer) -> Greedy:
     return Greedy(ours, load_theirs(embedded.config, weights), prompts, greedy(ours, prompts, NEW_TOKENS))
 
 
-@pytest.mark.system
 def test_64_greedy_tokens_of_10_prompts_equal_transformers(answered: Greedy) -> None:
     """Our answer is transformers' greedy answer when each of its tokens is the argmax after the ones before it."""
     assert len({tuple(a) for a in answered.answers}) == 10
