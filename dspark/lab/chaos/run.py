@@ -22,7 +22,7 @@ from typing import Any, cast
 
 from dspark.errors import UserError
 from dspark.lab.chaos import report as reports
-from dspark.lab.chaos.catalogue import Case, Lane, fixed_cases, predicting
+from dspark.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, predicting
 from dspark.lab.chaos.client import Answer, Client
 from dspark.lab.chaos.cluster import Cluster, Link, running
 from dspark.lab.chaos.faults import FAULTS, Fault
@@ -30,6 +30,7 @@ from dspark.lab.chaos.history import History
 from dspark.lab.chaos.judge import GUESSES, Findings, Reference, exercised, judge
 from dspark.lab.chaos.law import Law, exact_law, judge_law
 from dspark.lab.chaos.load import Load
+from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
 from dspark.lab.chaos.nemesis import Nemesis
 from dspark.lab.chaos.pairs import COPIES, DRAFT_MODEL, DSPARK, PAIRS
 from dspark.lab.chaos.programs import LEAD_S, PROGRAMS, Program
@@ -37,6 +38,7 @@ from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
 
+MOST_SLOTS = 16
 Say = Callable[[str], None]
 HISTORY, RESULT = "history.ndjson", "result.json"
 
@@ -103,7 +105,7 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         say(f"preparing the {options.pair} pair")
         pair = replace(PAIRS[options.pair](Path(directory), options.method), copy=program.copies)
         law = exact_law(pair.target)
-        slots = min(options.concurrency, 16)
+        slots = min(options.concurrency, MOST_SLOTS)
         with running(pair, options.workers, slots, options.seed, options.report, say) as cluster:
             values = _Run(options, program, cluster, history, law, say).go(interrupt)
     (options.report / RESULT).write_text(reports.as_json(values) + "\n", "utf-8")
@@ -127,6 +129,8 @@ class _Run:
         references = record(self._client(), self._cases)
         for key, reference in references.items():
             self._history.write("reference", case=key, ids=reference.ids, prompt_tokens=reference.prompt_tokens)
+        if self._options.seconds >= WARM_UP_S + SHORTEST_S:  # in a shorter run memory is not judged
+            fill_caches(self._client(), references, min(self._options.concurrency, MOST_SLOTS))
         chats = [case for case in self._cases if case.chat and self._program.copies]
         load = Load(
             self._client,
@@ -229,13 +233,23 @@ class _Run:
         }
 
 
-def record(client: Client, cases: Sequence[Case]) -> dict[str, Reference]:
+def record(client: Client, cases: Sequence[Case], *, speculate: bool = False) -> dict[str, Reference]:
     """What each case answers alone, with no drafts and nothing cached. Raises UserError when a request fails."""
     references = {}
     for case in cases:
         answer = Answer(case, False, time.monotonic())
-        client.ask(replace(case, cache_salt=case.key, speculate=False), answer)
+        client.ask(replace(case, cache_salt=case.key, speculate=speculate), answer)
         if answer.error is not None or answer.usage is None or not answer.ids:
             raise UserError(f"the undisturbed request {case.key} failed: {answer.error or 'it was empty'}")
         references[case.key] = Reference(tuple(answer.ids), answer.text, answer.usage[0])
     return references
+
+
+def fill_caches(client: Client, references: dict[str, Reference], slots: int) -> None:
+    """Give every slot a text as long as the longest case's, and so the memory that it will take sooner or later.
+
+    Else the caches would grow for as long as the load takes to bring that case to each slot: minutes on a busy machine.
+    """
+    length = max(reference.prompt_tokens + len(reference.ids) for reference in references.values())
+    cases = [Case(f"filling-{slot}", Lane.GREEDY, (LETTERS[0],) * (length - 1), 1) for slot in range(slots)]
+    record(client, cases, speculate=True)  # so that the taps are cached too
