@@ -1,0 +1,9 @@
+import pytest
+
+from dspark.lab.fake_cuda import FakeCuda
+
+
+@pytest.fixture
+def gpu():
+    with FakeCuda(devices=2) as device:
+        yield device
