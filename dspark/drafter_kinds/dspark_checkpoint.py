@@ -5,9 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from dspark.drafter_kinds.blocks.drafter import BlockDrafter
+from dspark.drafter_kinds.blocks import loading as blocks
 from dspark.drafter_kinds.blocks.network import BlockNetwork
-from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
 from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.identity import token_map_hash
 from dspark.models.config import DecoderConfig, TargetSizes
@@ -87,10 +86,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> CheckpointSpec:
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     stored = StoredDrafter(location)
-    network = _network(stored, target, loading)
-    if loading.group is not None:
-        network = ShardedNetwork(loading.group, network, stored.config)
-    return BlockDrafter(network, stored.draft_ids, loading.slots, loading.length, copy=loading.copy)
+    return blocks.lead(_network(stored, target, loading), stored.config, stored.draft_ids, loading)
 
 
 def sizes(location: Path) -> DrafterConfig:
@@ -98,9 +94,8 @@ def sizes(location: Path) -> DrafterConfig:
 
 
 def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
-    assert loading.group is not None
     stored = StoredDrafter(location)
-    ShardedNetwork(loading.group, _network(stored, target, loading), stored.config).follow()
+    blocks.follow(_network(stored, target, loading), stored.config, stored.draft_ids, loading)
 
 
 def _network(stored: StoredDrafter, target: TargetOutline, loading: Loading) -> BlockNetwork:

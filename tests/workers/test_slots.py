@@ -113,3 +113,17 @@ def test_a_full_slot_refuses_more_context() -> None:
 def test_a_gap_in_the_context_is_refused() -> None:
     with pytest.raises(AssertionError, match="ends at 0"):
         serving().extend(0, 2, torch.zeros(1, CONFIG.tap_width))
+
+
+@pytest.mark.parametrize("slots", [2, 9], ids=["in place", "gathered"])
+def test_what_is_no_number_harms_neither_a_neighbour_nor_the_next_request_of_the_slot(slots: int) -> None:
+    taps = torch.randn(16, CONFIG.tap_width, generator=torch.Generator().manual_seed(8))
+    state = serving(slots)
+    state.extend(0, 0, torch.full_like(taps, torch.nan))
+    state.extend(1, 0, taps)
+    spoilt, neighbour = hidden(state, [0, 1], [4, 5])
+    assert spoilt.isnan().all()
+    assert neighbour.isfinite().all()
+    state.open(0)
+    state.extend(0, 0, taps[:2])
+    assert hidden(state, [0, 1], [4, 5]).isfinite().all()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.block_sizes import BlockSizes
 from dspark.models.segments import Logits, Taps
 
 Block = tuple[Any, Any]
@@ -28,9 +28,10 @@ class Contexts(Protocol):
 
 
 class BlockNetwork(Protocol):
-    """`DrafterNetwork` on torch, `PackedDrafter` in native passes, or a `ShardedNetwork` of either."""
+    """A `TorchBlockNetwork`, `PackedDrafter` in native passes, or a `ShardedNetwork` of either."""
 
-    config: DrafterConfig
+    @property
+    def config(self) -> BlockSizes: ...
 
     def new_contexts(self, slots: int, length: int) -> Contexts: ...
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 from msgspec.msgpack import Decoder
 
 from dspark.drafter_kinds.blocks.network import Block, BlockNetwork, Contexts
-from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.block_sizes import BlockSizes
 from dspark.parallel.group import RankGroup
 from dspark.sampling.draft_shards import merge_best
 from dspark.sampling.target_shards import Shards
@@ -56,7 +56,7 @@ class ShardedNetwork:
     An exception within a plan ends the group, so what a verifier has sent is checked before.
     """
 
-    def __init__(self, group: RankGroup, share: BlockNetwork, config: DrafterConfig) -> None:
+    def __init__(self, group: RankGroup, share: BlockNetwork, config: BlockSizes) -> None:
         self.config, self._group, self._share = config, group, share
         self._shards = Shards.even(config.draft_vocab_size, group.size)
         self._logits = np.empty(config.draft_vocab_size, np.float32)

@@ -16,17 +16,17 @@ factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter
-from dspark.models.on_torch.drafter_contexts import BlockAttention, TorchContexts
+from dspark.models.on_torch.block_network import TorchBlockNetwork
+from dspark.models.on_torch.drafter_contexts import BlockAttention, ContextMemory, SlotAttention
 from dspark.models.on_torch.linear import Linear
 from dspark.models.on_torch.loading import as_tensor
 from dspark.models.on_torch.rotation import RopeTable, rotate
@@ -56,12 +56,14 @@ class _DraftLayer:
         self.k_norm = get("self_attn.k_norm")
 
 
-class DrafterNetwork:
+class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
     """The network without any state: contexts and caches belong to the caller.
 
     weights: native names (``layers.0.self_attn.q_proj.weight``, ``fc.weight``, ``markov_head.markov_w1.weight`` ...)
     plus ``embed_tokens.weight``, the target's. Raises ModelConfigError for a missing tensor or a wrong shape.
     """
+
+    config: DrafterConfig
 
     def __init__(
         self,
@@ -76,6 +78,7 @@ class DrafterNetwork:
         self._summed: _Product = share.ranks.sum_tensor if share else lambda whole: whole
         check_drafter(config, weights, embedding=True)
         self.embed = weights[EMBED]
+        self.device, self.dtype = self.embed.device, self.embed.dtype
         self.norm = weights["norm.weight"]
         self.hidden_norm = weights["hidden_norm.weight"]
         self._fc = linear(weights["fc.weight"])
@@ -123,39 +126,44 @@ class DrafterNetwork:
             x = x + self._summed(layer.down(F.silu(layer.gate(h)) * layer.up(h)))
         return F.rms_norm(x, (c.hidden_size,), self.norm, c.rms_eps)
 
-    def new_contexts(self, slots: int, length: int) -> TorchContexts:
-        """Room for the contexts of `slots` requests."""
-        return TorchContexts(self, slots, length)
+    def new_memory(self, slots: int, length: int) -> ContextMemory:
+        return ContextMemory(self.config, slots, length, self.embed)
 
-    @torch.inference_mode()
-    def draft_logits(
-        self, block: tuple[Tensor, Tensor], previous: Sequence[int], best: int = 0, also: int = -1
-    ) -> np.ndarray:
-        """Logits [draft vocab] of the draft after `previous`, the anchor and the drafts so far."""
-        base, hidden = block
-        steered = self._steered(hidden[: len(previous)], previous)
-        logits: np.ndarray = (base[len(previous) - 1] + self._markov_w2(steered[None])[0]).float().cpu().numpy()
-        return logits
+    def clear(self, memory: ContextMemory, slot: int) -> None:
+        memory.clear(slot)
 
-    def _steered(self, hidden: Tensor, previous: Sequence[int]) -> Tensor:
-        """What the Markov head makes of the previous tokens, for its product with W2."""
-        rows = self.markov_w1[torch.tensor(previous, device=hidden.device)]
+    def write_context(self, memory: ContextMemory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
+        context, angles = self.context_rows(taps), self._rope.at(positions)
+        for index, places in enumerate(memory.places(slots, positions)):
+            k, v = self._kv(self._layers[index], context, *angles)
+            memory.keys[index][slots, :, places] = k
+            memory.values[index][slots, :, places] = v
+
+    def blocks(self, memory: ContextMemory, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
+        c = self.config
+        ids = F.pad(anchors[:, None], (0, c.block_rows - 1), value=c.mask_token_id)
+        positions = ends[:, None] + torch.arange(c.block_rows, device=self.device)
+        return self.backbone(ids, positions, SlotAttention(memory, slots, ends, span))[:, c.first_row :]
+
+    def steer(
+        self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
+    ) -> tuple[Tensor, Tensor | None]:
+        rows, state = self._mixed(hidden, previous, state)
+        return base + self._markov_w2(rows), state
+
+    def state_after(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> Tensor | None:
+        return self._mixed(hidden, previous, state)[1] if self.config.markov_head == "rnn" else None
+
+    def _mixed(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, Tensor | None]:
+        """What the Markov head makes of the previous tokens, for its product with W2; and its state."""
+        rows = self.markov_w1[previous]
         if self.config.markov_head == "vanilla":
-            return rows[-1]
+            return rows, None
         if self.config.markov_head == "gated":
-            return rows[-1] * F.linear(torch.cat([hidden[-1], rows[-1]]), *self._mixer).sigmoid()
-        # From the anchor each time, so that no state is kept: these products are tiny beside the one with W2.
-        state = torch.zeros_like(rows[0])
-        for row, h in zip(rows, hidden, strict=True):
-            gate, candidate, output = F.linear(torch.cat([state, row, h]), *self._mixer).chunk(3)
-            state = torch.lerp(candidate.tanh(), state, gate.sigmoid())
-        return output.tanh()
-
-    @torch.inference_mode()
-    def confidence_logit(self, hidden: Tensor, previous: int) -> float | None:
-        """`confidence_logits` of one row."""
-        logit = self.confidence_logits(hidden[None], torch.tensor([previous], device=hidden.device))
-        return None if logit is None else float(logit)
+            return rows * F.linear(torch.cat([hidden, rows], dim=-1), *self._mixer).sigmoid(), None
+        state = torch.zeros_like(rows) if state is None else state
+        gate, candidate, output = F.linear(torch.cat([state, rows, hidden], dim=-1), *self._mixer).chunk(3, dim=-1)
+        return output.tanh(), torch.lerp(candidate.tanh(), state, gate.sigmoid())
 
     def base_logits(self, hidden: Tensor) -> Tensor:
         """hidden [..., d] -> U [..., draft vocab], before the Markov bias and before temperature."""
