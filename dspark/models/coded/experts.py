@@ -1,0 +1,54 @@
+"""The routed experts of one layer, which stay in FP4 on every device."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from dspark.models.coded import experts_on_torch
+from dspark.models.coded.formats import FP4_BLOCK, Expert, as_bytes, check_fp4
+
+
+class Experts:
+    """An expert is `w2 @ (silu(min(w1 @ x, limit)) * clip(w3 @ x, -limit, limit))`.
+
+    matrices: those of the experts `first`, `first + 1` and so on, which this process holds.
+    """
+
+    def __init__(
+        self, matrices: Sequence[Expert], first: int, limit: float, device: torch.device | str, dtype: torch.dtype
+    ) -> None:
+        held = [[(as_bytes(codes), as_bytes(scales)) for codes, scales in expert] for expert in matrices]
+        self._width = _width(held)
+        self._dtype = dtype
+        self._sum: Callable[[Tensor, Tensor, Tensor], Tensor]
+        if torch.device(device).type == "cpu":
+            self._sum = experts_on_torch.OneByOne(held, first, limit)
+        else:
+            self._sum = experts_on_torch.Together(experts_on_torch.stacked(held, device), first, limit)
+
+    def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
+        """The weighted sum [rows, d] of the experts `chosen` [rows, k] at x [rows, d]; those of others count as zero.
+
+        On a GPU nothing is read on the host and no shape depends on data, so a CUDA graph can hold the call.
+        """
+        if x.shape != (len(chosen), self._width) or chosen.ndim != 2 or chosen.shape != weights.shape:
+            shapes = [list(tensor.shape) for tensor in (x, chosen, weights)]
+            raise ValueError(f"experts take [rows, {self._width}] and twice [rows, k], not {shapes}")
+        return self._sum(x, chosen, weights).to(self._dtype)
+
+
+def _width(held: Sequence[Expert]) -> int:
+    """d, after a check of every shape: compiled code trusts them."""
+    if not held:
+        raise ValueError("a process must hold at least one expert")
+    inner, width = len(held[0][0][0]), len(held[0][2][0])
+    for number, expert in enumerate(held):
+        for codes, scales in expert:
+            check_fp4(codes, scales)
+        shapes = [(len(scales), scales.shape[1] * FP4_BLOCK) for _, scales in expert]
+        if shapes != (wanted := [(inner, width), (inner, width), (width, inner)]):
+            raise ValueError(f"w1, w3 and w2 of held expert {number} are {shapes}, not {wanted}")
+    return width

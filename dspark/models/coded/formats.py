@@ -1,0 +1,71 @@
+"""What the bytes of a coded matrix mean. The products' faster twins are held to these functions.
+
+A scale byte b multiplies by 2^(b - 127). FP8 (E4M3) has one for each tile of 128 x 128 weights, FP4 (E2M1) one for 32
+inputs of a row; byte i of an FP4 row has input 2i in its low half.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+FP8_TILE = 128
+FP4_BLOCK = 32
+
+Coded = tuple[np.ndarray, np.ndarray]
+"""Codes and scales of a matrix."""
+Expert = Sequence[Coded]
+"""w1 (gate), w3 (up) and w2 (down), in FP4."""
+
+
+def decode_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> Tensor:
+    """[out, in] in fp32, from codes [out, in] and scales [out / 128, in / 128], both rounded up."""
+    check_fp8(weight, scale)
+    outputs, inputs = weight.shape
+    tiles = _powers(as_tensor(scale)).repeat_interleave(FP8_TILE, 0).repeat_interleave(FP8_TILE, 1)
+    return as_tensor(weight).view(torch.float8_e4m3fn).float().mul_(tiles[:outputs, :inputs])
+
+
+def decode_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> Tensor:
+    """[..., out, in] in fp32, from codes [..., out, in / 2] and scales [..., out, in / 32]."""
+    check_fp4(weight, scale)
+    both = as_tensor(weight)
+    codes = torch.stack((both & 15, both >> 4), -1).to(torch.int16)
+    # The three low bits become the lowest of a half's exponent and the highest of its mantissa: 2^-14 of the value.
+    values = ((codes & 7) << 9 | (codes & 8) << 12).view(torch.float16).float().mul_(2.0**14)
+    return values.reshape(*scale.shape, FP4_BLOCK).mul_(_powers(as_tensor(scale))[..., None]).flatten(-2)
+
+
+def decode_bf16(bits: np.ndarray) -> Tensor:
+    return as_tensor(bits).view(torch.bfloat16)
+
+
+def check_fp8(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> None:
+    wanted = [-(-size // FP8_TILE) for size in weight.shape]
+    if weight.ndim != 2 or list(scale.shape) != wanted:
+        raise ValueError(f"FP8 codes {list(weight.shape)} need scales {wanted}, not {list(scale.shape)}")
+
+
+def check_fp4(weight: np.ndarray | Tensor, scale: np.ndarray | Tensor) -> None:
+    if list(weight.shape) != [*scale.shape[:-1], scale.shape[-1] * FP4_BLOCK // 2]:
+        raise ValueError(f"FP4 codes {list(weight.shape)} need a scale for every 16 bytes, not {list(scale.shape)}")
+
+
+def as_bytes(stored: np.ndarray) -> np.ndarray:
+    """The same memory as a plain array of uint8. Only an array whose rows have gaps inside is copied."""
+    whole_rows = stored.strides[-1] == stored.itemsize
+    return (np.asarray(stored) if whole_rows else np.ascontiguousarray(stored)).view(np.uint8)
+
+
+def as_tensor(stored: np.ndarray | Tensor) -> Tensor:
+    """Bytes for torch. An array is copied, because torch has no tensors that are only read, as a mapped file is."""
+    return stored if isinstance(stored, Tensor) else torch.from_numpy(as_bytes(stored).copy())
+
+
+def _powers(scale: Tensor) -> Tensor:
+    # 0 stands for 2^-127, which is a subnormal float, and 255 for NaN.
+    exponent = scale.int()
+    return (exponent << 23 | ((exponent == 0) | (exponent == 255)).int() << 22).view(torch.float32)
