@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import shutil
+import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -50,6 +51,12 @@ def pytest_collection_finish() -> None:
     """Modules and test items live to the end: every full collection would walk them, and stop the servers' threads."""
     gc.collect()
     gc.freeze()
+
+
+def pytest_unconfigure() -> None:
+    """Triton's bindings print pages about leaks where objects are still frozen at exit."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 @dataclass(frozen=True)
