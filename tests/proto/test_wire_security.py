@@ -105,9 +105,9 @@ def test_an_address_that_is_taken_is_one_clear_error(scheme: str) -> None:
     server.close()
 
 
-def test_a_name_that_does_not_resolve_is_one_clear_error() -> None:
-    with pytest.raises(TransportError, match=r"worker\.invalid"):
-        open_client("plain+tcp://worker.invalid:1")
+def test_a_host_that_is_no_name_is_one_clear_error() -> None:
+    with pytest.raises(TransportError, match=r"worker\.\.lan.* is no host name"):
+        open_client("plain+tcp://worker..lan:1")
 
 
 # Listening where others can connect

@@ -1,8 +1,9 @@
 """Connects to a worker's TCP address again and again, without blocking, with pauses that grow.
 
-Invariants: a name is resolved once, at construction; attempts get rarer, up to one a second, until the caller
-says that a connection has proved itself; no call but ``wait`` sleeps; nothing that the other end does raises, for
-it may be gone again before a connection is first looked at. Sends nothing.
+Invariants: a name is resolved for each attempt, because a pod that is made again keeps its name and not its address;
+attempts get rarer, up to one a second, until the caller says that a connection has proved itself; no call but ``wait``
+sleeps; nothing that the other end or the resolver does raises, for a worker may not exist yet, or be gone again before
+a connection is first looked at. Sends nothing.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import ipaddress
 import os
 import select
 import socket
+import threading
 import time
 from typing import Final
 
@@ -21,6 +23,11 @@ from .endpoint import Address, is_local, parse_address
 _PAUSE_S: Final = 0.05
 _PAUSE_MAX_S: Final = 1.0
 _ATTEMPT_S: Final = 5.0
+_LOOKUP_S: Final = 0.5
+"""How long an attempt waits for the resolver before it takes the addresses that the name had last."""
+
+Target = tuple[int, tuple[object, ...]]
+"""A family and a socket address."""
 
 UNREACHABLE_S: Final = 5
 """A verifier gives up a connection whose bytes nobody has confirmed for so long: the kernel would go on for a quarter
@@ -30,14 +37,35 @@ UNREACHABLE_WORKER_S: Final = 60
 """The same for a worker: a verifier in a long forward pass takes nothing, and is alive."""
 
 
+class _Lookup(threading.Thread):
+    """Asks for a name's addresses beside the caller's thread, which runs rounds: a resolver can take many seconds."""
+
+    def __init__(self, address: Address) -> None:
+        super().__init__(name="dspark-lookup", daemon=True)
+        self.found: list[Target] = []
+        self.trouble = f"the resolver has not answered for {address.host}: check this machine's DNS"
+        self.late_s = time.monotonic() + _LOOKUP_S
+        self._address = address
+
+    def run(self) -> None:
+        try:
+            self.found = resolve(self._address)
+        except OSError as error:
+            why = error.strerror or error
+            self.trouble = f"{self._address.host} has no address ({why}): start the worker, or check the name"
+
+
 class Dialer:
-    """Makes connected, non-blocking sockets to ``address``. Raises OSError for a name that does not resolve."""
+    """Makes connected, non-blocking sockets to ``address``. Raises OSError for a host that no resolver could know."""
 
     def __init__(self, address: Address) -> None:
         self.pause_s = _PAUSE_S
         self.trouble: str | None = None
         """Why there is no connection, as the system or ``retry_later``'s caller said last."""
-        self._targets = resolve(address)
+        _check_host(address)
+        self._address, self._has_name = address, has_name(str(address))
+        self._targets = [] if self._has_name else resolve(address)
+        self._lookup: _Lookup | None = None
         self._connecting: socket.socket | None = None
         self._next_attempt_s = 0.0
         self._attempt_ends_s = 0.0
@@ -46,7 +74,7 @@ class Dialer:
     def advance(self) -> socket.socket | None:
         """Go on with the attempt, or begin one that is due; the socket once it is connected, the caller's then."""
         now = time.monotonic()
-        if self._connecting is None and now >= self._next_attempt_s:
+        if self._connecting is None and now >= self._next_attempt_s and self._knows_where(now):
             self._begin(now)
         return None if self._connecting is None else self._finish(self._connecting, now)
 
@@ -71,13 +99,33 @@ class Dialer:
         if self._connecting is not None:
             wait_for(self._connecting, select.POLLOUT, timeout_ms)
             return
-        time.sleep(min(timeout_ms / 1000, max(0.0, self._next_attempt_s - time.monotonic())))
+        pause_s = self._next_attempt_s - time.monotonic()
+        if pause_s <= 0 and self._lookup is not None:
+            self._lookup.join(min(timeout_ms / 1000, _LOOKUP_S))
+        else:
+            time.sleep(min(timeout_ms / 1000, max(0.0, pause_s)))
 
     def close(self) -> None:
         """Give the attempt up."""
         if self._connecting is not None:
             self._connecting.close()
             self._connecting = None
+
+    def _knows_where(self, now: float) -> bool:
+        """Whether an attempt can begin. A resolver that fails or hangs does not hide a worker that has not moved."""
+        if not self._has_name:
+            return True
+        if (lookup := self._lookup) is None:
+            lookup = _Lookup(self._address)
+            lookup.start()
+            self._lookup = lookup
+        if not lookup.is_alive():
+            self._lookup, self._targets = None, lookup.found or self._targets
+        elif now < lookup.late_s:
+            return False
+        if not self._targets:
+            self.retry_later(lookup.trouble)
+        return bool(self._targets)
 
     def _begin(self, now: float) -> None:
         family, target = self._targets[self._attempts % len(self._targets)]
@@ -143,13 +191,18 @@ def tune(connected: socket.socket, unreachable_s: int) -> None:
             connected.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 
-def resolve(address: Address) -> list[tuple[int, tuple[object, ...]]]:
-    """(family, socket address) of every address of the host. Raises OSError."""
+def resolve(address: Address) -> list[Target]:
+    """Every address of the host. Raises OSError."""
+    _check_host(address)
+    found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    return [(family, target) for family, _, _, _, target in found]
+
+
+def _check_host(address: Address) -> None:
     try:
-        found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+        address.host.encode("idna")
     except UnicodeError:
         raise OSError(errno.EINVAL, f"{address.host!r} is no host name") from None
-    return [(family, target) for family, _, _, _, target in found]
 
 
 def _host(endpoint: str) -> str:

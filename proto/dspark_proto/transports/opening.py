@@ -1,7 +1,7 @@
 """Opens the transport that an endpoint names.
 
 Each transport's library is imported when its scheme is used and not before. Invariant: whatever cannot be
-opened (a library that is missing, an address that is taken or wrong, a name that does not resolve) is one
+opened (a library that is missing, an address that is taken or wrong) is one
 :class:`TransportError` whose text says what to change; nothing falls back to another transport. Spec:
 SPEC.md, section "Transports".
 """

@@ -45,8 +45,8 @@ _SWEEP_MS: Final = 500
 class TcpClient:
     """One connection to a worker. Implements ``ClientTransport``.
 
-    Raises :class:`TransportError` for an address or files that cannot be used, OSError for a name that does
-    not resolve. A worker that is not there yet is no error.
+    Raises :class:`TransportError` for an address or files that cannot be used, OSError for a host that is
+    no name. A worker that is not there yet, or whose name is not, is no error.
     """
 
     def __init__(self, endpoint: str, security: Security = NO_SECURITY, limits: LinkLimits | None = None) -> None:

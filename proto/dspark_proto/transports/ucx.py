@@ -34,8 +34,8 @@ _TURN_MS: Final = 500.0
 class UcxClient:
     """One link to a worker. Implements ``ClientTransport``.
 
-    Raises :class:`TransportError` for an address or a ``UCX_TLS`` that cannot be used, OSError for a name that
-    does not resolve. A worker that is not there yet is no error.
+    Raises :class:`TransportError` for an address or a ``UCX_TLS`` that cannot be used, OSError for a host that
+    is no name. A worker that is not there yet, or whose name is not, is no error.
     """
 
     place: Place | None = None
