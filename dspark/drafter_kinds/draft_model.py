@@ -16,10 +16,9 @@ from dspark.drafter_kinds.small_model.contexts import Model
 from dspark.drafter_kinds.small_model.drafter import ModelDrafter
 from dspark.drafter_kinds.small_model.sharded import ShardedModel
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafters.drafter_layouts import LAYOUTS
-from dspark.models.files import hub
-from dspark.models.files.model_files import find_files
+from dspark.models.files.model_files import described
 from dspark.models.files.source import EMBEDDED, TargetSource, open_target
 from dspark.models.outline import TargetOutline
 from dspark.models.packed import native_support, quantize
@@ -84,20 +83,11 @@ def claims(where: str) -> bool:
     if where == EMBEDDED or path.suffix == ".gguf" or (":" in where and not path.exists()):
         return True
     try:
-        raw = read_json((path if path.parent.is_dir() else _on_hub(where) or path) / "config.json")
+        raw = described(where)
         families.of_directory(raw)
     except ModelConfigError:
         return False
     return not LAYOUTS.keys() & raw.keys()
-
-
-def _on_hub(name: str) -> Path | None:
-    """Where the model's config.json lies; no request is made if the cache has it."""
-    cached = hub.cached_snapshot(name)
-    if cached is not None and (cached / "config.json").is_file():
-        return cached
-    files = find_files(name)
-    return files.directory if files else None
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:

@@ -52,9 +52,9 @@ class ForeignSpec:
         taps = list(self.target_layer_ids)
         width = target.hidden_size if taps else 0
         self._expect(vocab_size=target.vocab_size, tap_width=width, tap_dtype=Dtype.BF16, wire_major=MAJOR)
-        if taps != sorted(set(taps)) or any(layer > target.layers - 2 for layer in taps):
+        if taps != sorted(set(taps)) or any(layer >= target.layers for layer in taps):
             raise ModelConfigError(
-                f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 2}"
+                f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 1}"
             )
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:

@@ -17,11 +17,13 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, read_json
+from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.files import safetensors_file
 from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
+from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.source import EMBEDDED, open_target
 from dspark.models.files.stored_tensor import StoredTensor
-from dspark.models.files.weight_files import SINGLE
+from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer
 
@@ -96,28 +98,47 @@ class DirectoryOutline:
                 yield name, dict(safetensors_file.stored(self.files.path(places[found]), frozenset({found})))[found]
 
     def identity(self) -> str:
-        record = self.files.directory / IDENTITY
-        if not record.is_file():
-            return self.files.digest(self.digest_whole_files)
-        identity = read_json(record).get("whole_files" if self.digest_whole_files else "ends")
-        if not isinstance(identity, str):
-            raise ModelConfigError(f"{record} lacks this digest: run `dspark outline --digest-whole-files` again")
-        return identity
+        return weights_identity(self.files, self.digest_whole_files)
 
     def write(self, directory: Path) -> None:
-        """A small directory that stands for the target on a worker's machine. Raises ModelConfigError, OSError."""
+        """A small directory that stands for the target on a worker's machine, with the target's own drafter if it has
+        one. Raises ModelConfigError, OSError.
+        """
         if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
             raise ModelConfigError(f"{directory} exists already: name a new or empty directory")
         descriptions = [self.files.first_of(CONFIGS), self.files.first_of(VOCABULARIES)]
-        identities = {"ends": DirectoryOutline(self.name, self.files).identity()}
-        if self.digest_whole_files:
-            identities["whole_files"] = self.identity()
-        tensors = dict(self.stored(frozenset(_TENSORS) - ({_HEAD} if self.config.tied_embeddings else set())))
+        drafter = self.files.drafter_weights() if has_drafter(read_json(descriptions[0])) else []
+        identities = {
+            _record_key(whole, of_drafter): weights_identity(self.files, whole, of_drafter=of_drafter)
+            for whole in sorted({False, self.digest_whole_files})
+            for of_drafter in sorted({False, bool(drafter)})
+        }
+        tensors: dict[str, StoredTensor | RawTensor] = {}
+        for path in self.files.fetch(drafter):
+            tensors |= {
+                name: raw for name, raw in safetensors_file.raw(path).items() if name.startswith(DRAFTER_PREFIX)
+            }
+        tensors |= self.stored(frozenset(_TENSORS) - ({_HEAD} if self.config.tied_embeddings else set()))
         directory.mkdir(parents=True, exist_ok=True)
         (directory / IDENTITY).write_text(json.dumps(identities, indent=2) + "\n")
         safetensors_file.write(directory / SINGLE, tensors)
         for file in descriptions:
             shutil.copyfile(file, directory / file.name)
+
+
+def weights_identity(files: ModelFiles, whole: bool, *, of_drafter: bool = False) -> str:
+    """The digest of a model's files, or of those that hold its drafter. An outline has a record of both."""
+    record = files.directory / IDENTITY
+    if not record.is_file():
+        return files.digest(whole, files.drafter_weights() if of_drafter else None)
+    identity = read_json(record).get(_record_key(whole, of_drafter))
+    if not isinstance(identity, str):
+        raise ModelConfigError(f"{record} lacks this digest: run `dspark outline --digest-whole-files` again")
+    return identity
+
+
+def _record_key(whole: bool, of_drafter: bool) -> str:
+    return ("drafter_" if of_drafter else "") + ("whole_files" if whole else "ends")
 
 
 def _size(raw: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:

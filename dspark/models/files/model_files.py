@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import hashlib
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import hub, safetensors_file
 from dspark.models.files.source import END_BYTES, ends_digest, file_digest
-from dspark.models.files.weight_files import INDEX, SINGLE, listed_weights
+from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, listed_weights
 
 logger = logging.getLogger(__name__)
 
@@ -80,14 +82,47 @@ class ModelFiles:
         with hub.explained(self.repository):
             return Path(huggingface_hub.hf_hub_download(self.repository, name, revision=self.directory.name))
 
-    def digest(self, whole: bool) -> str:
-        """`file_digest` of the weights. That of shards on the hub is remembered, so the next start needs no network."""
-        names = self.weights()
-        if whole or self.repository is None or len(names) == 1 or all((self.directory / n).is_file() for n in names):
-            return file_digest([self.path(name) for name in names], whole)
+    def fetch(self, names: Sequence[str]) -> list[Path]:
+        """`path` of several weight files. What they weigh is said before the first is downloaded."""
+        missing = [name for name in names if not (self.directory / name).is_file()]
+        if missing and self.repository is not None:
+            import huggingface_hub
+
+            commit, everything = self.directory.name, self.weights()
+            with hub.explained(self.repository):
+                info = huggingface_hub.model_info(self.repository, revision=commit, files_metadata=True, timeout=30)
+                sizes = {file.rfilename: file.size or 0 for file in info.siblings or []}
+                wanted, total = (sum(sizes.get(name, 0) for name in part) for part in (missing, everything))
+                unit, label = (1e9, "GB") if wanted >= 1e9 else (1e6, "MB")
+                share = f"{wanted / unit:,.1f} of {total / unit:,.1f} {label}"
+                logger.info(
+                    "downloading %d of the %d weight files of %s (%s)",
+                    len(missing),
+                    len(everything),
+                    self.repository,
+                    share,
+                )
+                huggingface_hub.snapshot_download(self.repository, revision=commit, allow_patterns=missing)
+        return [self.path(name) for name in names]
+
+    def drafter_weights(self) -> list[str]:
+        """Names of the files with the tensors of a drafter, in a model that brings one."""
+        return sorted({file for tensor, file in self.tensors().items() if tensor.startswith(DRAFTER_PREFIX)})
+
+    def digest(self, whole: bool, only: Sequence[str] | None = None) -> str:
+        """`file_digest` of the weights, or of some of their files.
+
+        That of shards on the hub is remembered, so the next start needs no network.
+        """
+        everything = self.weights()
+        names = everything if only is None else only
+        here = all((self.directory / name).is_file() for name in names)
+        if whole or here or self.repository is None or len(everything) == 1:
+            return file_digest(self.fetch(names) if whole else [self.path(name) for name in names], whole)
         from huggingface_hub import constants
 
-        note = Path(constants.HF_ASSETS_CACHE, "dspark", "identities", self.directory.name)
+        part = "" if only is None else "-" + hashlib.sha256("/".join(only).encode()).hexdigest()[:16]
+        note = Path(constants.HF_ASSETS_CACHE, "dspark", "identities", self.directory.name + part)
         if note.is_file() and (known := note.read_text()):
             return known
         with hub.explained(self.repository):
@@ -127,6 +162,18 @@ def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
     is_name = not path.exists() and hub.NAME.fullmatch(where) and ":" not in where
     files = ModelFiles(_snapshot(where, revision), where) if is_name else ModelFiles(path)
     return files if _matching(files.directory, CONFIGS) else None
+
+
+def described(where: str, revision: str | None = None) -> dict[str, Any]:
+    """The config.json of a directory or of ORG/NAME, without a request if the cache has it. Raises ModelConfigError."""
+    folder = Path(where).expanduser()
+    if not folder.parent.is_dir():  # `run/checkpoint` of a training that has not ended is no name on the hub
+        cached = hub.cached_snapshot(where, revision)
+        if cached is not None and (cached / "config.json").is_file():
+            folder = cached
+        elif files := find_files(where, revision):
+            folder = files.directory
+    return read_json(folder / "config.json")
 
 
 def _snapshot(repository: str, revision: str | None) -> Path:

@@ -7,9 +7,10 @@ computes nothing with it. The container is a header in JSON, after its length, a
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import gguf
 import numpy as np
@@ -24,6 +25,42 @@ _CODED = {kind.name: kind for kind in (Kind.Q8_0, Kind.Q4_0)}
 _INTEGERS: dict[str, type[np.integer[Any]]] = {"I64": np.int64, "I32": np.int32}
 _LONGEST_HEADER = 100_000_000
 """The bound of the library."""
+FLOATS = frozenset(_KINDS)
+_ITEM_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "F8_E4M3": 1, "F8_E8M0": 1, "I8": 1, "U8": 1}
+
+
+class RawTensor(NamedTuple):
+    """dtype: the container's name for it. data: uint8 [rows, bytes of a row]."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    data: np.ndarray
+
+    @classmethod
+    def of(cls, tensor: StoredTensor) -> RawTensor:
+        """Of a tensor in floats."""
+        return cls(Kind(tensor.kind).name, tensor.shape, tensor.data)
+
+    def floats(self) -> StoredTensor:
+        """If its dtype is one of `FLOATS`."""
+        return StoredTensor(int(_KINDS[self.dtype]), self.data, self.shape)
+
+    def rows(self, rows: range) -> RawTensor:
+        """Without a copy."""
+        return RawTensor(self.dtype, (len(rows), *self.shape[1:]), self.data[rows.start : rows.stop])
+
+
+def raw(file: Path) -> dict[str, RawTensor]:
+    """Every tensor, whatever its type. Raises ModelConfigError for one whose bytes do not fit its shape."""
+    data, entries = _open(file)
+    tensors = {}
+    for name, entry in entries.items():
+        dtype, shape, part = entry["dtype"], tuple(entry["shape"]), np.asarray(_bytes(data, entry, file))
+        if dtype in _ITEM_BYTES and len(part) != math.prod(shape) * _ITEM_BYTES[dtype]:
+            raise ModelConfigError(f"{file}: {name} has {len(part)} bytes for {dtype} {list(shape)}: download it again")
+        rows = shape[0] if shape and len(part) and dtype in _ITEM_BYTES else 1
+        tensors[name] = RawTensor(dtype, shape, part.reshape(rows, len(part) // rows))
+    return tensors
 
 
 def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
@@ -44,17 +81,19 @@ def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str
         yield name, StoredTensor(int(_KINDS[entry["dtype"]]), _bytes(data, entry, file).reshape(rows, -1), shape)
 
 
-def write(file: Path, tensors: Mapping[str, StoredTensor]) -> None:
-    """Tensors in floats, with the bytes that they have."""
+def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
+    """With the bytes that they have; a `StoredTensor` must be in floats."""
+    raws = {name: one if isinstance(one, RawTensor) else RawTensor.of(one) for name, one in tensors.items()}
+    raws = dict(sorted(raws.items(), key=lambda item: -_ITEM_BYTES.get(item[1].dtype, 8)))  # so that all are aligned
     header, end = {}, 0
-    for name, tensor in tensors.items():
+    for name, tensor in raws.items():
         begin, end = end, end + tensor.data.nbytes
-        header[name] = {"dtype": Kind(tensor.kind).name, "shape": tensor.shape, "data_offsets": [begin, end]}
+        header[name] = {"dtype": tensor.dtype, "shape": tensor.shape, "data_offsets": [begin, end]}
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     with file.open("wb") as out:
         out.write(len(text).to_bytes(8, "little") + text)
-        for tensor in tensors.values():
+        for tensor in raws.values():
             tensor.data.tofile(out)
 
 

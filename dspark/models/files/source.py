@@ -22,7 +22,7 @@ from dspark.models.families.family import Family
 from dspark.models.files import hub, safetensors_file, tensor_names
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
-from dspark.models.files.weight_files import weight_files
+from dspark.models.files.weight_files import DRAFTER_PREFIX, weight_files
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
 
@@ -118,6 +118,8 @@ class DirectorySource:
     def _parts(self, file: Path, only: frozenset[str] | None) -> Iterator[tuple[str, str, slice, float]]:
         """Of each tensor of the network: its name, the file's tensor and rows that hold it, and what to add to them."""
         for stored in safetensors_file.names(file):
+            if stored.startswith(DRAFTER_PREFIX):
+                continue
             for name, rows in tensor_names.parts(stored, self.config, self._family.renamed).items():
                 if only is None or name in only:
                     yield name, stored, rows, self._family.norm_offset if name.endswith("norm.weight") else 0

@@ -7,6 +7,8 @@ from pathlib import Path
 from dspark.models.config import ModelConfigError, read_json
 
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
+DRAFTER_PREFIX = "mtp."
+"""Of the tensors of a drafter that lies in its target's files."""
 
 
 def listed_weights(directory: Path) -> list[str]:

@@ -1,0 +1,62 @@
+"""The drafter among the files of its model, which may lie on the hub: only `tensors` downloads weights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.deepseek_v4 import config, tensors
+from dspark.models.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
+from dspark.models.files import safetensors_file
+from dspark.models.files.model_files import ModelFiles
+from dspark.models.files.safetensors_file import FLOATS, RawTensor
+from dspark.models.files.weight_files import DRAFTER_PREFIX
+
+_REMEDY = "fetch the checkpoint as DeepSeek publishes it"
+
+
+class V4Checkpoint:
+    """Raises ModelConfigError for a config of no use, and for a tensor that the list of tensors lacks."""
+
+    def __init__(self, files: ModelFiles) -> None:
+        self.files, self._name = files, files.repository or files.directory
+        places = files.tensors()
+        self.config = config.from_json(read_json(files.directory / "config.json"), tensors.stage_count(places))
+        self._table = tensors.table(self.config)
+        if not {EMBEDDING, HEAD} & places.keys():  # then the target has them under other names
+            del self._table[EMBEDDING], self._table[HEAD]
+        known = {stored for name, entry in self._table.items() for stored in tensors.in_file(name, entry)}
+        if missing := next((name for name in self._table if name not in places), None):
+            raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {_REMEDY}")
+        if other := next((name for name in places if name.startswith(DRAFTER_PREFIX) and name not in known), None):
+            raise ModelConfigError(f"{self._name} has the tensor {other}, which no stage computes with: {_REMEDY}")
+        self._places = {name: file for name, file in places.items() if name in known}
+
+    def paths(self) -> list[Path]:
+        """The files that a worker reads, downloaded if need be."""
+        return self.files.fetch(sorted(set(self._places.values())))
+
+    def tensors(self) -> dict[str, RawTensor]:
+        """Where they lie in the files. Raises ModelConfigError for one that is missing or misshapen."""
+        found = {name: raw for path in self.paths() for name, raw in safetensors_file.raw(path).items()}
+        found = {name: raw for name, raw in found.items() if name in self._places}
+        for name, entry in self._table.items():
+            self.check(name, entry, found)
+        return found
+
+    def check(self, name: str, entry: Entry, found: Mapping[str, RawTensor]) -> None:
+        """One entry of the table, in its published format or in floats."""
+        wanted = tensors.in_file(name, entry)
+        if name in found and found[name].dtype in FLOATS:
+            if tensors.scale_of(name) in found:
+                raise ModelConfigError(f"{self._name}: {name} is stored in floats and has scales too: {_REMEDY}")
+            wanted = {name: (found[name].dtype, entry.shape)}
+        for part, (dtype, shape) in wanted.items():
+            if part not in found:
+                raise ModelConfigError(f"{self._name} lacks the tensor {part}: {_REMEDY}")
+            if (found[part].dtype, found[part].shape) != (dtype, shape):
+                raise ModelConfigError(
+                    f"{self._name}: {part} is {found[part].dtype} {list(found[part].shape)}, and config.json calls for "
+                    f"{dtype} {list(shape)}: {_REMEDY}"
+                )
