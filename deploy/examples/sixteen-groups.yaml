@@ -29,5 +29,5 @@ kubernetes:
   image: registry.example.com/dspark:cuda
   models_claim: models
   rdma: rdma/hca
-slurm: {partition: gpu, time: "24:00:00"}
+slurm: {partition: gpu, time: "24:00:00", gpus_per_node: 8}
 ray: {cpus: 4}

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import NoReturn
 
 from dspark import logs
@@ -21,6 +22,9 @@ from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
+from dspark_proto.transports import memlock
+
+logger = logging.getLogger(__name__)
 
 _LEADER_GRACE_S, _FOLLOWER_GRACE_S = 4.0, 1.0
 """How long a rank may take to end by itself once its group has. Rank 0 has clients to tell."""
@@ -54,6 +58,8 @@ class RankProcess:
             group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())
             group.on_start = lambda: _started(group)
             with group.together():
+                if self.device.startswith("cuda") and self.place.local_size < self.place.size:
+                    warn_of_memlock()
                 group.connect(options.distributed_backend.value, self.device)
                 yield group
 
@@ -102,6 +108,13 @@ class RankProcess:
                 with interrupts.ignored(), suppress(subprocess.TimeoutExpired):
                     child.wait(0.5)  # time to print why it failed
                 child.kill()
+
+
+def warn_of_memlock(cards: Path = Path("/sys/class/infiniband")) -> None:
+    """NCCL's own error says "unhandled system error", and no preflight looks into a pod or a unit."""
+    limit = memlock.limit_bytes()
+    if limit is not None and limit < 1 << 30 and any(cards.glob("*")):
+        logger.warning("memlock is %d KiB, and NCCL needs more for RDMA: %s", limit >> 10, memlock.REMEDY)
 
 
 def _started(group: RankGroup) -> None:

@@ -1,9 +1,11 @@
 """Manifests, units and the sbatch script, before judges that need no server."""
 
+import re
 import shutil
 import subprocess
 import sys
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 import yaml
@@ -60,7 +62,96 @@ def test_ranks_of_a_stateful_set_find_their_own_leader_before_it_is_ready():
 
 def test_the_sbatch_script_asks_for_what_the_roles_need():
     lines = slurm.script(read(FLEET, "slurm")).splitlines()
-    assert {"#SBATCH --nodes=48", "#SBATCH --gpus-per-node=1", "#SBATCH --time=24:00:00"} <= set(lines)
+    assert {"#SBATCH --nodes=6", "#SBATCH --gpus-per-node=8", "#SBATCH --time=24:00:00"} <= set(lines)
+
+
+@pytest.mark.parametrize(
+    ("options", "memory"),
+    [
+        ({}, ["--mem=0"]),
+        ({"mem": "9G"}, ["--mem=9G"]),
+        ({"mem_per_gpu": 9}, ["--mem-per-gpu=9"]),
+        ({"cpus_per_task": 2}, []),
+    ],
+)
+def test_a_whole_node_comes_with_its_memory(user, options, memory):
+    script = slurm.script(read(user.write(backend="slurm", slurm=options)))
+    assert [word for word in script.split() if word.startswith("--mem")] == memory
+
+
+def on_slurm(user, options, **fields):
+    return read(user.write(backend="slurm", slurm=options, device="cuda", secrets={"secret_file": "/s"}, **fields))
+
+
+@pytest.mark.parametrize("options", [{"gpus_per_node": 4}, {"gpus_per_node": "a100:4"}, {"gres": "nic:1,gpu:h100:4"}])
+def test_ranks_without_a_host_share_slurms_nodes(user, options):
+    groups = {"a": {"ranks": 2, "replicas": 3}, "b": {"ranks": 6, "engine": "vllm"}, "c": {}, "d": {"ranks": ["x"]}}
+    cluster = on_slurm(user, options, groups=groups, workers={"pool": {"replicas": 5}})
+    assert [cluster.gpus_on(host) for host in cluster.hosts] == [4, 4, 4, 4, 2, 1]
+    assert all(len(set(ranks)) == 1 for ranks in cluster.services["a"].placements)
+    assert len(cluster.services["b"].replicas[0].roles) == 2
+    assert not slurm.advice(cluster)
+
+
+def test_a_job_that_takes_a_node_for_each_gpu_says_so(user):
+    script = slurm.script(on_slurm(user, {}, groups={"a": {"ranks": 2, "replicas": 3}}))
+    assert "#SBATCH --nodes=6\n#SBATCH" in script
+    assert "6 ranks take a node each: give `slurm: {gpus_per_node: N}`" in script
+
+
+def pods(user, settings=None, **fields):
+    """The cluster, and the spec of each StatefulSet's pods by its name."""
+    settings = {"image": "ours", "kind": "StatefulSet", **(settings or {})}
+    cluster = read(user.write(backend="kubernetes", kubernetes=settings, secrets={"secret_file": "/s"}, **fields))
+    sets = [one for one in manifests.objects(cluster) if one["kind"] == "StatefulSet"]
+    return cluster, {one["metadata"]["name"]: one["spec"]["template"]["spec"] | one["spec"] for one in sets}
+
+
+def test_keys_are_copied_by_the_user_that_reads_them(user):
+    _, found = pods(user, groups={"main": {"engine": "vllm", "pod": {"image": "theirs"}}}, workers={"pool": {}})
+    images = {name: [one["image"] for one in pod["initContainers"] + pod["containers"]] for name, pod in found.items()}
+    assert images == {"test-main": ["theirs"] * 2, "test-pool": ["ours"] * 2}
+
+
+@pytest.mark.parametrize(
+    ("settings", "given", "rights"),
+    [
+        ({}, {}, {}),
+        ({"models_claim": "m"}, {}, {"fsGroup": 1000, "fsGroupChangePolicy": "OnRootMismatch"}),
+        ({"models_claim": "m"}, {"fsGroup": 7}, {"fsGroup": 7, "fsGroupChangePolicy": "OnRootMismatch"}),
+        ({"rdma": "rdma/hca"}, {}, {"runAsUser": 0}),
+        ({"rdma": "rdma/hca"}, {"runAsNonRoot": True}, {"runAsNonRoot": True}),
+        ({"rdma": "rdma/hca"}, {"runAsUser": 5}, {"runAsUser": 5}),
+    ],
+)
+def test_a_pod_may_write_its_models_and_lock_memory(user, settings, given, rights):
+    _, found = pods(user, settings, groups={"main": {"pod": {"securityContext": given} if given else {}}})
+    assert found["test-main"].get("securityContext", {}) == rights
+    capabilities = found["test-main"]["containers"][0]["securityContext"]["capabilities"]
+    assert capabilities == {"drop": ["ALL"]} | ({"add": ["IPC_LOCK"]} if "rdma" in settings else {})
+
+
+def test_each_image_downloads_to_a_folder_of_its_own_on_the_claim():
+    """Their users differ, and neither may write into the other's folders."""
+    files = (EXAMPLES.parent / "containers").glob("Containerfile*")
+    homes = {re.search(r"HF_HOME=(\S+)", file.read_text())[1] for file in files}
+    assert len(homes) == 2
+    assert all(home.startswith(manifests.MODELS + "/") for home in homes)
+
+
+@pytest.mark.parametrize(("hosts", "count", "gpus"), [("aa", 1, 2), ("aabb", 2, 2), ("ab", 2, 1), ("aaab", 4, 1)])
+def test_ranks_of_one_host_share_a_pod(user, hosts, count, gpus):
+    workers = {"pool": {"hosts": list(hosts), "ranks_per_worker": len(hosts)}}
+    cluster, found = pods(user, device="cuda", groups={"main": {"ranks": list(hosts)}}, workers=workers)
+    assert len(found) == 2
+    for pod in found.values():
+        (container,) = pod["containers"]
+        flags = dict(pairwise(container["command"]))
+        assert (pod["replicas"], container["resources"]["limits"]["nvidia.com/gpu"]) == (count, gpus)
+        assert (flags["--tensor-parallel-size"], flags.get("--nnodes", "1")) == (str(len(hosts)), str(count))
+        assert (flags["--device"], flags["--step-deadline-s"]) == ("cuda", "120")
+    assert sum(len(one.roles) for one in manifests.in_pods(cluster).replicas) == 2 * count  # what `status` waits for
+    assert len(manifests.advice(cluster)) == (2 if hosts == "aaab" else 0)
 
 
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dspark.app.launcher.gpus import VISIBLE
+
 BACKENDS = ("local", "ssh", "slurm", "kubernetes", "ray")
 SPARK, VLLM, WORKER = "spark", "vllm", "worker"
 PRIVATE_FILES = ("--secret-file", "--api-key-file", "--curve-secret-key", "--tls-key")
@@ -43,6 +45,7 @@ class Service:
     """placements: for each replica, the host of each rank. options: values by flag, none for a switch.
 
     ports: those that the file gives for the first replica on a host, by key. args: further words for `vllm serve`.
+    ranks_per_process: so many neighbours of dspark's ranks are started by the first of them.
     """
 
     name: str
@@ -54,6 +57,7 @@ class Service:
     pools: tuple[str, ...] = ()
     transport: str = "tcp"
     args: tuple[str, ...] = ()
+    ranks_per_process: int = 1
 
     def option(self, flag: str) -> str | None:
         return next(iter(self.options.get(flag, ())), None)
@@ -95,7 +99,8 @@ class Replica:
     @property
     def roles(self) -> dict[str, str]:
         """The host of each process, by its name. vLLM starts the ranks of a host by itself."""
-        hosts = list(dict.fromkeys(self.ranks) if self.service.kind == VLLM else self.ranks)
+        service = self.service
+        hosts = list(dict.fromkeys(self.ranks) if service.kind == VLLM else self.ranks[:: service.ranks_per_process])
         return {self.name if len(hosts) == 1 else f"{self.name}.rank{rank}": host for rank, host in enumerate(hosts)}
 
     @property
@@ -165,6 +170,21 @@ class Cluster:
 
     def gpus_on(self, host: str) -> int:
         return sum(replica.service.on_gpu for replica, _ in self.ranks_on(host))
+
+    def visible_gpus(self, service: Service, host: str) -> str | None:
+        """The file's CUDA_VISIBLE_DEVICES for the service's roles on that host."""
+        return {**service.env, **self.hosts[host].env}.get(VISIBLE)
+
+    def gpu_turn(self, replica: Replica, rank: int) -> int:
+        """The rank's number among those of its host that see the same GPUs."""
+        host = replica.ranks[rank]
+        own = self.visible_gpus(replica.service, host)
+        sharing = [
+            (one.name, number)
+            for one, number in self.ranks_on(host)
+            if one.service.on_gpu and self.visible_gpus(one.service, host) == own
+        ]
+        return sharing.index((replica.name, rank))
 
     def workers_of(self, group: Service) -> list[Replica]:
         return [replica for pool in group.pools for replica in self.services[pool].replicas]

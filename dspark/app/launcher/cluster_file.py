@@ -14,6 +14,7 @@ from typing import Any
 import typer
 
 from dspark.app import config_file
+from dspark.app.launcher import packing
 from dspark.app.launcher.cluster import (
     BACKENDS,
     KEY_FILES,
@@ -73,6 +74,8 @@ class _Reader:
             raise self._pools[both].value.error("a group has this name too: rename one of them")
         services = {name: self._group(name, section) for name, section in self._groups.items()}
         services |= {name: self._pool(name, section) for name, section in self._pools.items()}
+        if self._backend == "slurm":
+            services = packing.packed(services, packing.gpus_per_node(slurm))
         described = {name: self._host(name, section) for name, section in self._host_sections.items()}
         used = [host for service in services.values() for ranks in service.placements for host in ranks]
         hosts = {host: described.get(host) or Host(host, self._python, self._directory, (host,)) for host in used}
@@ -181,7 +184,7 @@ class _Reader:
             raise section.error(key, "ssh needs the host of each rank, as in [spark-a, spark-b]")
         if self._backend == "local":
             return (("local",) * size,) * replicas
-        return tuple(tuple(f"{name}-{index}-{rank}" for rank in range(size)) for index in range(replicas))
+        return packing.open_places(name, replicas, size)
 
     def _service(
         self,

@@ -5,11 +5,10 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import json
+import math
 import os
-import resource
 import shutil
 import socket
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,6 +21,7 @@ import psutil
 from dspark import __version__
 from dspark.api_keys import read_api_keys
 from dspark.app import cores
+from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.drafter_choice import usual_drafter
@@ -29,28 +29,33 @@ from dspark.drafter_kinds import draft_model
 from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
+from dspark.models.config import read_json
 from dspark.models.drafters import drafter_config
 from dspark.models.files import hub
 from dspark.models.files.source import TargetSource, file_digest, open_target
 from dspark.models.files.weight_files import weight_files
-from dspark.models.outline import open_outline
+from dspark.models.outline import DirectoryOutline, open_outline
 from dspark.models.shares import check_ranks
 from dspark.speculative import SHIPPED
+from dspark_proto.transports import memlock
 from dspark_proto.transports.security import read_private, read_secret
 
 Facts = dict[str, Any]
 
 
 def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
+    visible, lockable = host_gpus.visible() if gpus else [], memlock.limit_bytes()
     return {
         "versions": _versions(),
         "interfaces": _interfaces(),
         "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
-        "memory": psutil.virtual_memory().available,
+        "memory": min(psutil.virtual_memory().available, *_memory_limits(), sys.maxsize),
         "shared_memory": shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else None,
-        "memlock": resource.getrlimit(resource.RLIMIT_MEMLOCK)[0],
+        "memlock": -1 if lockable is None else lockable,
         "cores": cores.choose().threads,
-        "gpus": _gpus() if gpus else 0,
+        "gpus": len(visible),
+        "visible": visible,
+        "cards": host_gpus.cards() if gpus else [],
         "services": {
             name: {
                 "target": _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"]),
@@ -88,19 +93,26 @@ def _interfaces() -> dict[str, str]:
     }
 
 
-def _gpus() -> int:
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    if visible is not None:
-        return len([name for name in visible.split(",") if name])
-    if not shutil.which("nvidia-smi"):
-        return 0
-    listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True).stdout
-    return sum(line.startswith("GPU ") for line in listed.splitlines())
+def _memory_limits(own: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> list[int]:
+    """Of this process's control groups, by which Slurm, systemd and containers hold it to its share of the host."""
+    limits = []
+    for line in own.read_text().splitlines() if own.exists() else ():
+        _, controllers, group = line.split(":", 2)
+        if name := {"": "memory.max", "memory": "memory.limit_in_bytes"}.get(controllers):
+            for folder in (Path(group), *Path(group).parents):
+                with suppress(OSError, ValueError):  # not mounted here, or "max"
+                    limits.append(int((root / controllers / folder.relative_to("/") / name).read_text()))
+    return limits
 
 
 def _target(name: str, kind: str, ranks: int, whole: bool) -> Facts:
     if kind != SPARK:  # workers and vLLM take any family, and a worker does not have all its weights
-        return {"digest": open_outline(name, whole).identity()}
+        outline = open_outline(name, whole)
+        facts: Facts = {"digest": outline.identity()}
+        if kind == VLLM and isinstance(outline, DirectoryOutline):
+            with suppress(UserError):  # vLLM has yet to download them
+                facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
+        return facts
     source = open_target(name, whole)
     return {"digest": source.identity(), **_weights(source, ranks, "ranks")}
 
@@ -109,12 +121,24 @@ def _weights(source: TargetSource, ranks: int, key: str) -> Facts:
     """Their size, and an error if so many ranks cannot share them. key: what the file calls that number."""
     path: Path = vars(source)["path"]
     facts: Facts = {"bytes": sum(file.stat().st_size for file in (weight_files(path) if path.is_dir() else [path]))}
+    # A GGUF's blocks become numbers of 16 bits.
+    facts["gpu_bytes"] = (
+        _bytes_on_gpu(path) if path.is_dir() else sum(2 * math.prod(one.shape) for _, one in source.stored())
+    )
     if ranks > 1:
         try:
             check_ranks(source.config, ranks)
         except UserError as error:
             facts["error"] = str(error).replace("--tensor-parallel-size", key)
     return facts
+
+
+def _bytes_on_gpu(directory: Path) -> int:
+    """What its weights take there at least: floats of 32 bits become half as long, and all else stays as it is."""
+    config = read_json(directory / "config.json")
+    is_wide = (config.get("dtype") or config.get("torch_dtype") or "float32") == "float32"
+    size = sum(file.stat().st_size for file in weight_files(directory))
+    return size // 2 if is_wide and "quantization_config" not in config else size
 
 
 def _drafters(wanted: Facts) -> dict[str, Facts]:
@@ -151,7 +175,8 @@ def _checkpoint(name: str, whole: bool) -> Facts:
     drafter_config.read(directory)
     files = weight_files(directory)
     size = sum(file.stat().st_size for file in files)
-    return {"digest": file_digest(files, whole), "bytes": size, "directory": str(directory)}
+    sizes = {"bytes": size, "gpu_bytes": _bytes_on_gpu(directory)}
+    return {"digest": file_digest(files, whole), **sizes, "directory": str(directory)}
 
 
 def _key(flag: str, name: str, salt: str, kind: str) -> Facts:

@@ -24,6 +24,8 @@ def check(cluster: Cluster) -> None:
     """The API server accepts every object, and what they mount exists. Raises UserError."""
     client, settings = _client(cluster), cluster.kubernetes
     text = manifests.text(cluster)
+    for line in manifests.advice(cluster):
+        print(line, flush=True)
     try:
         tools.run(*client, "apply", "--dry-run=server", "--filename=-", stdin=text)
     except UserError as error:
@@ -47,7 +49,7 @@ def launch(cluster: Cluster, detach: bool) -> int:
     with folder.claim():
         if gone := again and [name for name in before["objects"] if name not in names]:
             tools.run(*client, "delete", "--ignore-not-found", *gone, show=True)
-        starting.begin_record(cluster, folder, kubectl=client, objects=names)
+        starting.begin_record(manifests.in_pods(cluster), folder, kubectl=client, objects=names)
         tools.run(*client, "apply", "--filename=-", stdin=manifests.text(cluster), show=True)
     if detach:
         return 0

@@ -1,10 +1,12 @@
-"""A cluster as Kubernetes objects: a pod per rank, in a LeaderWorkerSet or in StatefulSets."""
+"""A cluster as Kubernetes objects: pods of one rank or of several, in a LeaderWorkerSet or in StatefulSets."""
 
 from __future__ import annotations
 
 import json
+import math
 import posixpath
 from dataclasses import replace
+from itertools import groupby
 from typing import Any
 
 import yaml
@@ -21,10 +23,35 @@ POD_INDEX, WORKER_INDEX = "apps.kubernetes.io/pod-index", "leaderworkerset.sigs.
 SECRET, KEYS, WORKERS, MODELS = "/run/dspark/secret", "/run/dspark/keys", "/run/dspark/workers", "/models"
 LONGEST_NAME = 52
 """Of a StatefulSet: its pods get a label of the name and a hash, which must fit into 63 characters."""
+GROUP = 1000
+"""Owns the volume of the models; any number would do, for every container of a pod gets it."""
 _SITE = Site("$(POD_IP)", WORKERS, directory=MODELS)
 
 
+def in_pods(cluster: Cluster) -> Cluster:
+    """With a role for each pod. Ranks of one host share a pod: in two they would see neither each other's GPU nor one
+    /dev/shm, and might not even be on one node. The pods of a service are alike, so all hold the same number.
+    """
+    services = {name: replace(one, ranks_per_process=math.gcd(*_runs(one))) for name, one in cluster.services.items()}
+    return replace(cluster, services=services)
+
+
+def advice(cluster: Cluster) -> list[str]:
+    """Where `in_pods` must part ranks that the file gives one host."""
+    return [
+        f"{service.name}: ranks of one host get several pods, and sum over the network: "
+        "give every host the same number of ranks, one after the other"
+        for service in in_pods(cluster).services.values()
+        if any(len(one.roles) > len(set(one.ranks)) for one in service.replicas)
+    ]
+
+
+def _runs(service: Service) -> list[int]:
+    return [len(list(run)) for ranks in service.placements for _, run in groupby(ranks)]
+
+
 def objects(cluster: Cluster) -> list[Object]:
+    cluster = in_pods(cluster)
     return [one for service in cluster.services.values() for one in _Service(cluster, service).objects()]
 
 
@@ -103,7 +130,7 @@ class _Service:
         return self._object("leaderworkerset.x-k8s.io/v1", "LeaderWorkerSet", self._name, spec=spec)
 
     def _pod(self, labels: dict[str, str], rank_label: str, master: str, probed: bool) -> Object:
-        volumes = self._volumes()
+        volumes, own = self._volumes(), self._cluster.pods[self._service.name]
         container = self._container(rank_label, master) | (self._probes() if probed else {})
         container["volumeMounts"] = [{"name": one["name"], "mountPath": path} for path, one in volumes.items()]
         spec: Object = {
@@ -124,13 +151,24 @@ class _Service:
             mounts = [{"name": "secret", "mountPath": SECRET}, {"name": "keys", "mountPath": KEYS}]
             container["volumeMounts"].append(mounts[0])
             copy = ["install", "-m", "600", *(f"{SECRET}/{name}" for name in names), KEYS]
-            spec["initContainers"] = [
-                {"name": "keys", "image": container["image"], "command": copy, "volumeMounts": mounts}
-            ]
-        for key, value in self._cluster.pods[self._service.name].items():
+            # In the role's own image, and so by its user: nobody else may read the copies.
+            image = own.get("image", container["image"])
+            spec["initContainers"] = [{"name": "keys", "image": image, "command": copy, "volumeMounts": mounts}]
+        if rights := self._rights(own.get("securityContext") or {}):
+            spec["securityContext"] = rights
+        for key, value in own.items():
             where = container if key in ("image", "resources", "volumeMounts", "envFrom") else spec
             where[key] = _merged(where.get(key), value)
         return {"metadata": {"labels": labels}, "spec": spec}
+
+    def _rights(self, given: Object) -> Object:
+        """given: the file's own securityContext of the pod."""
+        rights: Object = {}
+        if self._settings.models_claim:  # a new volume is root's, and hides the image's directory
+            rights |= {"fsGroup": GROUP, "fsGroupChangePolicy": "OnRootMismatch"}
+        if self._settings.rdma and not ("runAsUser" in given or given.get("runAsNonRoot")):
+            rights["runAsUser"] = 0  # any other user loses IPC_LOCK when the command starts; root keeps no other one
+        return rights
 
     def _volumes(self) -> dict[str, Object]:
         volumes = {"/dev/shm": {"name": "shm", "emptyDir": {"medium": "Memory"}}}

@@ -10,15 +10,15 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from dspark.app.launcher import gpus, room
 from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.role_commands import Layout, Site
+from dspark.app.launcher.room import FAIL, OK, WARN
 from dspark.app.launcher.table import table
 from dspark.errors import UserError
 
-OK, WARN, FAIL = "ok", "warn", "FAIL"
 CLOCK_WARN_S, CLOCK_FAIL_S = 1.0, 60.0
-GIB = 1 << 30
 
 
 class Preflight:
@@ -48,7 +48,8 @@ class Preflight:
         for host in self._facts:
             with self._checking(host, "interface"):
                 self._place(host, hints.get(host, []))
-            self._check_room(host)
+            for finding in room.findings(self._cluster, host, self._facts[host]):
+                self._note(host, *finding)
         placed = [replica for replica in self._cluster.replicas if replica.ranks[0] in self.layout.sites]
         # Ports that the file names go first: a free one could be one of them.
         for named in (True, False):
@@ -96,7 +97,7 @@ class Preflight:
             self._note(name, "clock", f"{apart:.1f} s apart" + ": run NTP" * (verdict != OK), verdict)
             services = {replica.service.name: replica.service for replica, _ in cluster.ranks_on(name)}
             env = {key: value for service in services.values() for key, value in service.env.items()}
-            env.pop("CUDA_VISIBLE_DEVICES", None)  # one service's choice says nothing of the host
+            env.pop(gpus.VISIBLE, None)  # one service's choice says nothing of the host
             wanted = {service.name: self._questions(service, name) for service in services.values()}
             questions = {"services": wanted, "salt": self._salt, "gpus": cluster.gpus_on(name) > 0}
             facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
@@ -165,25 +166,6 @@ class Preflight:
             facts["versions"]["dspark"],
         )
         self._note(host, "interface", f"{address} on {interface}")
-
-    def _check_room(self, host: str) -> None:
-        facts, needed = self._facts[host], 0.0
-        for replica, _ in self._cluster.ranks_on(host):
-            service, found = replica.service, facts["services"][replica.service.name]
-            files = found["drafters"].values() if service.kind == WORKER else [found["target"]]
-            shrunk = {"int8": 0.25, "int4": 0.125}.get(service.option("--quantization") or "", 1.0)
-            if not service.on_gpu:
-                needed += shrunk * sum(file.get("bytes", 0) for file in files) / len(replica.ranks)
-            elif facts["gpus"] < replica.ranks.count(host):
-                self._note(host, "gpus", f"{facts['gpus']} found: each rank of {replica.name} needs its own", FAIL)
-            sharded_on_gpu = service.on_gpu and len(replica.ranks) > 1
-            if sharded_on_gpu and (facts["shared_memory"] or GIB) < GIB:
-                self._note(host, "memory", "/dev/shm has less than 1 GiB free: NCCL may need more", WARN)
-            ucx = any(self._cluster.services[name].transport == "ucx" for name in (service.name, *service.pools))
-            if (ucx or sharded_on_gpu) and 0 <= facts["memlock"] < GIB:
-                self._note(host, "memory", f"memlock is {facts['memlock'] >> 10} KiB: RDMA needs unlimited", WARN)
-        text = f"{facts['memory'] / GIB:.1f} GiB available, weights take at least {needed / GIB:.1f}"
-        self._note(host, "memory", text, OK if needed < facts["memory"] else FAIL)
 
     async def _hold(self, replica: Replica, key: str) -> None:
         service, host = replica.service, replica.ranks[0]

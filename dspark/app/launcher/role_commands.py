@@ -7,6 +7,7 @@ import posixpath
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
+from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
 from dspark.errors import UserError
 from dspark_proto.transports.endpoint import Address
@@ -89,6 +90,12 @@ class Layout:
             env |= dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"), site.interface)
         if service.kind == VLLM:
             env["VLLM_HOST_IP"] = site.address
+            if (
+                site.gpus
+                and service.on_gpu
+                and (turn := self.cluster.gpu_turn(replica, replica.ranks.index(host.name)))
+            ):
+                env[gpus.FIRST] = str(turn)
             words = [*python, "dspark.app.launcher.vllm_role", *self._vllm(replica, site, options), *service.args]
         else:
             if service.kind != WORKER:
@@ -110,7 +117,8 @@ class Layout:
             flags |= {"--nnodes": len(replica.roles), "--node-rank": rank}
             flags["--master-addr"] = self.sites[replica.ranks[0]].address
             flags["--master-port"] = self.ports[replica.name]["master_port"]
-            for stage in () if replica.service.kind == VLLM else ("join", "load", "step"):
+        if len(replica.ranks) > 1 and replica.service.kind != VLLM:
+            for stage in ("join", "load", "step"):
                 flags[f"--{stage}-deadline-s"] = getattr(self.cluster.deadlines, f"{stage}_s")
         return flags
 
@@ -123,9 +131,10 @@ class Layout:
             return flags
         if site.cores and beside > 1 and "--threads" not in service.options:
             flags["--threads"] = max(1, site.cores // beside)
-        if site.gpus > 1 and service.option("--device") == "cuda" and "CUDA_VISIBLE_DEVICES" not in service.env:
-            order = [(one.name, number) for one, number in self.cluster.ranks_on(host) if one.service.on_gpu]
-            flags["--device"] = f"cuda:{order.index((replica.name, rank)) % site.gpus}"
+        own = self.cluster.visible_gpus(service, host)
+        count = site.gpus if own is None else len(gpus.names_in(own))
+        if site.gpus and count > 1 and service.option("--device") == "cuda":
+            flags["--device"] = f"cuda:{self.cluster.gpu_turn(replica, rank) % count}"
         return flags
 
     def _speculative(self, group: Service, site: Site) -> dict[str, object]:

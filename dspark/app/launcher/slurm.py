@@ -7,7 +7,7 @@ import shlex
 import socket
 from contextlib import suppress
 
-from dspark.app.launcher import state, tools
+from dspark.app.launcher import packing, state, tools
 from dspark.app.launcher.backends import Backend
 from dspark.app.launcher.cluster import Cluster, Host
 from dspark.errors import UserError
@@ -21,10 +21,14 @@ def script(cluster: Cluster) -> str:
         options["gpus-per-node"] = gpus
     if "cpus-per-task" not in cluster.slurm:
         options["exclusive"] = "true"  # else all roles of a node would share one core
+    is_exclusive = {**options, **cluster.slurm}.get("exclusive") == "true"
+    if is_exclusive and not cluster.slurm.keys() & {"mem", "mem-per-cpu", "mem-per-gpu"}:
+        options["mem"] = 0  # all of it: --exclusive gives a node's cores and GPUs, and the site's default of memory
     lines = ["#!/bin/sh"]
     for name, value in {**options, **cluster.slurm}.items():
         if value != "false":
             lines.append(f"#SBATCH --{name}" + ("" if value == "true" else f"={shlex.quote(str(value))}"))
+    lines += [f"# {text}" for text in advice(cluster)]
     lines += ["", "# The launcher checks every node, starts these roles through srun, and restarts what fails."]
     for number, host in enumerate(cluster.hosts):
         roles = [role for replica in cluster.replicas for role, where in replica.roles.items() if where == host]
@@ -34,8 +38,18 @@ def script(cluster: Cluster) -> str:
     return "\n".join([*lines, f"exec {shlex.join(launch)}", ""])
 
 
+def advice(cluster: Cluster) -> list[str]:
+    """Says so if the job takes many nodes for one GPU of each."""
+    alone = sum(len(one.ranks) for one in cluster.replicas if packing.is_open(one.service))
+    if alone < 2 or packing.gpus_per_node(cluster.slurm):
+        return []
+    return [f"{alone} ranks take a node each: give `slurm: {{gpus_per_node: N}}`, and N of them share one"]
+
+
 def submit(cluster: Cluster, folder: state.Folder) -> str:
     """Returns the job's id. The job is held, so that it cannot write its record before the caller has."""
+    for text in advice(cluster):
+        print(text, flush=True)
     output = f"--output={folder.path / 'slurm.out'}"
     return tools.run("sbatch", "--parsable", "--hold", output, stdin=script(cluster)).strip().partition(";")[0]
 

@@ -9,7 +9,8 @@ import posixpath
 import re
 from dataclasses import replace
 
-from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, WORKER, Cluster, Host, Replica
+from dspark.app.launcher import gpus
+from dspark.app.launcher.cluster import FOLLOWED_FILES, KEY_FILES, VLLM, WORKER, Cluster, Host, Replica
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.errors import UserError
 
@@ -69,8 +70,8 @@ def _site(cluster: Cluster, host: Host) -> Site:
     if host.address is None and len(cluster.hosts) > 1:
         raise UserError(f"--systemd: hosts.{host.name}: give its `address`, because no preflight will find it")
     directory = posixpath.normpath(posixpath.join(HOME, re.sub("^~", ".", host.directory)))
-    gpus = max(one.ranks.count(host.name) * one.service.on_gpu for one in cluster.replicas)
-    return Site(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=gpus)
+    wanted = cluster.gpus_on(host.name)  # as if each rank had its own: `gpus` counts them when a unit starts
+    return Site(host.address or "127.0.0.1", f"/etc/dspark/{cluster.name}", directory, HOME, gpus=wanted)
 
 
 def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -> list[str]:
@@ -84,7 +85,11 @@ def _lines(layout: Layout, replica: Replica, rank: int, site: Site, unit: str) -
             options[flag] = (f"/run/{unit}/{name}",)
     command = layout.command(Replica(replace(replica.service, options=options), replica.index), rank)
     lines += [f"Environment={_quoted(f'{name}={value}')}" for name, value in command.env.items()]
-    return [*lines, "ExecStart=" + " ".join(_quoted(word.replace("$", "$$")) for word in command.words)]
+    words = list(command.words)
+    is_dealt = replica.service.kind != VLLM and replica.service.option("--device") == "cuda"
+    if is_dealt and words[words.index("--device") + 1] not in ("cuda", "cuda:0"):
+        words.insert(words.index("-m") + 1, gpus.__name__)
+    return [*lines, "ExecStart=" + " ".join(_quoted(word.replace("$", "$$")) for word in words)]
 
 
 def _quoted(word: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from dspark.app.launcher import gpus
 from dspark.app.launcher.probes import clear_key
 
 
@@ -17,6 +18,7 @@ def main(words: list[str]) -> None:
                 raise SystemExit("api_key_file: vLLM cannot use hashes: add a key as it is")
             os.environ["VLLM_API_KEY"] = key
         del words[at : at + 2]
+    gpus.take_turn()
     serve = [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main", "serve"]
     os.execv(sys.executable, [*serve, *words, *["--headless"] * headless])
 

@@ -1,0 +1,64 @@
+"""Ranks whose hosts the file leaves open, put side by side on Slurm's nodes, once it says how many GPUs a node has."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+
+from dspark.app.launcher.cluster import Service
+
+
+@dataclass(slots=True)
+class _Node:
+    """ports: the service that has each fixed one."""
+
+    name: str
+    free: int
+    ports: dict[int, str] = field(default_factory=dict)
+
+
+def gpus_per_node(options: Mapping[str, str]) -> int:
+    """By the options of sbatch, such as `gpus-per-node: a100:8` or `gres: gpu:4`; 0 if they do not say."""
+    wanted = [f"gpu:{one}" for one in options.get("gpus-per-node", "").split(",")] + options.get("gres", "").split(",")
+    return sum(int(found[1]) for one in wanted if (found := re.fullmatch(r"gpu:(?:[^:]+:)?([0-9]+)", one)))
+
+
+def open_places(name: str, replicas: int, ranks: int) -> tuple[tuple[str, ...], ...]:
+    """A host of its own for each rank."""
+    return tuple(tuple(f"{name}-{index}-{rank}" for rank in range(ranks)) for index in range(replicas))
+
+
+def is_open(service: Service) -> bool:
+    """Whether its ranks each want a GPU, no matter where."""
+    return service.on_gpu and service.placements == open_places(
+        service.name, len(service.placements), len(service.placements[0])
+    )
+
+
+def packed(services: Mapping[str, Service], gpus: int) -> dict[str, Service]:
+    """A replica stays on one node if it fits, and else takes equal shares of several, as vLLM wants it."""
+    nodes: list[_Node] = []
+    return {name: _placed(one, nodes, gpus) if gpus > 1 and is_open(one) else one for name, one in services.items()}
+
+
+def _placed(service: Service, nodes: list[_Node], gpus: int) -> Service:
+    size = len(service.placements[0])
+    share = max(count for count in range(1, gpus + 1) if size % count == 0)
+    # Fixed ports count up among the replicas on a node.
+    ports = {first + step: service.name for first in service.ports.values() if first for step in range(gpus // share)}
+    usable = [node for node in nodes if not node.ports.keys() & ports.keys()]
+    placements = []
+    for places in service.placements:
+        ranks: list[str] = []
+        while len(ranks) < size:
+            usable = [node for node in usable if node.free >= share]
+            if (node := next((node for node in usable if node.name not in ranks), None)) is None:
+                node = _Node(places[len(ranks)], gpus)
+                nodes.append(node)
+                usable.append(node)
+            node.free -= share
+            node.ports |= ports
+            ranks += [node.name] * share
+        placements.append(tuple(ranks))
+    return replace(service, placements=tuple(placements))

@@ -1,0 +1,85 @@
+"""Whether a host has the GPUs and the memory for its roles, by the facts of `inspection`.
+
+Weights are counted at their least, and nothing beside them: what fails here cannot start.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any
+
+from dspark.app.launcher import gpus
+from dspark.app.launcher.cluster import WORKER, Cluster, Replica
+from dspark_proto.transports.memlock import REMEDY
+
+OK, WARN, FAIL = "ok", "warn", "FAIL"
+GIB = 1 << 30
+Facts = dict[str, Any]
+Finding = tuple[str, str, str]
+"""The check, its text and its verdict."""
+
+
+def findings(cluster: Cluster, host: str, facts: Facts) -> Iterator[Finding]:
+    cards, needed = facts.get("cards", []), 0.0  # older releases do not list them
+    on_cards: defaultdict[int, list[tuple[str, float]]] = defaultdict(list)
+    for replica, rank in cluster.ranks_on(host):
+        service, weights = replica.service, _weights(replica, facts["services"][replica.service.name])
+        yield from _of_links(cluster, replica, facts)
+        if not service.on_gpu:
+            needed += weights
+            continue
+        own = cluster.visible_gpus(service, host)
+        names = facts.get("visible", [""] * facts["gpus"]) if own is None else gpus.names_in(own)
+        named = (service.option("--device") or "").partition(":")[2]
+        if len(names) < replica.ranks.count(host):
+            yield "gpus", f"{len(names)} found: each rank of {replica.name} needs its own", FAIL
+        elif named.isdecimal() and int(named) >= len(names):
+            yield "gpus", f"{len(names)} found, and {replica.name} asks for cuda:{named}: give `device: cuda`", FAIL
+        else:
+            name = names[int(named) if named.isdecimal() else cluster.gpu_turn(replica, rank) % len(names)]
+            # A part of a card (MIG) has no line of its own, and is not judged.
+            for number in (number for number, card in enumerate(cards) if _is_named(card, name)):
+                if cards[number]["free"] is None:
+                    needed += weights
+                else:
+                    on_cards[number].append((replica.name, weights))
+    yield from (_of_card(cards[number], roles, cards) for number, roles in sorted(on_cards.items()))
+    text = f"{facts['memory'] / GIB:.1f} GiB available, weights take at least {needed / GIB:.1f}"
+    yield "memory", text, OK if needed < facts["memory"] else FAIL
+
+
+def _weights(replica: Replica, found: Facts) -> float:
+    """Of one rank."""
+    service = replica.service
+    if any(word == "-q" or "quantization" in word or "offload" in word for word in service.args):
+        return 0  # vLLM keeps less on the GPU than the files hold
+    files = found["drafters"].values() if service.kind == WORKER else [found["target"]]
+    if service.on_gpu:
+        return float(sum(file.get("gpu_bytes", 0) for file in files) / len(replica.ranks))
+    shrunk = {"int8": 0.25, "int4": 0.125}.get(service.option("--quantization") or "", 1.0)
+    return float(shrunk * sum(file.get("bytes", 0) for file in files) / len(replica.ranks))
+
+
+def _is_named(card: Facts, name: str) -> bool:
+    return name == card["index"] or (name.startswith("GPU-") and card["uuid"].startswith(name))
+
+
+def _of_card(card: Facts, roles: list[tuple[str, float]], cards: list[Facts]) -> Finding:
+    needed, names = sum(weights for _, weights in roles), ", ".join(name for name, _ in roles)
+    text = f"GPU {card['index']} has {card['free'] / GIB:.1f} GiB free, {names} at least {needed / GIB:.1f} of weights"
+    if needed < card["free"]:
+        return "gpus", text, OK
+    # CUDA counts the fastest card first, and nvidia-smi by the bus: among unlike cards the role may get another.
+    may_fit = any(other["total"] != card["total"] and needed < (other["free"] or 0) for other in cards)
+    return "gpus", f"{text}: free the GPU, give more ranks, or take a smaller model", WARN if may_fit else FAIL
+
+
+def _of_links(cluster: Cluster, replica: Replica, facts: Facts) -> Iterator[Finding]:
+    service = replica.service
+    sharded_on_gpu = service.on_gpu and len(replica.ranks) > 1
+    if sharded_on_gpu and (facts["shared_memory"] or GIB) < GIB:
+        yield "memory", "/dev/shm has less than 1 GiB free: NCCL may need more", WARN
+    ucx = any(cluster.services[name].transport == "ucx" for name in (service.name, *service.pools))
+    if (ucx or sharded_on_gpu) and 0 <= facts["memlock"] < GIB:
+        yield "memory", f"memlock is {facts['memlock'] >> 10} KiB, and RDMA needs more: {REMEDY}", WARN

@@ -1,0 +1,27 @@
+"""How much memory this process may lock. An RDMA card works on locked memory alone."""
+
+from __future__ import annotations
+
+import re
+import resource
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+REMEDY: Final = (
+    "raise it with `ulimit -l unlimited`, LimitMEMLOCK=infinity in a unit, or `--ulimit memlock=-1` in Docker"
+)
+
+_CAP_IPC_LOCK: Final = 14
+
+
+def limit_bytes() -> int | None:
+    """None without a limit, and with the capability that lifts it."""
+    with suppress(OSError):
+        found = re.search(r"^CapEff:\s*(\w+)", Path("/proc/self/status").read_text(), re.MULTILINE)
+        # In a user namespace, as of a rootless container, the capability is listed and does not count.
+        is_real = Path("/proc/self/uid_map").read_text().split() == ["0", "0", "4294967295"]
+        if found and is_real and int(found[1], 16) >> _CAP_IPC_LOCK & 1:
+            return None
+    limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
+    return None if limit == resource.RLIM_INFINITY else limit
