@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from dspark.models.coded import experts_on_torch
+from dspark.models.coded import experts_on_torch, on_cpu
 from dspark.models.coded.formats import FP4_BLOCK, Expert, as_bytes, check_fp4
 
 
@@ -25,7 +25,8 @@ class Experts:
         self._dtype = dtype
         self._sum: Callable[[Tensor, Tensor, Tensor], Tensor]
         if torch.device(device).type == "cpu":
-            self._sum = experts_on_torch.OneByOne(held, first, limit)
+            native = on_cpu.takes_experts(self._width, len(held[0][0][0]))
+            self._sum = (on_cpu.ExpertSum if native else experts_on_torch.OneByOne)(held, first, limit)
         else:
             self._sum = experts_on_torch.Together(experts_on_torch.stacked(held, device), first, limit)
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from dspark.models.coded import on_cpu
 from dspark.models.coded.formats import FP8_TILE, as_bytes, as_tensor, check_fp8, decode_bf16, decode_fp8
 
 Product = Callable[[Tensor], Tensor]
@@ -25,6 +26,8 @@ def fp8_linear(weight: np.ndarray, scale: np.ndarray, device: torch.device | str
     """weight: codes [out, in]; scale: [out / 128, in / 128], rounded up."""
     weight, scale = as_bytes(weight), as_bytes(scale)
     check_fp8(weight, scale)
+    if torch.device(device).type == "cpu" and on_cpu.takes(weight.shape[1]):
+        return on_cpu.Product(weight, scale)
 
     def decoded(rows: slice) -> Tensor:
         tiles = slice(rows.start // FP8_TILE, rows.stop // FP8_TILE)
@@ -36,6 +39,8 @@ def fp8_linear(weight: np.ndarray, scale: np.ndarray, device: torch.device | str
 def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype) -> Product:
     """bits: [out, in] of 16 bits, or the same as bytes, [out, 2 * in]."""
     bits = as_bytes(bits)
+    if torch.device(device).type == "cpu" and on_cpu.takes(bits.shape[1] // 2):
+        return on_cpu.Product(bits, None)
     return _on_torch(lambda rows: decode_bf16(bits[rows]), bits.shape[0], bits.shape[1] // 2, device, dtype)
 
 

@@ -103,6 +103,38 @@ class Product(ctypes.Structure):
     ]
 
 
+class StoredMatrix(ctypes.Structure):
+    _fields_ = [("codes", _POINTER), ("scales", _POINTER), ("stride", _LONG), ("scale_stride", _LONG)]
+
+
+class StoredProduct(ctypes.Structure):
+    _fields_ = [
+        ("weight", StoredMatrix),
+        *((name, _LONG) for name in ("outputs", "inputs")),
+        *((name, _POINTER) for name in ("x", "y")),
+        ("rows", _LONG),
+    ]
+
+
+class Experts(ctypes.Structure):
+    _fields_ = [
+        ("matrices", ctypes.POINTER(StoredMatrix)),
+        *((name, _LONG) for name in ("first", "count", "width", "inner")),
+        ("limit", ctypes.c_double),
+    ]
+
+
+class Routed(ctypes.Structure):
+    _fields_ = [
+        *((name, _POINTER) for name in ("x", "weights", "chosen", "y", "scratch")),
+        *((name, _LONG) for name in ("scratch_bytes", "rows", "k")),
+    ]
+
+
+class Crew(ctypes.Structure):
+    _fields_ = [("openmp", _POINTER), ("threads", _LONG)]
+
+
 _SIGNATURES: Signatures = {
     "dspark_step_interface": ((), _INT),
     "dspark_step_instructions": ((), _INT),
@@ -111,6 +143,8 @@ _SIGNATURES: Signatures = {
     "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT), None),
     "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Pass, Tapped)), _INT), _SIZE),
     "dspark_step_product": ((_INT, ctypes.POINTER(Product), _INT), _SIZE),
+    "dspark_step_stored_product": ((_INT, ctypes.POINTER(StoredProduct), ctypes.POINTER(Crew)), None),
+    "dspark_step_experts": ((_INT, *(ctypes.POINTER(s) for s in (Experts, Routed, Crew))), _SIZE),
     "dspark_exchange_bytes": ((_LONG,), _LONG),
     "dspark_exchange_sum": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),

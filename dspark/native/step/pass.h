@@ -7,6 +7,7 @@
  * rows nor the number of threads or ranks change the order of any sum.
  */
 #include "attention.h"
+#include "experts.h"
 
 /* Activations that are kept close to the core while weights pass by. */
 #define CHUNK_BYTES (192 << 10)
@@ -513,4 +514,4 @@ static size_t run_product(const product *p, int threads)
     return 0;
 }
 
-const step_code CODE = {run_pass, run_product, read_column, COLUMNS, NARROW_FORMATS};
+const step_code CODE = {run_pass, run_product, read_column, run_stored_product, run_experts, COLUMNS, NARROW_FORMATS};

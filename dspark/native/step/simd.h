@@ -4,9 +4,11 @@
  * header with conversions, reductions, and these:
  *
  *   add_pairs(total, w, x)  adds to each lane the two products of its 16-bit halves
- *   add_bytes(total, w, x)  the same for its four bytes; `finish_bytes` ends a run of them. With SHORT_SUMS they
- * collect in 16 bits until then; only with BYTE_DOTS may a weight have all 8 bits KEEP(v)                 holds a sum
- * in its register: left alone the compiler reorders a block and spills
+ *   add_bytes(total, w, x)  the same for its four bytes; `finish_bytes` ends a run of them. With SHORT_SUMS
+ *                           they collect in 16 bits until then; only with BYTE_DOTS may a weight have all 8 bits
+ *   look_up(table, places)  for each byte of `places` that byte of the table's same 16; 0 for the place 128
+ *   first_longs(a, b)       of each 16 bytes, the first 8 of a and of b; `second_longs` has the others
+ *   KEEP(v)                 holds a sum in its register: left alone the compiler reorders a block and spills
  *
  * Products and sums are never fused by the compiler's choice (-ffp-contract=off): `fused` is the only place, so that a
  * row's bits do not depend on how many rows were compiled into one loop.
@@ -20,7 +22,12 @@
 
 /* Output columns of a panel: two vectors share every load of an activation. */
 #define COLUMNS (2 * LANES)
+#ifdef __clang__
+/* Given a count, clang would unroll by it before inlining has made the bounds constants. */
+#define UNROLLED _Pragma("clang loop unroll(full)")
+#else
 #define UNROLLED _Pragma("GCC unroll 16")
+#endif
 #define BOTH UNROLLED for (int h = 0; h < 2; h++)
 #define EACH_ROW UNROLLED for (int r = 0; r < R; r++)
 

@@ -15,6 +15,11 @@ INLINE floats from_bytes(const void *from)
 {
     return as_floats(vmovl_s16(vget_low_s16(vmovl_s8(vget_low_s8((int8x16_t)repeated(from))))));
 }
+INLINE shorts bytes_as_shorts(const void *from) { return (shorts)vmovl_s8(vld1_s8(from)); }
+INLINE ints first_longs(ints a, ints b) { return (ints)vzip1q_s64((int64x2_t)a, (int64x2_t)b); }
+INLINE ints second_longs(ints a, ints b) { return (ints)vzip2q_s64((int64x2_t)a, (int64x2_t)b); }
+INLINE floats from_bf16(const void *from) { return (floats)vshll_n_u16(vld1_u16(from), 16); }
+INLINE ints look_up(ints table, ints places) { return (ints)vqtbl1q_u8((uint8x16_t)table, (uint8x16_t)places); }
 INLINE void to_shorts(void *to, ints v) { vst1_s16(to, vmovn_s32(v)); }
 INLINE void to_bytes(void *to, ints v)
 {

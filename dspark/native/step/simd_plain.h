@@ -42,6 +42,24 @@ INLINE floats from_half(const void *from)
     const ints scaled = (ints)((floats)magnitude * 0x1p112f);
     return (floats)((scaled & ~special) | ((magnitude | 0x7f800000) & special) | (v & 0x8000) << 16);
 }
+INLINE shorts bytes_as_shorts(const void *from)
+{
+    int8_t __attribute__((vector_size(2 * LANES))) b;
+    memcpy(&b, from, sizeof b);
+    return __builtin_convertvector(b, shorts);
+}
+INLINE ints first_longs(ints a, ints b) { return (ints){a[0], a[1], b[0], b[1]}; }
+INLINE ints second_longs(ints a, ints b) { return (ints){a[2], a[3], b[2], b[3]}; }
+INLINE floats from_bf16(const void *from) { return (floats)(widened(from) << 16); }
+INLINE ints look_up(ints table, ints places)
+{
+    uint8_t values[129] = {0}, found[sizeof places];
+    memcpy(values, &table, sizeof table);
+    memcpy(found, &places, sizeof found);
+    UNROLLED for (unsigned i = 0; i < sizeof found; i++)
+        found[i] = values[found[i]];
+    return (ints)load(found);
+}
 INLINE void to_half(void *to, floats v)
 {
     const ints sign = (ints)v & (int32_t)0x80000000;

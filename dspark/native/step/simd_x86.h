@@ -50,12 +50,18 @@ INLINE floats fused(floats a, floats b, floats c) { return X86(fmadd_ps)(a, b, c
 INLINE floats larger(floats a, floats b) { return X86(max_ps)(a, b); }
 INLINE ints larger_ints(ints a, ints b) { return (ints)X86(max_epi32)((whole)a, (whole)b); }
 INLINE floats from_bytes(const void *from) { return as_floats((ints)X86(cvtepi8_epi32)(load_bytes(from))); }
-INLINE floats from_half(const void *from)
+INLINE half_of_whole load_half(const void *from)
 {
     half_of_whole h;
     memcpy(&h, from, sizeof h);
-    return X86(cvtph_ps)(h);
+    return h;
 }
+INLINE floats from_half(const void *from) { return X86(cvtph_ps)(load_half(from)); }
+INLINE floats from_bf16(const void *from) { return (floats)((ints)X86(cvtepu16_epi32)(load_half(from)) << 16); }
+INLINE shorts bytes_as_shorts(const void *from) { return (shorts)X86(cvtepi8_epi16)(load_half(from)); }
+INLINE ints look_up(ints table, ints places) { return (ints)X86(shuffle_epi8)((whole)table, (whole)places); }
+INLINE ints first_longs(ints a, ints b) { return (ints)X86(unpacklo_epi64)((whole)a, (whole)b); }
+INLINE ints second_longs(ints a, ints b) { return (ints)X86(unpackhi_epi64)((whole)a, (whole)b); }
 INLINE void to_half(void *to, floats v)
 {
     const half_of_whole h = X86(cvtps_ph)(v, _MM_FROUND_TO_NEAREST_INT);

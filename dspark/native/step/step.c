@@ -1,7 +1,18 @@
 /* What Python calls: passes and products by the instructions that this processor has. */
 #include "step.h"
 
-#ifdef STEP_ARM
+#if defined(STEP_X86)
+#include <cpuid.h>
+#elif defined(STEP_ARM) && defined(__APPLE__)
+#include <sys/sysctl.h>
+
+static int has(const char *feature)
+{
+    int present = 0;
+    size_t size = sizeof present;
+    return !sysctlbyname(feature, &present, &size, NULL, 0) && present;
+}
+#elif defined(STEP_ARM)
 #include <sys/auxv.h>
 #endif
 
@@ -32,9 +43,13 @@ EXPORT int dspark_step_instructions(void)
 #if defined(STEP_X86)
 #define HAS __builtin_cpu_supports
     __builtin_cpu_init();
-    const int avx2 = HAS("avx2") && HAS("fma") && HAS("f16c");
+    unsigned a, b, features, d; /* clang before 19 cannot be asked for F16C by name */
+    const int avx2 = HAS("avx2") && HAS("fma") && __get_cpuid(1, &a, &b, &features, &d) && features & bit_F16C;
     const int avx512 = avx2 && HAS("avx512bw") && HAS("avx512dq") && HAS("avx512vl");
     usable |= avx2 << AVX2 | avx512 << AVX512 | (avx512 && HAS("avx512vnni")) << VNNI;
+#elif defined(STEP_ARM) && defined(__APPLE__)
+    /* Every Mac on ARM has the dot products; the matrices came with the M2. */
+    usable |= 1 << DOTPROD | has("hw.optional.arm.FEAT_I8MM") << I8MM;
 #elif defined(STEP_ARM)
     /* HWCAP_ASIMDDP and HWCAP2_I8MM, which older C libraries do not name. */
     const int dotprod = getauxval(AT_HWCAP) >> 20 & 1, i8mm = getauxval(AT_HWCAP2) >> 13 & 1;
@@ -61,6 +76,16 @@ EXPORT size_t dspark_step_markov(int instructions, const matrix *table, int64_t 
 {
     step_codes[instructions]->read_column(table, previous, (float *)p->x);
     return dspark_step_product(instructions, p, threads);
+}
+
+EXPORT void dspark_step_stored_product(int instructions, const stored_product *p, const crew *c)
+{
+    step_codes[instructions]->multiply_stored(p, c);
+}
+
+EXPORT size_t dspark_step_experts(int instructions, const experts *e, const routed *asked, const crew *c)
+{
+    return step_codes[instructions]->sum_experts(e, asked, c);
 }
 
 static void read_share(void *weights, int number, int members)

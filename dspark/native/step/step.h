@@ -9,10 +9,9 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* Code for other instructions than the build's own needs GCC's pragmas. */
-#if defined(__x86_64__) && !defined(__clang__)
+#if defined(__x86_64__)
 #define STEP_X86
-#elif defined(__aarch64__) && defined(__linux__) && !defined(__clang__) && __GNUC__ >= 10
+#elif defined(__aarch64__) && (defined(__linux__) || defined(__APPLE__)) && (__clang_major__ >= 11 || __GNUC__ >= 10)
 #define STEP_ARM
 #endif
 
@@ -118,6 +117,50 @@ typedef struct {
     int64_t scratch_bytes, rows;
 } product;
 
+/* A matrix as its file has it: an output's codes are `stride` bytes after those of the one before. FP8 has a scale for
+ * each square of STORED_TILE, FP4 for each BLOCK of an output, and bf16 none. Inputs are multiples of STORED_TILE,
+ * those of FP4 of twice that. */
+#define STORED_TILE 128
+typedef struct {
+    const uint8_t *codes, *scales;
+    int64_t stride, scale_stride;
+} stored_matrix;
+
+/* y [rows, outputs] = x [rows, inputs] @ weight^T, for FP8 and bf16. */
+typedef struct {
+    stored_matrix weight;
+    int64_t outputs, inputs;
+    const float *x;
+    float *y;
+    int64_t rows;
+} stored_product;
+
+/* Experts `first` to `first + count - 1`, in FP4: gate and up [inner, width], down [width, inner]. */
+typedef struct {
+    const stored_matrix *matrices; /* [count, 3] */
+    int64_t first, count, width, inner;
+    double limit;
+} experts;
+
+/* y [rows, width] = the sum of weights [rows, k] times the experts `chosen` [rows, k] at x [rows, width]. */
+typedef struct {
+    const float *x, *weights;
+    const int64_t *chosen;
+    float *y;
+    void *scratch;
+    int64_t scratch_bytes, rows, k;
+} routed;
+
+/* Threads for work between torch's operators. `openmp` is GOMP_parallel of torch's library, because two teams on the
+ * same cores starve each other; with NULL the process's own team works. */
+typedef struct {
+    void (*openmp)(void (*work)(void *), void *context, unsigned threads, unsigned flags);
+    int64_t threads;
+} crew;
+
+/* Calls `work(context)` in up to that many threads, which divide the job among themselves. */
+void dspark_crew_run(const crew *c, void (*work)(void *), void *context);
+
 /* Between `begin` and `end` the process's team belongs to the caller and stays awake; a second caller waits. `share`
  * returns when `work(context, number, members)` has run once for every number, in whichever thread. `run` is all three.
  */
@@ -126,12 +169,14 @@ void dspark_team_share(void (*work)(void *, int, int), void *context);
 void dspark_team_end(void);
 void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
 
-/* The code for one set of instructions. `run` and `multiply` return 0, or do nothing and return the bytes of scratch
- * memory that they need. */
+/* The code for one set of instructions. What returns a size returns 0, or does nothing and returns the bytes of
+ * scratch memory that it needs. */
 typedef struct {
     size_t (*run)(const network *, const key_values *, const pass *, const tapped *, int threads);
     size_t (*multiply)(const product *, int threads);
     void (*read_column)(const matrix *, int64_t column, float *out);
+    void (*multiply_stored)(const stored_product *, const crew *);
+    size_t (*sum_experts)(const experts *, const routed *, const crew *);
     int columns;        /* of a panel */
     int narrow_formats; /* a bit for each format that can be narrow */
 } step_code;

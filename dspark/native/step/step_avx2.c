@@ -2,10 +2,10 @@
 #include "step.h"
 
 #ifdef STEP_X86
-#pragma GCC target("avx2,fma,f16c")
+#define FEATURES "avx2,fma,f16c"
 #define LANES 8
 #define TILE 6
 #define INSTRUCTIONS "simd_x86.h"
 #define CODE step_avx2
-#include "pass.h"
+#include "with_features.h"
 #endif

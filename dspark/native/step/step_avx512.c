@@ -2,10 +2,10 @@
 #include "step.h"
 
 #ifdef STEP_X86
-#pragma GCC target("avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl")
+#define FEATURES "avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl"
 #define LANES 16
 #define TILE 8
 #define INSTRUCTIONS "simd_x86.h"
 #define CODE step_avx512
-#include "pass.h"
+#include "with_features.h"
 #endif

@@ -2,12 +2,13 @@
 #include "step.h"
 
 #ifdef STEP_ARM
-#pragma GCC target("arch=armv8.2-a+dotprod+i8mm")
+#define GCC_FEATURES "arch=armv8.2-a+dotprod+i8mm"
+#define FEATURES "dotprod,i8mm"
 #define LANES 4
 #define TILE 8
 #define BYTE_DOTS
 #define BYTE_MATRICES
 #define INSTRUCTIONS "simd_neon.h"
 #define CODE step_i8mm
-#include "pass.h"
+#include "with_features.h"
 #endif

@@ -2,11 +2,11 @@
 #include "step.h"
 
 #ifdef STEP_X86
-#pragma GCC target("avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni")
+#define FEATURES "avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl,avx512vnni"
 #define LANES 16
 #define TILE 8
 #define BYTE_DOTS
 #define INSTRUCTIONS "simd_x86.h"
 #define CODE step_vnni
-#include "pass.h"
+#include "with_features.h"
 #endif

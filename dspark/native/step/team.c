@@ -158,3 +158,22 @@ void dspark_team_run(void (*work)(void *, int, int), void *context, int members)
     dspark_team_share(work, context);
     dspark_team_end();
 }
+
+typedef struct {
+    void (*work)(void *);
+    void *context;
+} errand;
+
+static void run_errand(void *context, int number, int members)
+{
+    (void)number, (void)members;
+    ((errand *)context)->work(((errand *)context)->context);
+}
+
+void dspark_crew_run(const crew *c, void (*work)(void *), void *context)
+{
+    if (c->openmp)
+        c->openmp(work, context, (unsigned)c->threads, 0);
+    else
+        dspark_team_run(run_errand, &(errand){work, context}, (int)c->threads);
+}
