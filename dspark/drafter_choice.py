@@ -1,4 +1,5 @@
-"""What drafts for a target when nobody says: its DSpark drafter, else a small sibling, else copies from the text.
+"""What drafts for a target when nobody says: the DSpark drafter that it brings or that ships for it, else a small
+sibling, else copies from the text.
 
 `serve`, `spark`, `worker` and the vLLM plugin all ask here, so that they agree.
 """
@@ -8,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 
-from dspark.drafter_kinds import draft_model
+from dspark.drafter_kinds import deepseek_v4, draft_model
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.files import hub
@@ -23,8 +24,13 @@ class NoSiblingError(NoDrafterError):
     """The target has a sibling, which cannot be downloaded or has other tokens."""
 
 
-def usual_drafter(target_name: str, option: str, say: Callable[[str], None] = lambda line: None) -> str:
+def usual_drafter(
+    target_name: str, option: str, say: Callable[[str], None] = lambda line: None, revision: str | None = None
+) -> str:
     """The drafter for a worker; may download it. option: how to name another. Raises NoDrafterError."""
+    if (own := deepseek_v4.inside(target_name, revision)) is not None:
+        say(f"drafts come from the DSpark drafter in the target's checkpoint; choose otherwise with {option}")
+        return own
     if (shipped := SHIPPED.get(model_mark(target_name))) is not None:
         say(f"drafts come from the DSpark drafter that ships for this target; choose otherwise with {option}")
         return str(shipped)
@@ -47,6 +53,8 @@ def needs_worker(wanted: SpeculativeConfig, target_name: str) -> bool:
     """Whether the choice would be a drafter in a worker. Downloads no drafter."""
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted.enabled and not wanted.copies_only
+    if deepseek_v4.inside(target_name):
+        return True
     return sibling_of(open_outline(target_name).config) is not None or model_mark(target_name) in SHIPPED
 
 

@@ -18,7 +18,7 @@ from typing import Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from dspark.drafter_kinds import dspark_checkpoint
+from dspark.drafter_kinds import deepseek_v4, dspark_checkpoint
 from dspark.drafter_kinds.kind import DrafterSpec
 from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
@@ -210,14 +210,14 @@ def resolve(
 ) -> ResolvedDrafter | None:
     """Find the drafter and check it against the target; None where no worker is needed (nothing is read then).
 
-    Without a `model` it is the DSpark drafter that ships; `drafter_choice` looks further.
+    Without a `model` it is the DSpark drafter that the target brings, or that ships; `drafter_choice` looks further.
     """
     if not speculative.enabled or speculative.copies_only:
         return None
     if speculative.model is None and speculative.method not in (None, dspark_checkpoint.METHOD):
         raise ModelConfigError(f'--speculative-config: the method {speculative.method} needs a "model": "ORG/NAME"')
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
-    where = speculative.model or str(shipped_drafter(target_name, option))
+    where = speculative.model or deepseek_v4.inside(target_name) or str(shipped_drafter(target_name, option))
     spec = kind_of(where, speculative.method).read(where, target)
     depth = speculative.num_speculative_tokens or spec.usual_depth
     if depth > spec.max_depth:

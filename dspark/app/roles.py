@@ -168,7 +168,10 @@ def local_workers(
         yield []
         return
     kind_of(str(resolved.directory)).sizes(resolved.directory)  # raises for a drafter that no worker of ours can load
-    arguments = binding.arguments(machine, drafting or Drafting(), without=Machine.TARGET_ONLY)
+    drafting = drafting or Drafting()
+    if resolved.config.tap_width and resolved.depth > resolved.config.usual_depth:
+        drafting = replace(drafting, block_size=drafting.block_size or resolved.depth)
+    arguments = binding.arguments(machine, drafting, without=Machine.TARGET_ONLY)
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     # ZeroMQ's own threads would have to be woken four times a round, on cores that are busy.

@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
-from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.outline import TargetOutline
 from dspark.models.segments import Logits, Taps
+from dspark.models.shares import Shareable
 from dspark_proto import Compatibility, Lane
 
 if TYPE_CHECKING:
@@ -162,7 +162,8 @@ class Drafter(Protocol):
 class Loading:
     """How a worker wants its drafter. length: of a context. copy: favour what a text has said before.
 
-    stop_below: see `Drafter`; None for the kind's own.
+    stop_below: see `Drafter`; None for the kind's own. block_size: drafts of a block, from the spec's `usual_depth` to
+    its `max_depth`; None for the usual.
     """
 
     device: str
@@ -173,6 +174,7 @@ class Loading:
     copy: bool = True
     group: RankGroup | None = None
     stop_below: float | None = None
+    block_size: int | None = None
 
 
 class Kind(Protocol):
@@ -193,7 +195,7 @@ class Kind(Protocol):
     def load(self, location: Path, target: TargetOutline, loading: Loading) -> Drafter:
         """On a worker's only rank, or its leader."""
 
-    def sizes(self, location: Path) -> DecoderConfig | DrafterConfig:
+    def sizes(self, location: Path) -> Shareable:
         """Of the network that a worker's ranks share out."""
 
     def follow(self, location: Path, target: TargetOutline, loading: Loading) -> None:

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from dspark.drafter_kinds import draft_model, dspark_checkpoint, foreign
+from dspark.drafter_kinds import deepseek_v4, draft_model, dspark_checkpoint, foreign
 from dspark.drafter_kinds.kind import Kind
 
 KINDS: tuple[Kind, ...] = (
     foreign,
+    deepseek_v4,
     draft_model,
     dspark_checkpoint,
 )
 """In the order in which they are asked."""
-METHODS = tuple(dict.fromkeys(kind.METHOD for kind in KINDS if kind.METHOD))
+METHODS = tuple(sorted({kind.METHOD for kind in KINDS if kind.METHOD}))
 
 
 def kind_of(where: str, method: str | None = None) -> Kind:

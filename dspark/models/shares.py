@@ -41,7 +41,14 @@ class Ranks(Protocol):
         """Raises if a collective has failed."""
 
 
-def check_ranks(config: DecoderConfig | DrafterConfig, size: int) -> None:
+class Shareable(Protocol):
+    """The sizes of a network that ranks may share."""
+
+    @property
+    def heads(self) -> int: ...
+
+
+def check_ranks(config: Shareable, size: int) -> None:
     """Raises ModelConfigError unless `size` ranks can share this model."""
     if size > config.heads:
         raise ModelConfigError(

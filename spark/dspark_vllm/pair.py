@@ -30,10 +30,10 @@ def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair
     options, model = parse(spec.speculator_options), spec.target_model_config
     if options.drafter and spec.model and options.drafter != spec.model:
         raise UserError('speculator_options.drafter and "model" name two drafters: leave one out')
-    name = options.target or model.model
+    name, revision = (options.target, None) if options.target else (model.model, model.revision)
     with field_names():
-        target = open_outline(name, options.digest_whole_files, None if options.target else model.revision)
-        where = options.drafter or spec.model or usual_drafter(name, _OTHERWISE, say)
+        target = open_outline(name, options.digest_whole_files, revision)
+        where = options.drafter or spec.model or usual_drafter(name, _OTHERWISE, say, revision)
         if where in COPY_METHODS:
             raise UserError(f'{where} is no drafter for a worker: give vLLM its own "method": "{where}"')
         wanted = SpeculativeConfig(

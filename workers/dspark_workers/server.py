@@ -66,6 +66,7 @@ class WorkerSettings:
     copy: bool = True
     work_ahead: WorkAhead = "auto"
     stop_below: float | None = None
+    block_size: int | None = None
     allow_v1: bool = False
     digest_whole_files: bool = False
     http_host: str = "127.0.0.1"
@@ -89,8 +90,24 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
         settings.copy,
         settings.group,
         settings.stop_below,
+        _block_size(spec, settings.block_size),
     )
     return target, kind, spec, loading
+
+
+def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
+    """None for a drafter without taps, which drafts token by token."""
+    if wanted is None:
+        return spec.usual_depth if spec.tap_width else None
+    if not spec.tap_width:
+        raise UserError(f"--block-size {wanted}: {spec.location} is a draft model, which has no block: leave it out")
+    if not spec.usual_depth <= wanted <= spec.max_depth:
+        sizes = " to ".join(map(str, sorted({spec.usual_depth, spec.max_depth})))
+        raise UserError(
+            f"--block-size {wanted}: this drafter's blocks have {sizes} drafts: leave it out, and give the verifier "
+            "num_speculative_tokens for fewer"
+        )
+    return wanted
 
 
 def follow(settings: WorkerSettings) -> None:
@@ -109,7 +126,7 @@ def build(settings: WorkerSettings) -> Worker:
         compatibility,
         epoch=secrets.randbits(64),
         max_slots=settings.slots,
-        max_depth=spec.max_depth,
+        max_depth=loading.block_size or spec.max_depth,
         max_support=MAX_SUPPORT,
         max_in_flight=max(IN_FLIGHT_MIN, settings.slots),
         dense_rows=True,

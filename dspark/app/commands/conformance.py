@@ -111,9 +111,9 @@ def conformance_facts(
     if taps and draft_identity is None:
         raise typer.BadParameter("--taps needs --draft-identity: a checkpoint names its own taps")
     from dspark.lab.conformance import identities
-    from dspark.models.files.source import open_target
+    from dspark.models.outline import open_outline
 
-    source = open_target(target, digest_whole_files)
+    source = open_outline(target, digest_whole_files)
     if draft_identity is None:
         typer.echo(identities.for_checkpoint(source, target, drafter))
     else:

@@ -25,7 +25,7 @@ from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.drafter_choice import usual_drafter
-from dspark.drafter_kinds import draft_model
+from dspark.drafter_kinds import deepseek_v4, draft_model
 from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
@@ -34,7 +34,7 @@ from dspark.models.drafters import drafter_config
 from dspark.models.files import hub
 from dspark.models.files.source import TargetSource, file_digest, open_target
 from dspark.models.files.weight_files import weight_files
-from dspark.models.outline import DirectoryOutline, open_outline
+from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
 from dspark.models.shares import check_ranks
 from dspark.speculative import SHIPPED
 from dspark_proto.transports import memlock
@@ -149,13 +149,20 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
         name = usual_drafter(wanted["target"], "a pool's `drafter`; or delete the pool and give the method suffix")
     except Exception as error:  # as in `_tried`
         return {"drafter": {"error": str(error)}}
-    # Where a shipped one lies differs from host to host.
-    return {"drafter" if Path(name) in SHIPPED.values() else name: _tried(_drafter, name, wanted)}
+    # Where a shipped one lies differs from host to host, and so may the target's place.
+    return {
+        "drafter" if name == wanted["target"] or Path(name) in SHIPPED.values() else name: _tried(
+            _drafter, name, wanted
+        )
+    }
 
 
 def _drafter(name: str, wanted: Facts) -> Facts:
     kind, method = kind_of(name), wanted.get("method")
-    facts = _draft_model(name, wanted) if kind is draft_model else _checkpoint(name, wanted["whole"])
+    if kind is deepseek_v4:
+        facts = _inside_a_model(name, wanted)
+    else:
+        facts = _draft_model(name, wanted) if kind is draft_model else _checkpoint(name, wanted["whole"])
     if method in METHODS and method != kind.METHOD:
         facts["error"] = f"its method is {kind.METHOD}, and speculative_config says {method}: leave `method` out"
     return facts
@@ -168,6 +175,17 @@ def _draft_model(name: str, wanted: Facts) -> Facts:
     facts = _weights(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
     facts["bytes"] //= 4  # at least: a worker on a CPU packs floats into bytes
     return facts | {"digest": digest, "directory": str(vars(spec.source)["path"].absolute())}
+
+
+def _inside_a_model(name: str, wanted: Facts) -> Facts:
+    """Only a worker needs the weights. A snapshot in the cache lacks files, so the hub's name stays a name."""
+    checkpoint = deepseek_v4.read(name, open_outline(wanted["target"]).config).checkpoint
+    facts: Facts = {"digest": weights_identity(checkpoint.files, wanted["whole"], of_drafter=True)}
+    if checkpoint.files.repository is None:
+        facts["directory"] = str(checkpoint.files.directory.absolute())
+    if wanted["kind"] == WORKER:
+        facts["bytes"] = sum(tensor.data.nbytes for tensor in checkpoint.tensors().values())
+    return facts
 
 
 def _checkpoint(name: str, whole: bool) -> Facts:

@@ -7,24 +7,26 @@ from pathlib import Path
 import numpy as np
 
 from dspark import identity, speculative
+from dspark.drafter_kinds import deepseek_v4
 from dspark.drafter_kinds.foreign import ForeignSpec
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
-from dspark.models.files.source import TargetSource
+from dspark.models.outline import TargetOutline
 from dspark_proto import Compatibility, Dtype, LocalProtocolError
 from dspark_proto.conformance import Facts, facts_to_json
 
 QUIET_MS = 20
 
 
-def for_checkpoint(source: TargetSource, target: str, drafter: Path | None) -> str:
-    """With a drafter of ours: `drafter`, or the one that ships for the target."""
-    directory = drafter or speculative.shipped_drafter(target, "--drafter run/checkpoint; or give --draft-identity")
-    spec = kind_of(str(directory)).read(str(directory), source.config)
+def for_checkpoint(source: TargetOutline, target: str, drafter: Path | None) -> str:
+    """With a drafter of ours: `drafter`, or the one that the target brings or that ships for it."""
+    option = "--drafter run/checkpoint; or give --draft-identity"
+    where = str(drafter or deepseek_v4.inside(target) or speculative.shipped_drafter(target, option))
+    spec = kind_of(where).read(where, source.config)
     return _file(spec.compatibility(source, identity.tokenizer_hash(source.tokenizer())))
 
 
-def for_foreign(source: TargetSource, name: str, taps: str) -> str:
+def for_foreign(source: TargetOutline, name: str, taps: str) -> str:
     """With a drafter called `name`, which drafts over the target's whole vocabulary. `taps`: layers, or `none`."""
     config = source.config
     try:

@@ -8,10 +8,12 @@ from pathlib import Path
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.deepseek_v4 import config, tensors
 from dspark.models.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
+from dspark.models.drafters.stored_drafter import target_embedding, target_head
 from dspark.models.files import safetensors_file
 from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
 from dspark.models.files.weight_files import DRAFTER_PREFIX
+from dspark.models.outline import TargetOutline
 
 _REMEDY = "fetch the checkpoint as DeepSeek publishes it"
 
@@ -24,8 +26,9 @@ class V4Checkpoint:
         places = files.tensors()
         self.config = config.from_json(read_json(files.directory / "config.json"), tensors.stage_count(places))
         self._table = tensors.table(self.config)
+        self._of_target: dict[str, Entry] = {}
         if not {EMBEDDING, HEAD} & places.keys():  # then the target has them under other names
-            del self._table[EMBEDDING], self._table[HEAD]
+            self._of_target = {name: self._table.pop(name) for name in (EMBEDDING, HEAD)}
         known = {stored for name, entry in self._table.items() for stored in tensors.in_file(name, entry)}
         if missing := next((name for name in self._table if name not in places), None):
             raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {_REMEDY}")
@@ -42,10 +45,18 @@ class V4Checkpoint:
         found = {name: raw for path in self.paths() for name, raw in safetensors_file.raw(path).items()}
         found = {name: raw for name, raw in found.items() if name in self._places}
         for name, entry in self._table.items():
-            self.check(name, entry, found)
+            self._check(name, entry, found)
         return found
 
-    def check(self, name: str, entry: Entry, found: Mapping[str, RawTensor]) -> None:
+    def with_embedding(self, target: TargetOutline) -> dict[str, RawTensor]:
+        """`tensors`, with the target's embedding and head where the checkpoint brings none."""
+        found = self.tensors()
+        for name, entry in self._of_target.items():
+            found[name] = RawTensor.of((target_head if name == HEAD else target_embedding)(target))
+            self._check(name, entry, found)
+        return found
+
+    def _check(self, name: str, entry: Entry, found: Mapping[str, RawTensor]) -> None:
         """One entry of the table, in its published format or in floats."""
         wanted = tensors.in_file(name, entry)
         if name in found and found[name].dtype in FLOATS:

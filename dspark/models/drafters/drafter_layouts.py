@@ -68,8 +68,8 @@ def _specforge(raw: Fields) -> Fields:
 
 def _deepseek_v4(_: Fields) -> NoReturn:
     raise ModelConfigError(
-        "config.json has dspark_target_layer_ids: the DeepSeek-V4 layout (mtp.*) is not supported, "
-        "only dense drafters in the native, Speculators and SpecForge layouts are"
+        "config.json has dspark_target_layer_ids: the DeepSeek-V4 layout (mtp.*) only runs in a worker; "
+        "this command takes dense drafters in the native, Speculators and SpecForge layouts"
     )
 
 

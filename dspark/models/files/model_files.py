@@ -167,12 +167,12 @@ def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
 def described(where: str, revision: str | None = None) -> dict[str, Any]:
     """The config.json of a directory or of ORG/NAME, without a request if the cache has it. Raises ModelConfigError."""
     folder = Path(where).expanduser()
-    if not folder.parent.is_dir():  # `run/checkpoint` of a training that has not ended is no name on the hub
-        cached = hub.cached_snapshot(where, revision)
-        if cached is not None and (cached / "config.json").is_file():
-            folder = cached
-        elif files := find_files(where, revision):
-            folder = files.directory
+    cached = None if folder.exists() else hub.cached_snapshot(where, revision)
+    if cached is not None and (cached / "config.json").is_file():
+        folder = cached
+    # `run/checkpoint` of a training that has not ended is no name on the hub.
+    elif not folder.parent.is_dir() and (files := find_files(where, revision)):
+        folder = files.directory
     return read_json(folder / "config.json")
 
 
