@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+USUAL_SLOTS = 8
+"""Requests of a verifier or a worker without `--slots`."""
 ENOUGH = 0.95
 """Workers suffice when they give this share of what one worker for each session would."""
 MOST_WORKERS_OF_A_GROUP = 64

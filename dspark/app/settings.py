@@ -16,6 +16,7 @@ from typer import Option
 
 from dspark import logs
 from dspark.app import options
+from dspark.capacity import USUAL_SLOTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +38,7 @@ class Machine:
     device: options.Device = "cpu"
     dtype: options.Dtype = "auto"
     threads: options.Threads = None
-    slots: Annotated[int, Option(min=1, max=256, help="Requests that decode at once.")] = 8
+    slots: Annotated[int, Option(min=1, max=256, help="Requests that decode at once.")] = USUAL_SLOTS
     max_context: options.MaxContext = 2048
     quantization: options.Quantization = "none"
     kv_cache_dtype: options.KvCacheDtype = "auto"

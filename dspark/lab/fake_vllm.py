@@ -29,7 +29,7 @@ def request_data(
     )
 
 
-def input_batch(scheduled: Sequence[tuple[int, int, Sequence[int]]]) -> SimpleNamespace:
+def input_batch(scheduled: Sequence[tuple[int, int, Sequence[int]]], device: str = "cpu") -> SimpleNamespace:
     """An `InputBatch`, from each request's slot, first position and input tokens."""
     slots = np.array([slot for slot, _, _ in scheduled], np.int32)
     starts = np.cumsum([0, *(len(tokens) for _, _, tokens in scheduled)], dtype=np.int32)
@@ -38,9 +38,8 @@ def input_batch(scheduled: Sequence[tuple[int, int, Sequence[int]]]) -> SimpleNa
     return SimpleNamespace(
         num_reqs=len(scheduled),
         idx_mapping_np=slots,
-        idx_mapping=torch.from_numpy(slots),
+        idx_mapping=torch.from_numpy(slots).to(device),
         query_start_loc_np=starts,
-        query_start_loc=torch.from_numpy(starts),
-        positions=torch.tensor(positions + [0] * PADDING),
-        input_ids=torch.tensor(ids + [0] * PADDING, dtype=torch.int32),
+        positions=torch.tensor(positions + [0] * PADDING, device=device),
+        input_ids=torch.tensor(ids + [0] * PADDING, dtype=torch.int32, device=device),
     )

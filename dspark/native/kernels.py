@@ -196,6 +196,27 @@ def repeat_draws(ids: Sequence[Int32s], counts: Sequence[Int64s], inputs: Sequen
     return None if refused else tokens[:]
 
 
+def chains_repeat(
+    tokens: Int32s, ids: Int32s, counts: Int64s, chains: Sequence[tuple[int, int, Sequence[int]]]
+) -> bool:
+    """Whether tokens [rows] are the draws of the padded rows that `sparse_reply` has returned; False when it declines.
+
+    chains: first row, number of rows at consecutive positions, and Philox's six words for the first.
+    """
+    library, (rows, support) = native.choice().library, ids.shape
+    if library is None:
+        return False
+    drawn, entries = tokens.copy(), pack("I", support) * rows
+    ids_at, counts_at, drawn_at = _at(ids), _at(counts), _at(drawn)
+    for first, count, inputs in chains:
+        at = first * support
+        if not 0 <= first <= first + count <= rows or library.dspark_repeat_draws(
+            ids_at + 4 * at, counts_at + 8 * at, entries, count, pack("6I", *inputs), drawn_at + 4 * first
+        ):
+            return False
+    return drawn.tobytes() == tokens.tobytes()
+
+
 def _plain(array: Array) -> Array:
     """The array itself, or a copy, so that C may walk it: contiguous and aligned."""
     flags = array.flags

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import MASS, Row, draw
+from dspark.sampling.dyadic import MASS, Float32s, Int32s, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
 # 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws avoids the audited ones.
@@ -113,3 +113,20 @@ def audit_rows(
             return AuditReport(passed, finding)
         passed += 1
     return AuditReport(passed)
+
+
+def all_sound(
+    tokens: Int32s,
+    entries: Int32s,
+    ids: Int32s,
+    q: Float32s,
+    vocab: int,
+    chains: Sequence[tuple[int, int, Sequence[int]]],
+) -> bool:
+    """Whether the C kernels find the wire rows of many replies valid, and each chain drawn by its key.
+
+    False is no finding: ``validate_reply`` and ``audit_rows`` decide then. chains: first row, number of rows, and
+    ``Keys.inputs`` of the first.
+    """
+    read = kernels.sparse_reply(tokens, entries, ids, q, vocab)
+    return read is not None and kernels.chains_repeat(tokens, *read, chains)

@@ -7,34 +7,57 @@ them take turns. An exception for one request ends that request's drafting and n
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 from dspark_spark.drafting.client import Ask, DraftClient
-from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.drafting.proposals import Proposal
+from dspark_spark.drafting.leases import DraftLease, WorkerStatus
+from dspark_spark.drafting.reply_reader import Answers
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.tally import LinkReporter, Tally
+from dspark_vllm.load import Rest
 from dspark_vllm.requests import Computed, PrefixOwners, Request, new_request
 
 logger = logging.getLogger(__name__)
 
 PUMP_S = 0.1
+ROWS_AHEAD, ROWS_BEHIND = 256, 512
+"""Taps of prompts that go to a worker ahead of a round, which waits for them, and behind it, while vLLM computes."""
 
 
 class BatchDrafter:
-    """running: vLLM's own table of slots by request id. rows: proposals carry their q."""
+    """running: vLLM's own table of slots by request id. history: a slot's tokens between two positions.
 
-    def __init__(self, client: DraftClient, metrics: Metrics, running: Mapping[str, int], *, rows: bool) -> None:
+    rows: proposals carry their q. largest: the largest batch that vLLM wants drafts for.
+    """
+
+    def __init__(
+        self,
+        client: DraftClient,
+        metrics: Metrics,
+        running: Mapping[str, int],
+        history: Callable[[int, int, int], list[int]],
+        *,
+        rows: bool,
+        largest: float = math.inf,
+    ) -> None:
         self.failures = 0
         self._client, self._metrics, self._running, self._rows = client, metrics, running, rows
+        self._history, self._rest = history, Rest(largest)
         self._requests: dict[int, Request] = {}
         self._owners = PrefixOwners()
         self._tally, self._reporter = Tally(), LinkReporter(metrics)
+        self._verdicts: list[tuple[int, int, int]] = []  # drafts asked for, rows kept, rows rejected
         self._lock = threading.Lock()
+
+    @property
+    def up(self) -> bool:
+        return self._client.link.up
 
     def add(self, slot: int, data: Any) -> None:
         """A new or resumed request has the slot. data: vLLM's `NewRequestData`."""
@@ -43,9 +66,11 @@ class BatchDrafter:
             if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
                 return
             self._requests[slot] = request
-            if self._client.taps is None:  # the worker takes the prompt in while the target does
+            if self._client.taps is not None:
+                return
+            request.salt = self._owners.of(data)
+            if not self._rest.resting:  # the worker takes the prompt in while the target does
                 self._remove_preempted()
-                request.salt = self._owners.of(data)
                 self._client.link.pump()
                 self._client.context(self._lease(slot, request), send=True)
 
@@ -54,17 +79,30 @@ class BatchDrafter:
         with self._lock, self._contained():
             for slot in [slot for slot, request in self._requests.items() if request.id in ids]:
                 self._remove(slot)
-            self._record({})
+        self.publish()
 
-    def step(self, batch: Sequence[Computed], depth: int) -> dict[int, Proposal]:
-        """Take in what the target has computed, and wait for the next drafts. Returns proposals by slot."""
+    def rests(self, requests: int) -> bool:
+        """Whether a step of this size is left alone. Contexts cannot have gaps, so they end with the first of them."""
+        before = self._rest.resting
+        if not self._rest.during(requests):
+            return False
         with self._lock:
-            started = time.perf_counter()
+            self._tally.target_only["load"] += requests
+            for request in () if before else self._requests.values():
+                self._end_lease(request)
+        return True
+
+    def step(self, computed: Computed, depth: int) -> Answers:
+        """Take in what the target has computed, and wait for the next drafts."""
+        with self._lock:
+            started, client, link = time.perf_counter(), self._client, self._client.link
             self._remove_preempted()
-            self._client.link.pump()
-            pending = self._client.ask(self._asks(batch, depth))
+            link.pace(None if client.taps is None else ROWS_AHEAD)
+            link.pump()
+            asks, chunks = self._asks(computed, depth)
+            pending = client.ask(asks)
             sent = time.perf_counter()
-            answers, tally = self._client.collect(pending, rows=self._rows), self._tally
+            answers, tally = client.collect(pending, rows=False, tables=self._rows), self._tally
             for slot, asked in pending.asked.items():
                 if (proposal := answers.proposals.get(slot)) is None:
                     tally.asked(asked.depth)
@@ -73,12 +111,29 @@ class BatchDrafter:
                     self._requests[slot].drafts = proposal.tokens
                 else:  # a draft model that is still taking the prompt in; there will be no verdict to count
                     tally.asked(0)
-            tally.target_only.update(pending.reasons.values())
-            tally.audits_passed, tally.audits_failed = answers.audits_passed, answers.audits_failed
-            link_s = max(0.0, time.perf_counter() - sent - answers.drafter_s)
-            stages = {"send": sent - started, "drafter": answers.drafter_s, "link": link_s}
-            self._record(stages if pending.asked else {})
-            return answers.proposals
+            tally.audits_passed += answers.audits_passed
+            tally.audits_failed += answers.audits_failed
+            if pending.asked:
+                link_s = max(0.0, time.perf_counter() - sent - answers.drafter_s)
+                self._metrics.record_stages({"send": sent - started, "drafter": answers.drafter_s, "link": link_s})
+            if chunks or pending.reasons:
+                tally.target_only.update(pending.reasons.values())
+                self._send_behind(chunks, pending.reasons)
+            return answers
+
+    def publish(self) -> None:
+        """Bring the metrics up to date. Steps only take notes, since every microsecond of theirs idles the GPUs."""
+        with self._lock, self._contained():
+            tally, self._tally, link = self._tally, Tally(), self._client.link
+            verdicts, self._verdicts = Counter(self._verdicts), []
+            for (drafts, kept, rejected), times in verdicts.items():
+                tally.asked(drafts, times)
+                tally.judged(min(drafts, kept - 1 + rejected), min(drafts, kept - 1), times=times)
+            tally.discards.update(link.discards)
+            link.discards.clear()
+            if tally != Tally():
+                self._metrics.record_round(tally.record({}))
+            self._reporter.publish(link)
 
     def failed(self) -> None:
         """Count the exception at hand. Only the 1st, 2nd, 4th, ... is logged, since one may come in every step."""
@@ -88,15 +143,16 @@ class BatchDrafter:
             logger.exception("drafting failed (%d times so far); answers stay right without it", self.failures)
 
     @contextmanager
-    def heartbeats(self) -> Iterator[None]:
-        """Meanwhile a thread sends PINGs, reconnects, and publishes the state of the pool."""
+    def heartbeats(self, watch: Callable[[Sequence[WorkerStatus]], None]) -> Iterator[None]:
+        """Meanwhile a thread sends PINGs, reconnects, publishes the metrics, and shows `watch` the workers."""
         stop = threading.Event()
 
         def run() -> None:
             while not stop.wait(PUMP_S):
                 with self._lock, self._contained():
                     self._client.link.pump()
-                    self._reporter.publish(self._client.link)
+                    watch(self._client.link.workers)
+                self.publish()
 
         thread = threading.Thread(target=run, name="dspark-heartbeats", daemon=True)
         thread.start()
@@ -106,68 +162,85 @@ class BatchDrafter:
             stop.set()
             thread.join()
 
-    def _asks(self, batch: Sequence[Computed], depth: int) -> list[Ask]:
-        asks = []
+    def _asks(self, computed: Computed, depth: int) -> tuple[list[Ask], list[tuple[DraftLease, int]]]:
+        """What to ask for, and the leases that are in the middle of a prompt, each with the length of its chunk."""
+        asks, chunks = [], []
+        slots, starts, sampled, rejected, ids, positions, anchors, taps = computed
+        firsts = [positions[start] for start in starts[:-1]]
         # By position: a request can hit a prefix that another one has computed in this same step.
-        for computed in sorted(batch, key=lambda one: one.first):
-            if (request := self._requests.get(computed.slot)) is None:
+        for first, slot, start, end, ended, failed in sorted(
+            zip(firsts, slots, starts, starts[1:], sampled, rejected, strict=False)
+        ):
+            if (request := self._requests.get(slot)) is None:
                 continue
+            end -= failed
+            kept = ids[start:end]
             try:
-                accepted = self._verdict(request, computed)
-                lease = self._advance(request, computed)
+                accepted = self._verdict(request, first, kept, failed)
+                lease = self._advance(request, slot, first, kept, anchors[slot] if ended else None)
+                self._client.contexts.extend(lease, *[layer[start:end] for layer in taps])
             except Exception:
                 self.failed()
-                self._remove(computed.slot)
+                self._remove(slot)
                 continue
             room = request.longest - len(request.tokens)
-            if computed.anchor is None or room <= 0:
-                continue
-            if depth and room > 1:
-                asks.append(Ask(lease, min(depth, room - 1), accepted))
-            else:
-                self._tally.target_only["budget"] += 1
-        return asks
+            if not ended:
+                chunks.append((lease, end - start))
+            elif depth and room > 1:
+                asks.append(Ask(lease, depth if depth < room else room - 1, accepted))
+            elif room > 0:
+                self._tally.target_only["budget" if room == 1 else self._why_not(len(slots))] += 1
+        return asks, chunks
 
-    def _verdict(self, request: Request, computed: Computed) -> int | None:
-        """Count the last proposal. Returns how many drafts it had accepted; None if fillers were accepted too."""
-        drafts, request.drafts, accepted = request.drafts, [], len(computed.tokens) - 1
-        if not drafts:
-            return None
-        self._tally.asked(len(drafts))
-        if computed.first != len(request.tokens) - 1:
-            self._tally.discards["cancelled"] += 1
-            return None
-        self._tally.judged(min(len(drafts), accepted + computed.rejected), min(len(drafts), accepted))
-        return accepted if computed.tokens[1:] == drafts[:accepted] else None
+    def _why_not(self, requests: int) -> str:
+        return "load" if requests > self._rest.largest else "budget" if self.up else "worker_down"
 
-    def _advance(self, request: Request, computed: Computed) -> DraftLease:
-        tokens, first, lease = request.tokens, computed.first, request.lease
-        if first > len(tokens):
-            raise ValueError(f"request {request.id} goes on at position {first}, and {len(tokens)} tokens are known")
-        tokens += computed.tokens[len(tokens) - first :]
-        if computed.anchor is not None:
-            tokens[first + len(computed.tokens) :] = [computed.anchor]
+    def _send_behind(self, chunks: Sequence[tuple[DraftLease, int]], reasons: Mapping[int, str]) -> None:
+        """A chunk may go whole: the next step has another one, which leaves the worker the time."""
+        link = self._client.link
+        if self._client.taps is not None:
+            link.pace(ROWS_BEHIND + sum(rows for _, rows in chunks))
+        seeding = [self._requests[slot].lease for slot, reason in reasons.items() if reason == "seeding"]
+        for lease in (*seeding, *(lease for lease, _ in chunks)):
+            if lease is not None and self._client.contexts.is_needed(lease):
+                link.feed(lease)
+
+    def _verdict(self, request: Request, first: int, kept: list[int], rejected: int) -> int | None:
+        """Note the last proposal. Returns how many drafts it had accepted; None if fillers were accepted too."""
+        if (drafts := request.drafts) is None:
+            return None
+        if first != len(request.tokens) - 1:
+            self._cancel(request)
+            return None
+        request.drafts, accepted = None, len(kept) - 1
+        self._verdicts.append((len(drafts), accepted + 1, rejected))
+        return accepted if kept[1:] == drafts[:accepted] else None
+
+    def _advance(self, request: Request, slot: int, first: int, kept: list[int], anchor: int | None) -> DraftLease:
+        tokens, lease = request.tokens, request.lease
+        if first > len(tokens):  # after a rest
+            tokens += self._history(slot, len(tokens), first)
+        tokens += kept[len(tokens) - first :]
+        if anchor is not None:
+            tokens[first + len(kept) :] = [anchor]
         # vLLM goes back, for instance after a failed KV transfer. It may then take back tokens that a worker has.
-        if lease is not None and (first != request.computed or lease.known >= len(tokens)):
-            self._client.end(lease)
-            request.lease = None
-        request.computed = first
-        lease = self._lease(computed.slot, request)
-        self._client.context(lease, *computed.taps, send=computed.anchor is None)
-        request.computed += len(computed.tokens)
+        if lease is None or first != request.computed or lease.known >= len(tokens):
+            self._end_lease(request)
+            request.computed = first
+            lease = self._lease(slot, request)
+        request.computed += len(kept)
         return lease
 
     def _lease(self, slot: int, request: Request) -> DraftLease:
-        if request.lease is None:
-            request.lease = self._client.begin(
-                slot,
-                request.tokens,
-                lane=request.lane,
-                temperature=request.temperature,
-                seed=request.seed,
-                computed=request.computed,
-                salt=request.salt,
-            )
+        request.lease = self._client.begin(
+            slot,
+            request.tokens,
+            lane=request.lane,
+            temperature=request.temperature,
+            seed=request.seed,
+            computed=request.computed,
+            salt=request.salt,
+        )
         return request.lease
 
     def _remove_preempted(self) -> None:
@@ -176,19 +249,20 @@ class BatchDrafter:
             self._remove(slot)
 
     def _remove(self, slot: int) -> None:
-        request = self._requests.pop(slot, None)
-        if request is None or request.lease is None:
-            return
-        if request.drafts:
-            self._tally.asked(len(request.drafts))
-            self._tally.discards["cancelled"] += 1
-        self._client.end(request.lease)
+        if (request := self._requests.pop(slot, None)) is not None:
+            self._end_lease(request)
 
-    def _record(self, stages: Mapping[str, float]) -> None:
-        tally, self._tally = self._tally, Tally()
-        tally.discards.update(self._client.link.discards)
-        self._client.link.discards.clear()
-        self._metrics.record_round(tally.record(stages))
+    def _end_lease(self, request: Request) -> None:
+        self._cancel(request)
+        lease, request.lease = request.lease, None
+        if lease is not None:
+            self._client.end(lease)
+
+    def _cancel(self, request: Request) -> None:
+        drafts, request.drafts = request.drafts, None
+        if drafts is not None:
+            self._tally.asked(len(drafts))
+            self._tally.discards["cancelled"] += 1
 
     @contextmanager
     def _contained(self) -> Iterator[None]:

@@ -9,7 +9,7 @@ from typing import Any
 import vllm
 from vllm.v1.worker.gpu.spec_decode.speculator_config import SpeculatorConfig
 
-from dspark_vllm import METHOD, metrics_relay, versions
+from dspark_vllm import METHOD, load, metrics_relay, versions
 from dspark_vllm.pair import find_pair
 
 logger = logging.getLogger(__name__)
@@ -30,8 +30,17 @@ class RemoteConfig(SpeculatorConfig):
         super().configure(spec)
         if spec.target_parallel_config.pipeline_parallel_size > 1:
             spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
-        drafter = find_pair(spec, logger.info).drafter
+        pair = find_pair(spec, logger.info)
+        drafter = pair.drafter
         spec.num_speculative_tokens = drafter.depth
+        if spec.num_speculative_tokens_per_batch_size is None:
+            plan = load.schedule(pair.options.slots, load.batches_at_once(spec.target_parallel_config), drafter.depth)
+            spec.num_speculative_tokens_per_batch_size = plan
+            logger.info(
+                "batches of up to %d requests get drafts, and larger ones run without: for more, raise the workers' "
+                '--slots and "worker_slots"',
+                load.largest_drafted(plan),
+            )
         # vLLM reads the layers to tap from the draft model's configuration, and counts the embedding as layer 0.
         draft = spec.draft_model_config = copy.copy(spec.target_model_config)
         draft.hf_config = copy.deepcopy(draft.hf_config)

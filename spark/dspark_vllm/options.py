@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
+from dspark.capacity import USUAL_SLOTS
 from dspark.errors import UserError
 from dspark_proto.limits import DEADLINE_MS_MAX
 from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
@@ -33,6 +34,7 @@ class Options(BaseModel):
     target: str | None = Field(default=None, min_length=1)
     digest_whole_files: bool = False
     draft_deadline_ms: int = Field(default=1000, ge=1, le=DEADLINE_MS_MAX)
+    worker_slots: int | None = Field(default=None, ge=1)
     worker_context: int = Field(default=2048, ge=64)
     tap_memory_gib: float = Field(default=4.0, gt=0)
     draft_temperature: float | None = Field(default=None, ge=0, le=4)
@@ -46,6 +48,11 @@ class Options(BaseModel):
     tls_key: File | None = None
     metrics_host: str = "127.0.0.1"
     metrics_port: int | None = Field(default=None, ge=1, le=65535)
+
+    @property
+    def slots(self) -> int:
+        """Of all workers. A workers file is not read: every node must come to the same number."""
+        return self.worker_slots or USUAL_SLOTS * max(1, len(self.workers))
 
     @property
     def security(self) -> Security:

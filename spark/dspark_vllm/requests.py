@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 from collections.abc import Hashable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from dspark.models.segments import Taps
@@ -17,17 +17,20 @@ HOTTEST_DRAFTS = 4.0
 
 
 class Computed(NamedTuple):
-    """The `tokens` that a step has computed and kept, from position `first` on, and their `taps`, joined or by layer.
+    """A step. Request i is in `slots[i]`, and has the rows from `starts[i]` to `starts[i + 1]`, of which the last
+    `rejected[i]` are drafts that failed. sampled: 0 for a chunk inside a prompt.
 
-    anchor: the token sampled behind them, None for a chunk inside a prompt. rejected: drafts that failed.
+    tokens, positions, and each layer's taps: by row. anchors: the last sampled token, by slot.
     """
 
-    slot: int
-    first: int
+    slots: list[int]
+    starts: list[int]
+    sampled: list[int]
+    rejected: list[int]
     tokens: list[int]
+    positions: list[int]
+    anchors: list[int]
     taps: list[Taps]
-    anchor: int | None
-    rejected: int
 
 
 @dataclass(slots=True)
@@ -46,7 +49,7 @@ class Request:
     salt: Hashable
     computed: int
     lease: DraftLease | None = None
-    drafts: list[int] = field(default_factory=list)
+    drafts: list[int] | None = None
 
 
 def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Request | None:

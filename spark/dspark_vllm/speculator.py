@@ -14,7 +14,7 @@ from vllm.v1.worker.gpu.spec_decode.speculator import BaseSpeculator
 
 from dspark_spark.drafting.connect import connect, tap_positions
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_vllm import metrics_relay, versions
+from dspark_vllm import load, metrics_relay, versions
 from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import field_names, parse
 from dspark_vllm.pair import find_pair
@@ -33,8 +33,13 @@ class RemoteSpeculator(BaseSpeculator):
         )
         spec, group = vllm_config.speculative_config, get_tp_group()
         self._slots, depth = vllm_config.scheduler_config.max_num_seqs, spec.num_speculative_tokens
+        versions.check_taps(
+            spec.speculator_config.uses_aux_hidden_states, vllm_config.cache_config.kv_sharing_fast_prefill
+        )
+        self._largest = load.largest_drafted(spec.num_speculative_tokens_per_batch_size)
+        self._batches = load.batches_at_once(vllm_config.parallel_config)
         self._engine = vllm_config.parallel_config.data_parallel_index
-        self._running = req_states.req_id_to_index
+        self._states = req_states
         self._opened = ExitStack()
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
         if self._pair is not None:
@@ -73,8 +78,15 @@ class RemoteSpeculator(BaseSpeculator):
             )
         metrics = Metrics(client.drafter.depth)
         enter(metrics_relay.offered(metrics_relay.DraftingSeries(metrics, client.taps, self._engine), options))
-        self._proposer.drafter = BatchDrafter(client, metrics, self._running, rows=self.draft_logits is not None)
-        enter(self._proposer.drafter.heartbeats())
+        drafter = self._proposer.drafter = BatchDrafter(
+            client,
+            metrics,
+            self._states.req_id_to_index,
+            lambda slot, start, end: self._states.all_token_ids.gpu[slot, start:end].tolist(),
+            rows=self.draft_logits is not None,
+            largest=self._largest,
+        )
+        enter(drafter.heartbeats(load.RoomCheck(self._largest, self._slots, self._batches).look))
         if not client.link.wait_up(FIRST_WORKER_S):
             reason = client.link.last_error or "none has answered"
             logger.warning("no dspark worker is up (%s): requests run without drafts until one is", reason)
@@ -83,12 +95,10 @@ class RemoteSpeculator(BaseSpeculator):
         """No drafter runs on this device."""
 
     def add_request(self, req_index: int, new_req_data: Any) -> None:
-        if self._proposer.drafter is not None:
-            self._proposer.drafter.add(req_index, new_req_data)
+        self._proposer.add(req_index, new_req_data)
 
     def on_requests_finished(self, finished_req_ids: set[str]) -> None:
-        if self._proposer.drafter is not None:
-            self._proposer.drafter.finish(finished_req_ids)
+        self._proposer.finish(finished_req_ids)
 
     def propose(
         self,
@@ -107,9 +117,11 @@ class RemoteSpeculator(BaseSpeculator):
         num_speculative_tokens: int | None = None,
         **_named: Any,
     ) -> torch.Tensor:
-        if dummy_run:
-            return self._proposer.fillers(input_batch.num_reqs)
         taps = aux_hidden_states or ()
+        if dummy_run:
+            if self._pair is not None:
+                self._proposer.rehearse(taps)
+            return self._proposer.fillers(input_batch.num_reqs)
         return self._proposer.propose(
             input_batch, taps, num_sampled, num_rejected, last_sampled, temperature, num_speculative_tokens
         )

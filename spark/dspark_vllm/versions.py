@@ -30,6 +30,15 @@ def check(version: str) -> None:
         )
 
 
+def check_taps(tapped: bool, fast_prefill: bool) -> None:
+    """vLLM refuses this pair for its own drafters only."""
+    if tapped and fast_prefill:
+        raise UserError(
+            "dspark_remote cannot take taps with --kv-sharing-fast-prefill, which skips the late layers for a prompt: "
+            "leave that option out, or use a draft model"
+        )
+
+
 def check_pipeline(stages: int, async_scheduling: bool) -> None:
     """vLLM's synchronous scheduler sends drafts into a pipeline before the token that they follow has come out."""
     if stages > 1 and not async_scheduling:

@@ -153,6 +153,7 @@ def test_a_vllm_group(tmp_path, monkeypatch):
         "secret_file": "/home/u/dspark/link.secret",
         "drafter": "/home/u/models/qwen3-32b-drafter",
         "worker_context": 8192,
+        "worker_slots": 8,
     }
 
 

@@ -3,18 +3,22 @@
 import math
 import random
 import threading
+from contextlib import nullcontext
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 
+from dspark import native
 from dspark.lab.bench import plugin_step
 from dspark.lab.fake_vllm import input_batch, request_data
-from dspark.sampling.dyadic import MASS, RowError
+from dspark.sampling.dyadic import MASS, Row, RowError
 from dspark_proto import MessageType, prefix_digest
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
+from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.proposals import read_tokens
 from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.monitoring.metrics import Metrics
@@ -24,12 +28,21 @@ from dspark_vllm.options import Options
 from dspark_vllm.proposer import Proposer
 from dspark_vllm.requests import new_request
 from tests.drafts import tamper
-from tests.rig import Wire, check_link_idle, load_parts, type_of
+from tests.rig import Wire, check_link_idle, type_of
 
 SLOTS, DEPTH, VOCAB, SUPPORT = 4, 4, 288, 256
 PROMPT = list(range(50, 90))
 FILLERS = [0] * DEPTH
 TABLE = torch.randn(1009, 128, generator=torch.Generator().manual_seed(0))
+
+
+def another_token(proposal):
+    other = next(int(token) for token in proposal.rows[-1].ids if token != proposal.tokens[-1])
+    return replace(proposal, tokens=[*proposal.tokens[:-1], other])
+
+
+def another_sum(proposal):
+    return replace(proposal, rows=[*proposal.rows[:-1], Row(proposal.rows[-1].ids, proposal.rows[-1].counts + 1)])
 
 
 def taps_of(ids, positions):
@@ -39,20 +52,27 @@ def taps_of(ids, positions):
 class Runner:
     """Two ranks of vLLM's model runner. Tests say what is scheduled and accepted; the link's clock stands still."""
 
-    def __init__(self, parts, rows=False, **hello):
-        self.now, self.tick = 0, 0
+    def __init__(self, parts, rows=False, device="cpu", largest=math.inf, dtype=torch.float32, **hello):
+        self.dtype = dtype
+        self.now, self.tick, self.device, self.cost = 0, 0, device, nullcontext
         self.wire = Wire(parts.worker(step_deadline_ms=600_000, **hello))
         self.link = DraftLink("memory", parts.parameters(step_deadline_ms=50), 50, self.wire, self.clock)
-        self.link.pump()
+        while not self.link.up:
+            self.link.pump()
         self.client = DraftClient(parts.drafter, self.link, None if parts.load else TapStore(1024, 128, 1024))
         self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
         self.temperature, self.last = torch.zeros(SLOTS), torch.zeros(SLOTS, 1, dtype=torch.int64)
-        self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf) if rows else None for _ in range(2)]
+        self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf, device=device) if rows else None for _ in range(2)]
         casts = (self.messages.append, lambda message: message.copy_(self.messages.pop()))
-        self.ranks = [Proposer(SLOTS, DEPTH, TABLE.device, casts[i], self.q[i], SUPPORT) for i in range(2)]
+        self.ranks = [Proposer(SLOTS, DEPTH, torch.device(device), casts[i], self.q[i], SUPPORT) for i in range(2)]
         metrics = Metrics(DEPTH)
-        self.drafter = self.ranks[0].drafter = BatchDrafter(self.client, metrics, self.running, rows=rows)
+        self.drafter = BatchDrafter(self.client, metrics, self.running, self.history, rows=rows, largest=largest)
+        self.ranks[0].drafter = self.drafter
         self.series = metrics_relay.DraftingSeries(metrics, self.client.taps, 0)
+
+    def history(self, slot, start, end):
+        (name,) = (name for name in self.running if self.running[name] == slot)
+        return self.texts[name][start:end]
 
     def clock(self):
         self.now += self.tick
@@ -65,10 +85,10 @@ class Runner:
         data = request_data(name, tokens, **params)
         data.num_computed_tokens, data.block_ids = computed, ([block],)
         data.lora_request = adapter and SimpleNamespace(lora_name=adapter)
-        self.drafter.add(slot, data)
+        self.ranks[0].add(slot, data)
 
     def finish(self, *names):
-        self.drafter.finish(set(names))
+        self.ranks[0].finish(set(names))
         for name in names:
             del self.running[name]
 
@@ -77,26 +97,36 @@ class Runner:
         scheduled, counts = [], []
         for name, number in plan.items():
             text, first, drafts = self.texts[name], self.computed[name], self.drafts.get(name)
-            scheduled.append((self.running[name], first, [text[-1], *drafts] if drafts else text[first:][:number]))
-            self.computed[name] += number + 1 if drafts else number
-            counts.append((number + 1, DEPTH - number) if drafts else (int(first + number == len(text)), 0))
+            decodes = drafts is not None
+            scheduled.append((self.running[name], first, [text[-1], *drafts] if decodes else text[first:][:number]))
+            self.computed[name] += number + decodes
+            counts.append((number + 1, len(drafts) - number) if decodes else (int(first + number == len(text)), 0))
             if counts[-1][0]:
                 text += [*(drafts or [])[:number], 100 + self.computed[name]]
                 self.last[self.running[name]] = text[-1]
         batch = input_batch(scheduled)
-        taps = taps_of(batch.input_ids, batch.positions).chunk(2, dim=1) if self.client.taps else ()
-        arguments = (batch, taps, *torch.tensor(counts, dtype=torch.int32).T, self.last, self.temperature, depth)
-        first, second = (rank.propose(*arguments).tolist() for rank in self.ranks)
-        assert first == second
-        self.drafts |= {name: row for name, row, (sampled, _) in zip(plan, first, counts, strict=True) if sampled}
+        taps = taps_of(batch.input_ids, batch.positions).to(self.dtype).chunk(2, dim=1) if self.client.taps else ()
+        numbers = [*torch.tensor(counts, dtype=torch.int32).T, self.last, self.temperature]
+        taps, numbers = ([one.contiguous().to(self.device) for one in some] for some in (taps, numbers))
+        arguments = (input_batch(scheduled, self.device), taps, *numbers, depth)
+        with self.cost():
+            first = self.ranks[0].propose(*arguments)
+        for tensor in taps:  # a CUDA graph writes the next step's to the same place
+            tensor.zero_()
+        first = first.tolist()
+        assert first == self.ranks[1].propose(*arguments).tolist()
+        ended = zip(plan, first, counts, strict=True)
+        self.drafts |= {name: row[:depth] for name, row, (sampled, _) in ended if sampled}
         return first
 
     def count(self, name, *labels):
+        self.drafter.publish()
         samples = (sample for family in self.series.collect() for sample in family.samples)
         return sum(s.value for s in samples if s.name == f"dspark:{name}" and set(labels) <= set(s.labels.values()))
 
     def check(self):
         """Every lease holds the committed text and its taps, and ending all requests frees everything."""
+        self.finish()
         for name, slot in self.running.items():
             lease, text = self.link._slots.leases[slot], self.texts[name]
             assert (lease.tokens, lease.known) == (text, self.computed[name])
@@ -111,19 +141,13 @@ class Runner:
         assert self.drafter.failures == 0
 
 
-@pytest.fixture(scope="module")
-def parts(tiny_pair):
-    return load_parts(tiny_pair.target, tiny_pair.drafter)
-
-
 @pytest.fixture
 def runner(parts):
     return Runner(parts)
 
 
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
-def test_rejections_and_chunks_share_a_batch(runner, device):
-    runner.ranks[0]._device = torch.device(device)  # chooses the way of the taps only: all tensors stay here
+def test_rejections_and_chunks_share_a_batch(parts, device):
+    runner = Runner(parts, device=device)
     runner.add("a", 2)
     runner.add("b", 0)
     (whole,) = runner.step(a=40)
@@ -205,12 +229,13 @@ def test_nothing_is_drafted_that_cannot_be_used(runner):
     assert runner.step(a=0) != [FILLERS]
 
 
-@pytest.mark.parametrize("broken", ["context", "ask"])
-def test_rank_0_broadcasts_fillers_whatever_fails(runner, monkeypatch, broken):
+@pytest.mark.parametrize(("owner", "broken"), [(KeptContexts, "extend"), (DraftClient, "ask")])
+def test_rank_0_broadcasts_fillers_whatever_fails(parts, device, monkeypatch, owner, broken):
+    runner = Runner(parts, device=device)
     runner.add("a", 0)
     runner.step(a=40)
     with monkeypatch.context() as patch:
-        patch.setattr(runner.client, broken, None)
+        patch.setattr(owner, broken, None)
         assert runner.step(a=1) == [FILLERS]
     runner.add("b", 1)
     assert runner.step(a=0, b=40)[1] != FILLERS
@@ -223,19 +248,48 @@ def test_a_token_outside_the_vocabulary_never_reaches_vllm(token):
         read_tokens(SimpleNamespace(tokens=(5, token)), VOCAB)
 
 
-def test_every_rank_holds_the_workers_q_and_nothing_of_the_round_before(parts, monkeypatch):
-    runner, sent = Runner(parts, rows=True), []
+def test_every_rank_holds_the_workers_q_and_nothing_of_the_round_before(parts, device, monkeypatch):
+    runner, sent = Runner(parts, rows=True, device=device), []
     tamper(monkeypatch, runner.wire.worker, lambda draft: sent.append(draft.proposal) or sent[-1])
     runner.add("a", 3, temperature=0.7)
     for number in (40, 0, 3):
         assert runner.step(a=number) == [sent[-1].tokens]
         wanted = [[row.count(token) / MASS for token in range(VOCAB)] for row in sent[-1].rows]
         for q in runner.q:
-            np.testing.assert_allclose((q[3] / 0.7).softmax(-1), wanted, rtol=1e-5)
+            np.testing.assert_allclose((q[3].cpu() / 0.7).softmax(-1), wanted, rtol=1e-5)
     assert runner.count("draft_audits_total", "passed") == 12
     runner.wire.connected = False
     assert runner.step(a=0) == [FILLERS]
     assert [q.isfinite().nonzero()[:, 2].tolist() for q in runner.q] == [FILLERS * SLOTS] * 2
+
+
+@pytest.mark.parametrize("compiled", [True, False])
+def test_rows_of_several_widths_and_depths_land_in_their_own_places(parts, monkeypatch, compiled):
+    runner, sent = Runner(parts, rows=True), []
+    tamper(monkeypatch, runner.wire.worker, lambda draft: sent.append(draft.proposal) or sent[-1])
+    temperatures = {"a": 0.01, "b": 1.0, "c": 0.5, "d": 1.0}
+    for slot, (name, temperature) in enumerate(temperatures.items()):
+        runner.add(name, slot, PROMPT[slot:], temperature=temperature, max_tokens=4 if name == "b" else 99)
+    with native.using(native.choice() if compiled else native.Choice(None, "test")):
+        drafts = runner.step(d=37, b=39, a=40, c=38)
+        drafts = dict(zip("dbac", drafts, strict=True))
+    assert sorted(len(proposal.tokens) for proposal in sent) == [2, 4, 4, 4]
+    for slot, (name, temperature) in enumerate(temperatures.items()):
+        (own,) = (one for one in sent if [*one.tokens, 0, 0][:DEPTH] == drafts[name])
+        wanted = [[row.count(token) / MASS for token in range(VOCAB)] for row in own.rows]
+        wanted += [[1] + [0] * (VOCAB - 1)] * (DEPTH - len(wanted))
+        np.testing.assert_allclose((runner.q[1][slot] / temperature).softmax(-1), wanted, rtol=1e-4)
+    assert runner.count("draft_audits_total", "passed") == 14
+
+
+@pytest.mark.parametrize(("lie", "cause"), [(another_token, "audit_failed"), (another_sum, "invalid_row")])
+def test_a_wrong_reply_never_reaches_vllms_q(parts, monkeypatch, lie, cause):
+    runner = Runner(parts, rows=True)
+    tamper(monkeypatch, runner.wire.worker, lambda draft: lie(draft.proposal))
+    runner.add("a", 0, temperature=2.0)
+    assert runner.step(a=40) == [FILLERS]
+    assert runner.q[0].isfinite().nonzero()[:, 2].tolist() == FILLERS * SLOTS
+    assert runner.count("proposal_discards_total", cause) == 1
 
 
 def test_drafts_follow_the_seed_and_leave_global_generators_alone(parts):
@@ -269,7 +323,7 @@ def test_pings_go_out_while_vllm_is_idle(runner):
     runner.link.pump()
     runner.wire.up = lambda frame: (type_of(frame) is MessageType.PING and pinged.set()) or [frame]
     runner.now += 1_500_000_000
-    with runner.drafter.heartbeats():
+    with runner.drafter.heartbeats(lambda workers: None):
         assert pinged.wait(30)
     assert runner.count("worker_up") == 1
 
@@ -288,6 +342,7 @@ def test_the_front_end_shows_the_series_of_all_engines_that_live(runner, tmp_pat
     with metrics_relay.offered(runner.series, Options()):
         with metrics_relay.offered(metrics_relay.DraftingSeries(other, runner.client.contexts, 1), Options()):
             runner.step(a=3)
+            runner.drafter.publish()
             assert accepted() == {"0": 3, "1": 0}
         assert accepted() == {"0": 3}
 

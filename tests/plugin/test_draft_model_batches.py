@@ -1,7 +1,6 @@
 """The plugin between made-up vLLM batches and a real worker whose drafter reads no taps."""
 
 import pytest
-import torch
 
 from dspark.drafter_kinds.small_model import drafter as small_drafter
 from dspark.models.packed import step_library
@@ -16,8 +15,10 @@ pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs th
 def make(packed_pair, sibling_pair):
     parts = load_parts(packed_pair.target, packed_pair.drafter)
 
-    def runner(rows=False, stop_below=0.0):
-        return Runner(with_draft_model(parts, sibling_pair.target, sibling_pair.drafter, DEPTH, stop_below), rows)
+    def runner(rows=False, stop_below=0.0, **how):
+        return Runner(
+            with_draft_model(parts, sibling_pair.target, sibling_pair.drafter, DEPTH, stop_below), rows, **how
+        )
 
     return runner
 
@@ -31,10 +32,8 @@ def drafts_after(make, text):
     return drafts
 
 
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_the_worker_has_the_prompt_before_the_first_chunk_and_keeps_its_lease(make, device):
-    runner = make()
-    runner.ranks[0]._device = torch.device(device)
+    runner = make(device=device)
     runner.add("a", 2)
     assert runner.wire.worker.counters.context_rows == len(PROMPT) - 1
     assert runner.step(a=15) == runner.step(a=15) == [FILLERS]
@@ -74,6 +73,20 @@ def test_a_preempted_request_makes_room_and_resumes(make):
     runner.add("a", 1, runner.texts["a"], computed=32)
     assert runner.wire.worker.free_slots == SLOTS - 3
     assert runner.step(a=13) == [drafts_after(make, runner.texts["a"])]
+    runner.check()
+
+
+def test_a_draft_model_gets_no_prompt_during_a_rest_and_the_whole_text_after_it(make):
+    runner = make(largest=1)
+    for slot, name in enumerate("abc"):
+        runner.add(name, slot, block=slot + 1)
+    runner.step(depth=0, a=40, b=40, c=40)
+    sent = runner.wire.worker.counters.context_rows
+    runner.add("d", 3, block=4)
+    runner.step(depth=0, a=0, b=0, c=0, d=40)
+    assert runner.wire.worker.counters.context_rows == sent
+    runner.finish("a", "b", "c")
+    assert runner.step(d=0) == [drafts_after(make, runner.texts["d"])]
     runner.check()
 
 

@@ -111,7 +111,7 @@ def in_rig(command, port, worker=None):
 
 
 @contextmanager
-def with_plugin(pair, *options, method="greedy", depth=3, **of_worker):
+def with_plugin(pair, *options, method="greedy", depth=3, plugin=None, **of_worker):
     worker = LocalWorker([*worker_arguments(pair, **of_worker), "--no-copy"], restart=True)
     worker.start()
     own = {"workers": [worker.endpoint], "drafter": str(pair.drafter), "draft_deadline_ms": 20_000}
@@ -119,7 +119,7 @@ def with_plugin(pair, *options, method="greedy", depth=3, **of_worker):
         "method": "dspark_remote",
         "num_speculative_tokens": depth,
         "draft_sample_method": method,
-        "speculator_options": own,
+        "speculator_options": own | (plugin or {}),
     }
     try:
         with vllm(pair.target, *options, speculative=speculative, worker=worker) as server:
@@ -244,6 +244,25 @@ class TestOneRank:
         before = server.count(f"dspark:{ACCEPTED}")
         server.complete(PROMPTS[:2])
         assert server.count(f"dspark:{ACCEPTED}") > before
+
+
+def test_no_draft_is_verified_in_a_batch_that_the_workers_have_no_room_for(pair):
+    with with_plugin(pair, plugin={"worker_slots": 1}) as server:
+        long = server.stream(PROMPTS[0], 60)
+        answer = next(long)
+        check_greedy(pair, PROMPTS[:3], server.complete(PROMPTS[:3]))
+        check_greedy(pair, PROMPTS[:1], [answer + [token for piece in long for token in piece]], 60)
+        until(lambda: server.count("dspark:pool_leases") == 0)
+        assert server.count("dspark:target_only_steps_total", "load") >= 4 * 10
+        # Rounds with fillers would count for vLLM only.
+        rounds = server.count("vllm:spec_decode_num_drafts_total")
+        assert 10 < rounds <= server.count("dspark:spec_decode_num_drafts_total")
+
+
+def test_taps_are_refused_with_fast_prefill(pair, capfd):
+    with pytest.raises(AssertionError, match="vLLM has ended"), with_plugin(pair, "--kv-sharing-fast-prefill"):
+        pass
+    assert "cannot take taps with --kv-sharing-fast-prefill" in "".join(capfd.readouterr())
 
 
 def test_a_draft_model_drafts_through_chunks_cache_hits_and_preemption(sibling_pair, capfd):

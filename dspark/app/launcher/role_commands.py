@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 import posixpath
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark.capacity import USUAL_SLOTS
 from dspark.errors import UserError
 from dspark_proto.transports.endpoint import Address
 
@@ -147,6 +149,14 @@ class Layout:
         drafters = self.cluster.drafters(group)
         return config | ({"model": drafters[0]} if drafters else {})
 
+    def _worker_slots(self, group: Service) -> int:
+        """A replica's share of the slots of its pools."""
+        services, share = self.cluster.services, 0.0
+        for pool in (services[name] for name in group.pools):
+            users = sum(len(one.placements) for one in services.values() if pool.name in one.pools)
+            share += len(pool.placements) * int(pool.option("--slots") or USUAL_SLOTS) / users
+        return math.ceil(share)
+
     def _vllm(self, replica: Replica, site: Site, options: dict[str, tuple[str, ...]]) -> list[str]:
         (target,) = options.pop("--target")
         config = json.loads(options.pop("--speculative-config", ("{}",))[0])
@@ -159,6 +169,8 @@ class Layout:
         contexts = [self.cluster.services[pool].option("--max-context") for pool in replica.service.pools]
         if contexts and all(contexts):
             plugin["worker_context"] = min(int(context or 0) for context in contexts)
+        if slots := self._worker_slots(replica.service):
+            plugin["worker_slots"] = slots
         if options.pop("--digest-whole-files", None) is not None:
             plugin["digest_whole_files"] = True
         plugin |= {key: config.pop(key) for key in ("draft_temperature", "draft_support") if key in config}

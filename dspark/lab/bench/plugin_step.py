@@ -42,7 +42,8 @@ class _InstantLink:
     def __init__(self) -> None:
         self.discards: Counter[str] = Counter()
         self.spent_s = 0.0
-        self.pump = self.lease = self.refusal = lambda *_: ""
+        self.up = True
+        self.pump = self.pace = self.lease = self.refusal = lambda *_: ""
         self.depth_limit, self.proposal_keys = lambda _: DEPTH, lambda _: KEYS
         self.collect = lambda round_: round_.ready
 
@@ -79,7 +80,8 @@ def _step_times(requests: int, hidden_size: int, layers: int, rows: bool) -> Ite
     client = DraftClient(drafter, cast(DraftSource, link), store, window=WINDOW)
     logits = torch.full((requests, DEPTH, VOCAB), -math.inf) if rows else None
     proposer = Proposer(requests, DEPTH, torch.device("cpu"), lambda message: None, logits, USUAL_SUPPORT)
-    proposer.drafter = BatchDrafter(client, Metrics(DEPTH), {str(slot): slot for slot in range(requests)}, rows=rows)
+    running = {str(slot): slot for slot in range(requests)}
+    proposer.drafter = BatchDrafter(client, Metrics(DEPTH), running, lambda *_: [], rows=rows)
     for slot in range(requests):
         proposer.drafter.add(slot, request_data(str(slot), [slot], temperature=1.0))
     taps = [torch.ones(requests * (DEPTH + 1), hidden_size, dtype=torch.bfloat16) for _ in range(layers)]

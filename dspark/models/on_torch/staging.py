@@ -79,18 +79,21 @@ class Staging:
     def download(self, *tensors: Tensor) -> list[NDArray[Any]]:
         """The tensors on the host, valid until the next download; bf16 comes as uint16. On a CPU nothing is copied."""
         if self._remote:
-            size = room(*(tensor.nbytes for tensor in tensors))
-            if size > len(self._down):
-                self._down = self._host(self._larger(size, len(self._down)))
-            spans = _spans(tensor.nbytes for tensor in tensors)
-            tensors = tuple(
-                self._down[span].view(tensor.dtype).view(tensor.shape).copy_(tensor, non_blocking=True)
-                for tensor, span in zip(tensors, spans, strict=True)
-            )
+            tensors = self.start_download(*tensors)
             self._wait()
         return [
             t.view(torch.int16).numpy().view(np.uint16) if t.dtype == torch.bfloat16 else t.numpy() for t in tensors
         ]
+
+    def start_download(self, *tensors: Tensor) -> tuple[Tensor, ...]:
+        """Where the tensors of a device will be on the host, once the caller has waited for it."""
+        size = room(*(tensor.nbytes for tensor in tensors))
+        if size > len(self._down):
+            self._down = self._host(self._larger(size, len(self._down)))
+        return tuple(
+            self._down[span].view(tensor.dtype).view(tensor.shape).copy_(tensor, non_blocking=True)
+            for tensor, span in zip(tensors, _spans(tensor.nbytes for tensor in tensors), strict=True)
+        )
 
     def _wait(self) -> None:
         torch.cuda.current_stream(self.device).synchronize()

@@ -16,7 +16,7 @@ from dspark.models.segments import Taps
 from dspark.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.kept_contexts import KeptContexts
-from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, DraftSource
+from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, DraftSource, make_request
 from dspark_spark.drafting.reply_reader import Answers, ReplyReader
 from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
@@ -99,7 +99,8 @@ class DraftClient:
         taps: one array with the layers side by side, or one array for each layer. A drafter without taps needs none: it
         gets all tokens but the last.
         """
-        if self.contexts.extend(lease, *taps) and send:
+        self.contexts.extend(lease, *taps)
+        if send and self.contexts.is_needed(lease):
             self.link.feed(lease)
 
     def ask(self, asks: Iterable[Ask]) -> Pending:
@@ -116,15 +117,19 @@ class DraftClient:
             leases.append(lease)
             anchor, position = lease.tokens[-1], len(lease.tokens) - 1
             number, depth = position if round_ is None else round_, min(depth, self.link.depth_limit(lease))
-            asked[lease.slot] = DraftRequest(lease, number, anchor, position, depth, accepted, anchor)
+            asked[lease.slot] = make_request(lease, number, anchor, position, depth, accepted, anchor)
         return Pending(asked, reasons, self.link.step(list(asked.values())) if asked else None)
 
-    def collect(self, pending: Pending, *, rows: bool = True) -> Answers:
+    def collect(self, pending: Pending, *, rows: bool = True, tables: bool = False) -> Answers:
         """Wait for the replies, at most until the round's deadline, then validate and audit them.
 
         rows: False for an engine that judges without q. Its proposals have tokens only, and need no audit.
+        tables: for an engine that wants q in arrays. It comes checked in `Answers.tables`, whatever `rows` says.
         """
-        return self.reader.read(pending.asked, self.link.collect(pending.replies) if pending.replies else {}, rows=rows)
+        ready = self.link.collect(pending.replies) if pending.replies else {}
+        if tables:
+            return self.reader.read_tables(pending.asked, ready)
+        return self.reader.read(pending.asked, ready, rows=rows)
 
     def end(self, lease: DraftLease) -> None:
         """The request has ended or is preempted. Its taps stay cached as far as there is room."""

@@ -88,6 +88,7 @@ class DraftLink:
         self._handshake = Handshake(channel, set() if quarantine is None else quarantine, names)
         self.journal, self.health = channel.journal, channel.health
         self._credit = ContextCredit(channel)
+        self.pace = self._credit.pace
         self._slots = SlotTable(channel, self._handshake, self._credit)
         self._liveness = Liveness(channel, self._slots)
         self._rounds = Rounds(channel, self._slots, self._liveness, deadline_ms)
@@ -260,7 +261,7 @@ class DraftLink:
         if not self._channel.up:
             return "worker_down"
         if not self.can_draft(lease):
-            return "no_lease"
+            return "seeding" if self._credit.allowance == 0 and lease.open and not lease.lost else "no_lease"
         staging = self._connection.staging
         return "" if staging is not None and len(asked) < staging.count(LeaseState.FREE) else "in_flight_limit"
 

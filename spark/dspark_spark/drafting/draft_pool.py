@@ -194,6 +194,11 @@ class DraftPool:
         if worker is not None:
             worker.link.feed(lease)
 
+    def pace(self, rows: int | None) -> None:
+        """Until the next call, send each worker at most so many context rows; None for no limit."""
+        for worker in self._workers:
+            worker.link.pace(rows)
+
     def depth_limit(self, lease: DraftLease) -> int:
         """Deepest proposal that the lease's worker takes; of a lease without one, that any worker takes."""
         worker = self._seats[lease.slot].worker

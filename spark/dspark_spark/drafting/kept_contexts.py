@@ -67,8 +67,8 @@ class KeptContexts:
             self.positions["restored"] += computed - lease.start
             self.positions["missed"] += max(0, lease.start - kept.floor)
 
-    def extend(self, lease: DraftLease, *taps: Taps) -> bool:
-        """Keep the taps of the next positions. False while they lie before the window, where no worker needs them."""
+    def extend(self, lease: DraftLease, *taps: Taps) -> None:
+        """Keep the taps of the next positions."""
         kept = self._kept[lease.slot]
         self._move_window(kept)
         if self._tail is not None:
@@ -78,9 +78,10 @@ class KeptContexts:
             known, offset = lease.known, lease.known % BLOCK
             if not offset or not blocks:
                 blocks.append(self._new_block())
-            count, row = min(BLOCK - offset, total - done), blocks[-1] * BLOCK + offset
+            count = total - done if total - done < BLOCK - offset else BLOCK - offset
+            row = blocks[-1] * BLOCK + offset
             parts = taps if count == total else [part[done : done + count] for part in taps]
-            np.concatenate(parts, axis=1, out=self.store.rows[row : row + count])
+            np.concatenate(parts, 1, self.store.rows[row : row + count])
             lease.digest = prefix_digest(lease.tokens[known : known + count], lease.digest)
             lease.known += count
             done += count
@@ -88,7 +89,10 @@ class KeptContexts:
                 self.store.name(blocks[-1], (kept.salt, lease.digest))
             if lease.start < kept.floor:
                 self._drop_before(kept, min(kept.floor, lease.known) // BLOCK)
-        return lease.known > kept.floor
+
+    def is_needed(self, lease: DraftLease) -> bool:
+        """False while all its taps lie before the window, where no worker needs them."""
+        return lease.known > self._kept[lease.slot].floor
 
     def end(self, lease: DraftLease) -> None:
         taps = self._kept.pop(lease.slot).taps

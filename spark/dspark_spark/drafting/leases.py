@@ -15,6 +15,7 @@ from typing import Literal, Protocol
 from dspark.models.segments import Taps
 from dspark.sampling.philox import Keys
 from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
+from dspark_proto.native import maker
 
 LOSS_PAUSE_S, LOSS_PAUSE_MAX_S = 0.2, 2.0
 NS = 1_000_000_000
@@ -110,6 +111,9 @@ class DraftRequest:
     commit_token: int
 
 
+make_request = maker(DraftRequest)
+
+
 @dataclass(slots=True, eq=False)
 class DraftRound:
     """What one `step` asked for: slots still awaited, proposals by slot, and the monotonic time of its deadline."""
@@ -187,6 +191,9 @@ class DraftSource(Protocol):
 
     def feed(self, lease: DraftLease) -> None:
         """Send context rows ahead of the first STEP, as far as credit goes."""
+
+    def pace(self, rows: int | None) -> None:
+        """Until the next call, send each worker at most so many context rows; None, as at first, for no limit."""
 
     def depth_limit(self, lease: DraftLease) -> int:
         """Deepest proposal that the lease's worker takes; 0 while it is not there."""

@@ -8,9 +8,10 @@ import numpy as np
 
 from dspark.sampling.audit import AuditPlan, AuditReport, audit_rows
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import Row, RowError, RowFault, validate_reply
+from dspark.sampling.dyadic import Float32s, Int32s, Row, RowError, RowFault, validate_reply
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
+from dspark_proto.native import maker
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +32,46 @@ class Proposal:
         return Proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.copied)
 
 
+_make_proposal = maker(Proposal)
+
+
+@dataclass(frozen=True, slots=True)
+class RowTable:
+    """Copies of the sparse rows of several replies as they came, behind each other. starts: each slot's first row.
+
+    tokens, entries: [rows]. ids, q: [rows, support]. Only the rows of a proposal that `Answers` holds may be used.
+    """
+
+    starts: dict[int, int]
+    tokens: Int32s
+    entries: Int32s
+    ids: Int32s
+    q: Float32s
+
+    @classmethod
+    def of(cls, replies: dict[int, ProposalReady]) -> RowTable:
+        starts: dict[int, int] = {}
+        tokens: list[int] = []
+        entries: list[int] = []
+        ids, q = bytearray(), bytearray()
+        for slot, reply in replies.items():
+            starts[slot] = len(tokens)
+            tokens += reply.tokens
+            entries += reply.entries
+            ids += reply.ids
+            q += reply.q
+        wide = (np.frombuffer(ids, "<i4").reshape(len(tokens), -1), np.frombuffer(q, "<f4").reshape(len(tokens), -1))
+        return cls(starts, np.array(tokens, np.int32), np.array(entries, np.int32), *wide)
+
+    def widened(self, support: int) -> tuple[Int32s, Float32s]:
+        """Ids and q [rows, support], for a scatter: in place of padding stands a row's first entry again."""
+        if self.entries.min() == support:
+            return self.ids, self.q
+        columns = np.arange(support)
+        columns = np.where(columns < self.entries[:, None], columns, 0)
+        return np.take_along_axis(self.ids, columns, 1), np.take_along_axis(self.q, columns, 1)
+
+
 def read_proposal(event: ProposalReady, vocab: int) -> Proposal:
     """Validate a whole reply in one pass. Raises RowError; the staging lease stays the caller's to release."""
     rows = _dense_rows(event, vocab) if event.support == SupportPolicy.DENSE else _sparse_rows(event, vocab)
@@ -39,9 +80,11 @@ def read_proposal(event: ProposalReady, vocab: int) -> Proposal:
 
 def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
     """The drafts alone, for a verifier whose rule is exact for any token of the vocabulary. Raises RowError."""
-    if min(event.tokens) < 0 or max(event.tokens) >= vocab:
-        raise RowError(RowFault.ID_RANGE, "tokens")
-    return Proposal(list(event.tokens), [])
+    tokens = list(event.tokens)
+    for token in tokens:
+        if not 0 <= token < vocab:
+            raise RowError(RowFault.ID_RANGE, "tokens")
+    return _make_proposal(tokens, [], (), False)
 
 
 def _dense_rows(event: ProposalReady, vocab: int) -> list[Row]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import secrets
 from dataclasses import dataclass, field
 
-from dspark.sampling.audit import AuditPlan
+from dspark.sampling.audit import AuditPlan, all_sound
 from dspark.sampling.dyadic import RowError
+from dspark.sampling.philox import Domain
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftSource
-from dspark_spark.drafting.proposals import Proposal, audit_proposal, read_proposal, read_tokens
+from dspark_spark.drafting.proposals import Proposal, RowTable, audit_proposal, read_proposal, read_tokens
 
 
 @dataclass(slots=True)
@@ -20,6 +21,7 @@ class Answers:
     audits_passed: int = 0
     audits_failed: int = 0
     drafter_s: float = 0.0
+    tables: list[RowTable] = field(default_factory=list)
 
 
 class ReplyReader:
@@ -35,12 +37,13 @@ class ReplyReader:
 
     def read(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady], *, rows: bool = True) -> Answers:
         """Takes every reply out of `ready` and releases its staging. Without `rows`, q is not looked at."""
-        answers = Answers()
+        answers, slowest_us = Answers(), 0
         for slot, request in asked.items():
             reply = ready.pop(slot, None)
             if reply is None:
                 continue
-            answers.drafter_s = max(answers.drafter_s, reply.draft_us / 1e6)
+            if reply.draft_us > slowest_us:
+                slowest_us = reply.draft_us
             try:
                 proposal = read_proposal(reply, self._vocab) if rows else read_tokens(reply, self._vocab)
             except RowError as error:
@@ -52,10 +55,37 @@ class ReplyReader:
                     answers.proposals[slot] = proposal
             finally:
                 reply.lease.release()
+        answers.drafter_s = slowest_us / 1e6
         if not self._audits_all:  # a worker that was found out may also have lied in draws that were not audited
             for slot in [slot for slot in answers.proposals if self._link.distrusts(asked[slot].lease)]:
                 del answers.proposals[slot]
         return answers
+
+    def read_tables(self, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> Answers:
+        """As `read`, for sparse rows, which are checked in one pass over all replies. Only `read` names a culprit."""
+        by_support: dict[int, dict[int, ProposalReady]] = {}
+        for slot in asked:
+            if (reply := ready.get(slot)) is not None:
+                by_support.setdefault(reply.support, {})[slot] = reply
+        tables = [RowTable.of(replies) for replies in by_support.values()]
+        sound = all(self._holds(table, asked, ready) for table in tables)
+        answers = self.read(asked, ready, rows=not sound)
+        answers.tables = tables
+        if sound:
+            drafts = sum([len(proposal.tokens) for proposal in answers.proposals.values()])
+            answers.audits_passed = (
+                drafts if self._audits_all else sum(self._audits.wants_next() for _ in range(drafts))
+            )
+        return answers
+
+    def _holds(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
+        chains = []
+        for slot, start in table.starts.items():
+            request, confidences = asked[slot], ready[slot].confidences
+            drafts = confidences.index(0) if self._fillers and 0 in confidences else len(confidences)
+            inputs = self._link.proposal_keys(request).inputs(Domain.PROPOSAL, request.anchor_position + 1)
+            chains.append((start, drafts, inputs))
+        return all_sound(table.tokens, table.entries, table.ids, table.q, self._vocab, chains)
 
     def _passes_audit(self, request: DraftRequest, proposal: Proposal, answers: Answers) -> bool:
         """Whether the audited tokens are the draws of their rows."""

@@ -28,11 +28,13 @@ class TokenContexts:
         self._move_window(lease)
         lease.restart = False  # no worker has it yet
 
-    def extend(self, lease: DraftLease, *taps: Taps) -> bool:
+    def extend(self, lease: DraftLease, *taps: Taps) -> None:
         """The context is all tokens but the last, whatever the engine has computed of them."""
         end = len(lease.tokens) - 1
         lease.digest, lease.known = prefix_digest(lease.tokens[lease.known : end], lease.digest), end
         self._move_window(lease)
+
+    def is_needed(self, lease: DraftLease) -> bool:
         return True
 
     def _move_window(self, lease: DraftLease) -> None:

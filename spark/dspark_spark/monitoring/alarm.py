@@ -93,6 +93,7 @@ class RestingDrafts:
         "adaptive_depth": "the target is quicker alone at this load, link and acceptance",
         "worker_down": "no worker answers",
         "no_lease": "the workers are full or behind: add one, or raise their --slots",
+        "load": "vLLM's batches are larger than the workers' slots: raise --slots and worker_slots, or add a worker",
         "in_flight_limit": "the workers take no more rounds at once: add one",
         "discarded": "proposals are late or refused: see the workers' logs",
     }

@@ -120,8 +120,7 @@ class Metrics:
             self._target_only_steps.labels(reason).inc(count)
         self._residual_identity_failures.inc(record.residual_identity_failures)
         self.record_audits(record.audits_passed, record.audits_failed)
-        for stage, seconds in record.stage_seconds.items():
-            self._round_stage.labels(stage).observe(seconds)
+        self.record_stages(record.stage_seconds)
         first_accepted = record.accepted_per_position[0] if record.accepted_per_position else 0
         self._verified_drafts.inc(record.verified_drafts)
         copies = record.copies
@@ -131,6 +130,13 @@ class Metrics:
         # The alarms are about the drafter: accepted copies must not hide a broken one.
         proposals = record.verified_drafts - copies.proposals
         self.rules.turned(proposals, first_accepted - copies.begun, record.target_only, time.monotonic())
+
+    def record_stages(self, stage_seconds: Mapping[str, float]) -> None:
+        """The times of one round."""
+        for stage, seconds in stage_seconds.items():
+            if stage not in self._stages:  # `labels` takes longer than `observe`
+                self._stages[stage] = self._round_stage.labels(stage)
+            self._stages[stage].observe(seconds)
 
     def set_load(self, running: int, waiting: int) -> None:
         """Requests in the decode batch, and requests that wait for a slot."""
@@ -248,6 +254,7 @@ class Metrics:
         )
         audits = self._counter("draft_audits", "Drafted tokens whose draw was repeated, by result", "result")
         self._audits_passed, self._audits_failed = audits.labels("passed"), audits.labels("failed")
+        self._stages: dict[str, Histogram] = {}
         self._round_stage = self._histogram("round_stage_seconds", "Stages of a round", _STAGE_SECONDS, "stage")
 
     def _make_link_series(self) -> None:

@@ -34,20 +34,20 @@ class Tally:
     preemptions: int = 0
     copies: CopyCounts = NO_COPIES
 
-    def asked(self, depth: int) -> None:
+    def asked(self, depth: int, times: int = 1) -> None:
         """A proposal was asked for."""
-        self.drafts += 1
-        self.drafted += depth
+        self.drafts += times
+        self.drafted += depth * times
 
-    def judged(self, depth: int, accepted: int, *, copied: bool = False) -> None:
+    def judged(self, depth: int, accepted: int, *, copied: bool = False, times: int = 1) -> None:
         """A proposal was verified, and its first `accepted` tokens taken."""
-        if copied:
+        for _ in range(times if copied else 0):
             self.copies = CopyCounts(*map(add, self.copies, (1, depth, accepted, accepted > 0)))
-        self.verified += depth
-        self.verified_drafts += depth > 0
+        self.verified += depth * times
+        self.verified_drafts += times * (depth > 0)
         self.per_position += [0] * (accepted - len(self.per_position))
         for position in range(accepted):
-            self.per_position[position] += 1
+            self.per_position[position] += times
 
     def record(self, stage_seconds: Mapping[str, float]) -> RoundRecord:
         return RoundRecord(

@@ -24,6 +24,7 @@ class ContextCredit:
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
         self.starvations = 0  # new starts for lack of credit, with this worker process
+        self.allowance: int | None = None  # rows that the engine lets go out, whatever the credit
         self._starved_ns: int | None = None  # since when there has been too little
         self._granted = 0  # rows granted since then
         self._starves = False
@@ -31,6 +32,10 @@ class ContextCredit:
     def reset(self) -> None:
         """The connection has ended, and its lack of credit with it."""
         self._starved_ns, self._starves = None, False
+
+    def pace(self, rows: int | None) -> None:
+        """Until the next call, send at most so many rows; None for no limit."""
+        self.allowance = rows
 
     def granted(self, rows: int) -> None:
         """The worker has raised its limit by `rows`."""
@@ -56,7 +61,9 @@ class ContextCredit:
                 return False
             end = lease.start
         while lease.known - end > keep:
-            stop = min(lease.known, end + PIECE_ROWS)
+            if self.allowance == 0:
+                return False
+            stop = min(lease.known, end + min(PIECE_ROWS, self.allowance or PIECE_ROWS))
             try:
                 sent = self._channel.connection.context(
                     wire, end, stop - end, lease.raw_taps(end, stop), lease.raw_tokens(end, stop)
@@ -69,6 +76,8 @@ class ContextCredit:
             if not all(self._channel.send([frame]) for frame in sent.frames):
                 return False
             end += sent.rows
+            if self.allowance is not None:
+                self.allowance -= sent.rows
             if lease.known - end <= keep:
                 self._starved_ns = None
         return True

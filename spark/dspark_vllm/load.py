@@ -1,0 +1,83 @@
+"""How large a batch gets drafts.
+
+vLLM verifies as many rows for a request without drafts as for one with them, and only its scheduler can turn drafts
+off, for a whole batch. So the scheduler is told to do that for every batch that the workers have no room for.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Sequence
+from typing import Any
+
+from dspark_spark.drafting.leases import WorkerStatus
+
+logger = logging.getLogger(__name__)
+
+REST_ABOVE, WAKE_AT = 2.0, 1.5
+"""Multiples of the largest batch with drafts. Up to here it may soon shrink, and the drafter's contexts are kept up."""
+
+Schedule = Sequence[tuple[int, int, int]]
+"""vLLM's `num_speculative_tokens_per_batch_size`: smallest batch, largest batch, drafts. The last entry has no end."""
+
+
+def batches_at_once(parallel: Any) -> int:
+    """How many batches share the workers. parallel: vLLM's `ParallelConfig`."""
+    return int(parallel.data_parallel_size * parallel.pipeline_parallel_size)
+
+
+def schedule(worker_slots: int, batches: int, depth: int) -> Schedule:
+    largest = max(1, worker_slots // batches)
+    return [(1, largest, depth), (largest + 1, largest + 1, 0)]
+
+
+def largest_drafted(plan: Schedule | None) -> float:
+    """The largest batch that gets drafts; infinite where every batch does."""
+    largest = math.inf
+    for smallest, _, depth in sorted(plan or (), reverse=True):
+        if depth:
+            break
+        largest = smallest - 1
+    return largest
+
+
+class Rest:
+    """Whether the plugin leaves a step alone altogether. All that it does for a request costs the others time."""
+
+    def __init__(self, largest: float) -> None:
+        self.largest, self.resting = largest, False
+
+    def during(self, requests: int) -> bool:
+        self.resting = requests > self.largest * (WAKE_AT if self.resting else REST_ABOVE)
+        return self.resting
+
+
+class RoomCheck:
+    """Says when the workers' slots are not what the schedule counts on. Workers come later than it is fixed."""
+
+    def __init__(self, largest: float, max_num_seqs: int, batches: int) -> None:
+        self._drafted, self._most, self._batches = int(min(largest, max_num_seqs)), max_num_seqs, batches
+        self._seen = 0
+
+    def look(self, workers: Sequence[WorkerStatus]) -> None:
+        slots = sum(worker.slots or 0 for worker in workers if worker.state in ("up", "late"))
+        if slots in (0, self._seen):
+            return
+        self._seen, room = slots, max(1, slots // self._batches)
+        if room < self._drafted:
+            logger.warning(
+                "the workers that are up have %d slots, and batches of up to %d requests are verified with drafts: "
+                'the others get fillers, which is slower than no speculation; raise --slots, or set "worker_slots": %d',
+                slots,
+                self._drafted,
+                slots,
+            )
+        elif min(room, self._most) > self._drafted:
+            logger.warning(
+                "the workers have %d slots, and batches of more than %d requests run without drafts: "
+                'set "worker_slots": %d to use them all',
+                slots,
+                self._drafted,
+                slots,
+            )
