@@ -11,3 +11,9 @@ class GroupBrokenError(RuntimeError):
     """Ranks did not meet, or one died, stalled or diverged. Starting all of them again may help."""
 
     EXIT_STATUS = 75  # EX_TEMPFAIL
+
+
+class DeviceFailedError(RuntimeError):
+    """A GPU refuses every call of this process. Only a new process can help."""
+
+    EXIT_STATUS = 69  # EX_UNAVAILABLE

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import queue
 import sys
 import threading
@@ -16,7 +17,7 @@ from collections import Counter
 from collections.abc import Hashable
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NoReturn
 
 ACCESS = "dspark_spark.http.access"
 ROOTS = ("dspark", "dspark_proto", "dspark_spark", "dspark_workers")
@@ -199,3 +200,11 @@ def _writer() -> Writer | None:
 def _json_format() -> LineFormat | None:
     formatter = getattr(_writer(), "formatter", None)
     return formatter if isinstance(formatter, LineFormat) and formatter.as_json else None
+
+
+def exit_at_once(reason: str, status: int) -> NoReturn:
+    """End the process with a last line, from any thread, and without the interpreter's clean-up."""
+    with suppress(OSError):
+        logging.shutdown()
+        print(printable(f"dspark: {reason}", logging.ERROR), file=sys.stderr, flush=True)
+    os._exit(status)

@@ -124,12 +124,14 @@ help_pages.use_for_commands(app, bench_app, conformance_app)
 
 def main() -> None:
     """Entry point: configuration errors are one clear line, not a traceback."""
-    from dspark.errors import GroupBrokenError, UserError
+    from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 
     try:
         app()
     except (UserError, GroupBrokenError) as error:
         print(logs.printable(f"dspark: {error}", logging.ERROR), file=sys.stderr)
         raise SystemExit(2 if isinstance(error, UserError) else error.EXIT_STATUS) from None
+    except DeviceFailedError as error:  # freeing what lies on the device could abort the process, or hang
+        logs.exit_at_once(str(error), error.EXIT_STATUS)
     finally:
         interrupts.ignore()

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
-from dspark import logs
+from dspark import device_health, logs
 from dspark.app import binding, interrupts, roles
 from dspark.app.placement import Place
 from dspark.errors import GroupBrokenError, UserError
@@ -57,7 +57,8 @@ class RankProcess:
             stack.callback(left.set)
             group.heartbeats.on_end(lambda why: threading.Thread(target=end_if_stuck, args=[why], daemon=True).start())
             group.on_start = lambda: _started(group)
-            with group.together():
+            group.on_idle = device_health.DeviceWatch(self.device).look
+            with group.together(), device_health.blamed(self.device):
                 if self.device.startswith("cuda") and self.place.local_size < self.place.size:
                     warn_of_memlock()
                 group.connect(options.distributed_backend.value, self.device)
@@ -135,7 +136,4 @@ def _end_with_parent() -> None:
 
 
 def _exit(reason: str) -> NoReturn:
-    with suppress(OSError):
-        print(logs.printable(f"dspark: {reason}", logging.ERROR), file=sys.stderr, flush=True)
-        logging.shutdown()
-    os._exit(0 if reason == STOPPED else GroupBrokenError.EXIT_STATUS)
+    logs.exit_at_once(reason, 0 if reason == STOPPED else GroupBrokenError.EXIT_STATUS)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import __version__, certificates, logs
+from dspark import __version__, certificates, device_health, logs
 from dspark.api_keys import read_api_keys
 from dspark.app import binding, cores, interrupts, local_worker, ports
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerHttp
@@ -288,7 +288,7 @@ def build_spark(
 def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:
     """Run the engine and the HTTP endpoint until a signal; the first drains, the second ends at once.
 
-    Raises SystemExit, with status 1, after the engine has died.
+    Raises SystemExit, with status 1, after the engine has died, and DeviceFailedError if its device has.
     """
     from dspark_spark import ui
     from dspark_spark.engine.async_engine import EngineBridge
@@ -307,6 +307,8 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     bridge = EngineBridge(spark.engine, name, spark.facts | spark.group_facts)
     app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
     app.router.routes += ui.routes(bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui)
+    device = str(spark.facts["device"])
+    spark.engine.on_idle = device_health.DeviceWatch(device).look
     try:
         spark.engine.start()
         if spark.watch is not None:
@@ -322,6 +324,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
                 spark.watch.stop()
             spark.engine.stop()
     if spark.engine.failure is not None:
+        device_health.check(device)
         raise SystemExit(f"dspark: the engine failed, start it again: {spark.engine.failure!r}")
 
 

@@ -55,6 +55,7 @@ class RankGroup:
         self.heartbeats = Heartbeats(meeting, load_deadline_s, self._system)
         self.backend, self.step, self.leaving = "tcp", 0, False
         self.on_start: Callable[[], None] = lambda: None
+        self.on_idle: Callable[[], None] = lambda: None  # within `plans`, after each second without one
         self._work, self._step_deadline_s = meeting.work, step_deadline_s
         self._shared: shared_memory.SharedMemory | None = None
         self._torch: TorchBackend | None = None
@@ -136,6 +137,8 @@ class RankGroup:
                 if has_come:
                     self._next_step()
                     yield self._over(leader, partial(leader.receive, limit=_LONGEST_PLAN), decoder)
+                else:
+                    self.on_idle()
 
     def agree(self, values: NDArray[np.int64], what: str) -> None:
         """End the group unless all ranks have rank 0's values."""

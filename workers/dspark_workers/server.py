@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dspark import certificates, logs
+from dspark import certificates, device_health, logs
 from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
 from dspark.drafter_kinds.register import kind_of
@@ -158,7 +158,7 @@ def _authentication(settings: WorkerSettings) -> Authentication | None:
 
 
 def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
-    """Run until SIGTERM or SIGINT (or until the parent process, when given, is gone)."""
+    """Run until SIGTERM or SIGINT (or until the parent process, when given, is gone). Raises DeviceFailedError."""
     # What is wrong with the address shows before the model loads. The port closes again: an open one says that the
     # worker answers.
     _listen(settings).close()
@@ -182,12 +182,14 @@ def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Cal
     server = _listen(settings)
     worker.log.follow(server)
     health.turned_s, health.worker = time.monotonic(), worker
+    device = device_health.DeviceWatch(settings.device)
     try:
         on_ready(server.endpoint)
         while not stop.is_set() and _parent_lives(settings.parent_pid):
             if settings.group is not None:
                 settings.group.check()
             turn(worker, server, IDLE_POLL_MS)
+            device.look(worker.counters.rounds, worker.counters.failed_steps)
             health.turned_s = time.monotonic()
         health.is_draining = True
         if settings.group is not None:

@@ -36,6 +36,15 @@ class Batch:
             row += chunk
         return scored
 
+    def drop_largest(self) -> tuple[Sequence, Proposal | None]:
+        """Take out the request that has the most to attend to, with its proposal. The drafts have no say in it."""
+        rows = [*((sequence, 1) for sequence, _ in self.decoding), *self.prefilling]
+        largest, _ = max(rows, key=lambda one: one[1] * (one[0].computed + one[1]))
+        proposal = next((proposal for sequence, proposal in self.decoding if sequence is largest), None)
+        self.decoding = [one for one in self.decoding if one[0] is not largest]
+        self.prefilling = [one for one in self.prefilling if one[0] is not largest]
+        return largest, proposal
+
     def segments(self) -> list[Segment]:
         """The rows of the forward pass."""
         segments = []

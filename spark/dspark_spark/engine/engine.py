@@ -16,10 +16,12 @@ change their text. A failure inside one request (a NaN row, say) ends that reque
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
+from dspark.device_health import is_out_of_memory
 from dspark.errors import UserError
 from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark.models.segments import Target
@@ -49,6 +51,10 @@ from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.engine.turn import Outcome, Turn
 from dspark_spark.monitoring.tally import Tally
+
+logger = logging.getLogger(__name__)
+
+NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,9 +237,17 @@ class Engine:
         """One forward pass over anchors, drafts and prefill chunks."""
         self.stopwatch.lap = "verify"
         batch = self.turn.batch
-        self.turn.result = self.model.forward(
-            self._cache.rows, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
-        )
+        try:
+            self.turn.result = self.model.forward(
+                self._cache.rows, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
+            )
+        except (MemoryError, RuntimeError) as error:
+            if not is_out_of_memory(error):
+                raise
+            logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # the record must not keep the tensors
+            # A pass writes only behind what is committed, so the others can have theirs again.
+            self._fail(Outcome(*batch.drop_largest(), None, error=MemoryError(NO_MEMORY)))
+            return Stage.VERIFY if batch.decoding or batch.prefilling else Stage.RECORD
         return Stage.JUDGE
 
     def _judge(self) -> Stage:

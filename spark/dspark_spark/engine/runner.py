@@ -11,7 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from dspark.errors import GroupBrokenError
+from dspark.errors import DeviceFailedError, GroupBrokenError
 from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.engine.engine import Engine
@@ -34,6 +34,7 @@ class EngineRunner:
         self.core, self.metrics = core, metrics
         self.settings, self.link, self.groups, self.stopwatch = core.settings, core.link, core.groups, core.stopwatch
         self.on_delivered: list[Callable[[], None]] = []
+        self.on_idle: Callable[[], None] = lambda: None  # in the engine's thread; what it raises ends the loop
         self.failure: Exception | None = None  # what ended the loop; None while it runs, and after `stop`
         self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
@@ -97,13 +98,14 @@ class EngineRunner:
                     raise self.failure
                 if not self.turn():
                     self._profile_while_idle()
+                    self.on_idle()
                 elif self.core.planner is not None and self.core.planner.doubts_profile:
                     self._publish()
                     self.core.planner.refine()
         except Exception as error:
             self.failure = error
             end = Delta(finish_reason=FINISH_ERROR, error=f"the engine failed: {error}")
-            if not isinstance(error, GroupBrokenError):  # its text says all
+            if not isinstance(error, GroupBrokenError | DeviceFailedError):  # its text says all
                 raise
         finally:
             self._shut_down(end)

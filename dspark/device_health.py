@@ -1,0 +1,76 @@
+"""Tells a GPU that has failed for good from an error that costs one request.
+
+After an illegal access, an assertion in a kernel or the loss of the card, every later call of the process fails, and
+only a new process helps. An exception's type and text do not say which kind it is, so the device is asked.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from dspark.errors import DeviceFailedError, UserError
+
+IDLE_S = 5.0
+"""How long a device may go without work before it is asked, so that no request has to find out."""
+DOUBT_S = 0.1
+"""The shortest time between two questions: each waits for the device, and a full worker refuses steps all the time."""
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """In the words of Python, of torch's allocators and of CUDA."""
+    return isinstance(error, MemoryError) or any(
+        text in str(error) for text in ("out of memory", "can't allocate memory")
+    )
+
+
+def check(device: str) -> None:
+    """Raises DeviceFailedError if the smallest computation fails twice: an error that passes is reported only once."""
+    if not device.startswith("cuda"):
+        return
+    import torch
+
+    for _ in range(2):
+        try:
+            torch.ones(1, device=device).item()
+            return
+        except RuntimeError as error:
+            if is_out_of_memory(error):
+                return
+            reason = str(error).partition("\n")[0]
+    raise DeviceFailedError(
+        f"--device {device} has failed for good ({reason}): start this process again, "
+        "and if it happens again look for Xid errors in the kernel's log"
+    )
+
+
+@contextmanager
+def blamed(device: str) -> Iterator[None]:
+    """An exception that ends the block becomes DeviceFailedError if the device is gone."""
+    try:
+        yield
+    except (UserError, DeviceFailedError):
+        raise
+    except Exception:
+        check(device)
+        raise
+
+
+class DeviceWatch:
+    """For the thread that computes. It asks the device after a failure and when idle, never between good rounds."""
+
+    def __init__(self, device: str, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._device, self._now_s = device, now_s
+        self._successes = self._failures = 0
+        self._asked_s = self._alive_s = now_s()
+
+    def look(self, successes: int = 0, failures: int = 0) -> None:
+        """Call it in every turn of the loop, with totals of its work. Raises DeviceFailedError."""
+        now = self._now_s()
+        if successes != self._successes:
+            self._successes, self._alive_s = successes, now
+        is_doubted = failures != self._failures and now - self._asked_s >= DOUBT_S
+        if is_doubted or now - self._alive_s >= IDLE_S:
+            self._failures, self._asked_s, self._alive_s = failures, now, now
+            check(self._device)

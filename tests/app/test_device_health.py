@@ -1,0 +1,40 @@
+"""When a device is asked whether it lives, and what counts as its end."""
+
+import pytest
+
+from dspark import device_health
+from dspark.errors import DeviceFailedError, UserError
+from tests.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
+
+
+def test_only_an_error_that_stays_is_the_end_of_a_device():
+    with FailingCuda() as gpu:
+        for passing in ([out_of_memory()] * 2, [RuntimeError("CUDA error: invalid configuration argument")]):
+            gpu.errors = passing
+            device_health.check("cuda")
+        gpu.is_dead = True
+        device_health.check("cpu")
+        with pytest.raises(DeviceFailedError, match=rf"--device cuda:0 has failed for good \({ILLEGAL}\)"):
+            device_health.check("cuda:0")
+
+
+@pytest.mark.parametrize(
+    ("is_dead", "raised", "seen"),
+    [(False, KeyError, KeyError), (True, KeyError, DeviceFailedError), (True, UserError, UserError)],
+)
+def test_a_dead_device_gets_the_blame(is_dead, raised, seen):
+    with FailingCuda() as gpu:
+        gpu.is_dead = is_dead
+        with pytest.raises(seen), device_health.blamed("cuda"):
+            raise raised
+
+
+def test_good_rounds_pay_nothing_and_failures_and_idleness_are_looked_into(monkeypatch):
+    asked, now = [], 0.0
+    monkeypatch.setattr(device_health, "check", lambda device: asked.append(now))
+    watch = device_health.DeviceWatch("cuda", lambda: now)
+    for now in range(20):
+        watch.look(successes=now)
+    for now, failures in ((20, 1), (20.01, 2), (20.5, 2), (21, 2), (25, 2), (26, 2)):  # noqa: B007
+        watch.look(19, failures)
+    assert asked == [20, 20.5, 26]
