@@ -39,6 +39,7 @@ KNOWN = {
     "hc_mult": 4,
     "hc_sinkhorn_iters": 20,
     "hc_eps": 1e-6,
+    "dtype": "bfloat16",
     "num_nextn_predict_layers": 1,
     "compress_ratios": [0, 0, 4, 128, 0, 0, 0],
     "rope_scaling": {"type": "yarn", "factor": 16, "original_max_position_embeddings": 256},

@@ -123,7 +123,7 @@ def stages_in_transformers(fields, w):
     transformers = pytest.importorskip("transformers")
     if not hasattr(transformers, "DeepseekV4Model"):
         pytest.skip("this release of transformers has no DeepSeek-V4")
-    of_target = ("architectures", "model_type", "compress_ratios", "rope_scaling", "num_hidden_layers")
+    of_target = ("architectures", "model_type", "dtype", "compress_ratios", "rope_scaling", "num_hidden_layers")
     sizes = {name: value for name, value in fields.items() if name not in of_target}
     kinds = {"layer_types": ["sliding_attention"] * 3, "mlp_layer_types": ["moe"] * 3, "num_hidden_layers": 3}
     eager = {"attn_implementation": "eager", "experts_implementation": "eager"}

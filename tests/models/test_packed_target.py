@@ -62,6 +62,16 @@ def test_logits_and_taps_are_those_of_the_network(source: TargetSource, instruct
     assert torch.allclose(torch.from_numpy(found.taps).view(torch.bfloat16).float(), wanted.taps.float(), atol=0.05)
 
 
+@pytest.mark.parametrize("logit_rows", [[], [2]])
+def test_the_last_layer_is_a_tap_of_rows_without_logits_too(source: TargetSource, logit_rows: list[int]) -> None:
+    last, segments = (source.config.layers - 1,), [Segment(0, 0, TOKENS)]
+    found, wanted = (
+        model.forward(model.new_cache(1, 128), segments, tap_layers=last, logit_rows=logit_rows).taps
+        for model in (packed(source), reference(source))
+    )
+    torch.testing.assert_close(torch.from_numpy(found).view(torch.bfloat16), wanted, atol=0.05, rtol=2**-7)
+
+
 def test_a_row_has_the_same_bits_in_any_company(source: TargetSource) -> None:
     model = packed(source)
     cache = model.new_cache(4, 128)

@@ -52,6 +52,18 @@ def test_taps_equal_the_hidden_states_of_transformers(pair: Pair) -> None:
     torch.testing.assert_close(result.taps.float(), expected, rtol=2**-8, atol=1e-4)
 
 
+def test_the_last_layers_tap_is_taken_before_the_norm(llama: Pair) -> None:
+    """transformers' last hidden state is normed, so a hook has to catch it."""
+    tokens, outputs = text(24), []
+    with llama.theirs.model.layers[-1].register_forward_hook(lambda *call: outputs.append(call[-1])), torch.no_grad():
+        llama.theirs(torch.tensor([tokens]))
+    last = (llama.ours.config.layers - 1,)
+    result = llama.ours.forward(
+        llama.ours.new_cache(1, LENGTH), [Segment(0, 0, tokens)], tap_layers=last, logit_rows=[]
+    )
+    torch.testing.assert_close(result.taps.float(), outputs[0][0].view(24, -1), rtol=2**-8, atol=1e-4)
+
+
 def test_taps_do_not_change_the_logits(llama: Pair) -> None:
     tokens = text(9)
     tapped = llama.ours.forward(llama.ours.new_cache(1, LENGTH), [Segment(0, 0, tokens)], tap_layers=(0, 2))

@@ -32,6 +32,10 @@ def register(app: typer.Typer, bench: typer.Typer) -> None:
 
 
 def plan(
+    context: typer.Context,
+    target: Annotated[
+        str | None, Option(help="Take --tap-bytes and --depth from this model's usual drafter, unless they are given.")
+    ] = None,
     step_ms: Annotated[float, Option(min=0.001, help="A step of the target alone, for one request.")] = 25.0,
     row_ms: Annotated[float, Option(min=0, help="What each further row (request or draft) adds to it.")] = 0.05,
     draft_ms: Annotated[float, Option(min=0.001, help="A worker's round for one request and one draft.")] = 4.0,
@@ -61,6 +65,8 @@ def plan(
 
     from dspark import capacity
 
+    if target is not None:
+        tap_bytes, depth = _of_drafter(context, target)
     setup = capacity.Setup(
         step_ms,
         row_ms,
@@ -82,13 +88,36 @@ def plan(
         if not math.isfinite(value):
             raise typer.BadParameter("give a finite number", param_hint=f"--{name.replace('_', '-')}")
     result = capacity.plan(setup)
+    typer.echo(json.dumps(result, indent=1) if as_json else _report(result))
+
+
+def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
+    """--tap-bytes and --depth. The weights of a drafter inside the target are not downloaded."""
+    from dspark.drafter_choice import usual_drafter
+    from dspark.models.outline import open_outline
+    from dspark.speculative import SpeculativeConfig, resolve
+
+    named = SpeculativeConfig(model=usual_drafter(target, "--tap-bytes in place of --target"))
+    drafter = resolve(named, target, open_outline(target).config)
+    assert drafter is not None
+    values = {"tap_bytes": 2 * drafter.config.tap_width, "depth": drafter.depth}
+    for name in values:
+        if (source := context.get_parameter_source(name)) is not None and source.name != "DEFAULT":
+            values[name] = context.params[name]
+    typer.echo(
+        f"the drafter of {target}: {values['tap_bytes']:,} bytes of taps a token, depth {values['depth']}", err=True
+    )
+    return values["tap_bytes"], values["depth"]
+
+
+def _report(result: dict[str, float | None]) -> str:
     rtt, least = result["break_even_rtt_ms"], result["break_even_acceptance"]
     words = {
         "verdict": "wins" if (result["speedup"] or 0) > 1 else "LOSES",
         "rtt": "on any link" if rtt is None else f"above a round trip of {rtt:.1f} ms",
         "acceptance": "at any acceptance" if least is None else f"below an acceptance of {least:.2f}",
     }
-    typer.echo(json.dumps(result, indent=1) if as_json else _REPORT.format(**result, **words))
+    return _REPORT.format(**result, **words)
 
 
 def bench_plan(

@@ -30,8 +30,10 @@ from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
 from dspark.models.config import read_json
+from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.drafters import drafter_config
 from dspark.models.files import hub
+from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.source import TargetSource, file_digest, open_target
 from dspark.models.files.weight_files import weight_files
 from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
@@ -137,7 +139,8 @@ def _bytes_on_gpu(directory: Path) -> int:
     """What its weights take there at least: floats of 32 bits become half as long, and all else stays as it is."""
     config = read_json(directory / "config.json")
     is_wide = (config.get("dtype") or config.get("torch_dtype") or "float32") == "float32"
-    size = sum(file.stat().st_size for file in weight_files(directory))
+    dropped = ModelFiles(directory).drafter_weights() if has_drafter(config) else []  # a worker holds those
+    size = sum(file.stat().st_size for file in weight_files(directory) if file.name not in dropped)
     return size // 2 if is_wide and "quantization_config" not in config else size
 
 
@@ -184,7 +187,7 @@ def _inside_a_model(name: str, wanted: Facts) -> Facts:
     if checkpoint.files.repository is None:
         facts["directory"] = str(checkpoint.files.directory.absolute())
     if wanted["kind"] == WORKER:
-        facts["bytes"] = sum(tensor.data.nbytes for tensor in checkpoint.tensors().values())
+        facts["bytes"] = facts["gpu_bytes"] = sum(tensor.data.nbytes for tensor in checkpoint.tensors().values())
     return facts
 
 

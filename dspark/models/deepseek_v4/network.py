@@ -100,6 +100,8 @@ class V4Network(TorchBlockNetwork[Tensor]):
 
     def _embedded(self, tokens: Tensor) -> Tensor:
         """Each row comes from the rank that has it."""
+        if len(self._tokens) == self.config.vocab_size:
+            return self._embedding[tokens].float()
         places = tokens - self._tokens.start
         own = places.clamp(0, len(self._tokens) - 1)
         return self._summed(self._embedding[own].float() * (own == places)[:, None])

@@ -17,7 +17,13 @@ FAMILIES: tuple[Family, ...] = tuple(import_module(f"{__name__}.{module}").FAMIL
 def of_directory(raw: Mapping[str, Any]) -> Family:
     """The family that a config.json names. Raises ModelConfigError."""
     known = {family.architecture: family for family in FAMILIES}
-    return _find(known, "architectures", (raw.get("architectures") or ["?"])[0])
+    architecture = (raw.get("architectures") or ["?"])[0]
+    if architecture == "DeepseekV4ForCausalLM":
+        raise ModelConfigError(
+            f"architectures {architecture!r} is not computed by dspark's own engine: let vLLM serve it, with "
+            "`dspark worker` as its drafter (docs/guides/deepseek-v4.md)"
+        )
+    return _find(known, "architectures", architecture)
 
 
 def of_gguf(architecture: str) -> Family:
