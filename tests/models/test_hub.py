@@ -121,6 +121,20 @@ def test_one_gguf_of_several(hub):
     assert open_target("org/Tiny:tiny-f16.gguf").path.read_bytes() == b"b"
 
 
+@pytest.mark.parametrize("tag", ["Q8_0", "tiny-Q8_0", "tiny-Q8_0-00001-of-00002", "tiny-Q8_0-00002-of-00002.gguf"])
+def test_all_parts_of_a_split_gguf_are_downloaded(hub, tag):
+    parts = {f"tiny-Q8_0-0000{n}-of-00002.gguf": bytes([n]) for n in (1, 2)}
+    hub.files = parts | {"tiny-f16.gguf": b"b"}
+    with pytest.raises(ModelConfigError, match=r"as in org/Tiny:tiny-Q8_0; it has tiny-Q8_0\.gguf, tiny-f16"):
+        open_target("org/Tiny")
+    folder = open_target(f"org/Tiny:{tag}").path.parent
+    (folder / max(parts)).unlink()  # an interrupted download
+    open_target("org/Tiny:Q8_0")
+    assert {file.name: file.read_bytes() for file in folder.iterdir()} == parts
+    hub.asked.clear()
+    assert (open_target(f"org/Tiny:{tag}").path.name, hub.asked) == (min(parts), [])
+
+
 @pytest.mark.parametrize(
     ("status", "remedy"),
     [((404, "RepoNotFound"), "check the name"), ((403, "GatedRepo"), "accept"), ((403, ""), "hf download org/Tiny ")],

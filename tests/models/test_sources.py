@@ -22,10 +22,12 @@ from dspark.models.segments import Segment
 from tests.models.gguf_files import finish, interleave
 
 
-def write_gguf(path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda writer: None) -> DecoderConfig:
+def write_gguf(
+    path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda writer: None, **split: int
+) -> DecoderConfig:
     """The tiny Llama of `dspark.lab.proof.tiny_pair` as an fp32 GGUF."""
     config = from_hf(hf_config())
-    writer = gguf.GGUFWriter(str(path), "llama")
+    writer = gguf.GGUFWriter(str(path), "llama", **split)
     writer.add_context_length(config.max_context)
     writer.add_embedding_length(config.hidden_size)
     writer.add_block_count(config.layers)
@@ -65,6 +67,23 @@ def test_a_gguf_and_a_directory_of_one_model_are_the_same_network(tmp_path: Path
     assert all(torch.equal(weights[name], expected[name]) for name in expected)
     text = "round trip <|end|>"
     assert source.tokenizer().encode(text) == directory.tokenizer().encode(text)
+
+
+def test_a_split_gguf_is_the_model_of_its_parts(tmp_path: Path) -> None:
+    write_gguf(tmp_path / "Tiny.gguf")
+    write_gguf(tmp_path / "Tiny.gguf", split_max_tensors=15)
+    whole, (first, second, third) = open_target(str(tmp_path / "Tiny.gguf")), sorted(tmp_path.glob("*-of-00003.gguf"))
+    split, identity = open_target(str(second)), open_target(str(first)).identity()
+    assert (split.name, split.config, split.identity()) == ("tiny", whole.config, identity)
+    assert {n: t.tolist() for n, t in split.weights()} == {n: t.tolist() for n, t in whole.weights()}
+    assert split.tokenizer().encode("ab") == whole.tokenizer().encode("ab")
+    third.write_bytes(second.read_bytes())
+    assert open_target(str(first)).identity() != identity
+    with pytest.raises(ModelConfigError, match="each tensor once"):
+        _ = open_target(str(first)).config
+    third.unlink()
+    with pytest.raises(ModelConfigError, match=r"00003-of-00003\.gguf is missing: fetch all 3 parts"):
+        _ = open_target(str(first)).config
 
 
 def add_bias(writer: gguf.GGUFWriter) -> None:

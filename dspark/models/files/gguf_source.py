@@ -22,6 +22,7 @@ from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.files import gguf_config
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.tensor_names import gguf_parts
+from dspark.models.files.weight_files import gguf_files
 from dspark.models.shapes import target_shapes
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
+_ROWS_AT_ONCE = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,17 +123,36 @@ def _strings(data: memoryview, begin: int, count: int) -> tuple[list[bytes], int
     return items, begin
 
 
+def gguf_paths(path: Path) -> list[Path]:
+    """The file, or all parts of a split one. Raises ModelConfigError where one is missing."""
+    paths = [path.with_name(name) for name in gguf_files(path.name)]
+    for part in paths:
+        if not part.is_file():
+            raise ModelConfigError(f"{part} is missing: fetch all {len(paths)} parts of the GGUF into one directory")
+    return paths
+
+
+def _read(path: Path) -> _Reader:
+    try:
+        return _Reader(str(path))
+    except ValueError as error:
+        raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
+
+
 class GgufFile:
-    """An opened GGUF file."""
+    """An opened GGUF file. Of a split one, the first part has the metadata and every part some of the tensors."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        try:
-            self._reader = _Reader(str(path))
-        except ValueError as error:
-            raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
-        if self._optional("split.count", 1) > 1:
-            raise ModelConfigError(f"{path}: split.count is not supported: join the parts (`llama-gguf-split --merge`)")
+        parts = [_read(part) for part in gguf_paths(path)]
+        self._reader, self._tensors = parts[0], [tensor for part in parts for tensor in part.tensors]
+        if (count := self._optional("split.count", 0) or 1) != len(parts):
+            raise ModelConfigError(
+                f"{path}: split.count is {count}: its parts must have their names, NAME-00001-of-{count:05}.gguf and on"
+            )
+        names = {tensor.name for tensor in self._tensors}
+        if count > 1 and not len(names) == len(self._tensors) == self._optional("split.tensors.count", len(names)):
+            raise ModelConfigError(f"{path}: the parts do not hold each tensor once: fetch all of them again")
         self._architecture = self._text("general.architecture")
         self._family = families.of_gguf(self._architecture)
 
@@ -151,7 +172,7 @@ class GgufFile:
     def config(self) -> DecoderConfig:
         prefix = f"{self._architecture}."
         metadata = {key.removeprefix(prefix): self._field(key) for key in self._reader.fields if key.startswith(prefix)}
-        config = gguf_config.read(self._family, metadata, {tensor.name: tensor for tensor in self._reader.tensors})
+        config = gguf_config.read(self._family, metadata, {tensor.name: tensor for tensor in self._tensors})
         # Further biases and experts change the arithmetic: a model without them is another model.
         known = target_shapes(config)
         for name, tensor, _ in self._parts(config):
@@ -193,7 +214,7 @@ class GgufFile:
         )
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, slice]]:
-        for tensor in self._reader.tensors:
+        for tensor in self._tensors:
             if tensor.name not in gguf_config.ROPE_TENSORS:
                 for name, rows in gguf_parts(tensor.name, config, self._family.gguf_renamed).items():
                     yield name, tensor, rows
@@ -212,12 +233,23 @@ class GgufFile:
 
         config = self.config()
         for name, tensor in self.stored(only):
-            value = torch.from_numpy(as_floats(tensor))
+            value = torch.from_numpy(_dequantised(tensor))
             if tensor.paired and name.endswith("q_proj.weight"):
                 value = _half_split(value, config.heads)
             elif tensor.paired and name.endswith("k_proj.weight"):
                 value = _half_split(value, config.kv_heads)
             yield name, value
+
+
+def _dequantised(tensor: StoredTensor) -> np.ndarray:
+    """In pieces: the library's temporaries are several times their result, and an embedding is gigabytes."""
+    if len(tensor.shape) != 2:
+        return as_floats(tensor)
+    values = np.empty(tensor.shape, np.float32)
+    for first in range(0, len(values), _ROWS_AT_ONCE):
+        rows = slice(first, first + _ROWS_AT_ONCE)
+        values[rows] = as_floats(tensor.rows(rows))
+    return values
 
 
 def _bytes(data: np.ndarray) -> np.ndarray:

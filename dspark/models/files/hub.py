@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.drafters import drafter_config
 from dspark.models.families import from_hf
-from dspark.models.files.weight_files import INDEX, SINGLE, listed_weights
+from dspark.models.files.weight_files import GGUF_PART, INDEX, SINGLE, gguf_files, listed_weights
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
 DESCRIPTIONS = [
@@ -85,7 +85,8 @@ def _cached(repository: str, tag: str, role: _Role) -> Path | None:
         return None
     if tag:
         files = _tagged([str(file.relative_to(folder)) for file in folder.rglob("*.gguf")], tag)
-        return folder / files[0] if len(files) == 1 else None
+        whole = len(files) == 1 and all((folder / part).is_file() for part in gguf_files(files[0]))
+        return folder / files[0] if whole else None
     # Weights are fetched last, so a download that was interrupted lacks some of them.
     needed = [*role.needed, *listed_weights(folder)]
     return folder if all((folder / name).is_file() for name in needed) else None
@@ -106,23 +107,24 @@ def _download(repository: str, tag: str, role: _Role) -> Path:
     sizes = {file.rfilename: file.size or 0 for file in listing}
     if tag or not ("config.json" in sizes and {SINGLE, INDEX} & set(sizes)):
         name = _one_gguf(repository, list(sizes), tag, role)
-        return fetch_weights([name]) / name
+        return fetch_weights(gguf_files(name)) / name
     folder = fetch(DESCRIPTIONS)
     role.check(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
     return fetch_weights(listed_weights(folder))
 
 
 def _tagged(names: Sequence[str], tag: str) -> list[str]:
-    """GGUF files whose name ends with the tag, without the image encoders that lie beside some models."""
+    """GGUFs, split ones by their first part, whose name ends with the tag; no image encoders that lie beside them."""
     ending = re.compile(rf"(^|[-./_]){re.escape(tag.removesuffix('.gguf'))}\.gguf$", re.IGNORECASE)
-    return [name for name in names if ending.search(name) and "mmproj" not in name]
+    found = [name for name in names if ending.search(name) or ending.search(GGUF_PART.sub("", name))]
+    return list(dict.fromkeys(gguf_files(name)[0] for name in found if "mmproj" not in name))
 
 
 def _one_gguf(repository: str, names: Sequence[str], tag: str, role: _Role) -> str:
     matching = _tagged(names, tag)
     if len(matching) == 1:
         return matching[0]
-    offered = matching or [name for name in names if name.endswith(".gguf")]
+    offered = matching or list(dict.fromkeys(GGUF_PART.sub("", name) for name in names if name.endswith(".gguf")))
     if not offered:
         lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
         raise ModelConfigError(f"{role.option} {repository}: the repository has {lacking}")

@@ -20,9 +20,9 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, read_json
 from dspark.models.families.family import Family
 from dspark.models.files import hub, safetensors_file, tensor_names
-from dspark.models.files.gguf_source import GgufFile, embedded_gguf
+from dspark.models.files.gguf_source import GgufFile, embedded_gguf, gguf_paths
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
-from dspark.models.files.weight_files import DRAFTER_PREFIX, weight_files
+from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, weight_files
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
 
@@ -61,7 +61,7 @@ class TargetSource(Protocol):
 
 @dataclass
 class GgufSource:
-    """A GGUF file."""
+    """A GGUF file, or any part of a split one."""
 
     name: str
     path: Path
@@ -88,7 +88,7 @@ class GgufSource:
         self.__dict__.pop("_file", None)  # a vocabulary alone is a quarter of a million objects
 
     def identity(self) -> str:
-        return file_digest([self.path], self.digest_whole_files)
+        return file_digest(gguf_paths(self.path), self.digest_whole_files)
 
 
 @dataclass
@@ -188,7 +188,7 @@ def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:
     path = hub.locate(where)
     hub_name = where if path != Path(where).expanduser() else None
     if path.suffix == ".gguf" and path.is_file():
-        return GgufSource(hub_name or path.stem.lower(), path, digest_whole_files)
+        return GgufSource(hub_name or Path(GGUF_PART.sub("", path.name)).stem.lower(), path, digest_whole_files)
     if (path / "config.json").is_file():
         return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
     raise ModelConfigError(

@@ -1,7 +1,8 @@
-"""Which files of a model directory hold its weights."""
+"""Which files hold the weights of a model directory, or of a GGUF."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 from dspark.models.config import ModelConfigError, read_json
@@ -9,6 +10,15 @@ from dspark.models.config import ModelConfigError, read_json
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
 DRAFTER_PREFIX = "mtp."
 """Of the tensors of a drafter that lies in its target's files."""
+GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")
+"""In the name of each file of a split GGUF."""
+
+
+def gguf_files(name: str) -> list[str]:
+    """All parts of a GGUF in their order, from the name of any of them."""
+    if (part := GGUF_PART.search(name)) is None:
+        return [name]
+    return [GGUF_PART.sub(f"-{number:05}-of-{part[1]}", name) for number in range(1, int(part[1]) + 1)]
 
 
 def listed_weights(directory: Path) -> list[str]:
