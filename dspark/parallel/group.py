@@ -59,6 +59,7 @@ class RankGroup:
         self._work, self._step_deadline_s = meeting.work, step_deadline_s
         self._shared: shared_memory.SharedMemory | None = None
         self._torch: TorchBackend | None = None
+        self._leading = False
         self._callback = step_library.Gather(self._gather_for_native)
         for connection in self._work:
             connection.socket.settimeout(load_deadline_s)
@@ -108,6 +109,7 @@ class RankGroup:
         """For work that all ranks do: an exception on one ends the group. plan: what rank 0 first tells the others."""
         try:
             if plan is not None:
+                self._leading = True
                 self._next_step()
                 for connection in self._work:
                     self._over(connection, connection.send, plan)
@@ -115,6 +117,9 @@ class RankGroup:
         except Exception as error:
             self.heartbeats.end(f"{self.heartbeats.name(self.rank)} failed: {type(error).__name__}: {error}")
             raise
+        finally:
+            if plan is not None:
+                self._leading, self.heartbeats.computing = False, None
 
     @contextmanager
     def following(self) -> Iterator[None]:
@@ -196,6 +201,8 @@ class RankGroup:
 
     def _on_torch(self, collective: Callable[[Any], Result], values: object) -> Result:
         began = self._system.now_s()
+        if self._leading and self.backend == "nccl":  # the call only queues its work: the plan waits for it later
+            self.heartbeats.computing = began
         try:
             return collective(values)
         except RuntimeError as error:

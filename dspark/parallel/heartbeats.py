@@ -24,11 +24,13 @@ _BEAT, _DRAINING_BEAT = b"\n", b"\r"
 class Heartbeats:
     """silence_s: how long a rank may be silent. reason: why the group has ended; None while it lives.
     draining: rank 0 sets it once it is finishing its last requests, and the others learn it with the next beat.
+    computing: since when this rank waits for collectives that have no deadline of their own; None while it does not.
     """
 
     def __init__(self, meeting: Meeting, silence_s: float, system: System) -> None:
         self.silence_s, self.draining, self._system = silence_s, False, system
         self.reason: str | None = None
+        self.computing: float | None = None
         self.ended = system.flag()
         self._hosts, self._connections = meeting.hosts, meeting.heartbeats
         self._listeners: list[Callable[[str], None]] = []
@@ -94,6 +96,10 @@ class Heartbeats:
                 for rank, heard in self._heard.items():
                     if now - heard > silence_s:
                         self.end(f"{self.name(rank)} has been silent for {silence_s:g} s")
+                if (since := self.computing) is not None and now - since > silence_s:
+                    self.end(
+                        f"a collective did not end within {silence_s:g} s, though all ranks live: a GPU or a link hangs"
+                    )
 
     def _read(self, connection: Connection, line: bytearray) -> None:
         data = b""

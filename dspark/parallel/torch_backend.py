@@ -48,6 +48,9 @@ class TorchBackend:
         else:
             store = dist.TCPStore(other, from_leader(0), size, False, _CONNECT)
         if name == "nccl":
+            # Else NCCL's watchdog ends the process at an error, before the group can name the rank and form anew.
+            # torchrun sets the variable too. The deadline is kept by `Heartbeats.computing`.
+            os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
             torch.cuda.set_device(torch.empty(0, device=device).device)
             self._group = dist.ProcessGroupNCCL(store, rank, size, dist.ProcessGroupNCCL.Options())
         elif os.environ.get("GLOO_SOCKET_IFNAME"):

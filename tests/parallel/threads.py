@@ -22,14 +22,14 @@ def on_all(things, work):
 
 
 @contextmanager
-def groups_of(size, backend="auto", deadline_s=120):
+def groups_of(size, backend="auto", deadline_s=120, device="cpu"):
     listener = rendezvous.listen("127.0.0.1", 0)
     address = listener.getsockname()
 
     def form(rank):
         me = rendezvous.Applicant(rank, size, {}, 120)
         group = RankGroup(rendezvous.join(*address, me) if rank else rendezvous.gather(listener, me), 120, deadline_s)
-        group.connect(backend, "cpu")
+        group.connect(backend, device)
         return group
 
     groups = on_all(range(size), form)
