@@ -20,6 +20,7 @@ from dspark.app.commands import (
     chaos,
     cluster,
     conformance,
+    device_bench,
     fuzz,
     operating,
     peers,
@@ -66,7 +67,7 @@ conformance_app = typer.Typer(
     cls=ConformanceGroup, no_args_is_help=True, help="Test a drafter, a verifier or a codec against the wire standard."
 )
 for group, name, parts in (
-    (bench_app, "bench", (bench, peers, perplexity, ranks)),
+    (bench_app, "bench", (bench, device_bench, peers, perplexity, ranks)),
     (conformance_app, "conformance", (wire, conformance)),
 ):
     app.add_typer(group, name=name)

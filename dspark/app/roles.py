@@ -76,6 +76,10 @@ def prepare(machine: Machine) -> Machine:
     """Choose dtype and threads and set up this process for them. Before torch is imported."""
     chosen = cores.choose(machine.threads)
     cores.prepare(chosen)
+    if machine.device != "cpu":
+        from dspark.models.serving import check_options
+
+        check_options(machine.device, machine.dtype, machine.quantization, machine.kv_cache_dtype)
     return replace(machine, dtype=cores.choose_dtype(machine.dtype, machine.device), threads=chosen.threads)
 
 

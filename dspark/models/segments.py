@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,6 +32,38 @@ class ForwardResult:
 
     logits: Logits
     taps: Taps
+
+
+class Head(NamedTuple):
+    """The largest logits of a row, largest first and equals in any order. mass: the row's sum of exp(logit - peak)."""
+
+    ids: NDArray[np.int64]
+    values: Logits
+    mass: float
+
+
+class DeviceLogits(ABC):
+    """Stands in for the array of a `ForwardResult` where a target was asked to keep its logits on its GPU.
+
+    best, peaks: the argmax of each row, lowest id on ties, and its value; a NaN counts as the maximum. They come with
+    the pass. Each call of a method waits for the device once at most.
+    """
+
+    vocab: int
+    best: list[int]
+    peaks: Logits
+
+    @abstractmethod
+    def whole(self, rows: Sequence[int]) -> Logits:
+        """These rows, valid until the next pass. None is fetched twice."""
+
+    @abstractmethod
+    def heads(self, rows: Sequence[int], count: int) -> list[Head]:
+        """The `count` largest logits of each of these rows."""
+
+    @abstractmethod
+    def standings(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
+        """For each row, the logit of its token and how many are larger."""
 
 
 class Target(Protocol):

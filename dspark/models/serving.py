@@ -28,6 +28,24 @@ logger = logging.getLogger(__name__)
 PACKED, PACKED16 = "packed", "packed16"
 
 
+def check_options(
+    device: str, dtype: str, quantization: str = quantize.NONE, kv_cache_dtype: str = "auto"
+) -> str | None:
+    """The option that needs packed weights, if any. Raises ModelConfigError for options that exclude each other."""
+    packed = dtype in (PACKED, PACKED16)
+    needs_packed = "--kv-cache-dtype int8" if kv_cache_dtype == "int8" else None
+    if quantization != quantize.NONE:
+        needs_packed = f"--quantization {quantization}"
+    if device != "cpu" and (needs_packed or packed):
+        raise ModelConfigError(
+            f"{needs_packed or f'--dtype {dtype}'} does not go with --device {device}, because packed weights run on "
+            "CPUs only: leave the option out, or use --device cpu"
+        )
+    if needs_packed and not packed:
+        raise ModelConfigError(f"{needs_packed} does not go with --dtype {dtype}: use --dtype packed or packed16")
+    return needs_packed
+
+
 def load_for_serving(
     source: TargetSource,
     *,
@@ -38,19 +56,16 @@ def load_for_serving(
     max_positions: int | None = None,
     threads: int | None = None,
     share: Share | None = None,
+    keep_logits: bool = False,
 ) -> tuple[Target, str]:
     """The target and the dtype that it runs in: fp32 where packed weights were asked for and cannot be used.
 
     quantization: 'none', or 'int8' or 'int4' for a target in floats. kv_cache_dtype: 'auto' or 'int8'.
     Raises ModelConfigError where they cannot be had. share: load only this rank's part.
+    keep_logits: the caller can judge `DeviceLogits`, so that a GPU need not send all rows.
     """
     packed = dtype in (PACKED, PACKED16)
-    kv_in_bytes = kv_cache_dtype == "int8"
-    needs_packed = "--kv-cache-dtype int8" if kv_in_bytes else None
-    if quantization != quantize.NONE:
-        needs_packed = f"--quantization {quantization}"
-    if needs_packed and not packed:
-        raise ModelConfigError(f"{needs_packed} does not go with --dtype {dtype}: use --dtype packed or packed16")
+    needs_packed = check_options(device, dtype, quantization, kv_cache_dtype)
     obstacle = native_support.obstacle(source.config, max_positions) if packed else None
     if packed and obstacle is None:
         stored = source.stored()
@@ -62,7 +77,7 @@ def load_for_serving(
             max_positions=max_positions,
             narrow=dtype == PACKED,
             threads=threads,
-            kv_in_bytes=kv_in_bytes,
+            kv_in_bytes=kv_cache_dtype == "int8",
             share=share,
         )
         source.close()
@@ -76,9 +91,17 @@ def load_for_serving(
     from dspark.models.on_torch.target import TorchTarget
 
     name = "fp32" if packed else dtype
-    return TorchTarget.load(
-        source, device=device, dtype=name, max_positions=max_positions, threads=threads, share=share
-    ), name
+    loaded = TorchTarget.load(
+        source,
+        device=device,
+        dtype=name,
+        max_positions=max_positions,
+        threads=threads,
+        share=share,
+        keep_logits=keep_logits,
+    )
+    source.close()
+    return loaded, name
 
 
 def load_drafter(
@@ -91,15 +114,15 @@ def load_drafter(
     share: Share | None = None,
 ) -> DrafterNetwork | PackedDrafter:
     """The drafter of a worker, with the target's embedding. share: load only this rank's part."""
+    check_options(device, dtype)
     config, stored = checkpoint.config, checkpoint.with_embedding(source)
     if dtype in (PACKED, PACKED16) and packed_drafter.is_supported(config, max_positions):
         return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.models.on_torch.drafter import DrafterNetwork
-    from dspark.models.on_torch.loading import DTYPES, as_tensor
+    from dspark.models.on_torch.loading import DTYPES, load_tensors
 
-    tensors = ((name, as_tensor(tensor)) for name, tensor in stored.items())
     if share is not None:
         check_drafter(config, stored, embedding=True)
-        config, tensors = share.sizes(config), ((name, share.tensor(name, whole)) for name, whole in tensors)
-    weights = {name: tensor.to(device=device, dtype=DTYPES[dtype]) for name, tensor in tensors}
+        config = share.sizes(config)
+    weights = load_tensors(stored, device, DTYPES[dtype], share)
     return DrafterNetwork(config, weights, max_positions=max_positions, share=share)

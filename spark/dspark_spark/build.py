@@ -97,7 +97,7 @@ def build(settings: SparkSettings) -> Spark:
     engine = EngineRunner(Engine(model, tokenizer, settings.engine, drafter, drafts, copies=copies), metrics)
     facts: dict[str, object] = {
         "target_identity": source.identity(),
-        "kernels": _kernels(dtype),
+        "kernels": _kernels(dtype, settings.device),
         "torch": metadata.version("torch"),
         "dtype": dtype,
         "quantization": settings.quantization,
@@ -143,14 +143,15 @@ def _load(settings: SparkSettings, source: TargetSource, length: int, share: Sha
         max_positions=length,
         threads=settings.threads,
         share=share,
+        keep_logits=True,
     )
 
 
-def _kernels(dtype: str) -> str:
+def _kernels(dtype: str, device: str) -> str:
     """What computes the target: another set of instructions can differ in the last bit."""
     if dtype in (PACKED, PACKED16):
         return best_instructions()
-    return "native" if decode_library.library() is not None else "torch"
+    return "native" if device == "cpu" and decode_library.library() is not None else "torch"
 
 
 def _drafts(

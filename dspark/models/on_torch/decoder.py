@@ -2,8 +2,9 @@
 
 A forward pass takes *segments*: for each request the slot that owns its KV rows, the position of its first new token
 and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
-products; attention runs per segment, so a request's arithmetic does not depend on who else is in the batch beyond the
-product's own blocking. Taps (outputs of chosen layers, which the drafter conditions on) are captured in the same pass.
+products. On a CPU attention runs per segment, so a request's arithmetic does not depend on who else is in the batch
+beyond the product's own blocking; on a GPU segments attend together (`batched_attention`). Taps (outputs of chosen
+layers, which the drafter conditions on) are captured in the same pass.
 
 KV rows past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
 before any query can see them (causal masks stop at the segment's own rows). That is the whole rollback.
@@ -13,43 +14,38 @@ Layer indices of taps are zero-based indices of the layer whose *output* is tapp
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
 from dspark.models.on_torch import decode_attention
+from dspark.models.on_torch.batched_attention import BatchedAttention, Block, blocks_of
+from dspark.models.on_torch.kv_cache import KVCache as KVCache
 from dspark.models.on_torch.linear import Linear
+from dspark.models.on_torch.placing import joined_weights
 from dspark.models.on_torch.rotation import RopeTable, rotate
+from dspark.models.on_torch.staging import Staging
 from dspark.models.segments import Segment
-from dspark.models.shapes import check_target
 from dspark.models.shares import Share
 
 
 @dataclass(frozen=True, slots=True)
 class NetworkResult:
-    """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d]."""
+    """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d].
+
+    finite: on a GPU, whether all rows of the pass are. If not, the caller adds their slots to `KVCache.spoiled`.
+    """
 
     logits: Tensor
     taps: Tensor | None
     hidden: Tensor
-
-
-class KVCache:
-    """Keys and values of every slot, allocated once: [layers, slots, kv_heads, length, head_dim] each."""
-
-    def __init__(
-        self, config: DecoderConfig, slots: int, length: int, device: torch.device, dtype: torch.dtype
-    ) -> None:
-        shape = (config.layers, slots, config.kv_heads, length, config.head_dim)
-        self.keys = torch.zeros(shape, device=device, dtype=dtype)
-        self.values = torch.zeros(shape, device=device, dtype=dtype)
-        self.slots, self.length = slots, length
-        self.windows = [config.window(layer) for layer in range(config.layers)]
+    finite: Tensor | None = None
 
 
 class Attention(Protocol):
@@ -67,14 +63,16 @@ class RaggedAttention:
         self._plans = {window: [self._plan(segment, window) for segment in segments] for window in set(cache.windows)}
 
     def _plan(self, segment: Segment, window: int) -> tuple[bool, Tensor | None]:
-        """Whether the native kernel attends; else the mask [n, start + n], or None where every row sees everything."""
+        """Whether the native kernel attends; else the mask of `_attend`, or None where every row sees everything."""
         n, cache = len(segment.tokens), self._cache
         slides = 0 < window < segment.start + n
         native = not slides and decode_attention.fits(n, cache.keys[0, 0], cache.values[0, 0])
         if native or (n == 1 and not slides):
             return native, None
         mask = torch.ones(n, segment.start + n, dtype=torch.bool, device=cache.keys.device).tril(segment.start)
-        return False, mask.triu(segment.start - window + 1) if slides else mask
+        mask = mask.triu(segment.start - window + 1) if slides else mask
+        added = torch.zeros_like(mask, dtype=cache.keys.dtype).masked_fill_(~mask, -torch.inf)
+        return False, added.repeat(cache.heads // cache.keys.shape[2], 1)
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         outputs, row = [], 0
@@ -99,10 +97,44 @@ class RaggedAttention:
         groups = q.shape[1] // kv_heads
         # Query heads of one kv head become extra rows: one product per kv head instead of repeated keys.
         q = q.reshape(n, kv_heads, groups, head_dim).permute(1, 2, 0, 3).reshape(1, kv_heads, groups * n, head_dim)
-        if mask is not None:
-            mask = mask.repeat(groups, 1)
         out = F.scaled_dot_product_attention(q, keys[None, :, :end], values[None, :, :end], attn_mask=mask)
         return out.reshape(kv_heads, groups, n, head_dim).permute(2, 0, 1, 3).reshape(n, -1)
+
+
+class _BlockwiseAttention:
+    """Attention of rows that come block by block. slots, positions, columns: of each row."""
+
+    def __init__(
+        self,
+        cache: KVCache,
+        segments: Sequence[Segment],
+        blocks: Sequence[Block],
+        slots: Tensor,
+        positions: Tensor,
+        columns: Tensor,
+    ) -> None:
+        self._parts: list[tuple[slice, Attention]] = []
+        rows = slice(0)
+        for block in blocks:
+            own = [segments[number] for number in block.segments]
+            rows = slice(rows.stop, rows.stop + sum(len(segment.tokens) for segment in own))
+            if len(own) == 1:  # nothing to lay out, and a single row needs no mask
+                self._parts.append((rows, RaggedAttention(cache, own)))
+                continue
+            batched = BatchedAttention(
+                cache,
+                slots[rows],
+                positions[rows],
+                block.span,
+                columns=columns[rows],
+                width=block.width,
+                among=block.among,
+            )
+            self._parts.append((rows, batched))
+
+    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        outputs = [attention(layer, q[rows], k[rows], v[rows]) for rows, attention in self._parts]
+        return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
 
 
 class LockstepAttention:
@@ -136,22 +168,21 @@ class LockstepAttention:
 
 
 class _Layer:
-    """Weights of one decoder block."""
+    """Weights of one decoder block. It takes them out of `weights`: one that is laid out anew is freed at once."""
 
-    def __init__(self, prefix: str, weights: Mapping[str, Tensor], config: DecoderConfig) -> None:
+    def __init__(self, prefix: str, weights: dict[str, Tensor], config: DecoderConfig) -> None:
         def get(name: str) -> Tensor:
-            return weights[f"{prefix}{name}.weight"]
+            return weights.pop(f"{prefix}{name}.weight")
 
         self.input_norm = get("input_layernorm")
         self.post_norm = get("post_attention_layernorm")
-        self.qkv = Linear(torch.cat([get("self_attn.q_proj"), get("self_attn.k_proj"), get("self_attn.v_proj")]))
+        self.qkv = Linear(get("self_attn.qkv_proj"))
         self.out = Linear(get("self_attn.o_proj"))
-        self.gate_up = Linear(torch.cat([get("mlp.gate_proj"), get("mlp.up_proj")]))
+        self.gate_up = Linear(get("mlp.gate_up_proj"))
         self.down = Linear(get("mlp.down_proj"))
         self.q_norm = get("self_attn.q_norm") if config.qk_norm else None
         self.k_norm = get("self_attn.k_norm") if config.qk_norm else None
-        biases = (weights[f"{prefix}self_attn.{part}_proj.bias"] for part in "qkv")
-        self.qkv_bias = torch.cat(list(biases)) if config.qkv_bias else None
+        self.qkv_bias = weights.pop(f"{prefix}self_attn.qkv_proj.bias", None)
         self.attention_output_norm = get("attention_output_norm") if config.output_norms else None
         self.mlp_output_norm = get("mlp_output_norm") if config.output_norms else None
 
@@ -159,7 +190,8 @@ class _Layer:
 class TargetModel:
     """A loaded target. Not thread-safe: the engine thread owns it.
 
-    weights: Hugging Face names of the Llama family (``model.layers.0.self_attn.q_proj.weight`` ...), any float dtype.
+    weights: Hugging Face names of the Llama family (``model.layers.0.self_attn.q_proj.weight`` ...), any float dtype;
+    as pairs they are placed one by one, and need never be on the host together.
     share: what part of a larger network config and weights are.
     Raises ModelConfigError naming a tensor that is missing, has another shape, or has no place in this network.
     """
@@ -167,7 +199,7 @@ class TargetModel:
     def __init__(
         self,
         config: DecoderConfig,
-        weights: Mapping[str, Tensor],
+        weights: Mapping[str, Tensor] | Iterable[tuple[str, Tensor]],
         *,
         device: str = "cpu",
         dtype: torch.dtype = torch.float32,
@@ -176,8 +208,11 @@ class TargetModel:
     ) -> None:
         self._share = share
         self.config, self.device, self.dtype = config, torch.device(device), dtype
-        check_target(config, weights)
-        weights = {name: t.to(device=self.device, dtype=dtype) for name, t in weights.items()}
+        weights = joined_weights(
+            config, weights.items() if isinstance(weights, Mapping) else weights, self.device, dtype
+        )
+        self.staging = Staging(self.device, grows=True)
+        self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self.embed = weights["model.embed_tokens.weight"]
         self.norm = weights["model.norm.weight"]
         self._layers = [_Layer(f"model.layers.{i}.", weights, config) for i in range(config.layers)]
@@ -203,15 +238,36 @@ class TargetModel:
 
         logit_rows: indices into the concatenated rows whose logits are wanted, in that order; None is every row.
         """
-        tokens = [t for s in segments for t in s.tokens]
-        places = [s.start + i for s in segments for i in range(len(s.tokens))]
-        ids = torch.tensor(tokens, device=self.device)
-        positions = torch.tensor(places, device=self.device)
-        x, taps = self.run_layers(ids, positions, RaggedAttention(cache, segments), tap_layers)
-        if logit_rows is not None and list(logit_rows) != list(range(len(tokens))):
-            x = x[torch.tensor(list(logit_rows), device=self.device, dtype=torch.int64)]
+        finite = None
+        if self.device.type == "cpu":
+            ids = torch.tensor([t for s in segments for t in s.tokens])
+            positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
+            x, taps = self.run_layers(ids, positions, RaggedAttention(cache, segments), tap_layers)
+            if logit_rows is not None and list(logit_rows) != list(range(len(ids))):
+                x = x[torch.tensor(list(logit_rows), dtype=torch.int64)]
+        else:
+            x, taps, finite = self._run_in_blocks(cache, segments, tap_layers, logit_rows)
         hidden = F.rms_norm(x, (self.config.hidden_size,), self.norm, self.config.rms_eps)
-        return NetworkResult(self.lm_head(hidden), taps, hidden)
+        return NetworkResult(self.lm_head(hidden), taps, hidden, finite)
+
+    def _run_in_blocks(
+        self, cache: KVCache, segments: Sequence[Segment], tap_layers: Sequence[int], logit_rows: Sequence[int] | None
+    ) -> tuple[Tensor, Tensor | None, Tensor]:
+        """The rows run in the order of their blocks, and come back in the caller's."""
+        for segment in (segment for segment in segments if segment.slot in cache.spoiled):
+            for held in (cache.keys, cache.values):
+                held[:, segment.slot, :, segment.start :].zero_()
+            cache.spoiled.remove(segment.slot)
+        blocks = blocks_of(segments)
+        firsts = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
+        order = np.concatenate([np.arange(firsts[n], firsts[n + 1]) for block in blocks for n in block.segments])
+        table = np.array([(t, s.slot, s.start + i, i) for s in segments for i, t in enumerate(s.tokens)])[order].T
+        places = order.argsort()
+        wanted = places if logit_rows is None else places[list(logit_rows)]
+        (ids, slots, positions, columns), back, chosen = self.staging.upload(table, places, wanted)
+        attention = _BlockwiseAttention(cache, segments, blocks, slots, positions, columns)
+        x, taps = self.run_layers(ids, positions, attention, tap_layers)
+        return x[chosen], None if taps is None else taps[back], x.isfinite().all()
 
     def run_layers(
         self, ids: Tensor, positions: Tensor, attention: Attention, tap_layers: Sequence[int]
@@ -220,8 +276,8 @@ class TargetModel:
         angles = self._rope.at(positions)
         window_angles = self._window_rope.at(positions) if self._window_rope else angles
         x = self._embedded(ids)
-        if self.config.embedding_scale != 1:
-            x *= x.new_tensor(self.config.embedding_scale)  # rounded to the dtype first, as the model was trained
+        if self._embedding_scale != 1:
+            x *= self._embedding_scale
         taps = []
         for index, layer in enumerate(self._layers):
             cos, sin = window_angles if self.config.window(index) else angles

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
+
+import numpy as np
 import torch
 from gguf import GGMLQuantizationType as Kind
 from torch import Tensor
@@ -10,7 +13,8 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.source import TargetSource
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.shapes import check_target
+from dspark.models.on_torch.placing import prepare_device
+from dspark.models.shapes import EMBED, HEAD, check_target
 from dspark.models.shares import Share
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
@@ -25,6 +29,24 @@ def as_tensor(stored: StoredTensor) -> Tensor:
     return torch.from_numpy(as_floats(stored)).reshape(stored.shape)
 
 
+def load_tensors(
+    stored: Mapping[str, StoredTensor], device: str, dtype: torch.dtype, share: Share | None = None
+) -> dict[str, Tensor]:
+    """A drafter's weights, one at a time. A head that is tied to the embedding is placed once, unless ranks cut it."""
+    prepare_device(device)
+    tied = share is None and {EMBED, HEAD} <= stored.keys() and _same(stored[EMBED], stored[HEAD])
+    weights = {}
+    for name in (name for name in stored if not (tied and name == HEAD)):
+        tensor = share.tensor(name, as_tensor(stored[name])) if share else as_tensor(stored[name])
+        weights[name] = tensor.to(device=device, dtype=dtype)
+    return weights | {HEAD: weights[EMBED]} if tied else weights
+
+
+def _same(one: StoredTensor, other: StoredTensor) -> bool:
+    alike = (one.kind, one.data.shape) == (other.kind, other.data.shape)
+    return alike and all(map(np.array_equal, one.data, other.data))  # by rows: different matrices differ in the first
+
+
 def load_target(
     source: TargetSource,
     *,
@@ -34,14 +56,18 @@ def load_target(
     share: Share | None = None,
 ) -> TargetModel:
     """Read every weight and build the network. Takes seconds: call it off the event loop."""
-    config, weights, shapes = source.config, {}, {}
-    # One tensor at a time: a rank need not have room for the whole target.
-    for name, whole in source.weights():
-        weights[name], shapes[name] = share.tensor(name, whole) if share else whole, whole.to("meta")
-    if share is not None:
-        check_target(config, shapes)
-        config = share.sizes(config)
+    config = share.sizes(source.config) if share else source.config
+    weights = _shares(source, share) if share else source.weights()
     return TargetModel(config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share)
+
+
+def _shares(source: TargetSource, share: Share) -> Iterator[tuple[str, Tensor]]:
+    """One tensor at a time: a rank need not have room for the whole target."""
+    shapes = {}
+    for name, whole in source.weights():
+        shapes[name] = whole.to("meta")
+        yield name, share.tensor(name, whole)
+    check_target(source.config, shapes)
 
 
 def load_embedding(source: TargetSource) -> Tensor:

@@ -1,26 +1,32 @@
-"""torch's network as a `segments.Target`: its results come to the host as numpy arrays, from any device."""
+"""torch's network as a `segments.Target`, on any device. On a GPU a pass takes one upload and one wait."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import cast
 
-import numpy as np
 import torch
 
 from dspark.models.files.source import TargetSource
 from dspark.models.on_torch.decoder import KVCache, TargetModel
+from dspark.models.on_torch.device_logits import TorchLogits
 from dspark.models.on_torch.loading import DTYPES, load_target
-from dspark.models.segments import ForwardResult, Segment
+from dspark.models.on_torch.staging import Staging
+from dspark.models.segments import ForwardResult, Logits, Segment
 from dspark.models.shares import Share
 
 
 class TorchTarget:
-    """threads: OpenMP threads of the thread that runs the passes; None leaves torch's setting as it is."""
+    """threads: OpenMP threads of the thread that runs the passes; None leaves torch's setting as it is.
+    keep_logits: on a GPU, a pass gives `DeviceLogits` instead of an array.
+    """
 
     cut_invariant = False
 
-    def __init__(self, network: TargetModel, threads: int | None = None) -> None:
+    def __init__(self, network: TargetModel, threads: int | None = None, *, keep_logits: bool = False) -> None:
         self.network, self.config, self._threads = network, network.config, threads
+        self._keeps_logits = keep_logits and network.device.type != "cpu"
+        self._for_heads, self._for_rows = (Staging(network.device, grows=True) for _ in range(2))
 
     @classmethod
     def load(
@@ -32,13 +38,14 @@ class TorchTarget:
         max_positions: int | None,
         threads: int | None,
         share: Share | None = None,
+        keep_logits: bool = False,
     ) -> TorchTarget:
         if threads is not None:
             # The loading thread must not start an OpenMP team. Beside a second team, that of the engine's thread counts
             # as oversubscribed and sleeps between parallel regions: every pass then takes half as long again.
             torch.set_num_threads(1)
         network = load_target(source, device=device, dtype=DTYPES[dtype], max_positions=max_positions, share=share)
-        return cls(network, threads)
+        return cls(network, threads, keep_logits=keep_logits)
 
     def new_cache(self, slots: int, length: int) -> KVCache:
         return self.network.new_cache(slots, length)
@@ -47,10 +54,13 @@ class TorchTarget:
     def copy_rows(self, cache: KVCache, source: int, slot: int, count: int) -> None:
         for rows in (cache.keys, cache.values):
             rows[:, slot, :, :count] = rows[:, source, :, :count]
+        if source in cache.spoiled:
+            cache.spoiled.add(slot)
 
     def free_slot(self, cache: KVCache, slot: int) -> None:
         """torch's cache is one allocation, which stays."""
 
+    @torch.inference_mode()
     def forward(
         self,
         cache: KVCache,
@@ -63,7 +73,14 @@ class TorchTarget:
         if self._threads is not None and torch.get_num_threads() != self._threads:
             torch.set_num_threads(self._threads)
         result = self.network.forward(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)
-        logits = result.logits.float().cpu().numpy()
-        if result.taps is None:
-            return ForwardResult(logits, np.empty((sum(len(segment.tokens) for segment in segments), 0), np.uint16))
-        return ForwardResult(logits, result.taps.view(torch.int16).cpu().numpy().view(np.uint16))
+        rows = sum(len(segment.tokens) for segment in segments)
+        wanted = result.logits.max(-1) if self._keeps_logits else (result.logits.float(),)
+        taps = result.logits.new_empty(rows, 0, dtype=torch.bfloat16) if result.taps is None else result.taps
+        checks = () if result.finite is None else (result.finite,)
+        logits, *others = self.network.staging.download(wanted[0].float(), taps, *wanted[1:], *checks)
+        if checks and not others[-1]:
+            cache.spoiled.update(segment.slot for segment in segments)
+        if self._keeps_logits:
+            kept = TorchLogits(result.logits, logits, others[1].tolist(), self._for_heads, self._for_rows)
+            logits = cast(Logits, kept)
+        return ForwardResult(logits, others[0])

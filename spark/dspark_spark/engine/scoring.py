@@ -8,6 +8,7 @@ from dspark.models.segments import Logits
 from dspark.sampling.logprobs import LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark_spark.engine.batch import width
+from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.engine.turn import Outcome, Turn
 
 
@@ -36,5 +37,8 @@ def score(turn: Turn, reader: LogprobReader) -> None:
 
 
 def _read(reader: LogprobReader, logits: Logits, first: int, tokens: list[int], top: int) -> tuple[TokenLogprob, ...]:
-    rows = np.asarray(logits[first : first + len(tokens)])  # split over ranks, they are fetched here
+    part = logits[first : first + len(tokens)]
+    if isinstance(part, DeviceRows):
+        return part.logprobs(reader, tokens, top)
+    rows = np.asarray(part)  # split over ranks, they are fetched here
     return tuple(reader.read(row, token, top) for row, token in zip(rows, tokens, strict=True))

@@ -1,4 +1,4 @@
-"""Logits that lie on several ranks: all that the engine knows of tensor parallelism."""
+"""Logits that lie elsewhere: on a GPU, or on several ranks, which is all that the engine knows of those."""
 
 from __future__ import annotations
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import cast
 
 import numpy as np
 
-from dspark.models.segments import ForwardResult, Logits, Taps
+from dspark.models.segments import DeviceLogits, ForwardResult, Logits, Taps
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.processors import LogitsError
@@ -18,6 +19,7 @@ from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import judge, sample
 from dspark_spark.engine.batch import Batch, width
+from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.engine.pacing.depth import TurnTimes
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
@@ -50,7 +52,7 @@ class Turn:
 
     asked: whether any of these rounds asked for drafts. drafter_s: how long the workers say that they drafted.
     drafted: their deepest chain.
-    verdicts: of a group's ranks, by slot.
+    verdicts: those that were found where the logits lie, by slot.
     """
 
     batch: Batch
@@ -84,6 +86,8 @@ class Turn:
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""
         assert self.result is not None
+        if isinstance(kept := self.result.logits, DeviceLogits):
+            self.result = ForwardResult(cast(Logits, DeviceRows(kept, range(len(kept.best)))), self.result.taps)
         logits, taps, row = self.result.logits, self.result.taps, 0
         if isinstance(logits, SplitLogits):
             self.verdicts = logits.judge(self._rounds(), method)

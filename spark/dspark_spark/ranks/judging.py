@@ -25,6 +25,7 @@ from dspark_spark.ranks.rank import REQUESTS, Rank
 def judge(rank: Rank, cases: Sequence[Case], states: Sequence[BlockStates] = ()) -> list[Verdict | None]:
     """A verdict for each case; None where a row defines no distribution. states: of their edits, on rank 0."""
     verdicts: list[Verdict | None] = [None] * len(cases)
+    rank.expect(case.first_row + index for case in cases for index in range(len(case.drafts) + 1))
     owned = [index for index, case in enumerate(cases) if rank.sampler == REQUESTS and not case.is_edited]
     if owned:
         slots = [cases[index].slot for index in owned]

@@ -7,12 +7,12 @@ on: the next plan says at which position a slot goes on, and the rows behind it 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
 
-from dspark.models.segments import ForwardResult, Logits, Target
+from dspark.models.segments import DeviceLogits, ForwardResult, Logits, Target
 from dspark.parallel.group import RankGroup
 from dspark.sampling.request_shards import owner_of
 from dspark.sampling.target_shards import Shards
@@ -36,7 +36,8 @@ class Rank:
         self._even = Shards.even(vocab, group.size)
         self._whole_on = [Shards((0,) * (rank + 1) + (vocab,) * (group.size - rank)) for rank in range(group.size)]
         self._shards: list[Shards] = []
-        self._parts: dict[int, Logits] = {}
+        self._own: dict[int, int] = {}  # of the rows that this rank has a part of, where that is in `_logits`
+        self._logits: Logits | DeviceLogits = np.empty((0, 0), np.float32)
         self._nothing = np.empty(0, np.float32)
 
     def change_cache(self, plan: NewCache | CopyRows | FreeSlot) -> None:
@@ -59,16 +60,25 @@ class Rank:
             self.caches[plan.cache], plan.segments, tap_layers=tap_layers, logit_rows=[plan.logit_rows[i] for i in own]
         )
         if self.sampler != REPLICATED:
-            self._parts = dict(zip(own, result.logits, strict=True))
+            self._own, self._logits = {row: place for place, row in enumerate(own)}, result.logits
             self._find_best()
         self.group.check()  # an aborted NCCL call returns garbage and no error
         return result
 
     def part(self, row: int) -> tuple[Shards, Logits]:
         """Who holds which logits of a row of the last pass, and this rank's."""
-        return self._shards[row], self._parts.get(row, self._nothing)
+        if (place := self._own.get(row)) is None:
+            return self._shards[row], self._nothing
+        logits = self._logits
+        return self._shards[row], logits.whole([place])[0] if isinstance(logits, DeviceLogits) else logits[place]
+
+    def expect(self, rows: Iterable[int]) -> None:
+        """The parts of these rows will be read: those on a GPU come in one copy."""
+        if isinstance(self._logits, DeviceLogits):
+            self._logits.whole([self._own[row] for row in rows if row in self._own])
 
     def fetch(self, rows: Sequence[int]) -> Logits:
+        self.expect(rows)
         whole = np.empty((len(rows), self.vocab), np.float32)
         for row, out in zip(rows, whole, strict=True):
             shards, own = self.part(row)
@@ -80,9 +90,12 @@ class Rank:
 
     def _find_best(self) -> None:
         own = np.full((len(self._shards), 2), -np.inf)
-        for row, part in self._parts.items():
-            place = int(part.argmax())
-            own[row] = part[place], self._shards[row].bounds[self.group.rank] + place
+        for row, place in self._own.items():
+            if isinstance(logits := self._logits, DeviceLogits):
+                best, peak = logits.best[place], logits.peaks[place]
+            else:
+                peak = logits[place, best := int(logits[place].argmax())]
+            own[row] = peak, self._shards[row].bounds[self.group.rank] + best
         peaks = self.group.all_gather(own)
         # argmax takes a NaN for the maximum, and of equals the first: the lowest rank, which has the lowest ids.
         winners = peaks[peaks[:, :, 0].argmax(axis=0), np.arange(len(own))]

@@ -1,0 +1,26 @@
+"""`dspark bench device`: options and output; the work is done in `dspark.lab.bench.device`."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+
+import typer
+
+from dspark.app.options import Json
+
+
+def device(as_json: Json = False) -> None:
+    """Count a round's launches, blocking copies and memory on a stand-in for CUDA; needs no GPU."""
+    from dspark.lab.bench import device as counting
+
+    figures = counting.run()
+    typer.echo(
+        json.dumps({"figures": [asdict(f) for f in figures]}, indent=1) if as_json else counting.as_table(figures)
+    )
+    raise typer.Exit(0 if all(figure.met for figure in figures) else 1)
+
+
+def register(bench: typer.Typer) -> None:
+    """Add the command to `dspark bench`."""
+    bench.command()(device)

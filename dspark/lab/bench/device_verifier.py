@@ -1,0 +1,52 @@
+"""The verifier's rows of `dspark bench device`: what a turn asks of a GPU, and the peak of its memory at load."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
+from dspark.lab.fake_cuda import Counts, FakeCuda
+from dspark.lab.proof.tiny_pair import write_target
+from dspark.models.files.source import open_target
+from dspark.models.segments import Segment, Target
+from dspark.models.serving import load_for_serving
+
+QWEN3_8B_IN_SMALL = {
+    "architecture": "Qwen3ForCausalLM",
+    "num_hidden_layers": 36,
+    "hidden_size": 64,
+    "intermediate_size": 192,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 1,
+    "head_dim": 16,
+    "vocab_size": 2374,
+}
+"""Its layers and its proportions, at a 64th of every width."""
+_LENGTH = 128
+
+
+def _pass(gpu: FakeCuda, model: Target, requests: int, depth: int) -> Counts:
+    """The second of two passes, so that buffers are there. Every request has another length."""
+    cache = model.new_cache(requests, _LENGTH)
+    segments = [Segment(slot, 40 + 5 * slot, [7] * (1 + depth)) for slot in range(requests)]
+    for _ in range(2):
+        gpu.reset()
+        model.forward(cache, segments, tap_layers=(1, 9, 17, 25, 33))
+    return gpu.reset()
+
+
+def figures(folder: Path) -> Iterator[Figure]:
+    """folder: room for a model."""
+    source = open_target(str(write_target(folder / "verifier", **QWEN3_8B_IN_SMALL)))  # type: ignore[arg-type]
+    weights = sum(2 * tensor.numel() for _, tensor in source.weights())
+    with FakeCuda() as gpu:
+        model, _ = load_for_serving(source, device="cuda", dtype="bf16", max_positions=_LENGTH, keep_logits=True)
+        peak = gpu.peak
+        one, many = _pass(gpu, model, 1, 0), _pass(gpu, model, REQUESTS, DEPTH)
+    yield Figure("verifier, 36 layers: launches for one request without drafts", one.launches, 691)
+    yield Figure("verifier: launches for 16 requests with drafts", many.launches, 4107)
+    yield Figure("verifier: the second over the first", many.launches / one.launches, 4107 / 691, 1.5)
+    yield Figure("verifier: blocking copies for 16 greedy requests", many.blocking, 4, 1)
+    yield Figure("verifier: bytes to the host for 16 greedy requests, taps included", many.bytes_down, 973_056)
+    yield Figure("peak of device memory at load, over the weights", peak / weights, 1.55, 1.05)

@@ -1,0 +1,117 @@
+"""Attention of many requests in one call, for devices on which a call costs more than some padding.
+
+Keys and values are read where they lie: a run of neighbouring slots, up to one position, is a view of the cache. Only
+the queries are laid out for it, and a mask hides what a row must not see. So the call also reads garbage rows, and
+these must be finite: zero times NaN is NaN.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.models.on_torch.kv_cache import KVCache
+from dspark.models.segments import Segment
+
+TILE = 16
+"""Rows of a request that one reading of its keys serves: a kernel's 64 queries, at four heads to a KV head."""
+CALL = 8192
+"""What a further call costs, in positions read: five launches of 8 µs are 8,192 times 4 kB at 1 TB/s, roughly."""
+MOST_SHORT = 2 * TILE
+"""More rows are a prefill chunk, to whose length no decode rows are padded."""
+_MASK_ALIGNMENT = 16
+"""CUDA's kernel copies a mask in every call unless its rows start at multiples of this."""
+
+
+class BatchedAttention:
+    """An `Attention` whose shapes depend on no data, and which never waits for the device: a CUDA graph can hold it.
+
+    slots, positions: int64 [rows], on the cache's device. span: above every position.
+    columns: int64 [rows] below `width`, which tell the rows of one slot apart; None where each slot has one row.
+    among: the slots that are read, which include all of `slots`; None is the whole cache.
+    Rows that only fill a static size need a slot that no request has; they may share it, and their results are garbage.
+    """
+
+    def __init__(
+        self,
+        cache: KVCache,
+        slots: Tensor,
+        positions: Tensor,
+        span: int,
+        *,
+        columns: Tensor | None = None,
+        width: int = 1,
+        among: range | None = None,
+    ) -> None:
+        among, device = among or range(cache.slots), positions.device
+        self._cache, self._slots, self._positions, self._span = cache, slots, positions, span
+        self._among = slice(among.start, among.stop)
+        self._lines = slots - among.start if among.start else slots
+        self._columns = torch.zeros_like(slots) if columns is None else columns
+        # A place without a row of its own repeats row 0, so that no query is left without a key.
+        sources = torch.zeros(len(among), width, dtype=torch.int64, device=device)
+        sources[self._lines, self._columns] = torch.arange(len(slots), device=device)
+        self._sources = sources[:, None, None]
+        self._heads = torch.arange(cache.heads, device=device).view(cache.keys.shape[2], -1, 1)
+        latest = positions[sources].repeat(1, self._heads.shape[1])[:, None, :, None]
+        self._masks = {window: self._mask(latest, window) for window in set(cache.windows)}
+
+    def _mask(self, latest: Tensor, window: int) -> Tensor:
+        """Added to the scores. In their dtype, or every layer would convert it."""
+        places = torch.arange(-(-self._span // _MASK_ALIGNMENT) * _MASK_ALIGNMENT, device=latest.device)
+        hidden = (places > latest) | (places <= latest - window) if window else places > latest
+        return torch.zeros_like(hidden, dtype=self._cache.keys.dtype).masked_fill_(hidden, -torch.inf)[
+            ..., : self._span
+        ]
+
+    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+        keys, values = self._cache.keys[layer], self._cache.values[layer]
+        keys[self._slots, :, self._positions] = k
+        values[self._slots, :, self._positions] = v
+        # [slots, kv_heads, group, width, hd]: query heads of one KV head become extra rows, so no key is repeated.
+        queries = q[self._sources, self._heads]
+        out = F.scaled_dot_product_attention(
+            queries.flatten(2, 3),
+            keys[self._among, :, : self._span],
+            values[self._among, :, : self._span],
+            attn_mask=self._masks[self._cache.windows[layer]],
+        )
+        return torch.unflatten(out, 2, queries.shape[2:4])[self._lines, :, :, self._columns].flatten(1)
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """Segments that attend in one call, by their numbers; and the slots, rows and positions that the call covers."""
+
+    segments: tuple[int, ...]
+    among: range
+    width: int
+    span: int
+
+    @property
+    def cost(self) -> int:
+        return CALL + len(self.among) * -(-self.width // TILE) * self.span
+
+    def joined(self, later: Block) -> Block:
+        among = range(self.among.start, later.among.stop)
+        return Block(self.segments + later.segments, among, max(self.width, later.width), max(self.span, later.span))
+
+
+def blocks_of(segments: Sequence[Segment]) -> list[Block]:
+    """One block for all that decode and one for the chunks; more only where padding would cost more than a call."""
+    short: list[Block] = []
+    long: list[Block] = []
+    for number, segment in sorted(enumerate(segments), key=lambda numbered: numbered[1].slot):
+        width = len(segment.tokens)
+        own = Block((number,), range(segment.slot, segment.slot + 1), width, segment.start + width)
+        blocks = short if width <= MOST_SHORT else long
+        apart = not blocks or segment.slot in blocks[-1].among
+        if not apart and (joined := blocks[-1].joined(own)).cost <= blocks[-1].cost + own.cost:
+            blocks[-1] = joined
+        else:
+            blocks.append(own)
+    return short + long

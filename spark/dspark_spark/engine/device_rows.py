@@ -1,0 +1,110 @@
+"""Judging and scoring on logits that lie on a GPU: only requests that sample bring whole rows to the host.
+
+A greedy request without edits needs the argmax, which comes with the pass. With edits it gets the *head* of each row,
+its largest logits, and every other logit is set to the least of them. No edit turns a smaller logit into a larger
+result, so if an id of the head wins in that row, it wins in the true one. Otherwise that one row is fetched.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import abc
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import cast
+
+import numpy as np
+
+from dspark.models.segments import DeviceLogits, Head, Logits
+from dspark.sampling.grammar import GrammarError
+from dspark.sampling.logit_edits import BlockStates, EditState
+from dspark.sampling.logprobs import LOWEST, LogprobReader, TokenLogprob
+from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token
+from dspark.sampling.verify import Verdict, verify_greedy
+from dspark.speculative import RejectionMethod
+from dspark_spark.engine.batch import width
+from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.split_logits import Round, SplitLogits
+
+HEAD = 64
+"""Logits in a head: well above the 20 logprobs that clients ask for, because in bf16 many are equal."""
+
+
+@dataclass(frozen=True)
+class DeviceRows(SplitLogits):
+    """Some `rows` of a pass. heads: those that have come to the host so far, shared by all slices."""
+
+    logits: DeviceLogits
+    rows: range
+    heads: dict[int, Head] = field(default_factory=dict)
+
+    def __getitem__(self, index: int | slice) -> SplitLogits | Logits:
+        if isinstance(index, slice):
+            return replace(self, rows=self.rows[index])
+        return cast(Logits, self.logits.whole([self.rows[index]])[0])
+
+    def __array__(self, dtype: object = None, copy: bool | None = None) -> Logits:
+        return self.logits.whole(self.rows)
+
+    def judge(self, rounds: abc.Sequence[Round], method: RejectionMethod) -> dict[int, Verdict | None]:
+        """Verdicts of the greedy requests. The rows of the others come in one copy, for `acceptance`."""
+        blocks = [(s, list(p.tokens) if p else [], self.rows[row : row + width(p)]) for s, p, row in rounds]
+        self.logits.whole([row for s, _, rows in blocks if not s.greedy for row in rows])
+        read = (rows for s, _, rows in blocks if s.request.params.logprobs is not None or (s.greedy and s.edits))
+        self._fetch_heads([row for rows in read for row in rows])
+        return {s.slot: self._greedy(s, drafts, rows) for s, drafts, rows in blocks if s.greedy}
+
+    def _fetch_heads(self, rows: abc.Sequence[int], count: int = HEAD) -> None:
+        count = min(count, self.logits.vocab)
+        if missing := [row for row in rows if row not in self.heads or len(self.heads[row].ids) < count]:
+            self.heads.update(zip(missing, self.logits.heads(missing, count), strict=True))
+
+    def _greedy(self, sequence: Sequence, drafts: list[int], rows: range) -> Verdict | None:
+        """None where the request fails: `acceptance` then finds the error on whole rows."""
+        if not all(math.isfinite(self.logits.peaks[row]) for row in rows):
+            return None
+        if sequence.edits is None:
+            return verify_greedy([self.logits.best[row] for row in rows], drafts)
+        best: list[int] = []
+        try:
+            states = BlockStates(sequence.edit_state(), drafts)
+            while best == drafts[: len(best)]:
+                best.append(self._edited_best(rows[len(best)], states.at(len(best))))
+        except (NothingLeftError, GrammarError):
+            pass  # a dead end behind a draft: the round ends with that draft, as in `acceptance`
+        except LogitsError:
+            return None
+        return verify_greedy(best, drafts[: len(best) - 1]) if best else None
+
+    def _edited_best(self, row: int, state: EditState | None) -> int:
+        head = self.heads[row]
+        bound = np.full(self.logits.vocab, head.values[-1])
+        bound[head.ids] = head.values
+        with suppress(LogitsError):  # a bias may carry the bound out of fp32, and not the true logit
+            if (token := greedy_token(bound, state)) in head.ids:
+                return token
+        return greedy_token(self.logits.whole([row])[0], state)
+
+    def logprobs(self, reader: LogprobReader, tokens: abc.Sequence[int], top: int) -> tuple[TokenLogprob, ...]:
+        """What `reader` finds in whole rows, but for the order in which a row's mass is summed."""
+        if not all(math.isfinite(self.logits.peaks[row]) for row in self.rows):
+            raise LogitsError("the target's logits are not finite")
+        self._fetch_heads(self.rows, max(HEAD, 2 * top))
+        known = [_standing(self.heads[row], token) for row, token in zip(self.rows, tokens, strict=True)]
+        standings = [s for s in known if s] if all(known) else self.logits.standings(self.rows, tokens)
+        scores = []
+        for row, token, (own, above) in zip(self.rows, tokens, standings, strict=True):
+            ids, values, mass = self.heads[row]
+            if top and len(ids) < self.logits.vocab and values[top - 1] == values[-1]:  # equals beyond the head
+                scores.append(reader.read(self.logits.whole([row])[0], token, top))
+                continue
+            total = float(values[0]) + math.log(mass)
+            best = ((ids.item(i), max(LOWEST, values.item(i) - total)) for i in np.lexsort((ids, -values))[:top])
+            scores.append(TokenLogprob(token, max(LOWEST, own - total), 1 + above, tuple(best)))
+        return tuple(scores)
+
+
+def _standing(head: Head, token: int) -> tuple[float, int] | None:
+    """The token's logit and how many are larger, if it is in the head."""
+    own = head.values[head.ids == token]
+    return (own.item(), int(np.count_nonzero(head.values > own))) if own.size else None
