@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
+from functools import cache
 
 import torch
 from torch import Tensor
 
 from dspark.models.coded import experts_on_torch, on_cpu
 from dspark.models.coded.formats import FP4_BLOCK, Expert, as_bytes, check_fp4
+
+log = logging.getLogger(__name__)
+
+_Sum = Callable[[Tensor, Tensor, Tensor], Tensor]
 
 
 class Experts:
@@ -23,12 +29,12 @@ class Experts:
         held = [[(as_bytes(codes), as_bytes(scales)) for codes, scales in expert] for expert in matrices]
         self._width = _width(held)
         self._dtype = dtype
-        self._sum: Callable[[Tensor, Tensor, Tensor], Tensor]
+        self._sum: _Sum
         if torch.device(device).type == "cpu":
             native = on_cpu.takes_experts(self._width, len(held[0][0][0]))
             self._sum = (on_cpu.ExpertSum if native else experts_on_torch.OneByOne)(held, first, limit)
         else:
-            self._sum = experts_on_torch.Together(experts_on_torch.stacked(held, device), first, limit)
+            self._sum = _on_gpu(experts_on_torch.stacked(held, device), first, limit, self._width, dtype)
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         """The weighted sum [rows, d] of the experts `chosen` [rows, k] at x [rows, d]; those of others count as zero.
@@ -39,6 +45,35 @@ class Experts:
             shapes = [list(tensor.shape) for tensor in (x, chosen, weights)]
             raise ValueError(f"experts take [rows, {self._width}] and twice [rows, k], not {shapes}")
         return self._sum(x, chosen, weights).to(self._dtype)
+
+
+def _on_gpu(matrices: experts_on_torch.Stacked, first: int, limit: float, width: int, dtype: torch.dtype) -> _Sum:
+    """Triton's kernels, once they have been compiled for this card and have agreed with plain torch on it."""
+    plain = experts_on_torch.Together(matrices, first, limit)
+    codes = matrices[0][0]
+    x = torch.arange(2 * width, device=codes.device).reshape(2, width).sin().to(dtype)
+    trial = x, torch.tensor([[first], [first + len(codes) - 1]], device=codes.device), x.new_ones((2, 1))
+    try:
+        from dspark.models.coded import on_triton
+
+        kernels = on_triton.ExpertSum(matrices, first, limit)
+        found = kernels(*trial)
+    except ImportError:
+        _say_once("Triton is not installed (pip install triton)")
+        return plain
+    except Exception as error:  # its compiler, the C compiler that it calls and the driver each have their own
+        _say_once(f"Triton does not run here ({type(error).__name__}: {' '.join(str(error).split())[:200]})")
+        return plain
+    wanted = plain(*trial)
+    if not (found - wanted).norm() <= 0.05 * wanted.norm():
+        _say_once("Triton's kernels give wrong results here")
+        return plain
+    return kernels
+
+
+@cache
+def _say_once(reason: str) -> None:
+    log.warning("%s: the experts run on plain torch, which takes many times as long", reason)
 
 
 def _width(held: Sequence[Expert]) -> int:
