@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import re
+from collections.abc import Iterable
 from pathlib import Path
 
 from dspark.errors import UserError
@@ -36,9 +37,16 @@ def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
     if not lines:
         raise NoKeyError(f"{option} {path}: it has no key: write one a line into it, or leave the option out")
     for line in lines:
-        if line.text.startswith(_HASHED) and not re.fullmatch("[0-9a-fA-F]{64}", line.text.removeprefix(_HASHED)):
-            raise UserError(f"{option} {line.where}: write 64 hex digits behind {_HASHED}, and nothing else")
+        check_api_key(line.text, f"{option} {line.where}")
     return tuple(line.text for line in lines)
+
+
+def check_api_key(key: str, where: str = "--api-key") -> None:
+    """Raises UserError, without the key. An empty one is mostly a variable that the shell did not know."""
+    if not key.strip():
+        raise UserError(f"{where}: the key is empty: give one, or leave the option out")
+    if key.startswith(_HASHED) and not re.fullmatch("[0-9a-fA-F]{64}", key.strip().removeprefix(_HASHED)):
+        raise UserError(f"{where}: write 64 hex digits behind {_HASHED}, and nothing else")
 
 
 def digest(key: bytes) -> bytes:
@@ -47,9 +55,14 @@ def digest(key: bytes) -> bytes:
 
 def read_key_digests(path: Path) -> tuple[bytes, ...]:
     """Digests of the keys in the file. Raises UserError for a file that cannot be used."""
+    return key_digests(read_api_keys(path, "api_key_file"))
+
+
+def key_digests(keys: Iterable[str]) -> tuple[bytes, ...]:
+    """Of keys that `check_api_key` has passed."""
     return tuple(
-        bytes.fromhex(key.removeprefix(_HASHED)) if key.startswith(_HASHED) else digest(key.encode())
-        for key in read_api_keys(path, "api_key_file")
+        bytes.fromhex(key.removeprefix(_HASHED)) if key.startswith(_HASHED) else digest(key.strip().encode())
+        for key in keys
     )
 
 

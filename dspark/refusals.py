@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import PurePath
 
-from dspark_proto import ErrorCode
-from dspark_proto.negotiation import DRAFTER_NEEDS_2_1, VERIFIER_NEEDS_2_1
+from dspark_proto import Compatibility, ErrorCode
+from dspark_proto.negotiation import DRAFTER_NEEDS_2_1, REMARK, REMARK_AFTER, VERIFIER_NEEDS_2_1, Mismatch
 
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
@@ -22,36 +23,80 @@ _REMEDIES = {
 }
 _OF_TARGET = ("vocab_size", "target_identity", "tokenizer_hash", "tap_width")
 _OF_DRAFTER = ("token_map_hash", "draft_identity", "tap_layers", "tap_dtype", "draft_layout")
-_SHOWN = 24
+_SHOWN = REMARK_AFTER
+_WHOLE_FILES = "digest-whole-files:"
+_OTHER_TARGET, _SAME_TARGET = "my target is ", "same target, drafter "
+_DEFAULT_TARGETS = {
+    "eb8b8eec5eb31c264cf417bac821b2d2a81de32f4689b00de204ef31f0d48b8b": "embedded (SmolLM2-135M-Instruct)",
+    "e905a1ee9ef0ddaf67c3520f005b2e19ed40653eea7dc25f08b85ad70172c642": "HuggingFaceTB/SmolLM2-360M-Instruct",
+}
+"""By their identity. `worker` and `serve` begin with different ones, so these two meet most often."""
 
 
 @dataclass(frozen=True, slots=True)
 class ModelNames:
-    """This end's models as its operator knows them. The wire carries digests only, so each end names its own."""
+    """This end's models as its operator knows them. HELLO carries digests only."""
 
     target: str = ""
     drafter: str = ""
 
 
-def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames) -> str:
-    """The remedy first, then the protocol's code and values in brackets."""
+def remark(ours: Compatibility, theirs: Compatibility, names: ModelNames) -> str:
+    """What a worker adds to its refusal. That names the first difference only, and the drafter comes before the target.
+
+    Empty where the digests of the weights are of different kinds, and so say nothing.
+    """
+    if (_WHOLE_FILES in ours.target_identity) != (_WHOLE_FILES in theirs.target_identity):
+        return ""
+    if (ours.target_identity, ours.tokenizer_hash) == (theirs.target_identity, theirs.tokenizer_hash):
+        return _SAME_TARGET + "/".join(PurePath(names.drafter).parts[-2:])
+    return _OTHER_TARGET + _DEFAULT_TARGETS.get(ours.target_identity, names.target)
+
+
+def explain_to_worker(code: ErrorCode, found: Mismatch, names: ModelNames, said: str, theirs: str) -> str:
+    """said: its `remark`. theirs: the identity of the verifier's target, whose name the wire does not carry."""
+    if not said.startswith(_OTHER_TARGET):
+        return explain(code, found.field, found.local, found.peer, names, same_target=bool(said))
+    name = _DEFAULT_TARGETS.get(theirs) or f"another (digest {theirs[:_SHOWN]}; its log names it)"
+    ours = said.removeprefix(_OTHER_TARGET)
+    return f"its target is {name}, and this worker's is {ours}: give both the same --target ({code.counter})"
+
+
+def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames, same_target: bool = False) -> str:
+    """The remedy first, then the protocol's code and values in brackets. `here` may end with a worker's `remark`."""
+    here, _, said = (here, "", "") if here == DRAFTER_NEEDS_2_1 else here.partition(REMARK)
+    if said.startswith(_OTHER_TARGET):
+        return f"{_other_target(said.removeprefix(_OTHER_TARGET), names)} ({code.counter})"
     if code is ErrorCode.BAD_VERSION and (remedy := _without_taps(here, there, names)):
         return f"{remedy} ({code.counter})"
     if code in _REMEDIES:
         return f"{_REMEDIES[code]} ({code.counter})"
-    if field in _OF_TARGET:
+    if (_WHOLE_FILES in here) != (_WHOLE_FILES in there):
+        remedy = "only one end has --digest-whole-files: give it to both or to neither"
+    elif field in _OF_TARGET:
         remedy = f"its target is not {names.target or 'ours'}: give both the same --target"
     elif field in _OF_DRAFTER:
-        remedy = (
-            f"its drafter is not {names.drafter or 'ours'}: name the worker's --drafter in the verifier's "
-            "--speculative-config or workers file"
-        )
+        remedy = _other_drafter(said or _SAME_TARGET * same_target, names)
     else:
         remedy = "their terms differ: run the same release on both"
-    if field.endswith("_identity"):
-        remedy += ", and give --digest-whole-files to both or to neither"
     values = f" is {here[:_SHOWN] or 'none'} here, {there[:_SHOWN] or 'none'} there" if here or there else ""
     return f"{remedy} ({code.counter}: {field}{values})"
+
+
+def _other_target(theirs: str, names: ModelNames) -> str:
+    if theirs == names.target:
+        return f"both call their target {theirs}, but the files differ: give both the same files as --target"
+    return f"its target is {theirs}, and ours is {names.target or 'another'}: give both the same --target"
+
+
+def _other_drafter(said: str, names: ModelNames) -> str:
+    ours, theirs = names.drafter or "ours", said.removeprefix(_SAME_TARGET)
+    remedy = "name the worker's --drafter in the verifier's --speculative-config or workers file"
+    if said:
+        return f"the target is the same, but its drafter is {theirs + ', and ' * bool(theirs)}not {ours}: {remedy}"
+    # A worker of an earlier release, or of another make, does not say whether the targets agree.
+    target = names.target or "ours"
+    return f"its drafter is not {ours}: see first that its --target is {target} too, and if so, {remedy}"
 
 
 def _without_taps(here: str, there: str, names: ModelNames) -> str:

@@ -45,6 +45,13 @@ _FIELDS_OF = {"prompt_lookup_": NGRAM, "suffix_decoding_": SUFFIX}
 RejectionMethod = Literal["standard", "block"]
 
 
+def _instead_of(method: str | None) -> str:
+    use = f"use {', '.join((*METHODS, *COPY_METHODS))}"
+    if any(name in (method or "").lower() for name in ("eagle", "medusa", "mlp_speculator", "mtp")):
+        return f"dspark runs no such heads; its like is a DSpark drafter, published or made by `dspark train`: {use}"
+    return use
+
+
 class NoDrafterError(ModelConfigError):
     """No drafter was named, and none ships for the target."""
 
@@ -79,7 +86,7 @@ class SpeculativeConfig(BaseModel):
     @model_validator(mode="after")
     def _fits_together(self) -> Self:
         if self.method not in (None, *METHODS, *COPY_METHODS):
-            raise ValueError(f"method: {self.method!r} is unknown: use {', '.join((*METHODS, *COPY_METHODS))}")
+            raise ValueError(f"method: {self.method!r} is unknown: {_instead_of(self.method)}")
         for name, method in _FIELDS_OF.items():
             given = [field for field, value in self if field.startswith(name) and value is not None]
             if given and self.method != method:
@@ -183,6 +190,8 @@ def parse(text: str) -> SpeculativeConfig:
         field = ".".join(str(part) for part in first["loc"]) or "the JSON"
         too_deep = field == "num_speculative_tokens" and first["type"] == "less_than_equal"
         reason = "no drafter is that deep: leave it out to get the drafter's own depth" if too_deep else first["msg"]
+        if first["type"] == "extra_forbidden":
+            reason = f"there is no such field: use {', '.join(SpeculativeConfig.model_fields)}"
         raise ModelConfigError(f"--speculative-config: {field}: {reason}") from None
 
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import difflib
 import functools
 import inspect
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -15,6 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar, get_args, get_type_hints
 
 import typer
+
+from dspark.app import command_line, familiar_words
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -71,22 +72,17 @@ def arguments(*groups: DataclassInstance, without: Collection[str] = ()) -> list
 def file_defaults(context: typer.Context, section: Value) -> dict[str, object]:
     """The values that a section of a file gives the options of a command, each checked by the option's own parser.
 
-    A key is an option's name, with `-` or `_`. Raises UserError that names the line and the field.
+    A key is any name of an option, with `-` or `_`. Raises UserError that names the line and the field.
     """
-    options = {
-        flag.removeprefix("--"): option
-        for option in context.command.params
-        for flag in (*option.opts, *option.secondary_opts)
-        if flag.startswith("--") and not option.is_eager
-    }
+    options = {flag: one for flag, one in command_line.options_of(context.command).items() if not one.is_eager}
     values: dict[str, object] = {}
     lines: dict[str, int] = {}
     for key, value in section.fields().items():
-        flag = key.removeprefix("--").replace("_", "-")
-        if flag not in options:
-            similar = difflib.get_close_matches(flag, options, 1)
-            remedy = f"did you mean {similar[0]}?" if similar else "see --help"
-            raise value.error(f"`dspark {context.info_name}` has no such option: {remedy}")
+        spelled = familiar_words.as_flag(key)
+        if (flag := familiar_words.own_name(spelled, options)) is None:
+            keys = ", ".join(dict.fromkeys(one.opts[0][2:] for one in options.values() if not one.hidden))
+            remedy = command_line.hint(context, spelled) or f"use {keys}"
+            raise value.error(f"`dspark {context.info_name}` has no such option: {remedy.replace('mean --', 'mean ')}")
         option = options[flag]
         name = str(option.name)
         if name in lines:
@@ -100,7 +96,7 @@ def file_defaults(context: typer.Context, section: Value) -> dict[str, object]:
             parsed = option.process_value(context, written)
         except typer.BadParameter as error:
             raise value.error(error.message) from None
-        values[name] = parsed != (f"--{flag}" in option.secondary_opts) if isinstance(parsed, bool) else written
+        values[name] = parsed != (flag in option.secondary_opts) if isinstance(parsed, bool) else written
     return values
 
 

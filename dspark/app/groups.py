@@ -69,6 +69,7 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     if place.size == 1:
         roles.run_worker(settings)
         return
+    from dspark import context_length
     from dspark.identity import tokenizer_hash
     from dspark.models.shares import check_ranks
     from dspark_workers.server import find_drafter, follow
@@ -76,6 +77,10 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     source, kind, spec, loading = find_drafter(settings)
     sizes, identity = kind.sizes(spec.location), spec.compatibility(source, tokenizer_hash(source.tokenizer()))
     check_ranks(sizes, place.size)
+    if not machine.max_context:  # nodes that choose for themselves must come to the same
+        memory = context_length.free_memory(machine.device, steady=not place.owns_group)
+        length = context_length.of_drafter(kind, spec, loading, memory * place.memories(machine.device)).tokens
+        machine, settings = replace(machine, max_context=length), replace(settings, length=length)
     facts = {
         "--target (digest of its weights)": identity.target_identity,
         "--drafter (digest of its weights)": identity.draft_identity,

@@ -9,6 +9,8 @@ from typing import Any
 import typer
 from typer.core import TyperCommand, TyperGroup
 
+from dspark.app import command_line, familiar_words
+
 TOPICS = {
     "Serve": ("serve", "chat", "spark", "worker", "outline", "keys", "check", "doctor"),
     "Several machines": ("launch", "status", "logs", "stop", "restart", "plan"),
@@ -22,6 +24,9 @@ _NAME_COLUMN = 24
 
 
 class Command(TyperCommand):
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, command_line.in_own_words(ctx, args))
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
         _write_page(self, ctx, formatter, {})
 
@@ -50,6 +55,8 @@ def _write_page(command: Any, context: Any, formatter: Any, commands: Mapping[st
     for parameter in command.get_params(context):
         record = parameter.get_help_record(context)
         if record is not None:
+            if others := familiar_words.other_names(parameter.opts[0], command_line.options_of(command)):
+                record = record[0], f"{record[1]}  [also: {', '.join(others)}]"
             heading = getattr(parameter, "rich_help_panel", None) or f"{parameter.param_type_name.title()}s"
             sections.setdefault(heading, []).append(record)
     for heading, records in sections.items():

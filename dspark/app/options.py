@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated
 
 import typer
 
 DEFAULT_SPECULATIVE = "{}"
+LONGEST_CONTEXT = 1 << 24
+_UNITS = {"": 1, "k": 1000, "K": 1024, "m": 1000**2, "M": 1024**2}
+_OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": "fp32"}
 
 
 def _device(value: str) -> str:
@@ -16,6 +20,9 @@ def _device(value: str) -> str:
 
 
 def _dtype(value: str) -> str:
+    value = _OTHER_DTYPES.get(value, value)
+    if value in ("half", "float16", "fp16", "f16"):
+        raise typer.BadParameter("dspark does not compute in fp16: use 'bf16', or 'auto', which reads fp16 weights too")
     if value not in ("auto", "packed", "packed16", "fp32", "bf16"):
         raise typer.BadParameter("use 'auto', 'packed', 'packed16', 'fp32' or 'bf16'")
     return value
@@ -29,8 +36,22 @@ def _kv_cache_dtype(value: str) -> str:
 
 def _quantization(value: str) -> str:
     if value not in ("none", "int8", "int4"):
-        raise typer.BadParameter("use 'none', 'int8' or 'int4'")
+        raise typer.BadParameter(
+            "use 'none', 'int8' or 'int4', which dspark applies to weights in floats; a quantised GGUF needs no option"
+        )
     return value
+
+
+def _context(value: str) -> int:
+    """0 leaves it to the model. The units and the words for 0 are vLLM's and llama.cpp's."""
+    text = str(value).strip()
+    if text in ("auto", "0", "-1"):
+        return 0
+    number = re.fullmatch(r"(\d{1,12}(?:\.\d+(?=[kKmM]))?)([kKmM]?)", text.replace("_", ""))
+    tokens = round(float(number[1]) * _UNITS[number[2]]) if number else 0
+    if not 16 <= tokens <= LONGEST_CONTEXT:
+        raise typer.BadParameter(f"give 16 to {LONGEST_CONTEXT} tokens, as in 8192 or 8K, or 'auto'")
+    return tokens
 
 
 Target = Annotated[
@@ -77,6 +98,15 @@ Speculative = Annotated[
     ),
 ]
 MaxContext = Annotated[int, typer.Option(min=16, max=131072, help="Longest prompt plus answer, in tokens.")]
+ServedContext = Annotated[
+    int,
+    typer.Option(
+        parser=_context,
+        metavar="TOKENS",
+        show_default="the model's own, as far as memory allows",
+        help="Longest prompt plus answer, such as 8192 or 8K.",
+    ),
+]
 Copy = Annotated[
     bool, typer.Option("--copy/--no-copy", help="Draft what a text has said before where it begins to repeat itself.")
 ]

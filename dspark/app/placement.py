@@ -35,6 +35,10 @@ class Place:
         """Whether this process starts all other ranks, and so can start them again."""
         return self.starts_others and self.local_size == self.size
 
+    def memories(self, device: str) -> int:
+        """Over how many the model is spread: each GPU has its own, and the ranks on a host's CPUs share one."""
+        return self.size // self.local_size if device == "cpu" else self.size
+
     def name(self, role: str) -> str:
         """What its log calls this process."""
         return f"{role} rank {self.rank}" if self.rank else role

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dspark import __version__, certificates, device_health, logs
-from dspark.api_keys import read_api_keys
+from dspark.api_keys import check_api_key, read_api_keys
 from dspark.app import binding, cores, interrupts, local_worker, ports
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerHttp
 from dspark.errors import UserError
@@ -24,6 +24,7 @@ from dspark.errors import UserError
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
+    from dspark.app.placement import Place
     from dspark.speculative import ResolvedDrafter
     from dspark_proto.transports import Security, TlsFiles
     from dspark_spark.build import Spark
@@ -46,10 +47,12 @@ class Endpoint:
 def open_endpoint(http: Http) -> Endpoint:
     """Take the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
 
-    Raises UserError for a port that cannot be had, and for a key file that cannot be used.
+    Raises UserError for a port that cannot be had, and for keys that cannot be used.
     """
     if http.api_key_file is not None:
         read_api_keys(http.api_key_file, "--api-key-file")
+    for key in http.api_key or ():
+        check_api_key(key)
     return Endpoint(http, ports.take_port(http.host, http.port))
 
 
@@ -96,9 +99,46 @@ def check_device(device: str) -> None:
         raise UserError(f"--device {device}: {reason}: use --device cpu, or a torch build that has it") from None
 
 
-def sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
-    """What requests get that leave sampling parameters out, said in one line. Raises UserError for a wrong value."""
-    from dspark.models.files.generation_config import generation_config as recommended
+def with_context(machine: Machine, place: Place | None = None) -> Machine:
+    """A prepared machine with its context chosen, if nobody has. Says what it is; raises UserError for a wrong one."""
+    from dspark import context_length
+    from dspark.models.files.source import open_target
+
+    source = open_target(machine.target)
+    context_length.check(machine.max_context, source.config)
+    context = context_length.Context(machine.max_context, source.config.max_context)
+    if not machine.max_context:
+        check_device(machine.device)
+        context = context_length.of_target(
+            source,
+            context_length.free_memory(machine.device) * (place.memories(machine.device) if place else 1),
+            slots=machine.slots,
+            device=machine.device,
+            dtype=machine.dtype,
+            quantization=machine.quantization,
+            kv_cache_dtype=machine.kv_cache_dtype,
+            kv_cache_tokens=machine.kv_cache_tokens,
+        )
+    say(str(context))
+    return replace(machine, max_context=context.tokens)
+
+
+def mention_gpu(machine: Machine) -> None:
+    """Say so if a role computes on the CPU beside a GPU that it may use. Importing torch to ask would take seconds."""
+    from importlib import metadata
+
+    from dspark.app.launcher import gpus
+
+    if machine.device != "cpu" or gpus.visible() in ([], ["-1"]) or not gpus.cards():
+        return
+    remedy = "--device cuda runs on it"
+    if metadata.version("torch").endswith("+cpu"):
+        remedy = "install a build of torch for CUDA in place of this one for CPUs, then give --device cuda"
+    say(f"this machine's GPU is not used: {remedy}")
+
+
+def typed_defaults(override: str) -> dict[str, object]:
+    """The fields of --override-generation-config. Raises UserError."""
     from dspark_spark.http import defaults
 
     option = "--override-generation-config"
@@ -110,7 +150,15 @@ def sampling_defaults(target: str, generation_config: str, override: str) -> Sam
         raise UserError(f'{option}: give a JSON object such as {{"temperature": 0.5}}')
     defaults.check_names(typed, option)
     defaults.read_defaults(typed, option)
-    config = recommended(generation_config, target)
+    return typed
+
+
+def sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
+    """What requests get that leave sampling parameters out, said in one line. Raises UserError for a wrong value."""
+    from dspark.models.files.generation_config import generation_config as recommended
+    from dspark_spark.http import defaults
+
+    typed, config = typed_defaults(override), recommended(generation_config, target)
     chosen = defaults.read_defaults({**config, **typed}, f"--generation-config {generation_config}")
     changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())
     say(f"requests that name no sampling parameters get: {changed or 'the defaults of the API'}")
@@ -192,6 +240,16 @@ def local_workers(
             local_worker.stop_all(workers)
 
 
+def check_key_sets(link: Link) -> None:
+    """Raises UserError for a set of CURVE or TLS files that is incomplete."""
+    curve = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
+    tls = (link.tls_ca, link.tls_certificate, link.tls_key)
+    if any(curve) and not all(curve):
+        raise UserError("--curve-*: give both the secret key and the file of public keys")
+    if any(tls) and not all(tls):
+        raise UserError("--tls-*: give all of --tls-ca, --tls-certificate and --tls-key")
+
+
 def link_security(link: Link) -> Security:
     """What protects the link: a shared secret, CURVE (secret key, peers' public keys), TLS (CA, certificate, key).
 
@@ -200,14 +258,9 @@ def link_security(link: Link) -> Security:
     from dspark_proto.transports import CurveFiles, Security, TlsFiles
     from dspark_proto.transports.security import read_secret
 
-    secret = link.secret_file
-    curve = (link.curve_secret_key, link.curve_clients or link.curve_server_key)
-    tls = (link.tls_ca, link.tls_certificate, link.tls_key)
-    if any(curve) and not all(curve):
-        raise UserError("--curve-*: give both the secret key and the file of public keys")
-    if any(tls) and not all(tls):
-        raise UserError("--tls-*: give all of --tls-ca, --tls-certificate and --tls-key")
-    (secret_key, peers), (ca, certificate, key) = curve, tls
+    check_key_sets(link)
+    secret, secret_key, peers = link.secret_file, link.curve_secret_key, link.curve_clients or link.curve_server_key
+    ca, certificate, key = link.tls_ca, link.tls_certificate, link.tls_key
     if secret:
         _readable("--secret-file", read_secret, secret)
     if secret_key and peers:
@@ -272,6 +325,7 @@ def load_spark(machine: Machine, decoding: Decoding, link: Link | None = None, *
     others: further fields of `SparkSettings`, such as `worker` or `workers_file`.
     """
     check_device(machine.device)
+    machine = machine if machine.max_context else with_context(machine)
     from dspark import speculative
     from dspark_spark.build import SparkSettings, build
     from dspark_spark.engine.engine import EngineSettings

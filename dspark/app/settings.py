@@ -7,7 +7,8 @@ their declaration from `options`.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import json
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, ClassVar, Literal
@@ -17,13 +18,14 @@ from typer import Option
 from dspark import logs
 from dspark.app import options
 from dspark.capacity import USUAL_SLOTS
+from dspark.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
     """For every role on one machine: `SparkSettings`, `EngineSettings`, `WorkerSettings`, and the workers of `serve`.
 
-    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses.
+    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.with_context` a context of 0.
     """
 
     TITLE: ClassVar[str] = "Model and machine"
@@ -39,7 +41,7 @@ class Machine:
     dtype: options.Dtype = "auto"
     threads: options.Threads = None
     slots: Annotated[int, Option(min=1, max=256, help="Requests that decode at once.")] = USUAL_SLOTS
-    max_context: options.MaxContext = 2048
+    max_context: options.ServedContext = 0
     quantization: options.Quantization = "none"
     kv_cache_dtype: options.KvCacheDtype = "auto"
     digest_whole_files: Annotated[
@@ -137,6 +139,34 @@ class Decoding:
     ] = RequestGroups.AUTO
 
 
+@dataclass(frozen=True, slots=True)
+class Shorthands:
+    """The two fields of --speculative-config that other engines have options for."""
+
+    TITLE: ClassVar[str] = "Speculation"
+
+    drafter: Annotated[
+        str | None, Option(help="A DSpark checkpoint or a small model: short for `model` in --speculative-config.")
+    ] = None
+    num_speculative_tokens: Annotated[
+        int | None, Option(min=0, help="Most drafts of a round, 0 for none: short for that field of the same JSON.")
+    ] = None
+
+    def added_to(self, speculative: str) -> str:
+        """Raises UserError for a field that has another value there."""
+        from dspark.speculative import parse
+
+        given = {"model": self.drafter, "num_speculative_tokens": self.num_speculative_tokens}
+        if not (given := {name: value for name, value in given.items() if value is not None}):
+            return speculative
+        fields = parse(speculative).model_dump(exclude_defaults=True)
+        for name, value in given.items():
+            if fields.setdefault(name, value) != value:
+                flag = "--drafter" if name == "model" else "--num-speculative-tokens"
+                raise UserError(f"{flag} {value}: --speculative-config has {name} {fields[name]}: keep one of them")
+        return json.dumps(fields)
+
+
 class WorkAhead(StrEnum):
     AUTO = "auto"
     ON = "on"
@@ -181,8 +211,12 @@ class Http:
     host: Annotated[str, Option(help="Interface of the endpoint; 0.0.0.0 opens it to other machines.")] = "127.0.0.1"
     port: Annotated[int, Option(min=0, max=65535, help="Port of the endpoint; 0 takes a free one.")] = 8000
     api_key_file: Annotated[
-        Path | None, Option(help="File with one API key or sha256:HEX a line; without it none is asked for.")
+        Path | None, Option(help="File with one API key or sha256:HEX a line; without keys none is asked for.")
     ] = None
+    api_key: Annotated[
+        list[str] | None,
+        Option(help="An API key; repeat it for more. Other users of this machine can read it: prefer --api-key-file."),
+    ] = field(default=None, repr=False)
     allowed_host: Annotated[
         list[str] | None, Option(help="Answer only under this name, e.g. '*.example.org'; repeat it for more.")
     ] = None

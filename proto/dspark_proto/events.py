@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from .digest import EMPTY_DIGEST
+from .hello import Hello
 from .messages import Stats, StepItem
 from .native import maker
 from .negotiation import Mismatch, Negotiated
@@ -171,12 +172,14 @@ class HelloReceived:
     """A verifier asks; every earlier slot is dead. Answer with ``accept`` when ``code`` is None, else
     ``reject``.
 
-    ``mismatch`` is set when ``code`` is INCOMPATIBLE, ``negotiated`` when the two sides can talk.
+    ``mismatch`` is set when ``code`` is INCOMPATIBLE, ``negotiated`` when the two sides can talk. ``hello`` is
+    the refused message, for a worker that tells its operator more than the first difference.
     """
 
     code: ErrorCode | None
     mismatch: Mismatch | None
     negotiated: Negotiated | None
+    hello: Hello | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

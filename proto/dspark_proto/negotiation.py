@@ -37,6 +37,9 @@ DRAFTER_NEEDS_2_1: Final = "2.1 only: this drafter reads no taps; upgrade the ve
 VERIFIER_NEEDS_2_1: Final = "2.1 only: this verifier sends no taps"
 """The local value of a ``Rejected`` with BAD_VERSION, which a drafter of 2.0 leaves empty."""
 
+REMARK: Final = "; "
+REMARK_AFTER: Final = 24
+
 
 @dataclass(frozen=True, slots=True)
 class Mismatch:
@@ -241,6 +244,12 @@ def _shown(value: object) -> str:
     if isinstance(value, tuple):
         return ",".join(str(one) for one in value)[:TEXT_BYTES_MAX]
     return str(value)[:TEXT_BYTES_MAX]
+
+
+def with_remark(value: str, remark: str) -> str:
+    """A REJECT's ``verifier_value``. The verifier knows that value, so most of it can make room for the remark."""
+    printable = "".join(letter if " " <= letter <= "~" else "?" for letter in remark)
+    return f"{value[:REMARK_AFTER]}{REMARK}{printable}"[:TEXT_BYTES_MAX] if remark else value
 
 
 def common_version(local: HelloParameters, hello: Hello) -> WireVersion:

@@ -8,7 +8,7 @@ from functools import partial
 from importlib import metadata
 from pathlib import Path
 
-from dspark.models.config import ModelConfigError
+from dspark import context_length
 from dspark.models.files.source import TargetSource, open_target
 from dspark.models.on_torch import decode_library
 from dspark.models.packed.weights import best_instructions
@@ -81,11 +81,7 @@ class Spark:
 def build(settings: SparkSettings) -> Spark:
     """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
     source = open_target(settings.target, settings.digest_whole_files)
-    if settings.engine.max_context > source.config.max_context:
-        raise ModelConfigError(
-            f"--max-context {settings.engine.max_context} is longer than the target's context: "
-            f"give at most {source.config.max_context}"
-        )
+    context_length.check(settings.engine.max_context, source.config)
     drafter, copies = _sources(settings, source)
     depth = drafter.depth if drafter else copies.depth if copies and copies.own_text else 0
     tokenizer = source.tokenizer()

@@ -271,7 +271,7 @@ def test_what_does_not_fit_is_one_line_with_a_remedy(tiny_pair: TinyPair, tmp_pa
             ["--curve-", "public keys"],
         ),
         (
-            ["spark", "--worker", "tcp://127.0.0.1:9", *target, *spec, tiny_pair.speculative(2)],
+            ["spark", "--worker", "tcp://127.0.0.1:9", *target, *spec, tiny_pair.speculative(2), "-c", "2048"],
             ["--max-context 2048", "512"],
         ),
         (["worker", *target, "--drafter", "/nonexistent"], ["/nonexistent", "config.json"]),

@@ -142,6 +142,6 @@ def test_a_bare_dspark_shows_its_commands_by_topic():
 
 
 def test_the_engine_has_the_defaults_that_are_served():
-    machine, decoding = Machine(), Decoding()
+    machine, decoding = Machine(max_context=EngineSettings().max_context), Decoding()  # else it follows the model
     served = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
     assert served == EngineSettings()

@@ -73,6 +73,24 @@ def parsed(command):
         ("hosts: {a: {}}\ngroups: {g: {ranks: [b]}}", "no host is named b"),
         ("backend: ssh\nhosts: {a: {address: 127.0.1.1}, b: {}}\ngroups: {g: {ranks: [a, b]}}", "cannot reach"),
         ("backend: ssh\nworkers: {p: {hosts: [a, b]}}", "secret_file"),
+        (ONE + "model: other", "line 3: model: line 1 has it too"),
+        (ONE + "api_key: hush", "line 3: api_key: .*api_key_file"),
+        ("groups: {g: {api-key: hush}}", "groups.g.api-key: .*api_key_file"),
+        (ONE + "gpu_memory_utilization: 0.9", "line 3: gpu_memory_utilization: .*--slots times --max-context"),
+        ("groups: {g: {ngl: 99}}", "--device cuda"),
+        ("groups: {g: {engine: vllm, enforce_eager: true}}", "go into `args`"),
+        (ONE + "zzz: 1", "use version, .* target, .* max_context, .* drafter"),
+        ("workers: {p: {zzz: 1}}", "use ranks_per_worker, .* drafter, .* max_context"),
+        ("groups: {g: {speculative_config: {model: a}, md: b}}", "md: speculative_config has model a"),
+        ("groups: {g: {num_speculative_tokens: 99}}", "g.num_speculative_tokens: .*no drafter is that deep"),
+        ("groups: {g: {max_context: 99}}\nworkers:\n  p:\n    max_context: 98", "line 5: workers.p.max_context: .* 99"),
+        (ONE + "max_context: 99\nkv_cache_tokens: 98", "line 4: kv_cache_tokens: .*give 99"),
+        (ONE + "dtype: bfloat16\nquantization: int8", "line 4: quantization: .*packed"),
+        (ONE + "device: cuda\nkv_cache_dtype: int8", "line 4: kv_cache_dtype: .*packed"),
+        ("groups: {g: {ranks: 2, distributed_backend: nccl}}", "g.distributed_backend: .*cuda"),
+        (ONE + "override_generation_config: {heat: 1}", "line 3: override_generation_config: .*heat"),
+        (ONE + "secrets: {tls_key: k}", "line 3: secrets.tls_key: give all of"),
+        ("workers: {p: {transport: tls+tcp}}", "line 2: workers.p.transport: .*tls_ca"),
     ],
 )
 def test_mistakes_are_named_and_secrets_are_not_repeated(cluster, text, said):
@@ -99,6 +117,23 @@ def test_options_reach_the_roles_that_have_them(cluster):
     assert (rank["device"], rank["master_addr"]) == ("cuda:1", "fd00::1")
     assert [str(worker[key]) for key in ("slots", "copy", "drafter")] == ["3", "False", "/home/u/d"]
     assert worker["listen"] == "tcp://[fd00::1]:7001"
+
+
+def test_the_words_of_other_engines_describe_the_same_cluster(tmp_path):
+    def made(text):
+        (tmp_path / "c.yaml").write_text(text)
+        return commands(read(tmp_path / "c.yaml"))
+
+    ours = "target: m\nmax_context: 4096\ndtype: bf16\nworkers: {p: {drafter: d}}\n"
+    theirs = "model: m\nmax-model-len: 4K\ndtype: bfloat16\nworkers: {p: {model_draft: d}}\n"
+    assert made(theirs + "groups: {g: {max_num_seqs: 3, draft_max: 2}}") == made(
+        ours + "groups: {g: {slots: 3, speculative_config: {num_speculative_tokens: 2}}}"
+    )
+
+
+def test_a_drafter_at_the_top_is_that_of_the_pools(cluster):
+    described = cluster("drafter: d\ngroups: {g: {speculative_config: {method: suffix}}}\nworkers: {p: {}}")
+    assert [service.option("--drafter") for service in described.services.values()] == [None, "d"]
 
 
 def speculative(command):

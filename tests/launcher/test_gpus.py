@@ -12,6 +12,7 @@ from dspark.app import rank_process
 from dspark.app.launcher import gpus, inspection, room, systemd, vllm_role
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.context_length import memory_limits
 from dspark.models.files.source import open_target
 from dspark_proto.transports import memlock
 from tests.launcher.conftest import read
@@ -138,7 +139,7 @@ def test_a_jobs_limit_of_memory_is_seen(tmp_path, line, folder, name):
     (job := tmp_path / folder / "job").joinpath("step").mkdir(parents=True)
     (job / name).write_text("4096\n")
     (job / "step" / name).write_text("max\n")
-    assert inspection._memory_limits(tmp_path / "own", tmp_path) == [4096]
+    assert memory_limits(tmp_path / "own", tmp_path) == [4096]
 
 
 @pytest.mark.parametrize(("limit", "has_card", "lines"), [(8 << 20, True, 1), (None, True, 0), (8 << 20, False, 0)])

@@ -44,7 +44,7 @@ def test_all_fields() -> None:
         ("{", "the JSON"),
         ("5", "the JSON"),
         ('{"method": "eagle"}', "method: .*dspark"),
-        ('{"method": "dspark", "num_spec_tokens": 5}', "num_spec_tokens: Extra inputs"),
+        ('{"method": "dspark", "num_spec_tokens": 5}', "num_spec_tokens: there is no such field"),
         ('{"method": "dspark", "num_speculative_tokens": -1}', "num_speculative_tokens"),
         ('{"method": "dspark", "num_speculative_tokens": 33}', "num_speculative_tokens"),
         ('{"method": "dspark", "num_speculative_tokens": 2.5}', "num_speculative_tokens"),

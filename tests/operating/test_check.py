@@ -11,7 +11,9 @@ import pytest
 
 from dspark import certificates
 from dspark.app.worker_check import check
+from dspark.models.files.source import open_target
 from dspark.refusals import ModelNames
+from dspark_proto import spoken_versions
 from dspark_proto.transports import Security, open_client, open_server, zmq, zmq_monitor
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.monitoring.metrics import Metrics
@@ -31,9 +33,11 @@ def own_keys(keys, tmp_path):
 
 
 @contextmanager
-def serving(parts, scheme, security=OPEN):
+def serving(parts, scheme, security=OPEN, names=None):
     address, over = f"{scheme}://127.0.0.1:0", threading.Event()
-    worker = parts.worker(authentication=security.authentication(address))
+    versions = spoken_versions(parts.compatibility, drafter=True)
+    worker = parts.worker(authentication=security.authentication(address), versions=versions)
+    worker.log.names = names or ModelNames()
 
     def loop():
         while not over.is_set():
@@ -79,6 +83,36 @@ def test_other_models_are_named(parts, field, said):
     expected = replace(parts.compatibility, **{field: "other"}), ModelNames("Smol", "run/v2")
     with serving(parts, "plain+tcp") as address:
         assert said in check(address, OPEN, PATIENCE_S, expected).problem
+
+
+OTHER_PAIR = {"target_identity": "other", "draft_identity": "other"}
+NO_TAPS = {"tap_layers": (), "tap_width": 0}
+
+
+@pytest.mark.parametrize(
+    ("changes", "name", "to_verifier", "to_worker"),
+    [
+        (OTHER_PAIR, "Big", "its target is Smol, and ours is Big: give both the same --target", "worker's is Smol: "),
+        (OTHER_PAIR | NO_TAPS, "Big", "its target is Smol, and ours is Big", "its target is another (digest other"),
+        (OTHER_PAIR, "Smol", "both call their target Smol, but the files differ", "the same --target"),
+        ({"draft_identity": "other"}, "Smol", "its drafter is run/v1, and not run/v2", "the target is the same"),
+        (dict.fromkeys(OTHER_PAIR, "digest-whole-files:0"), "Smol", "only one end has --digest", "only one end has"),
+    ],
+)
+def test_both_ends_learn_whether_target_or_drafter_differs(parts, events, changes, name, to_verifier, to_worker):
+    expected = replace(parts.compatibility, **changes), ModelNames(name, "run/v2")
+    with serving(parts, "plain+tcp", names=ModelNames("Smol", "/home/me/run/v1")) as address:
+        assert to_verifier in check(address, OPEN, PATIENCE_S, expected).problem
+    assert to_worker in events("dspark_workers")[0]["message"]
+
+
+def test_a_worker_knows_the_default_target_by_name_and_tells_a_stranger_nothing(parts, keys, events):
+    expected = replace(parts.compatibility, target_identity=open_target("embedded").identity()), ModelNames("e", "d")
+    secret = Security(keys.curve / "worker")
+    with serving(parts, "plain+tcp", secret, ModelNames("Smol", "run/v1")) as address:
+        assert "Smol" in check(address, secret, PATIENCE_S, expected).problem
+        assert "Smol" not in check(address, OPEN, PATIENCE_S, expected).problem
+    assert "its target is embedded (SmolLM2-135M-Instruct)" in events("dspark_workers")[0]["message"]
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])

@@ -102,6 +102,14 @@ def test_reject_names_the_first_differing_field_and_both_values(field: str, valu
     assert pair.drafter.counters["incompatible"] == 1
 
 
+def test_a_remark_follows_the_verifiers_value_and_always_fits() -> None:
+    pair = joined(verifier=parameters(100, compatibility(draft_identity="x" * 96)))
+    (event,) = pair.up(pair.verifier.hello(0))
+    assert b"x" * 96 in event.hello.compat
+    (rejected,) = pair.down(pair.drafter.reject(remark="caf\xe9\n" + "y" * 99))
+    assert rejected.local == ("x" * 24 + "; caf??").ljust(96, "y")
+
+
 @pytest.mark.parametrize(
     ("changes", "code"),
     [

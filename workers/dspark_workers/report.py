@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from dspark import logs
-from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain
-from dspark_proto import ErrorCode
-from dspark_proto.negotiation import Mismatch
+from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain_to_worker, remark
+from dspark_proto import ErrorCode, RemoteProtocolError
+from dspark_proto.hello import Hello
+from dspark_proto.negotiation import Mismatch, compatibility_of
 from dspark_proto.transports.base import KnowsHosts, PeerFrame, ServerTransport
 from dspark_workers.peers import Peer
 
@@ -52,13 +54,25 @@ class VerifierLog:
         """Its HELLO was accepted."""
         _say(logging.INFO, peer, "joined", "accepted", "joined")
 
-    def refused(self, peer: Peer, code: ErrorCode, mismatch: Mismatch | None = None) -> None:
-        """Its HELLO was refused. `dspark check` learns the identities from refusals, which are no trouble."""
-        found = mismatch or Mismatch("", "", "")
+    def refused(self, peer: Peer, code: ErrorCode, mismatch: Mismatch | None = None, hello: Hello | None = None) -> str:
+        """Its HELLO was refused; returns the remark for the REJECT.
+
+        `dspark check` learns the identities from refusals, which are no trouble.
+        """
+        found, said, theirs = mismatch or Mismatch("", "", ""), "", ""
         peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
         self._counters.refusals[code.counter] += not peer.is_probe
-        reason = explain(code, found.field, found.local, found.peer, self.names)
+        # These two come after authentication: a stranger learns no name.
+        if hello is not None and code in (ErrorCode.INCOMPATIBLE, ErrorCode.BAD_VERSION) and self.names.target:
+            with suppress(RemoteProtocolError):  # the fields of a version that is not ours
+                offered = compatibility_of(hello)
+                said, theirs = (
+                    remark(peer.connection.parameters.compatibility, offered, self.names),
+                    offered.target_identity,
+                )
+        reason = explain_to_worker(code, found, self.names, said, theirs)
         _say(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
+        return said
 
     def turned_away(self, host: str, cause: str, remedy: str) -> None:
         """The transport has refused its key or certificate."""

@@ -13,10 +13,10 @@ import signal
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from dspark import certificates, device_health, logs
+from dspark import certificates, context_length, device_health, logs
 from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
 from dspark.drafter_kinds.register import kind_of
@@ -47,10 +47,11 @@ MAX_SUPPORT = 256
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """How to start a worker. `length` bounds a request's context in tokens; `slots` how many requests it serves;
-    `copy` lets it continue what a text has said before. `security` protects the link; an address that other machines
-    can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` serves verifiers of wire version 1 too, which
-    draft greedily and take tokens without rows. `group`: the ranks that share the drafter, where there are several.
+    """How to start a worker. `length` bounds a request's context in tokens, and 0 leaves that to drafter and memory;
+    `slots` is how many requests it serves; `copy` lets it continue what a text has said before. `security` protects the
+    link; an address that other machines can reach needs a secret, CURVE keys or TLS certificates. `allow_v1` serves
+    verifiers of wire version 1 too, which draft greedily and take tokens without rows. `group`: the ranks that share
+    the drafter, where there are several.
     """
 
     endpoint: str
@@ -122,6 +123,11 @@ def build(settings: WorkerSettings) -> Worker:
     """Load the drafter. Raises ModelConfigError before anything listens."""
     target, kind, spec, loading = find_drafter(settings)
     compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
+    memory = 0 if loading.length else context_length.free_memory(loading.device)
+    context = context_length.of_drafter(kind, spec, loading, memory)
+    loading = replace(loading, length=context.tokens)
+    if settings.parent_pid is None:  # `serve` has said it
+        logger.info("drafting for the target %s; %s", target.name, str(context).replace("the model", "the drafter"))
     parameters = HelloParameters(
         compatibility,
         epoch=secrets.randbits(64),

@@ -49,6 +49,9 @@ class DraftSlots:
             raise AssertionError(f"context of slot {slot} ends at {self.context_end(slot)}, rows start at {first}")
         first = self._ends[slot]
         if first + rows > self.length:
-            raise ContextFullError(f"slot {slot}: context {first + rows} is longer than {self.length}")
+            raise ContextFullError(
+                f"a request of {first + rows} tokens is longer than {self.length}, and goes on without drafts: "
+                "give this worker the verifier's --max-context, as far as the drafter reaches"
+            )
         self._drafter.add_taps(slot, first, taps)
         self._ends[slot] = first + rows

@@ -238,8 +238,8 @@ class Worker:
             self.log.joined(peer)
             self._send(peer, [peer.connection.accept(now_ns)])
         else:
-            self.log.refused(peer, event.code, event.mismatch)
-            self._send(peer, [peer.connection.reject()])
+            remark = self.log.refused(peer, event.code, event.mismatch, event.hello)
+            self._send(peer, [peer.connection.reject(remark=remark)])
 
     @_on.register
     def _(self, event: SlotOpened, peer: Peer, now_ns: int) -> None:

@@ -30,7 +30,9 @@ def register(app: typer.Typer) -> None:
 def launch(
     context: typer.Context,
     file: Annotated[Path, Argument(help="The cluster file, YAML or JSON.")],
-    check: Annotated[bool, Option("--check", help="Only validate the file; no host is contacted.")] = False,
+    check: Annotated[
+        bool, Option("--check", help="Only validate the file, also against the models here; no host is contacted.")
+    ] = False,
     preflight: Annotated[bool, Option("--preflight", help="Only check the hosts.")] = False,
     dry_run: Annotated[
         bool, Option("--dry-run", help="Only print the commands, the sbatch script or the manifests.")
@@ -46,19 +48,26 @@ def launch(
 
     Exit code 2: the file is wrong. 3: a host is not fit, and nothing was started. 1: a role has failed for good.
     """
-    from dspark.app.launcher import cluster_file, kubernetes, manifests, slurm, starting
+    from dspark.app.launcher import cluster_file, kubernetes, manifests, slurm, start_checks, starting
     from dspark.app.launcher.cluster import BACKENDS
 
     if backend not in (None, *BACKENDS):
         raise typer.BadParameter(f"use {' or '.join(BACKENDS)}", param_hint="--backend")
     if check + preflight + dry_run + bool(systemd) > 1:
         raise typer.BadParameter("give only one of --check, --preflight, --dry-run and --systemd")
-    cluster = cluster_file.read(context, file, backend)
+    if check:
+        cluster, unchecked = cluster_file.check(context, file, backend)
+    else:
+        cluster = cluster_file.read(context, file, backend)
     printed = {"slurm": slurm.script, "kubernetes": manifests.text}.get(cluster.backend, starting.dry_run)
     if check:
         printed(cluster)
         roles = sum(len(replica.roles) for replica in cluster.replicas)
         typer.echo(f"{file} is valid: {roles} role(s) on {len(cluster.hosts)} host(s), backend {cluster.backend}")
+        for _, warning in start_checks.open_contexts(cluster):
+            typer.echo(f"warning: {warning}")
+        if unchecked:
+            typer.echo(f"--preflight checks the options against models that are not here: {', '.join(unchecked)}")
     elif dry_run:
         typer.echo(printed(cluster), nl=False)
     elif systemd:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from dspark.app import binding, cores, default_pair, groups, options, placement, roles
-from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, WorkerHttp
+from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, Shorthands, WorkerHttp
 
 if TYPE_CHECKING:
     from dspark_spark.build import Spark
@@ -46,6 +46,7 @@ def serve(
     machine: Machine,
     http: Http,
     decoding: Decoding,
+    shorthands: Shorthands,
     drafting: Drafting,
     ranks: Ranks,
     logs: Logs,
@@ -60,6 +61,7 @@ def serve(
 
     With --workers 2 the requests of a worker that dies are taken over by the other one at once.
     """
+    decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
     with_defaults = partial(default_pair.choose, speculative=decoding.speculative, is_given=partial(_is_given, context))
     place, machine = placement.place(ranks), _with_model(context, machine, model)
     logs.start(place.name("spark"))
@@ -71,8 +73,10 @@ def serve(
     endpoint = replace(endpoint, http=http)
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
     machine = roles.prepare(place.share_of(machine))
-    whole = replace(machine, threads=all_threads)
+    roles.mention_gpu(machine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    machine = roles.with_context(machine, place)
+    whole = replace(machine, threads=all_threads)
     decoding = _with_drafter(machine, decoding, has_workers=False)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
@@ -97,6 +101,7 @@ def spark(
     machine: Machine,
     http: Http,
     decoding: Decoding,
+    shorthands: Shorthands,
     link: Link,
     ranks: Ranks,
     logs: Logs,
@@ -119,6 +124,7 @@ def spark(
     Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
     those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
     """
+    decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
     place, machine = placement.place(ranks), _with_model(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
@@ -128,7 +134,9 @@ def spark(
     security = roles.link_security(link)
     endpoint = roles.open_endpoint(http)
     machine = roles.prepare(place.share_of(machine))
+    roles.mention_gpu(machine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    machine = roles.with_context(machine, place)
     decoding = _with_drafter(machine, decoding, bool(worker or workers_file))
     sources = {"worker": worker, "workers_file": workers_file, "copy": copy}
     load = partial(roles.load_spark, machine, decoding, link, security=security, **sources)
@@ -179,6 +187,8 @@ def worker(
     place = placement.place(ranks)
     logs.start(place.name("worker"))
     machine = roles.prepare(place.share_of(_with_model(context, machine, model)))
+    if parent_pid is None and not place.rank:
+        roles.mention_gpu(machine)
     wire = Link() if place.rank else link  # a peer's host need not have the leader's keys
     settings = roles.worker_settings(machine, drafting, wire, http, drafter, listen, parent_pid)
     groups.draft(place, machine, link.secret_file, settings)

@@ -73,6 +73,11 @@ class Service:
         return is_copying(self.speculative)
 
     @property
+    def max_context(self) -> int:
+        """0 where it is left to the model."""
+        return int(self.option("--max-context") or 0)
+
+    @property
     def on_gpu(self) -> bool:
         return (self.option("--device") or "").startswith("cuda")
 

@@ -7,6 +7,8 @@ import json
 import re
 import sys
 from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,7 +16,7 @@ from typing import Any
 import typer
 
 from dspark.app import config_file
-from dspark.app.launcher import packing
+from dspark.app.launcher import packing, role_options, start_checks
 from dspark.app.launcher.cluster import (
     BACKENDS,
     KEY_FILES,
@@ -31,6 +33,7 @@ from dspark.app.launcher.cluster import (
 )
 from dspark.app.launcher.file_section import Section, checked_name, written
 from dspark.app.launcher.role_options import RoleOptions
+from dspark.errors import UserError
 
 TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
 MOST_RANKS, MOST_REPLICAS, MOST_WORKERS = 64, 1024, 64
@@ -39,6 +42,17 @@ MOST_RANKS, MOST_REPLICAS, MOST_WORKERS = 64, 1024, 64
 def read(context: typer.Context, path: Path, backend: str | None = None) -> Cluster:
     """`backend` wins over the file's. Raises UserError."""
     return _Reader(context, path, backend).cluster()
+
+
+def check(context: typer.Context, path: Path, backend: str | None = None) -> tuple[Cluster, list[str]]:
+    """`read`, and the checks against those models that this machine has; also returns the names of the others."""
+    reader = _Reader(context, path, backend)
+    cluster, elsewhere = reader.cluster(), []
+    # Pools first: what is wrong with a drafter stands there, and not in the groups that read it too.
+    for service in sorted(cluster.services.values(), key=lambda service: service.kind != WORKER):
+        with reader.at_its_line(service):
+            elsewhere += start_checks.check_here(cluster, service)
+    return cluster, list(dict.fromkeys(elsewhere))
 
 
 class _Reader:
@@ -58,6 +72,24 @@ class _Reader:
         self._secrets = top.section("secrets")
         self._secrets.finish([flag.removeprefix("--").replace("-", "_") for flag in KEY_FILES])
         self._pods: dict[str, dict[str, Any]] = {}
+        self._places: dict[str, dict[str, config_file.Value]] = {}
+
+    @contextmanager
+    def at_its_line(self, service: Service) -> Iterator[None]:
+        """A role's refusal gets the line of the flag that it begins with, else that of the service."""
+        try:
+            yield
+        except UserError as error:
+            section, text = (self._groups | self._pools)[service.name], str(error)
+            flag = match[0] if (match := re.match(r"--[a-z-]+", text)) else ""
+            found = [value for name, value in self._places[service.name].items() if flag and name.startswith(flag)]
+            rest = text.removeprefix(flag).lstrip("*: ")
+            if found:
+                raise found[0].error(rest) from None
+            ranks = "ranks_per_worker" if service.kind == WORKER else "ranks"
+            if key := {"--tensor-parallel-size": ranks, "--transport": "transport"}.get(flag):
+                raise section.error(key, rest) from None
+            raise section.value.error(text) from None
 
     def cluster(self) -> Cluster:
         top = self._top
@@ -67,7 +99,7 @@ class _Reader:
         network, slurm, kubernetes = self._network(), self._slurm(), self._kubernetes()
         deadlines, ray = top.section("deadlines").fill(Deadlines()), top.section("ray").fill(Ray())
         restart = top.section("restart").fill(Restart(), low=0)
-        top.finish([*self._options[SPARK].by_key, *self._options[WORKER].by_key])
+        top.finish([*self._options[SPARK].by_key, *self._options[WORKER].by_key], role_options.hint)
         if not self._groups and not self._pools:
             raise top.error("groups", "nothing to start: add one, as in `groups: {main: {ranks: 1}}`")
         for both in self._groups.keys() & self._pools.keys():
@@ -95,6 +127,10 @@ class _Reader:
         )
         self._check_names_and_ports(cluster)
         self._check_links(cluster)
+        for service in services.values():
+            with self.at_its_line(service):
+                start_checks.check_options(service)
+        self._check_contexts(cluster)
         return cluster
 
     def _network(self) -> str | None:
@@ -200,8 +236,8 @@ class _Reader:
         env = self._env | section.environment()
         pod = section.section("pod").value
         self._pods[name] = json.loads(written(pod))
-        section.finish(self._options[kind].by_key)
-        options = self._options[kind].read(self._top.rest, self._secrets.rest, section.rest)
+        section.finish(self._options[kind].by_key, self._options[kind].hint)
+        options, self._places[name] = self._options[kind].read(self._top.rest | self._secrets.rest, section.rest)
         if "--target" not in options:
             raise section.error("target", "name the model, here or at the top of the file")
         return Service(name, kind, placements, options, ports, env, **own)
@@ -218,6 +254,17 @@ class _Reader:
                 if port and (host, port) in owners and cluster.backend != "kubernetes":
                     raise section.error(key, f"{owners[host, port]} has {port} on {host} too: give another, or 0")
                 owners[host, port] = replica.name
+
+    def _check_contexts(self, cluster: Cluster) -> None:
+        """vLLM's plugin is told its workers' context, and keeps within it."""
+        for group in cluster.services.values():
+            drafts = group.kind == SPARK and group.speculative.get("num_speculative_tokens") != 0
+            for pool in (cluster.services[name] for name in group.pools if drafts):
+                if 0 < pool.max_context < group.max_context:
+                    raise self._places[pool.name]["--max-context"].error(
+                        f"drafts would stop in mid-answer, because {group.name} has a context of {group.max_context}: "
+                        "give the pool as much"
+                    )
 
     def _check_links(self, cluster: Cluster) -> None:
         apart = cluster.backend == "kubernetes" or (cluster.backend != "local" and len(cluster.hosts) > 1)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import difflib
 import re
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, TypeVar
 
 import yaml
 
+from dspark.app import familiar_words
 from dspark.app.config_file import Value
 from dspark.errors import UserError
 
@@ -36,13 +36,13 @@ def checked_name(name: str, where: Value) -> str:
 
 
 class Section:
-    """`rest` holds the keys not taken yet, with `_` for `-`. Keys that begin with `x-` are room for YAML anchors."""
+    """`rest` holds the keys not taken yet, by our name and with `_` for `-`. Keys with `x-` are room for anchors."""
 
     def __init__(self, value: Value) -> None:
         self.value = value
         self.rest: dict[str, Value] = {}
         for spelled, field in value.fields().items():
-            key = spelled.removeprefix("--").replace("-", "_")
+            key = familiar_words.own_key(spelled)
             if key in self.rest:
                 raise field.error(f"line {self.rest[key].line} has it too: keep one of them")
             if not key.startswith("x_"):
@@ -103,9 +103,11 @@ class Section:
         self.finish()
         return dataclasses.replace(defaults, **values)
 
-    def finish(self, also: Collection[str] = ()) -> None:
+    def finish(self, also: Collection[str] = (), hint: Callable[[str], str | None] = lambda key: None) -> None:
+        """also: keys that stay in `rest`. hint: what to do about another one, if that is known."""
         for key, value in self.rest.items():
             if key not in also:
-                similar = difflib.get_close_matches(key, [*self._asked, *also], 1)
-                known = ", ".join(self._asked or also)
-                raise value.error("no such key here: " + (f"did you mean {similar[0]}?" if similar else f"use {known}"))
+                known = list(dict.fromkeys([*self._asked, *also]))
+                similar = familiar_words.similar(key, [familiar_words.as_flag(one) for one in known])
+                guess = similar and f"did you mean {familiar_words.as_key(similar)}?"
+                raise value.error(hint(key) or f"no such key here: {guess or 'use ' + ', '.join(known)}")

@@ -12,6 +12,7 @@ import socket
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import fields
 from importlib import metadata
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,8 @@ from dspark.app import cores
 from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
+from dspark.app.launcher.start_checks import Demands
+from dspark.context_length import memory_limits
 from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds import deepseek_v4, draft_model
 from dspark.drafter_kinds.register import METHODS, kind_of
@@ -51,22 +54,33 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
         "versions": _versions(),
         "interfaces": _interfaces(),
         "reached_at": os.environ.get("SSH_CONNECTION", "").split()[2:3],
-        "memory": min(psutil.virtual_memory().available, *_memory_limits(), sys.maxsize),
+        "memory": min(psutil.virtual_memory().available, *memory_limits(), sys.maxsize),
         "shared_memory": shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else None,
         "memlock": -1 if lockable is None else lockable,
         "cores": cores.choose().threads,
         "gpus": len(visible),
         "visible": visible,
         "cards": host_gpus.cards() if gpus else [],
-        "services": {
-            name: {
-                "target": _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"]),
-                "drafters": _drafters(wanted),
-                "keys": {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()},
-            }
-            for name, wanted in services.items()
-        },
+        "services": {name: _service(wanted, salt) for name, wanted in services.items()},
     }
+
+
+def _service(wanted: Facts, salt: str) -> Facts:
+    target = _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"])
+    drafters = _drafters(wanted)
+    keys = {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()}
+    facts = {"target": target, "drafters": drafters, "keys": keys}
+    # Earlier launchers make no demands.
+    if "demands" in wanted and not any("error" in one for one in (target, *drafters.values())):
+        facts["options"] = _tried(_options, wanted, [one["directory"] for one in drafters.values()])
+    return facts
+
+
+def _options(wanted: Facts, drafters: list[str]) -> Facts:
+    demands = Demands(**{field.name: wanted["demands"].get(field.name) for field in fields(Demands)})
+    demands.check_target(wanted["target"])
+    demands.check_drafters(wanted["target"], drafters)
+    return {}
 
 
 def _tried(look: Callable[..., Facts], *arguments: object) -> Facts:
@@ -93,18 +107,6 @@ def _interfaces() -> dict[str, str]:
         for one in addresses
         if name.partition(":")[0] in up and one.family in (socket.AF_INET, socket.AF_INET6) and "%" not in one.address
     }
-
-
-def _memory_limits(own: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> list[int]:
-    """Of this process's control groups, by which Slurm, systemd and containers hold it to its share of the host."""
-    limits = []
-    for line in own.read_text().splitlines() if own.exists() else ():
-        _, controllers, group = line.split(":", 2)
-        if name := {"": "memory.max", "memory": "memory.limit_in_bytes"}.get(controllers):
-            for folder in (Path(group), *Path(group).parents):
-                with suppress(OSError, ValueError):  # not mounted here, or "max"
-                    limits.append(int((root / controllers / folder.relative_to("/") / name).read_text()))
-    return limits
 
 
 def _target(name: str, kind: str, ranks: int, whole: bool) -> Facts:

@@ -8,6 +8,7 @@ import secrets
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict
 from typing import Any
 
 from dspark.app.launcher import gpus, room
@@ -15,6 +16,7 @@ from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replic
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.room import FAIL, OK, WARN
+from dspark.app.launcher.start_checks import Demands, open_contexts
 from dspark.app.launcher.table import table
 from dspark.errors import UserError
 
@@ -67,6 +69,8 @@ class Preflight:
                     found = [(h, self._facts[h]["versions"].get(package)) for h in replica.ranks if h in self._facts]
                     self._agree("versions", package, found, "install the same on all ranks")
             self._compare([service, *(self._cluster.services[pool] for pool in service.pools)])
+        for group, warning in open_contexts(self._cluster):
+            self._note(group.placements[0][0], "options", warning, WARN)
         releases = [(host, facts["versions"]["dspark"]) for host, facts in sorted(self._facts.items())]
         self._agree("versions", "dspark", releases, "workers and groups will agree on a wire version", WARN)
 
@@ -103,6 +107,9 @@ class Preflight:
             facts = await link.call("inspect", python=host.python, env={**env, **host.env}, questions=questions)
             self._facts[name] = facts
             self._note(name, "versions", ", ".join(" ".join(item) for item in facts["versions"].items()))
+            for service, found in facts["services"].items():
+                if refusal := found.get("options", {}).get("error"):
+                    self._note(name, "options", f"{service}: {refusal}", FAIL)
             if VLLM not in facts["versions"] and any(service.kind == VLLM for service in services.values()):
                 self._note(name, "versions", f"{host.python} has no vLLM: install it beside dspark", FAIL)
 
@@ -117,6 +124,7 @@ class Preflight:
             "drafters": self._cluster.drafters(service),
             "chooses": self._cluster.chooses_drafter(service),
             "method": service.speculative.get("method"),
+            "demands": asdict(Demands.of(service)),
             "keys": {flag: service.option(flag) for flag in keys},
         }
 

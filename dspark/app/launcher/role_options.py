@@ -8,8 +8,9 @@ from typing import Any
 
 import typer
 
+from dspark.app import command_line, familiar_words
 from dspark.app.config_file import Value
-from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, is_copying
+from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, is_copying
 from dspark.app.launcher.file_section import written
 
 SET_BY_LAUNCHER = {
@@ -29,6 +30,20 @@ _OF_VLLM = (
     "--digest-whole-files",
     *KEY_FILES,
 )
+Options = dict[str, tuple[str, ...]]
+_SHORTHANDS = {"--drafter": "model", "--num-speculative-tokens": "num_speculative_tokens"}
+
+
+def hint(key: str) -> str | None:
+    """For a key that no section takes although people expect it."""
+    if key in SET_BY_LAUNCHER:
+        return f"the launcher sets this option: use {SET_BY_LAUNCHER[key]}"
+    if key == "api_key":
+        return (
+            "a key would show in commands and manifests: put it into a file, and give `secrets: {api_key_file: PATH}`"
+        )
+    sentence = familiar_words.instead(familiar_words.as_flag(key))
+    return sentence and f"no such key: {sentence}"
 
 
 class RoleOptions:
@@ -40,23 +55,46 @@ class RoleOptions:
         self._kind = kind
         self._context = typer.Context(command)
         self.by_key = {
-            flag.removeprefix("--").replace("-", "_"): (flag, option)
-            for option in command.params
-            for flag in (*option.opts, *option.secondary_opts)
-            if flag.startswith("--") and not option.is_eager and (kind != VLLM or flag in _OF_VLLM)
+            key: (flag, option)
+            for flag, option in command_line.options_of(command).items()
+            if (key := familiar_words.as_key(flag)) not in (*SET_BY_LAUNCHER, "api_key")
+            and not (option.is_eager or option.hidden)
+            and (kind != VLLM or flag in (*_OF_VLLM, *_SHORTHANDS))
         }
 
-    def read(self, *layers: Mapping[str, Value]) -> dict[str, tuple[str, ...]]:
-        """Values by flag. A later layer wins; keys of other kinds of service are passed over."""
-        by_name = {}
-        for key, value in (item for layer in layers for item in layer.items()):
-            if key in SET_BY_LAUNCHER:
-                raise value.error(f"the launcher sets this option: use {SET_BY_LAUNCHER[key]}")
-            if key in self.by_key:
-                by_name[self.by_key[key][1].name] = self._parsed(key, value)
-        return {flag: values for found in by_name.values() for flag, values in found.items()}
+    def hint(self, key: str) -> str | None:
+        """For a key that this kind of service does not take."""
+        if self._kind == VLLM and key != "api_key" and key not in SET_BY_LAUNCHER:
+            known = ", ".join(("engine", "ranks", "workers", "replicas", "port", "master_port", "env", "pod"))
+            return f"no such key: options of `vllm serve` go into `args`, beside {known}, {', '.join(self.by_key)}"
+        return hint(key)
 
-    def _parsed(self, key: str, value: Value) -> dict[str, tuple[str, ...]]:
+    def read(self, shared: Mapping[str, Value], own: Mapping[str, Value]) -> tuple[Options, dict[str, Value]]:
+        """Values by flag, and where each stands. Own keys win; those of other kinds of service are passed over."""
+        if self._kind != WORKER:  # a shared drafter is that of the pools, and their groups take it from there
+            shared = {key: value for key, value in shared.items() if key != "drafter"}
+        by_name = {}
+        for key, value in (*shared.items(), *own.items()):
+            if key in self.by_key:
+                by_name[self.by_key[key][1].name] = self._parsed(key, value), value
+        options = {flag: values for found, _ in by_name.values() for flag, values in found.items()}
+        places = {flag: value for found, value in by_name.values() for flag in found}
+        for flag in _SHORTHANDS.keys() & options.keys() if self._kind != WORKER else ():
+            self._fold(flag, options, places)
+        return options, places
+
+    def _fold(self, flag: str, options: Options, places: dict[str, Value]) -> None:
+        """Into --speculative-config, which is what the launcher looks at, and what every release takes."""
+        (text,), name = options.pop(flag), _SHORTHANDS[flag]
+        fields = json.loads(options.get("--speculative-config", ("{}",))[0])
+        wanted = text if name == "model" else int(text)
+        if fields.setdefault(name, wanted) != wanted:
+            raise places[flag].error(f"speculative_config has {name} {fields[name]}: keep one of them")
+        _check_speculative(json.dumps(fields), places[flag], self._kind)
+        options["--speculative-config"] = (json.dumps(fields),)
+        places.setdefault("--speculative-config", places[flag])
+
+    def _parsed(self, key: str, value: Value) -> Options:
         flag, option = self.by_key[key]
         texts = [written(item) for item in (value.items() if option.multiple else [value])]
         try:
@@ -68,6 +106,8 @@ class RoleOptions:
         if isinstance(parsed, bool):
             flags = option.opts if parsed != (flag in option.secondary_opts) else option.secondary_opts
             return dict.fromkeys(flags[:1], ())
+        if flag in ("--max-context", "--dtype"):  # in our spelling, which hosts of every release take
+            texts = [str(parsed)] if parsed else []
         return {option.opts[0]: tuple(texts)} if texts else {}
 
 

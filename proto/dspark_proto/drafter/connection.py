@@ -117,9 +117,12 @@ class DrafterConnection:
         self._liveness.heard_ns = now_ns
         return frame
 
-    def reject(self, code: ErrorCode | None = None) -> memoryview:
-        """Refuse the pending HELLO, naming the first difference; ``code`` is for a reason of the worker's own."""
-        return self._handshake.reject(code)
+    def reject(self, code: ErrorCode | None = None, remark: str = "") -> memoryview:
+        """Refuse the pending HELLO, naming the first difference; ``code`` is for a reason of the worker's own.
+
+        ``remark`` is a few words for the verifier's operator.
+        """
+        return self._handshake.reject(code, remark)
 
     def reply(
         self,

@@ -29,6 +29,7 @@ from ..negotiation import (
     first_mismatch,
     negotiate,
     refusal_values,
+    with_remark,
 )
 from ..registry import ErrorCode, MessageType, Scope
 from ..states import DrafterState
@@ -66,7 +67,7 @@ class Handshake:
             code, mismatch = error.code, refusal_values(self._shared.parameters, message, error)
         self._shared.count(code)
         self._refusal = code, mismatch
-        return [HelloReceived(code, mismatch, None)]
+        return [HelloReceived(code, mismatch, None, message)]
 
     def accept(self) -> memoryview:
         """The ACCEPT frame for the pending HELLO, whose terms hold from now on."""
@@ -81,13 +82,14 @@ class Handshake:
             message = authentication.sealed(message, hello, self._proof_nonce)
         return encode_frame(message)
 
-    def reject(self, code: ErrorCode | None = None) -> memoryview:
+    def reject(self, code: ErrorCode | None = None, remark: str = "") -> memoryview:
         """The REJECT frame for the pending HELLO; ``code`` replaces the reason that the comparison gave."""
         hello = self._pending_hello()
         reason, field, ours, theirs = code or ErrorCode.INCOMPATIBLE, "", "", ""
         if self._refusal is not None:
             refusal, mismatch = self._refusal
             reason, field, ours, theirs = code or refusal, mismatch.field, mismatch.local, mismatch.peer
+        theirs = with_remark(theirs, remark)
         self._shared.move("reject")
         return encode_frame(
             Reject(self._shared.parameters.epoch, hello.epoch, hello.serial, reason, field, ours, theirs)

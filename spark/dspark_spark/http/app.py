@@ -14,7 +14,7 @@ from starlette.middleware import Middleware
 from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
-from dspark.api_keys import KeyFile
+from dspark.api_keys import KeyFile, key_digests
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.errors import (
@@ -86,6 +86,7 @@ def _middleware(settings: EndpointSettings) -> list[Middleware]:
     stack = [Middleware(RequestEnvelope)]
     if settings.allowed_host:
         stack.append(Middleware(HostGuard, patterns=settings.allowed_host))
-    if settings.api_key_file is not None:
-        stack.append(Middleware(ApiKeyGuard, keys=KeyFile(settings.api_key_file)))
+    if settings.asks_for_key:
+        file = KeyFile(settings.api_key_file) if settings.api_key_file else None
+        stack.append(Middleware(ApiKeyGuard, file=file, keys=key_digests(settings.api_key or ())))
     return [*stack, Middleware(RequestLimits, settings=settings)]

@@ -120,9 +120,9 @@ def _host_name(host: str) -> str:
 class ApiKeyGuard:
     """401 for every path but `OPEN_PATHS` unless the request brings a key as a bearer token or `x-api-key`."""
 
-    def __init__(self, app: ASGIApp, keys: KeyFile) -> None:
+    def __init__(self, app: ASGIApp, file: KeyFile | None, keys: tuple[bytes, ...]) -> None:
         self._app = app
-        self._keys = keys
+        self._file, self._keys = file, keys
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and scope["path"] not in OPEN_PATHS:
@@ -134,14 +134,15 @@ class ApiKeyGuard:
         await self._app(scope, receive, send)
 
     def _known(self, headers: Headers) -> bytes | None:
-        """The digest of the request's key, if the file has it."""
+        """The digest of the request's key, if it is accepted."""
         scheme, _, key = headers.get("authorization", "").partition(" ")
         bearer = key if scheme.lower() == "bearer" else ""
         keys = filter(None, (bearer.strip(), headers.get("x-api-key", "").strip()))
         # Headers are read as Latin-1. Clients send letters beyond ASCII as that, or as UTF-8, like the file.
         sent = [digest(one.encode(coding)) for one in keys for coding in ("utf-8", "latin-1")]
         # Every key is compared, so that the time does not tell which one came close.
-        matches = [known for known in self._keys.digests() for one in sent if hmac.compare_digest(one, known)]
+        accepted = self._keys + (self._file.digests() if self._file else ())
+        matches = [known for known in accepted for one in sent if hmac.compare_digest(one, known)]
         return matches[0] if matches else None
 
 

@@ -97,7 +97,7 @@ class ApiDocs:
             operation = _operation(
                 route, one, answer, messages_error if route.path.startswith(ANTHROPIC_PATH) else error
             )
-            if self._settings.api_key_file is not None and route.path not in OPEN_PATHS:
+            if self._settings.asks_for_key and route.path not in OPEN_PATHS:
                 operation["security"] = [{"key": []}, {"x-api-key": []}]
             paths[route.path_format] = {"post" if one.request else "get": operation}
         return {

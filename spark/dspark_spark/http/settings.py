@@ -21,7 +21,7 @@ class EndpointSettings:
 
     version: of dspark, for /version. system_fingerprint: sent with every completion, see `fingerprint`.
     defaults: sampling parameters of requests that leave them out.
-    model_aliases: further names that `model` may carry. api_key_file: one key a line; None asks for no key.
+    model_aliases: further names that `model` may carry. api_key_file: one key a line.
     max_body_bytes: larger request bodies get 413. max_prompts: prompts that one /v1/completions call may
     bring. keepalive_s: seconds of silence in a stream before a comment line is sent. admission_grace_s:
     seconds that a stream's headers wait for the engine to refuse the request, so that "busy" is a 503 and
@@ -45,6 +45,11 @@ class EndpointSettings:
     requests_per_minute: int | None = None
     min_priority: int | None = None
     reasoning_parser: str | None = None
+    api_key: Sequence[str] | None = field(default=None, repr=False)
+
+    @property
+    def asks_for_key(self) -> bool:
+        return bool(self.api_key_file or self.api_key)
 
     def __post_init__(self) -> None:
         for name in ("max_body_bytes", "max_prompts", "keepalive_s", "admission_grace_s", "retry_after_s"):

@@ -199,6 +199,17 @@ def test_api_keys_beyond_ascii(serve_with: Callable[..., Any], tmp_path: Path) -
             assert answer.status_code == status
 
 
+@pytest.mark.parametrize("in_file", [None, "gamma"])
+def test_keys_of_the_command_line(serve_with: Callable[..., Any], tmp_path: Path, in_file: str | None) -> None:
+    (tmp_path / "keys").write_text(in_file or "")
+    settings = EndpointSettings(api_key=["alpha", "beta"], api_key_file=in_file and tmp_path / "keys")
+    assert "alpha" not in repr(settings)
+    with serve_with(settings) as endpoint:
+        for key, status in (("alpha", 200), ("beta", 200), ("gamma", 200 if in_file else 401), ("alph", 401)):
+            assert endpoint.get("/v1/models", headers={"authorization": f"Bearer {key}"}).status_code == status
+        assert endpoint.chat().status_code == 401
+
+
 def test_key_file_without_a_key_does_not_open_the_endpoint(serve_with: Callable[..., Any], tmp_path: Path) -> None:
     key_file = tmp_path / "keys"
     key_file.write_text("# none\n")

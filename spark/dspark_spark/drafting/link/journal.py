@@ -74,7 +74,8 @@ class Journal:
 
     def step_failed(self, cause: str) -> None:
         """A round has ended without drafts, for another reason than time."""
-        self._say(logging.WARNING, "step_failed", cause, f"gave no drafts for a round ({cause}): see its log")
+        likely = "; the request may be longer than its --max-context, or its --slots taken" * (cause == "draft_failed")
+        self._say(logging.WARNING, "step_failed", cause, f"gave no drafts for a round ({cause}): see its log{likely}")
 
     def quarantined(self, cause: str, reason: str) -> None:
         """The worker's process has sent invalid content for the first time."""

@@ -1,0 +1,129 @@
+"""The options that people know from vLLM, SGLang and llama.cpp, for the command line and for files alike.
+
+A word with our meaning is another name of our option. For one without, a sentence says what dspark has instead.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Collection
+
+OTHER_NAMES = {
+    "--target": ("--model", "-m", "--model-path", "--hf-repo", "-hf"),
+    "--max-context": ("--max-model-len", "--context-length", "--ctx-size", "-c"),
+    "--slots": ("--max-num-seqs", "--max-running-requests", "--parallel", "-np"),
+    "--tensor-parallel-size": ("-tp", "--tp-size"),
+    "--drafter": ("--model-draft", "-md", "--speculative-model", "--speculative-draft-model-path", "-hfd"),
+    "--num-speculative-tokens": ("--draft-max", "--draft"),
+    "--speculative-config": ("-sc",),
+    "--served-model-name": ("--alias", "-a"),
+    "--quantization": ("-q",),
+    "--threads": ("-t",),
+    "--temperature": ("--temp",),
+    "--url": ("--base-url",),
+}
+"""They hold in every command that has the option, unless it has one of that name itself."""
+
+_INSTEAD = {
+    "--gpu-memory-utilization --mem-fraction-static --kv-cache-memory-bytes --num-gpu-blocks-override": (
+        "dspark takes no share of the memory: --slots times --max-context sizes the cache, and by default the context "
+        "is as long as memory allows"
+    ),
+    "-ngl --n-gpu-layers --gpu-layers -ngld --gpu-layers-draft --cpu-offload-gb --swap-space -ot --override-tensor": (
+        "a model runs on one kind of device as a whole: --device cuda puts all its layers on the GPU"
+    ),
+    "-mg --main-gpu": "--device cuda:1 chooses a GPU",
+    "-pp --pipeline-parallel-size -sm --split-mode -ts --tensor-split -ep --enable-expert-parallel": (
+        "dspark splits a model by --tensor-parallel-size only, across machines with --nnodes"
+    ),
+    "-dp --data-parallel-size --dp-size": "start several servers, or give a group `replicas` in a cluster file",
+    "--distributed-executor-backend": "dspark starts its ranks itself, and `dspark launch` runs them on Ray or Slurm",
+    "--trust-remote-code": "dspark never runs code from a model's repository: leave it out",
+    "--enforce-eager --compilation-config -O -cc": "dspark does not compile the target: leave it out",
+    "-fa --flash-attn --attention-backend": "dspark chooses its attention kernel itself: leave it out",
+    "--enable-auto-tool-choice --tool-call-parser": (
+        "tool calls are always on, and their format is read from the chat template: leave it out"
+    ),
+    "--jinja --chat-template --chat-template-file": (
+        "the model's own chat template is always used; a chat_template.jinja in its directory replaces it"
+    ),
+    "--tokenizer --tokenizer-mode --load-format --config-format": (
+        "tokenizer, configuration and weights are those of --target: safetensors in a directory, or a GGUF"
+    ),
+    "--revision": "fetch it with `hf download ORG/NAME --revision REVISION --local-dir DIR`, and give --target DIR",
+    "--download-dir": "downloads go where the variable HF_HUB_CACHE or HF_HOME says",
+    "--hf-token -hft": "run `hf auth login`, or set the variable HF_TOKEN",
+    "-hff --hf-file": "name a repository's GGUF by its ending, as in --target ORG/NAME:Q8_0",
+    "--max-num-batched-tokens --enable-chunked-prefill --chunked-prefill-size -b --batch-size -ub --ubatch-size "
+    "-cb --cont-batching": "requests are always batched and prompts computed in chunks; --slots bounds the batch",
+    "--block-size": "the cache has a slot for each request and no blocks; --kv-cache-tokens bounds all slots together",
+    "-ctk --cache-type-k -ctv --cache-type-v": "--kv-cache-dtype int8 keeps keys and values in 8 bits",
+    "--mlock --no-mmap": "dspark chooses itself how weights are read: leave it out",
+    "--seed -s": "a seed belongs to a request: send it as the field `seed`",
+    "--temp --temperature --top-p --top-k --min-p -n --n-predict": (
+        """requests carry sampling parameters; --override-generation-config '{"temperature": 0.5}' sets defaults"""
+    ),
+    "--speculative-algorithm --speculative-method --spec-type": (
+        """--speculative-config '{"method": "ngram"}' names a method; without one, it follows from --drafter"""
+    ),
+    "--draft-min --draft-p-min": "the depth adapts by itself; --stop-below says when a draft model ends its chain",
+    "--enable-lora --lora-modules --lora": "dspark has no adapters: merge yours into the weights, and serve those",
+    "--mmproj --limit-mm-per-prompt": "dspark serves text only: leave it out",
+    "--ssl-keyfile --ssl-certfile --ssl-key-file --ssl-cert-file": (
+        "the endpoint speaks plain HTTP: put a proxy with TLS in front of it"
+    ),
+    "--metrics --enable-metrics": "/metrics is always served: leave it out",
+    "--uvicorn-log-level --disable-log-requests --enable-log-requests --disable-log-stats -v --verbose": (
+        "--log-level says how much is logged, and --access-log adds a line for every request"
+    ),
+    "--no-webui": "--no-ui turns the page off",
+}
+INSTEAD = {flag: sentence for flags, sentence in _INSTEAD.items() for flag in flags.split()}
+"""For the commands that serve."""
+
+_OWN_NAME = {other: own for own, others in OTHER_NAMES.items() for other in others}
+_SIMILAR = 0.75
+"""difflib's own 0.6 takes --nnodes for --model."""
+
+
+def own_name(flag: str, offered: Collection[str]) -> str | None:
+    """Which of the offered flags is meant; as in vLLM, `_` may stand for `-`."""
+    flag = flag if flag in offered else flag.replace("_", "-")
+    return next((name for name in (flag, _OWN_NAME.get(flag)) if name in offered), None)
+
+
+def other_names(flag: str, offered: Collection[str]) -> list[str]:
+    return [other for other in OTHER_NAMES.get(flag, ()) if other not in offered]
+
+
+def as_flag(key: str) -> str:
+    """Of a file's key. vLLM's files have `tp` and llama.cpp's presets `ngl`, which are written with one dash."""
+    name = key.lstrip("-").replace("_", "-")
+    return f"-{name}" if f"-{name}" in _OWN_NAME or f"-{name}" in INSTEAD else f"--{name}"
+
+
+def as_key(flag: str) -> str:
+    return flag.lstrip("-").replace("-", "_")
+
+
+def own_key(key: str) -> str:
+    """Our name for a file's key, with `_` for `-`."""
+    flag = as_flag(key)
+    return as_key(_OWN_NAME.get(flag, flag))
+
+
+def instead(flag: str) -> str | None:
+    """What a server of ours has in place of another engine's option."""
+    name, dot, field = flag.partition(".")
+    name = name.replace("_", "-")
+    if dot and _OWN_NAME.get(name, name) == "--speculative-config":
+        return f"""give all fields in one JSON object: --speculative-config '{{"{field}": ...}}'"""
+    return INSTEAD.get(name) or INSTEAD.get(name.replace("--no-", "--"))
+
+
+def similar(flag: str, offered: Collection[str]) -> str | None:
+    """The offered flag that a slip of the pen, or the beginning of a name, stands for."""
+    names = {as_key(name): own for own in offered for name in (own, *OTHER_NAMES.get(own, ())) if name[:2] == "--"}
+    begun = [name for name in names if name.startswith(f"{as_key(flag)}_")]
+    found = begun if len(begun) == 1 else difflib.get_close_matches(as_key(flag), names, 1, _SIMILAR)
+    return names[found[0]] if found else None

@@ -1,0 +1,152 @@
+"""What a role would refuse at its start, found without starting it: by `launch --check`, and on a host in preflight.
+
+Every error begins with the flag at fault, by which the cluster file's reader finds the line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any
+
+from dspark.app import roles
+from dspark.app.launcher.cluster import SPARK, VLLM, WORKER, Cluster, Service
+from dspark.app.settings import Link
+from dspark.errors import UserError
+
+
+def check_options(service: Service) -> None:
+    """What needs no file. Raises UserError."""
+    keys: dict[str, Any] = {one.name: service.option(f"--{one.name.replace('_', '-')}") for one in fields(Link)}
+    roles.check_key_sets(Link(**keys))
+    if service.transport == "tls+tcp" and not keys["tls_key"]:
+        raise UserError("--transport tls+tcp: give tls_ca, tls_certificate and tls_key under `secrets`")
+    if service.kind == VLLM:
+        return
+    if service.option("--distributed-backend") == "nccl" and len(service.placements[0]) > 1 and not service.on_gpu:
+        raise UserError("--distributed-backend nccl: it needs `device: cuda`: on CPUs use auto")
+    dtype = service.option("--dtype") or "auto"
+    if (flag := _needs_packed(service)) and (dtype in ("fp32", "bf16") or (dtype == "auto" and service.on_gpu)):
+        raise UserError(f"{flag} {service.option(flag)}: it needs the dtype packed or packed16, on a CPU")
+    if int(service.option("--kv-cache-tokens") or service.max_context) < service.max_context:
+        raise UserError(f"--kv-cache-tokens: it must hold one request of full length: give {service.max_context}")
+    if override := service.option("--override-generation-config"):
+        roles.typed_defaults(override)
+
+
+def _needs_packed(service: Service) -> str | None:
+    usual = {"--quantization": "none", "--kv-cache-dtype": "auto"}
+    return next((flag for flag, value in usual.items() if service.option(flag) not in (None, value)), None)
+
+
+@dataclass(frozen=True, slots=True)
+class Demands:
+    """What a service asks of its models; plain data, which travels to the hosts.
+
+    context: 0 for the model's own. packed_for: the flag that needs packed weights, if any.
+    """
+
+    kind: str
+    ranks: int
+    context: int
+    depth: int | None
+    method: str | None
+    packed_for: str | None
+
+    @classmethod
+    def of(cls, service: Service) -> Demands:
+        depth, method = (service.speculative.get(name) for name in ("num_speculative_tokens", "method"))
+        return cls(service.kind, len(service.placements[0]), service.max_context, depth, method, _needs_packed(service))
+
+    def check_target(self, target: str) -> None:
+        """Raises UserError. Workers and vLLM take targets of any family."""
+        from dspark import context_length
+        from dspark.models.files.source import open_target
+        from dspark.models.packed import native_support
+        from dspark.models.shares import check_ranks
+
+        if self.kind != SPARK:
+            return
+        config = open_target(target).config
+        context_length.check(self.context, config)
+        check_ranks(config, self.ranks)
+        if self.packed_for and (obstacle := native_support.obstacle(config, self.context or context_length.LEAST)):
+            raise UserError(f"{self.packed_for}: this target cannot run from packed weights, because {obstacle}")
+
+    def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
+        """Raises UserError."""
+        from dspark.drafter_kinds.register import METHODS, kind_of
+        from dspark.identity import tokenizer_hash
+        from dspark.models.outline import open_outline
+        from dspark.models.shares import check_ranks
+        from dspark.speculative import SpeculativeConfig, resolve
+
+        outline, method = open_outline(target), self.method if self.method in METHODS else None
+        for drafter in drafters:
+            wanted = SpeculativeConfig(model=drafter, method=method, num_speculative_tokens=self.depth)
+            if (found := resolve(wanted, target, outline.config)) is None:
+                continue
+            if not found.config.target_layer_ids:
+                found.config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
+            if self.kind == WORKER:
+                check_ranks(kind_of(drafter).sizes(found.directory), self.ranks)
+
+
+def check_here(cluster: Cluster, service: Service) -> list[str]:
+    """Check a service against the models that this machine has too; returns the names of the others.
+
+    Nothing is downloaded. Raises UserError.
+    """
+    from dspark.drafter_choice import usual_drafter
+    from dspark.models.outline import open_outline
+    from dspark.siblings import sibling_of
+    from dspark.speculative import SHIPPED, model_mark
+
+    host, demands = service.placements[0][0], Demands.of(service)
+    name = cluster.target(service, host)
+    if (target := _here(cluster, host, name)) is None:
+        return [name]
+    demands.check_target(target)
+    names = cluster.drafters(service)
+    if cluster.chooses_drafter(service):
+        sibling = None if model_mark(target) in SHIPPED else sibling_of(open_outline(target).config)
+        if sibling is None:
+            demands.check_drafters(target, [usual_drafter(target, "a pool's `drafter`")])
+        names = [sibling.name] if sibling else []
+    found = {name: _here(cluster, host, name) for name in names}
+    demands.check_drafters(target, [where for where in found.values() if where])
+    return [name for name, where in found.items() if where is None]
+
+
+def _here(cluster: Cluster, host: str, name: str) -> str | None:
+    """What this machine calls a model of that host; None where it cannot know, or would have to download."""
+    from dspark.models.files import hub
+    from dspark.models.files.gguf_source import embedded_gguf
+    from dspark.models.files.source import EMBEDDED
+
+    is_local = cluster.backend == "local"
+    if name == EMBEDDED:
+        try:
+            embedded_gguf()
+        except UserError:
+            return name if is_local else None
+        return name
+    path = Path(cluster.hosts[host].directory).expanduser() / Path(name).expanduser()
+    if is_local and (path.exists() or not hub.NAME.fullmatch(name)):
+        return str(path)
+    return name if hub.NAME.fullmatch(name) and ":" not in name and hub.is_cached(name) else None
+
+
+def open_contexts(cluster: Cluster) -> list[tuple[Service, str]]:
+    """Warnings for groups that leave their context to the model while a pool of theirs has a limit."""
+    return [
+        (
+            group,
+            f"{group.name} takes the model's own context, and {pool.name} drafts for the first {pool.max_context:,} "
+            "tokens only: give both the same max_context",
+        )
+        for group in cluster.services.values()
+        for pool in (cluster.services[name] for name in group.pools)
+        if group.kind == SPARK and pool.max_context and not group.max_context
+    ]

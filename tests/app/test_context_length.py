@@ -1,0 +1,104 @@
+"""The default context: the model's own, as far as memory allows. And the line about a GPU that is not used."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from dspark import context_length
+from dspark.app import roles
+from dspark.app.settings import Machine
+from dspark.drafter_kinds import dspark_checkpoint
+from dspark.drafter_kinds.kind import Loading
+from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.files.source import open_target
+from dspark.models.packed import step_library
+
+GIB = 1 << 30
+LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, False)
+"""16 GB in bf16, and 128 KiB for a token."""
+compiled = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
+
+
+def chosen(memory_gib, config=LLAMA_8B, **options):
+    source = SimpleNamespace(config=config, stored=list)
+    return context_length.of_target(
+        source, memory_gib * GIB, **{"slots": 8, "device": "cuda", "dtype": "bf16"} | options
+    )
+
+
+@pytest.mark.parametrize(
+    ("memory_gib", "options", "tokens"),
+    [
+        (1000, {}, 131072),
+        (80, {}, 32768),
+        (80, {"slots": 2}, 131072),
+        (80, {"dtype": "fp32"}, 8192),
+        (80, {"device": "cpu"}, 16384),
+        (80, {"kv_cache_tokens": 5000}, 5000),
+        (24, {}, 4096),
+        (8, {}, 2048),
+    ],
+)
+def test_all_slots_fit_beside_the_weights(memory_gib, options, tokens):
+    assert chosen(memory_gib, **options).tokens == tokens
+
+
+def test_the_line_says_what_bounds_it():
+    assert str(chosen(1000)) == "the context is 131,072 tokens, all that the model has"
+    assert "4,096 of the model's 131,072 tokens, as memory allows for 8 requests" in str(chosen(24))
+    assert chosen(1, replace(LLAMA_8B, max_context=512)).tokens == 512
+
+
+@compiled
+def test_the_default_does_not_push_a_windowed_model_off_the_compiled_pass():
+    mistral = replace(LLAMA_8B, windows=(4096,) * 32)
+    context = chosen(1000, mistral, device="cpu", dtype="packed")
+    assert (4000 < context.tokens < 4096 - 32, "sliding window" in str(context)) == (True, True)
+    assert chosen(1000, mistral).tokens == 131072
+
+
+def test_a_containers_limit_counts(monkeypatch):
+    monkeypatch.setattr(context_length, "memory_limits", lambda: [12345])
+    assert context_length.free_memory("cpu") == 12345
+
+
+def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
+    machine = Machine(str(tiny_pair.target), dtype="fp32")
+    own = open_target(machine.target).config.max_context
+    assert roles.with_context(machine).max_context == own
+    assert roles.with_context(replace(machine, max_context=64)).max_context == 64
+    first, second = capsys.readouterr().out.splitlines()
+    assert (f"{own:,} tokens, all" in first, "64 of the model's" in second) == (True, True)
+    with pytest.raises(ModelConfigError, match=f"at most {own}"):
+        roles.with_context(replace(machine, max_context=own + 1))
+
+
+def test_a_worker_takes_the_drafters_own():
+    from dspark.speculative import EMBEDDED_DRAFTER
+
+    spec = dspark_checkpoint.read(str(EMBEDDED_DRAFTER), open_target("embedded").config)
+    loading = Loading("cpu", "packed", 16, 0)
+    lengths = [
+        context_length.of_drafter(dspark_checkpoint, spec, replace(loading, length=length), memory).tokens
+        for length, memory in ((0, 64 * GIB), (0, 1), (100, 1), (10**6, 1))
+    ]
+    assert lengths == [8192, 2048, 100, 8192]
+
+
+def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
+    def said(device):
+        roles.mention_gpu(Machine(device=device))
+        return capsys.readouterr().out
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
+    assert said("cpu") == ""
+    (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho '0, GPU-1, 8192, 8000'\n")
+    (tmp_path / "nvidia-smi").chmod(0o755)
+    for version, remedy in (("2.9.0", "--device cuda runs on it"), ("2.9.0+cpu", "install a build of torch")):
+        monkeypatch.setattr("importlib.metadata.version", lambda name, version=version: version)
+        assert f"GPU is not used: {remedy}" in said("cpu")
+    assert said("cuda:0") == ""
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    assert said("cpu") == ""

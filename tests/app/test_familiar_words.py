@@ -1,0 +1,145 @@
+"""The options of vLLM, SGLang and llama.cpp: ours under another name, or a sentence on what dspark has instead."""
+
+import json
+import re
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from dspark import speculative
+from dspark.app import cli, command_line, familiar_words, roles
+from dspark.app.settings import Http, Shorthands
+from dspark.errors import UserError
+from tests.app.offered import walk
+
+ROOT = typer.main.get_command(cli.app)
+
+
+def parsed(name, *words):
+    parent = typer.Context(ROOT, help_option_names=["--help", "-h"])
+    return ROOT.commands[name].make_context(name, list(words), parent).params
+
+
+def refusal(*words):
+    result = CliRunner().invoke(cli.app, words)
+    assert result.exit_code == 2
+    return " ".join(result.output.split())
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--model m --max-model-len 4096 --max-num-seqs 3 -tp 2 --dtype bfloat16 --speculative-model d",
+        "--model=m --max_model_len=4K --max_num_seqs 3 --tensor_parallel_size 2 --dtype=bf16 --drafter d",
+        "-m m -c 4096 -np 3 -tp=2 --dtype bf16 -md d",
+        "-hf m -c4096 --parallel 3 -tp2 --dtype bf16 --model-draft d",
+    ],
+)
+@pytest.mark.parametrize("name", command_line.ROLES)
+def test_other_names_mean_our_options(name, words):
+    ours = "--target m --max-context 4096 --slots 3 --tp 2 --dtype bf16 --drafter d"
+    assert parsed(name, *words.split()) == parsed(name, *ours.split())
+
+
+def test_other_names_in_a_config_file(tmp_path):
+    (tmp_path / "c").write_text("model: m\nmax-model-len: 8k\nmax_num_seqs: 3\ntp: 2\ndtype: float32\napi-key: k")
+    words = "--target m --max-context 8000 --slots 3 --tp 2 --dtype fp32 --api-key k"
+    ours = parsed("serve", *words.split())
+    assert parsed("serve", "--config", str(tmp_path / "c")) | {"config": None} == ours
+
+
+def test_values_and_a_commands_own_short_options_are_left_alone():
+    assert list(parsed("serve", "--served-model-name", "-m", "--min-priority", "-1")["served_model_name"]) == ["-m"]
+    assert parsed("serve", "--", "-ngl")["model"] == "-ngl"
+    assert parsed("logs", "-fn5", "-c", "mine") == parsed("logs", "--follow", "--tail", "5", "--cluster", "mine")
+
+
+@pytest.mark.parametrize("word", ["auto", "0", "-1"])
+def test_the_words_for_the_models_own_context(word):
+    assert parsed("serve", "-c", word) == parsed("serve")
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        ("serve -ngl 99", "-ngl: .*--device cuda"),
+        ("serve -mg 1", "-mg: --device cuda:1"),
+        ("worker -ctk q8_0", "--kv-cache-dtype int8"),
+        ("spark --gpu_memory_utilization=0.9", "--slots times --max-context"),
+        ("serve --no-enable-chunked-prefill", "always batched"),
+        ("serve --hf-token=hush", "HF_TOKEN"),
+        ("serve --speculative-config.method ngram", "one JSON object"),
+        ("serve --dtype half", "use 'bf16'"),
+        ("serve -c 1.5", "8192 or 8K"),
+        ("serve --worker tcp://a:1", "belongs to `dspark spark`"),
+        ("worker --port 1", "--listen"),
+        ("serve --max-modle-len 1", "did you mean --max-context"),
+        ("serve --mode x", "did you mean --target"),
+        ("serve --nonsense", "--nonsense: see --help"),
+        ("doctor --jsn", "did you mean --json"),
+    ],
+)
+def test_what_has_no_meaning_here_gets_a_sentence(words, said):
+    shown = refusal(*words.split())
+    assert re.search(said, shown), shown
+    assert "hush" not in shown
+
+
+def test_sentences_name_options_that_exist_and_hide_none():
+    offered = {flag for name in command_line.ROLES for flag in command_line.options_of(ROOT.commands[name])}
+    named = {
+        flag for text in familiar_words.INSTEAD.values() for flag in re.findall(r"--[a-z-]+", re.sub("`.*?`", "", text))
+    }
+    assert named - offered == set()
+    assert [flag for flag in familiar_words.INSTEAD if familiar_words.own_name(flag, offered)] == []
+    everywhere = {flag for _, command in walk(ROOT) for flag in command_line.options_of(command)}
+    assert familiar_words.OTHER_NAMES.keys() - everywhere == set()
+
+
+@pytest.mark.parametrize("path", [(), ("serve",), ("bench", "spec"), ("launch",)])
+def test_h_is_help(path):
+    short, long = (CliRunner().invoke(cli.app, [*path, flag]) for flag in ("-h", "--help"))
+    assert (short.exit_code, short.output) == (0, long.output)
+    assert path != ("serve",) or "[also: --max-model-len," in " ".join(short.output.split())
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        ("gpu-memory-utilization: 0.9", "line 1: .*--slots times"),
+        ("zzz: 1", "use .*target, .*max-context, .*access-log"),
+    ],
+)
+def test_a_config_file_gets_the_same_sentences_and_the_whole_list(tmp_path, content, said):
+    (tmp_path / "c").write_text(content)
+    with pytest.raises(UserError, match=said):
+        parsed("serve", "--config", str(tmp_path / "c"))
+
+
+def test_shorthands_join_the_json_and_never_overrule_it():
+    assert json.loads(Shorthands("d", 0).added_to('{"method": "draft_model", "model": "d"}')) == {
+        "method": "draft_model",
+        "model": "d",
+        "num_speculative_tokens": 0,
+    }
+    with pytest.raises(UserError, match="--drafter d: --speculative-config has model e"):
+        Shorthands("d").added_to('{"model": "e"}')
+
+
+@pytest.mark.parametrize(
+    ("text", "said"),
+    [
+        ('{"method": "eagle3", "model": "m"}', "`dspark train`: use .*dspark, .*ngram"),
+        ('{"draft_tensor_parallel_size": 1}', "use method, model, num_speculative_tokens, "),
+    ],
+)
+def test_methods_and_fields_of_vllm_that_we_lack(text, said):
+    with pytest.raises(UserError, match=said):
+        speculative.parse(text)
+
+
+@pytest.mark.parametrize("key", ["", " ", "sha256:hush"])
+def test_an_api_key_that_guards_nothing_is_refused(key):
+    with pytest.raises(UserError, match=r"^--api-key: (?!.*hush)"):
+        roles.open_endpoint(Http(port=0, api_key=[key]))

@@ -1,0 +1,81 @@
+"""What a role would refuse at its start, `--check` and preflight refuse."""
+
+import json
+from dataclasses import asdict
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.app.launcher import inspection
+from dspark.app.launcher.start_checks import Demands
+from dspark.errors import UserError
+
+
+@pytest.fixture
+def checked(tmp_path, packed_pair):
+    def run(group="", pool="", top="", mode="--check"):
+        (tmp_path / "c.yaml").write_text(
+            f"target: {packed_pair.target}\ngroups:\n  main:\n    port: 0\n    {group}\n"
+            f"workers:\n  pool:\n    drafter: {packed_pair.drafter}\n    {pool}\n{top}"
+        )
+        return CliRunner().invoke(app, ["launch", str(tmp_path / "c.yaml"), mode], catch_exceptions=False)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("group", "pool", "said"),
+    [
+        (
+            "speculative_config: {num_speculative_tokens: 9}",
+            "",
+            r"line 5: groups.main.speculative_config: .*use \d or less",
+        ),
+        ("draft_max: 9", "", r"line 5: groups.main.draft_max: .*use \d or less"),
+        ("max_model_len: 9000", "", "line 5: groups.main.max_model_len: 9000 is longer .* at most 8192"),
+        ("ranks: 64", "", "line 5: groups.main.ranks: .*attention heads"),
+        ("", "ranks_per_worker: 64", "line 9: workers.pool.ranks_per_worker: .*attention heads"),
+        ("target: ./nothing", "", "line 5: groups.main.target: .*neither"),
+    ],
+)
+def test_check_refuses_with_the_line(checked, group, pool, said):
+    with pytest.raises(UserError, match=said):
+        checked(group, pool)
+
+
+def test_the_drafter_that_ships_bounds_the_depth_too(tmp_path):
+    (tmp_path / "c.yaml").write_text("model: embedded\ngroups: {g: {draft_max: 9}}\nworkers: {p: {}}")
+    result = CliRunner().invoke(app, ["launch", str(tmp_path / "c.yaml"), "--check"])
+    assert "line 2: groups.g.draft_max: num_speculative_tokens 9 is more" in str(result.exception)
+
+
+def test_check_says_what_it_could_not_look_at_and_downloads_nothing(checked, monkeypatch):
+    monkeypatch.setattr("dspark.models.files.hub._download", lambda *_: pytest.fail("a download"))
+    assert "models that are not here: nobody/nothing" in checked("target: nobody/nothing").output
+    assert checked().output.count("\n") == 1
+
+
+def test_a_pool_with_a_limit_beside_a_group_without_is_warned_of(checked):
+    assert "pool drafts for the first 512 tokens only" in checked(pool="max_context: 512").output
+
+
+def test_preflight_asks_the_host(checked):
+    result = checked("draft_max: 9", mode="--preflight")
+    assert result.exit_code == 3
+    assert "main: --speculative-config: num_speculative_tokens 9 is more" in result.output
+
+
+def test_a_host_takes_the_questions_of_earlier_and_later_launchers(packed_pair):
+    wanted = {
+        "kind": "spark",
+        "ranks": 1,
+        "target": str(packed_pair.target),
+        "whole": False,
+        "drafters": [],
+        "keys": {},
+    }
+    demands = asdict(Demands("spark", 1, 9000, None, None, None)) | {"new": 1}
+    facts = inspection.inspect({"old": wanted, "new": wanted | {"demands": demands}}, "", False)["services"]
+    assert "error" not in json.dumps(facts["old"])
+    assert "at most 8192" in facts["new"]["options"]["error"]
