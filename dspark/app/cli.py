@@ -34,7 +34,7 @@ from dspark.app.commands import (
     training,
     wire,
 )
-from dspark.app.options import Json
+from dspark.app.options import Json, known_device
 from dspark.app.wrong_usage import ConformanceGroup
 
 app = typer.Typer(
@@ -112,11 +112,16 @@ def keys(
 
 
 @app.command()
-def doctor(as_json: Json = False) -> None:
+def doctor(
+    device: Annotated[
+        str, typer.Option(callback=known_device, help="'cuda' also checks the GPU's results against the CPU's.")
+    ] = "cpu",
+    as_json: Json = False,
+) -> None:
     """What this machine has, what dspark will choose on it, and what will not work."""
     from dspark.app import doctor as checks
 
-    report = checks.examine()
+    report = checks.examine(device)
     typer.echo(checks.as_json(report) if as_json else checks.as_text(report))
     raise typer.Exit(0 if report.usable else 1)
 

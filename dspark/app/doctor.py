@@ -8,12 +8,14 @@ import os
 import platform
 import shutil
 import socket
+import sys
 import time
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 
 from dspark import __version__, native
 from dspark.app import cores
+from dspark.errors import UserError
 from dspark_proto.native import codec
 
 _PACKAGES = {
@@ -33,12 +35,13 @@ class Report:
     facts: dict[str, object] = field(default_factory=dict)
     choices: dict[str, object] = field(default_factory=dict)
     transports: dict[str, str] = field(default_factory=dict)
+    device: dict[str, str] = field(default_factory=dict)
     findings: list[str] = field(default_factory=list)
     usable: bool = True
 
 
-def examine() -> Report:
-    """Look at the machine; takes a second or two, loads no model."""
+def examine(device: str = "cpu") -> Report:
+    """Look at the machine; takes a second or two, loads no model. A GPU is checked with tiny ones, within a minute."""
     chosen = cores.choose()
     cores.prepare(chosen)
     report = Report()
@@ -57,13 +60,15 @@ def examine() -> Report:
     if report.usable:
         _check_torch(report)
         _check_transports(report)
+        if device != "cpu":
+            _check_device(report, device)
     _check_port(report, 8000)
     report.choices = {
         "threads_per_role": chosen.threads,
         "cores_shared_by_worker_and_verifier": list(chosen.cores),
         "pinning": "none: worker and verifier alternate on the same cores",
         "waiting": "passive (OMP_WAIT_POLICY=PASSIVE): no role spins while the other works",
-        "dtype": cores.choose_dtype("auto", "cpu"),
+        "dtype": cores.choose_dtype("auto", device),
         "transport": "zmq",
         "wire_codec": "python" if codec is None else "native",
     }
@@ -119,6 +124,24 @@ def _check_transports(report: Report) -> None:
         report.usable = False
 
 
+def _check_device(report: Report, device: str) -> None:
+    from dspark.app.roles import check_device
+    from dspark.lab import device_check
+
+    try:
+        check_device(device)
+    except UserError as error:
+        report.findings.append(str(error))
+        report.usable = False
+        return
+    print(f"checking --device {device} against the CPU ...", file=sys.stderr)
+    for name, passed, seen in device_check.run(device):
+        report.device[name] = seen if passed else f"FAILED: {seen}"
+        if not passed:
+            report.findings.append(f"--device {device} fails the check of {name}: do not serve on it, and report this")
+            report.usable = False
+
+
 def _check_port(report: Report, port: int) -> None:
     with socket.socket() as probe:
         try:
@@ -137,8 +160,9 @@ def as_text(report: Report) -> str:
         ("this machine", report.facts),
         ("what dspark chooses", report.choices),
         ("transports, tried on loopback", report.transports),
+        ("the GPU against the CPU, with tiny models", report.device),
     )
-    for title, values in sections:
+    for title, values in (section for section in sections if section[1]):
         lines.append(title)
         lines += [f"  {name.replace('_', ' '):38} {value}" for name, value in values.items()]
     lines.append("findings" if report.findings else "findings: none")

@@ -13,7 +13,7 @@ _UNITS = {"": 1, "k": 1000, "K": 1024, "m": 1000**2, "M": 1024**2}
 _OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": "fp32"}
 
 
-def _device(value: str) -> str:
+def known_device(value: str) -> str:
     if value != "cpu" and not value.startswith("cuda"):
         raise typer.BadParameter("use 'cpu' or 'cuda'")
     return value
@@ -61,7 +61,7 @@ Target = Annotated[
         "'embedded' (SmolLM2-135M-Instruct)."
     ),
 ]
-Device = Annotated[str, typer.Option(callback=_device, help="'cpu' or 'cuda'.")]
+Device = Annotated[str, typer.Option(callback=known_device, help="'cpu' or 'cuda'.")]
 Dtype = Annotated[
     str,
     typer.Option(

@@ -83,7 +83,7 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     network, whole = _network(location, target, loading)
-    return blocks.lead(network, whole, np.arange(whole.vocab_size), loading)
+    return blocks.lead(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
 
 
 def sizes(location: Path) -> V4Config:
@@ -95,7 +95,7 @@ def sizes(location: Path) -> V4Config:
 
 def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
     network, whole = _network(location, target, loading)
-    blocks.follow(network, whole, np.arange(whole.vocab_size), loading)
+    blocks.follow(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
 
 
 def _name_and_revision(where: str) -> tuple[str, str | None]:

@@ -7,12 +7,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
 from dspark import identity
 from dspark.drafter_kinds.kind import Drafter, Loading
-from dspark.drafter_kinds.small_model.contexts import Model
+from dspark.drafter_kinds.small_model.contexts import Model, ModelContexts
 from dspark.drafter_kinds.small_model.drafter import ModelDrafter
 from dspark.drafter_kinds.small_model.sharded import ShardedModel
 from dspark.models import families
@@ -25,6 +26,9 @@ from dspark.models.packed import native_support, quantize
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
 from dspark.models.shares import Share
 from dspark_proto import Compatibility, Dtype
+
+if TYPE_CHECKING:
+    from dspark.models.on_torch.target import TorchTarget
 
 METHOD = "draft_model"
 MAX_DEPTH = 16
@@ -100,10 +104,14 @@ def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     source = open_target(str(location))
     vocab_size, room = source.config.vocab_size, _room(source, loading)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
-    model = _model(source, loading)
+    model, drafted = _model(source, loading), min(vocab_size, target.config.vocab_size)
     if loading.group is not None:
         model = ShardedModel(loading.group, model, vocab_size)
-    return ModelDrafter(model, vocab_size, min(vocab_size, target.config.vocab_size), loading.slots, room, stop_below)
+    elif loading.device != "cpu" and not loading.work_ahead:  # working ahead needs each pass's logits on the host
+        from dspark.drafter_kinds.on_device.model_drafter import DeviceModelDrafter
+
+        return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, room, stop_below, MAX_DEPTH)
+    return ModelDrafter(ModelContexts(model, loading.slots, room), vocab_size, drafted, stop_below)
 
 
 def sizes(location: Path) -> DecoderConfig:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,6 +21,7 @@ from dspark.models.shares import Shareable
 from dspark_proto import Compatibility, Lane
 
 if TYPE_CHECKING:
+    from dspark.drafter_kinds.on_device.buffers import RoundBuffers
     from dspark.parallel.group import RankGroup
 
 COLD = 0.5
@@ -124,7 +125,7 @@ class Outlook(NamedTuple):
     token: int = -1
 
 
-class Drafter(Protocol):
+class DrafterSlots(Protocol):
     """A loaded drafter with the memory of all its slots. Positions count from the start of a slot's context.
 
     draft_ids: the target's id of each logit, ascending. stop_below: a chain ends once the chance that all of it is
@@ -151,6 +152,10 @@ class Drafter(Protocol):
     def catch_up(self) -> bool:
         """Do a short slice of the work on contexts that it has put off; False when there was none."""
 
+
+class HostDrafter(DrafterSlots, Protocol):
+    """A drafter that gives its logits to the host, position by position."""
+
     def begin(self, chains: Sequence[Chain]) -> None:
         """A round of these requests starts; each chain holds its anchor."""
 
@@ -158,12 +163,63 @@ class Drafter(Protocol):
         """The outlook of each of these chains, or None to end it. Each is valid until the next is taken."""
 
 
+class Shape(NamedTuple):
+    """The static sizes of a round on a device. batch: requests, with padding. span: no context is longer. width: no row
+    has more entries.
+    """
+
+    batch: int
+    span: int
+    width: int
+
+
+@runtime_checkable
+class DeviceDrafter(DrafterSlots, Protocol):
+    """A drafter whose logits stay on a GPU, in `buffers`. spans: all that `stage` may answer.
+
+    `first` and `next` may be captured as CUDA graphs: they depend on nothing but device memory, batch and span.
+    """
+
+    @property
+    def buffers(self) -> RoundBuffers: ...
+
+    @property
+    def spans(self) -> list[int]: ...
+
+    @property
+    def eager_because(self) -> str | None:
+        """Why its steps must not be captured, if so."""
+
+    def ready(self, chains: Sequence[Chain]) -> list[bool]:
+        """A round of these requests starts: which of them can have drafts."""
+
+    def stage(self, chains: Sequence[Chain], batch: int) -> int:
+        """Write its part of `batch` records, for these chains and padding. Returns the span."""
+
+    def rehearse(self, shape: Shape, random: np.random.Generator) -> None:
+        """`stage` made-up requests. No slot is open yet."""
+
+    def upload(self, batch: int) -> None: ...
+
+    def first(self, shape: Shape) -> None:
+        """Compute the outlooks after the anchors."""
+
+    def next(self, shape: Shape) -> None:
+        """Compute the outlooks after the tokens that were just drawn."""
+
+    def took(self, chain: Chain, drafts: Sequence[int]) -> int:
+        """The device has drawn these tokens, as many as the batch's longest chain has. Returns how many count."""
+
+
+Drafter: TypeAlias = HostDrafter | DeviceDrafter
+
+
 @dataclass(frozen=True, slots=True)
 class Loading:
     """How a worker wants its drafter. length: of a context. copy: favour what a text has said before.
 
-    stop_below: see `Drafter`; None for the kind's own. block_size: drafts of a block, from the spec's `usual_depth` to
-    its `max_depth`; None for the usual.
+    stop_below: see `DrafterSlots`; None for the kind's own. block_size: drafts of a block, from the spec's
+    `usual_depth` to its `max_depth`; None for the usual. work_ahead: the operator insists on it.
     """
 
     device: str
@@ -175,6 +231,7 @@ class Loading:
     group: RankGroup | None = None
     stop_below: float | None = None
     block_size: int | None = None
+    work_ahead: bool = False
 
 
 class Kind(Protocol):

@@ -31,6 +31,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode  # where torch's manual, "Extending torch", has it
 
+from dspark.lab.fake_graphs import graph_functions
+
 CPU = torch.device("cpu")
 NAME = "stand-in for CUDA"
 REPORT = "fake cuda: "
@@ -422,6 +424,7 @@ def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:
         "max_memory_allocated": lambda device=None: gpu.peak,
         "reset_peak_memory_stats": lambda device=None: setattr(gpu, "peak", gpu.memory),
         "empty_cache": lambda: None,
+        **graph_functions(gpu),
     }
 
 

@@ -19,6 +19,7 @@ Source: reduction by multiples of ln 2 in two parts, Cody and Waite, "Software M
 from __future__ import annotations
 
 from math import factorial
+from typing import Any
 
 import numpy as np
 
@@ -34,7 +35,7 @@ _LN2_HIGH = float.fromhex("0x1.62e42feep-1")
 _LN2_LOW = float.fromhex("0x1.a39ef35793c76p-33")
 # Added to a number below 2**51 it rounds to an integer, which is in the lowest bits of the sum.
 _TO_INTEGER = 1.5 * 2.0**52
-_EXPONENT_SHIFT = np.uint64(52)
+EXPONENT_SHIFT = 52
 
 # Numbers that numpy works on at once: some twenty temporary arrays of them stay in the second-level cache.
 _BLOCK = 4096
@@ -54,8 +55,17 @@ def exponentiate(values: Float64s) -> None:
 
 
 def _exponentials(values: Float64s) -> Float64s:
-    """x = whole * ln 2 + rest: the series of the rest, with ``whole`` added to its exponent."""
-    kept = np.maximum(values, LOWEST)
+    series, shifted = reduced(np.maximum(values, LOWEST))
+    bits = series.view(np.uint64) + (shifted.view(np.uint64) << np.uint64(EXPONENT_SHIFT))
+    return np.where(values < LOWEST, 0.0, bits.view(np.float64))
+
+
+def reduced(kept: Any) -> tuple[Any, Any]:
+    """x = whole * ln 2 + rest, for FP64 arrays of numpy or torch in [``LOWEST``, 0].
+
+    Returns:
+        exp(rest), and a number whose lowest bits are ``whole``, which is yet to be added to the exponent.
+    """
     shifted = kept * _LOG2_E + _TO_INTEGER
     whole = shifted - _TO_INTEGER
     rest = (kept - whole * _LN2_HIGH) - whole * _LN2_LOW
@@ -63,6 +73,4 @@ def _exponentials(values: Float64s) -> Float64s:
     fourth = square * square
     from_2, from_4, from_6, from_8, from_10, from_12 = (even + rest * odd for even, odd in _PAIRS)
     upper = (from_6 + square * from_8) + fourth * (from_10 + square * from_12)
-    series = 1.0 + (rest + square * ((from_2 + square * from_4) + fourth * upper))
-    bits = series.view(np.uint64) + (shifted.view(np.uint64) << _EXPONENT_SHIFT)
-    return np.where(values < LOWEST, 0.0, bits.view(np.float64))
+    return 1.0 + (rest + square * ((from_2 + square * from_4) + fourth * upper)), shifted

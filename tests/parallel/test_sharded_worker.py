@@ -9,6 +9,7 @@ import pytest
 from dspark.drafter_kinds import draft_model
 from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
 from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
+from dspark.drafter_kinds.small_model.contexts import ModelContexts
 from dspark.drafter_kinds.small_model.drafter import ModelDrafter
 from dspark.drafter_kinds.small_model.sharded import ShardedModel
 from dspark.lab.proof.tiny_pair import drafter_weights, write_drafter, write_target
@@ -123,7 +124,9 @@ def test_a_draft_model_on_ranks_gives_the_logits_of_one(tmp_path, size, dtype, w
     def work(group):
         try:
             sharded = ShardedModel(group, shares[group.rank], 288)
-            return sharded.follow() if group.rank else logits(ModelDrafter(sharded, 288, 288, 2, 64, 0.0))
+            return (
+                sharded.follow() if group.rank else logits(ModelDrafter(ModelContexts(sharded, 2, 64), 288, 288, 0.0))
+            )
         finally:
             group.close()
 

@@ -17,7 +17,7 @@ from math import prod
 
 import numpy as np
 
-from dspark.drafter_kinds.kind import Drafter, Outlook
+from dspark.drafter_kinds.kind import HostDrafter, Outlook
 from dspark_proto import CONFIDENCE_MAX
 from dspark_workers.chain import ChainSampler, Draft
 
@@ -32,7 +32,7 @@ _RIVALS = 8
 class Guesses:
     """The work on one request until its next STEP. sent: the round that the target verifies meanwhile."""
 
-    def __init__(self, drafter: Drafter, sampler: ChainSampler, sent: Draft) -> None:
+    def __init__(self, drafter: HostDrafter, sampler: ChainSampler, sent: Draft) -> None:
         self._drafter, self._sampler, self._sent = drafter, sampler, sent
         self._ready: set[tuple[int, ...]] = set()
         self._passes = self._work()

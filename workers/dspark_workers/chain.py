@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf, tanh
 
-from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, Drafter, DraftPolicy, Outlook
+from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDrafter, Outlook
 from dspark.models.segments import Logits
 from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import Row, draw, greedy_row, sparse_row
@@ -70,6 +70,19 @@ class Draft:
         self.proposal.rows.append(row)
         self.proposal.confidences.append(confidence)
 
+    def word(self, index: int) -> int:
+        """The 24 random bits that draw this draft of the chain."""
+        return self.keys.draw24(Domain.PROPOSAL, self.anchor_position + 1 + index)
+
+    def take(self, token: int, row: Row, belief: float | None, stop_below: float) -> None:
+        """Add a drawn token, with the belief that its outlook had, and end the chain if it is to end there."""
+        confidence = CONFIDENCE_MAX if belief is None else round(CONFIDENCE_MAX * (1 + tanh(belief / 2)) / 2)
+        self.add(token, row, confidence)
+        self.drawn += 1
+        self.survival *= confidence / CONFIDENCE_MAX
+        if self.survival < stop_below or self.drawn + 1 > self.most:
+            self.fill()
+
     def fill(self) -> None:
         """A reply has `depth` rows, also where the chain has ended: any token will do, at a confidence of 0."""
         token = self.chain.tokens[-1]
@@ -81,7 +94,7 @@ class Draft:
 class ChainSampler:
     """Draws the drafts of a batch. vocab_size: the target's."""
 
-    def __init__(self, drafter: Drafter, vocab_size: int) -> None:
+    def __init__(self, drafter: HostDrafter, vocab_size: int) -> None:
         self._drafter, self._ids, self._vocab_size = drafter, drafter.draft_ids, vocab_size
         self._pass_times = deque([1e-9], maxlen=16)
 
@@ -112,16 +125,10 @@ class ChainSampler:
         if outlook is None:
             draft.fill()
             return
-        policy, belief = draft.chain.policy, outlook.belief
-        confidence = CONFIDENCE_MAX if belief is None else round(CONFIDENCE_MAX * (1 + tanh(belief / 2)) / 2)
-        position = draft.anchor_position + 1 + len(draft.proposal.tokens)
-        word = draft.keys.draw24(Domain.PROPOSAL, position) if policy.temperature else 0
+        policy = draft.chain.policy
+        word = draft.word(len(draft.proposal.tokens)) if policy.temperature else 0
         row = greedy_row(outlook.token) if outlook.logits is None else self._row(outlook.logits, policy, word)
-        draft.add(draw(row, word), row, confidence)
-        draft.drawn += 1
-        draft.survival *= confidence / CONFIDENCE_MAX
-        if draft.survival < self._drafter.stop_below or draft.drawn + 1 > draft.most:
-            draft.fill()
+        draft.take(draw(row, word), row, outlook.belief, self._drafter.stop_below)
 
     def _row(self, logits: Logits, policy: DraftPolicy, word: int) -> Row:
         """The row to send; the drafted token is its draw under `word`."""

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Literal
 
 import numpy as np
 
-from dspark.drafter_kinds.kind import Drafter
+from dspark.drafter_kinds.kind import DrafterSlots
 from dspark_proto import StepItem
 from dspark_workers.ahead import MOST_REQUESTS, Guesses, is_elsewhere
-from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.chain import Draft
 from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import WorkerCounters, logger
 
@@ -20,10 +21,17 @@ WorkAhead = Literal["auto", "on", "off"]
 class IdleWork:
     """pending: whether `advance` may have something to do. A slice that fails costs speed, and no step."""
 
-    def __init__(self, drafter: Drafter, sampler: ChainSampler, counters: WorkerCounters, ahead: WorkAhead) -> None:
+    def __init__(
+        self,
+        drafter: DrafterSlots,
+        guess: Callable[[Draft], Guesses] | None,
+        counters: WorkerCounters,
+        ahead: WorkAhead,
+    ) -> None:
+        """guess: starts the work after a round that was sent; None for a drafter that cannot work ahead."""
         self.pending = False
-        self._drafter, self._sampler, self._counters = drafter, sampler, counters
-        self._ahead = ahead if drafter.works_ahead else "off"
+        self._drafter, self._guesses_after, self._counters = drafter, guess, counters
+        self._ahead = ahead if guess else "off"
         self._guessing: list[Lease] = []
 
     def works_ahead_for(self, peer: Peer, requests: int) -> bool:
@@ -33,8 +41,8 @@ class IdleWork:
         return self._ahead == "on" or is_elsewhere(peer.host)
 
     def replied(self, lease: Lease, draft: Draft) -> None:
-        if draft.chain.remember and draft.drawn:
-            lease.guesses = Guesses(self._drafter, self._sampler, draft)
+        if self._guesses_after and draft.chain.remember and draft.drawn:
+            lease.guesses = self._guesses_after(draft)
             self._guessing = [*(other for other in self._guessing if other is not lease), lease]
         self.pending |= draft.chain.remember or not draft.drawn  # without drafts its context may lag behind
 

@@ -92,6 +92,7 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
         settings.group,
         settings.stop_below,
         _block_size(spec, settings.block_size),
+        work_ahead=settings.work_ahead == "on",
     )
     return target, kind, spec, loading
 

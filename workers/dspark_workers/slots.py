@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dspark.drafter_kinds.kind import Drafter
+from dspark.drafter_kinds.kind import DrafterSlots
 from dspark.models.segments import Taps
 
 
@@ -21,7 +21,7 @@ class ContextFullError(RuntimeError):
 class DraftSlots:
     """`slots` contexts of at most `length` tokens each, in the memory of the drafter. Positions are the wire's."""
 
-    def __init__(self, drafter: Drafter, slots: int, length: int) -> None:
+    def __init__(self, drafter: DrafterSlots, slots: int, length: int) -> None:
         self.length, self.slots = length, slots
         self._drafter = drafter
         self._starts = [0] * slots

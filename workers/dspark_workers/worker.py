@@ -40,11 +40,12 @@ from dspark_proto import (
     StepItem,
 )
 from dspark_proto.transports.base import LARGE_SEND_BYTES, PeerFrame
-from dspark_workers.chain import ChainSampler, Draft, Proposal
+from dspark_workers.chain import Draft, Proposal
 from dspark_workers.idle_work import IdleWork, WorkAhead
 from dspark_workers.leases import Leases
 from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import VerifierLog, WorkerCounters, logger
+from dspark_workers.samplers import sampler_for
 from dspark_workers.slots import DraftSlots
 
 MICRO = 1_000_000
@@ -63,8 +64,8 @@ class Worker:
         self.counters = WorkerCounters()
         self.log = VerifierLog(self.counters)
         self.peers: dict[bytes, Peer] = {}
-        self._chains = ChainSampler(drafter, parameters.compatibility.vocab_size)
-        self.idle = IdleWork(drafter, self._chains, self.counters, ahead)
+        self._chains, guess = sampler_for(drafter, parameters.compatibility.vocab_size, parameters.max_support)
+        self.idle = IdleWork(drafter, guess, self.counters, ahead)
         self._leases = Leases(DraftSlots(drafter, slots, length), self.peers, self.counters)
         self._pending: list[tuple[Peer, StepItem]] = []
         self._started_ns = 0

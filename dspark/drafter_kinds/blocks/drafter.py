@@ -34,20 +34,15 @@ OUTRIGHT_LOGIT = 1.0
 """Of the confidence in a repetition that is drafted outright: three of four are accepted."""
 
 
-class BlockDrafter:
-    """`slots` contexts of at most `length` rows. copy: continue what a text has said before."""
+class BlockTexts:
+    """What the host knows of each slot: where its context ends, and its text. copy: continue what that has said."""
 
     stop_below, works_ahead = 0.0, False
 
-    def __init__(
-        self, network: BlockNetwork, draft_ids: ArrayLike, slots: int, length: int, *, copy: bool = True
-    ) -> None:
-        self.draft_ids = np.asarray(draft_ids, dtype=np.int32)
-        self._network, self._contexts, self._copy = network, network.new_contexts(slots, length), copy
-        self._places = {token: place for place, token in enumerate(self.draft_ids.tolist())}
+    def __init__(self, draft_ids: ArrayLike, slots: int, *, copy: bool) -> None:
+        self.draft_ids, self._copy = np.asarray(draft_ids, dtype=np.int32), copy
         self._ends = [0] * slots
         self._histories: dict[int, TokenHistory] = {}
-        self._blocks: dict[int, Block] = {}
 
     def open(self, slot: int, scope: Hashable) -> None:
         self._ends[slot] = 0
@@ -60,6 +55,18 @@ class BlockDrafter:
     def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
         if (history := self._histories.get(slot)) is not None:
             history.record(first, tokens)
+
+
+class BlockDrafter(BlockTexts):
+    """A `HostDrafter` with `slots` contexts of at most `length` rows."""
+
+    def __init__(
+        self, network: BlockNetwork, draft_ids: ArrayLike, slots: int, length: int, *, copy: bool = True
+    ) -> None:
+        super().__init__(draft_ids, slots, copy=copy)
+        self._network, self._contexts = network, network.new_contexts(slots, length)
+        self._places = {token: place for place, token in enumerate(self.draft_ids.tolist())}
+        self._blocks: dict[int, Block] = {}
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         self._contexts.extend(slot, first, taps)

@@ -11,6 +11,7 @@ worker was never told (rounds without it) are gaps, and no match crosses one; me
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
 
 UNKNOWN = -1
@@ -22,7 +23,7 @@ class TokenHistory:
     """The committed tokens, and the latest continuation of every run of two and of three."""
 
     def __init__(self) -> None:
-        self._tokens: list[int] = []
+        self._tokens = array("q")
         self._following: dict[tuple[int, ...], int] = {}
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
@@ -33,7 +34,7 @@ class TokenHistory:
     def _append(self, position: int, token: int) -> None:
         if position < len(self._tokens):
             return
-        self._tokens += [UNKNOWN] * (position - len(self._tokens))
+        self._tokens.extend([UNKNOWN] * (position - len(self._tokens)))
         for length in range(2, LONGEST + 1):
             run = tuple(self._tokens[-length:])
             if len(run) == length and UNKNOWN not in run:
@@ -42,7 +43,11 @@ class TokenHistory:
 
     def tail(self, position: int) -> list[int]:
         """The tokens just before `position`, at most as many as a match needs."""
-        return self._tokens[max(0, position - LONGEST + 1) : position]
+        return self._tokens[max(0, position - LONGEST + 1) : position].tolist()
+
+    def last(self, count: int) -> array[int]:
+        """The end of the text, in a form that numpy copies at once."""
+        return self._tokens[-count:]
 
     def continuation(self, text: Sequence[int]) -> tuple[int, int] | None:
         """What followed the last tokens of `text` where they stood before, and how many of them matched.

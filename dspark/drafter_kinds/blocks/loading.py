@@ -2,23 +2,50 @@
 
 from __future__ import annotations
 
-from numpy.typing import ArrayLike
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+from numpy.typing import NDArray
 
 from dspark.drafter_kinds.blocks.drafter import BlockDrafter
+from dspark.drafter_kinds.blocks.history import LONGEST
 from dspark.drafter_kinds.blocks.network import BlockNetwork
 from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
 from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.models.drafters.block_sizes import BlockSizes
 
+if TYPE_CHECKING:
+    from dspark.drafter_kinds.on_device.block_steps import BlockSteps
+    from dspark.drafter_kinds.on_device.sharded_steps import ShardedSteps
 
-def lead(network: BlockNetwork, whole: BlockSizes, draft_ids: ArrayLike, loading: Loading) -> Drafter:
+
+def lead(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> Drafter:
     """The drafter of a worker's only rank, or of its leader. network: this rank's part of one of the sizes `whole`."""
+    if loading.device != "cpu":
+        from dspark.drafter_kinds.on_device.block_drafter import DeviceBlockDrafter
+
+        return DeviceBlockDrafter(_on_device(network, whole, draft_ids, loading), draft_ids, loading.length)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, whole)
     return BlockDrafter(network, draft_ids, loading.slots, loading.length, copy=loading.copy)
 
 
-def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: ArrayLike, loading: Loading) -> None:
+def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> None:
     """Compute for the leader until it stops. Raises GroupBrokenError."""
     assert loading.group is not None
-    ShardedNetwork(loading.group, network, whole).follow()
+    if loading.device != "cpu":
+        cast("ShardedSteps", _on_device(network, whole, draft_ids, loading)).follow()
+    else:
+        ShardedNetwork(loading.group, network, whole).follow()
+
+
+def _on_device(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> BlockSteps:
+    """Imported late: a worker on a CPU does without torch."""
+    from dspark.drafter_kinds.on_device.block_steps import SEARCHED, BlockSteps
+    from dspark.drafter_kinds.on_device.sharded_steps import ShardedSteps
+    from dspark.models.on_torch.block_network import TorchBlockNetwork
+
+    assert isinstance(network, TorchBlockNetwork)
+    searched = min(SEARCHED, loading.length + LONGEST) if loading.copy else 0
+    arguments = network, whole, draft_ids, loading.slots, loading.length, searched
+    return ShardedSteps(loading.group, *arguments) if loading.group else BlockSteps(*arguments)

@@ -46,11 +46,11 @@ class _Context:
 
 
 class ModelContexts:
-    """`slots` contexts; with what follows it each has at most `room` positions."""
+    """`slots` contexts; with what follows it each has at most `room` positions. spare: lines that no context gets."""
 
-    def __init__(self, model: Model, slots: int, room: int) -> None:
+    def __init__(self, model: Model, slots: int, room: int, spare: int = 0) -> None:
         self.room = room
-        self._model, self._cache = model, model.new_cache(slots, room)
+        self._model, self.cache = model, model.new_cache(slots + spare, room)
         self._lines = [_Line(number) for number in range(slots)]
         self._free = list(self._lines)  # the one that has been free for longest comes first
         self._contexts: dict[int, _Context] = {}
@@ -97,11 +97,31 @@ class ModelContexts:
             ends.append(rows - 1)
         return self._run(segments, ends)
 
+    def rewind(self, slots: Sequence[int]) -> list[int]:
+        """For passes that the caller runs itself: the numbers of lines that hold each text but for its last token."""
+        contexts = [self._contexts[slot] for slot in slots]
+        lines, segments = list(map(self._line, contexts)), []
+        for context, line in zip(contexts, lines, strict=True):
+            end = max(len(context.text) - 1, 0)
+            start = context.agreed = min(_common(line.tokens, context.text, context.agreed), end)
+            del line.tokens[start:]
+            if start < end:
+                segments.append(Segment(line.number, start, context.text[start:end]))
+        if segments:
+            self._run(segments, [])
+        return [line.number for line in lines]
+
+    def claim(self, slot: int, tokens: Sequence[int]) -> None:
+        """Such passes have computed the rest of the text, and these tokens after it."""
+        context = self._contexts[slot]
+        line = self._line(context)
+        line.tokens += [*context.text[len(line.tokens) :], *tokens]
+
     def _run(self, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
         """A line claims new tokens only once the pass has succeeded."""
         for segment in segments:
             del self._lines[segment.slot].tokens[segment.start :]
-        result = self._model.forward(self._cache, segments, logit_rows=logit_rows)
+        result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
         for segment in segments:
             self._lines[segment.slot].tokens += segment.tokens
         return result
@@ -115,7 +135,7 @@ class ModelContexts:
             if line is not source or not count:
                 line.scope, line.tokens = context.scope, []
                 if count:
-                    self._model.copy_rows(self._cache, source.number, line.number, count)
+                    self._model.copy_rows(self.cache, source.number, line.number, count)
                     line.tokens = context.text[:count]
             self._free.remove(line)
             context.line, context.agreed = line, count

@@ -15,12 +15,9 @@ from math import log
 import numpy as np
 
 from dspark.drafter_kinds.kind import Chain, DraftPolicy, Outlook
-from dspark.drafter_kinds.small_model.contexts import Model, ModelContexts
+from dspark.drafter_kinds.small_model.contexts import ModelContexts
 from dspark.models.segments import Logits, Taps
 
-SLICE = 32
-"""Tokens of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a
-STEP."""
 ROUND_BACKLOG = 384
 """The most committed tokens that a round takes in before it drafts, for all its requests together."""
 COLD_BELIEF, SAMPLED_BELIEF = (0.35, 1.35), (0.25, 0.76)
@@ -45,13 +42,15 @@ class _Remembered:
 
 
 class ModelDrafter:
-    """vocab_size: the model's. drafted: how many of the first ids it may draft. room: positions of a slot."""
+    """vocab_size: the model's. drafted: how many of the first ids it may draft."""
 
     works_ahead = True
+    slice_tokens = 32
+    """Of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a STEP."""
 
-    def __init__(self, model: Model, vocab_size: int, drafted: int, slots: int, room: int, stop_below: float) -> None:
+    def __init__(self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float) -> None:
         self.draft_ids, self.stop_below = np.arange(drafted, dtype=np.int32), stop_below
-        self._contexts, self._vocab_size = ModelContexts(model, slots, room), vocab_size
+        self._contexts, self._vocab_size = contexts, vocab_size
         self._remembered: dict[int, _Remembered] = {}
         self._behind: dict[int, None] = {}  # slots that may have a backlog, in turn
         self._unready: set[int] = set()  # of this round
@@ -81,7 +80,7 @@ class ModelDrafter:
             slot = next(iter(self._behind))
             del self._behind[slot]
             if self._contexts.backlog(slot):
-                self._contexts.compute(slot, SLICE)
+                self._contexts.compute(slot, self.slice_tokens)
                 self._behind[slot] = None
                 return True
         return False

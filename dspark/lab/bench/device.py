@@ -9,7 +9,7 @@ from importlib import import_module
 from pathlib import Path
 
 REQUESTS, DEPTH = 16, 5
-SIDES = ("device_verifier",)
+SIDES = ("device_worker", "device_verifier")
 """Modules of this package, each with a function `figures(folder)`."""
 
 

@@ -85,6 +85,7 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
     """A drafter that reads taps, and the tiny target as its own draft model."""
     from dspark.drafter_kinds import draft_model
     from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
+    from dspark.drafter_kinds.small_model.contexts import ModelContexts
     from dspark.drafter_kinds.small_model.drafter import ModelDrafter
     from dspark.identity import tokenizer_hash
     from dspark.lab.proof.tiny_pair import write_drafter, write_target
@@ -104,7 +105,10 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
         without_taps = spec.compatibility(source, identity.tokenizer_hash)
         model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=512)
     blocks = partial(BlockDrafter, network, checkpoint.draft_ids, slots=4, length=512)
-    chains = partial(ModelDrafter, model, spec.vocab_size, spec.vocab_size, 4, 512, draft_model.STOP_BELOW)
+
+    def chains() -> ModelDrafter:
+        return ModelDrafter(ModelContexts(model, 4, 512), spec.vocab_size, spec.vocab_size, draft_model.STOP_BELOW)
+
     return (
         _Tiny(blocks, Facts(identity, version_1=True), checkpoint.config.block_size),
         _Tiny(chains, Facts(without_taps, deterministic=True), spec.max_depth),

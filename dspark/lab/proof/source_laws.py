@@ -22,6 +22,7 @@ from typing import TypeVar, cast
 import numpy as np
 
 from dspark.drafter_kinds.kind import Chain, DraftPolicy
+from dspark.drafter_kinds.small_model.contexts import ModelContexts
 from dspark.drafter_kinds.small_model.drafter import ModelDrafter
 from dspark.lab import oracle
 from dspark.lab.oracle import Prefix, SequenceLaw
@@ -99,7 +100,7 @@ class _Worker:
     """One request at a worker. Its prompt is the token 0."""
 
     def __init__(self, script: Script, depth: int) -> None:
-        self.drafter = ModelDrafter(_TableModel(), _WIDTH, _WIDTH, 1, 32, _STOP_BELOW)
+        self.drafter = ModelDrafter(ModelContexts(_TableModel(), 1, 32), _WIDTH, _WIDTH, _STOP_BELOW)
         self.sampler = ChainSampler(self.drafter, _WIDTH)
         self.drafter.open(0, None)
         self._script, self._depth = script, depth

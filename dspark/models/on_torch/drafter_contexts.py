@@ -72,7 +72,7 @@ class SlotAttention:
             mixed = F.scaled_dot_product_attention(self._by_slot(rows), keys, values, mask)[slots]
         else:
             mixed = F.scaled_dot_product_attention(rows, keys[slots], values[slots], mask)
-        return mixed.unflatten(2, (-1, block)).permute(0, 3, 1, 2, 4).flatten(2)
+        return torch.unflatten(mixed, 2, (-1, block)).permute(0, 3, 1, 2, 4).flatten(2)
 
     def _plan(self, kept: int, causal: bool, q: Tensor) -> tuple[Tensor, Tensor]:
         """Where the block's rows are kept, and what is added to the scores."""

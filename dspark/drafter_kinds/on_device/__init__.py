@@ -1,0 +1,1 @@
+"""Rounds that stay on a GPU: one upload, a few graphs, and one download."""

@@ -1,0 +1,45 @@
+"""The worker's rows of `dspark bench device`: what a sampled round of a DSpark drafter asks of a GPU."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from dspark.drafter_kinds import dspark_checkpoint
+from dspark.drafter_kinds.kind import Loading
+from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
+from dspark.lab.drafted_rounds import SPARSE, DraftedRounds
+from dspark.lab.fake_cuda import Counts, FakeCuda
+from dspark.lab.proof.tiny_pair import write_drafter, write_target
+from dspark.models.outline import open_outline
+from dspark_workers.device_chain import DeviceSampler
+
+
+def _round(gpu: FakeCuda, rounds: DraftedRounds, requests: int) -> Counts:
+    """Each request brings three context rows."""
+    gpu.reset()
+    for slot in range(requests):
+        rounds.commit(slot, 3)
+    rounds.draft([(slot, DEPTH, SPARSE) for slot in range(requests)])
+    return gpu.reset()
+
+
+def figures(folder: Path) -> Iterator[Figure]:
+    """folder: room for a pair."""
+    target = write_target(folder / "drafted for")
+    drafter = write_drafter(folder / "drafter", target, layers=5, block_size=DEPTH)
+    outline, loading = open_outline(str(target)), Loading("cuda", "bf16", REQUESTS, 128)
+    with FakeCuda() as gpu:
+        spec = dspark_checkpoint.read(str(drafter), outline.config)
+        rounds = DraftedRounds(dspark_checkpoint.load(drafter, outline, loading), spec, loading)
+        for slot in range(REQUESTS):
+            rounds.open(slot, 20 + 5 * slot)
+        assert isinstance(rounds.sampler, DeviceSampler)
+        with rounds.sampler.graphs.mode("eager"):
+            one, many = _round(gpu, rounds, 1), _round(gpu, rounds, REQUESTS)
+        in_graphs = _round(gpu, rounds, REQUESTS)
+    yield Figure("worker, 5 layers, without graphs: launches for one request", one.launches, 237)
+    yield Figure("worker: launches for 16 requests", many.launches, 2097)
+    yield Figure("worker: the second over the first", many.launches / one.launches, 2097 / 237, 1.2)
+    yield Figure("worker, as served in CUDA graphs: launches for 16 requests", in_graphs.launches, 2097, 2 * DEPTH)
+    yield Figure("worker: blocking copies for 16 requests", in_graphs.blocking, 338, 4)

@@ -1,0 +1,123 @@
+"""Short checks of a GPU against the CPU, with tiny random models: what `dspark doctor --device` runs.
+
+A check answers with what it saw, or raises `MismatchError`. Models compute in fp32, where two devices agree closely
+enough for the same tokens, and once more in bf16, as they are served.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+import torch
+
+from dspark.drafter_kinds.kind import Loading
+from dspark.drafter_kinds.register import kind_of
+from dspark.lab.drafted_rounds import DraftedRounds, distance
+from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_target
+from dspark.models.files.source import open_target
+from dspark.models.outline import open_outline
+from dspark.models.segments import Segment
+from dspark.models.serving import load_for_serving
+from dspark.sampling import device_rows
+from dspark.sampling.dyadic import MASS, draw, sparse_row
+from dspark_workers.device_chain import DeviceSampler
+
+CLOSE = 1e-3
+"""Of rows and confidences: another device, or padding, changes the order of fp32 sums."""
+CLOSE_IN_BF16 = 0.1
+"""Of the logits' norm."""
+PROMPTS = ([100, 7, 31], [*range(20, 60)], [5], [*range(200, 212)])
+VOCAB, TOKENS, DEPTH = 151_936, 24, 5
+
+
+class MismatchError(Exception):
+    """The device has computed something else than the CPU."""
+
+
+def run(device: str) -> Iterator[tuple[str, bool, str]]:
+    """Each check's name, whether it passed, and what it saw."""
+    with tempfile.TemporaryDirectory(prefix="dspark-doctor-") as name:
+        folder = Path(name)
+        target = write_target(folder / "target")
+        checks: dict[str, Callable[[str], str]] = {
+            "rows and draws": rows,
+            "greedy text": partial(greedy_text, target),
+            "rounds of a DSpark drafter": partial(rounds, target, write_drafter(folder / "dspark", target)),
+            "rounds of a draft model": partial(rounds, target, write_sibling(folder / "sibling", target)),
+        }
+        for title, check in checks.items():
+            try:
+                yield title, True, check(device)
+            except Exception as error:  # whatever a card does is a finding, and the next check may say more
+                kind = "" if isinstance(error, MismatchError) else f"{type(error).__name__}: "
+                yield title, False, kind + str(error).partition("\n")[0]
+
+
+def rows(device: str) -> str:
+    """The same logits must give the same integers."""
+    random, compared = np.random.default_rng(0), 0
+    for width, count in ((64, 8), (256, 8), (VOCAB, 2)):
+        logits = np.round(16 * random.standard_normal((count, VOCAB), np.float32)) / 4  # with many ties
+        temperatures, words = random.uniform(0.2, 1.5, count), random.integers(0, MASS, count)
+        entries = np.append(random.integers(1, width, count - 1), width)
+        *given, on_device = (torch.tensor(array, device=device) for array in (logits, temperatures, entries, words))
+        made = device_rows.rows(given[0], given[1], given[2], width)
+        places, counts, drawn = (tensor.cpu().numpy() for tensor in (*made, device_rows.draw(*made, on_device)))
+        for n, kept in enumerate(counts > 0):
+            row = sparse_row(logits[n], None, float(temperatures[n]), int(entries[n]))
+            same = np.array_equal(places[n][kept], row.ids) and np.array_equal(counts[n][kept], row.counts)
+            if not same or drawn[n] != draw(row, int(words[n])):
+                raise MismatchError(f"a row of {entries[n]} entries has other counts or another draw than the CPU's")
+            compared += len(row)
+    return f"{compared:,} counts are the CPU's"
+
+
+def greedy_text(target: Path, device: str) -> str:
+    """The CPU's texts, token by token, must come out of batches that verify one draft or several."""
+    texts = [list(prompt) for prompt in PROMPTS]
+    wanted = _logits(target, "cpu", "fp32", texts, 1)
+    for step in (1, DEPTH + 1):
+        if not np.array_equal(_logits(target, device, "fp32", texts, step).argmax(-1), wanted.argmax(-1)):
+            raise MismatchError(f"with {step} rows a request, the text differs from the CPU's")
+    apart = np.linalg.norm(_logits(target, device, "bf16", texts, DEPTH + 1) - wanted) / np.linalg.norm(wanted)
+    if not apart < CLOSE_IN_BF16:
+        raise MismatchError(f"logits in bf16 differ from the CPU's by {apart:.1%}")
+    return f"{len(texts) * TOKENS} tokens are the CPU's; bf16 moves the logits by {apart:.1%}"
+
+
+def _logits(target: Path, device: str, dtype: str, texts: list[list[int]], step: int) -> np.ndarray:
+    """[texts, TOKENS, vocabulary] after the prompts, `step` rows in a pass. A text that ends is continued greedily."""
+    model, _ = load_for_serving(open_target(str(target)), device=device, dtype=dtype)
+    cache, found = model.new_cache(len(texts), 128), []
+    model.forward(cache, [Segment(slot, 0, prompt) for slot, prompt in enumerate(PROMPTS)], logit_rows=[0])
+    for done in range(0, TOKENS, step):
+        starts = [len(prompt) - 1 + done for prompt in PROMPTS]
+        segments = [Segment(slot, start, texts[slot][start : start + step]) for slot, start in enumerate(starts)]
+        found.append(model.forward(cache, segments).logits.reshape(len(texts), step, -1).copy())
+        for text, start, logits in zip(texts, starts, found[-1], strict=True):
+            if len(text) == start + step:
+                text.append(int(logits[-1].argmax()))
+    return np.concatenate(found, axis=1)
+
+
+def rounds(target: Path, drafter: Path, device: str) -> str:
+    """Mixed batches must draft what the CPU drafts. In bf16, where tokens may differ, they must run."""
+    outline, kind = open_outline(str(target)), kind_of(str(drafter))
+    spec, made, graphs = kind.read(str(drafter), outline.config), [], set()
+    for place, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
+        loading = Loading(place, dtype, slots=5, length=64)
+        drafting = DraftedRounds(kind.load(drafter, outline, loading), spec, loading)
+        made.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))
+        if isinstance(drafting.sampler, DeviceSampler):
+            because = drafting.sampler.eager_because
+            graphs.add(f"no CUDA graphs, because {because}" if because else "in CUDA graphs")
+    apart = max(distance(on_host, on_device) for on_host, on_device in zip(made[0], made[1], strict=True))
+    if not apart < CLOSE:
+        raise MismatchError(
+            "other tokens than the CPU's" if apart == 1 else f"rows differ from the CPU's by {apart:.1e}"
+        )
+    return f"{len(made[0])} chains are the CPU's, rows within {apart:.0e}; {'; '.join(sorted(graphs))}"

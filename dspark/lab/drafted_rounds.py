@@ -1,0 +1,92 @@
+"""Rounds of made-up requests for a loaded drafter, through the worker's own slots and sampler, without a wire.
+
+The same seed gives the same taps, texts and keys on every device, whatever is drafted, so two devices can be compared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from dspark.drafter_kinds.kind import Chain, Drafter, DrafterSpec, DraftPolicy, Loading
+from dspark.sampling.philox import Keys
+from dspark.sampling.row import MASS
+from dspark_proto import CONFIDENCE_MAX, Lane
+from dspark_workers.chain import Draft, Proposal
+from dspark_workers.samplers import sampler_for
+from dspark_workers.server import MAX_SUPPORT
+from dspark_workers.slots import DraftSlots
+
+GREEDY, SPARSE = DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(0.8, 64, Lane.RATIO)
+POLICIES = (
+    GREEDY,
+    SPARSE,
+    DraftPolicy(1, 1, Lane.MATCH),
+    DraftPolicy(0.3, 7, Lane.RATIO),
+    DraftPolicy(1, 0, Lane.RATIO),
+)
+"""One of every form of row."""
+
+
+class DraftedRounds:
+    """tokens: the few that texts are made of, so that they repeat themselves."""
+
+    def __init__(
+        self, drafter: Drafter, spec: DrafterSpec, loading: Loading, tokens: Sequence[int] = (3, 4, 5), seed: int = 0
+    ) -> None:
+        self.drafter, self._tap_width, self._tokens = drafter, spec.tap_width, tokens
+        self.sampler, _ = sampler_for(drafter, spec.vocab_size, MAX_SUPPORT)
+        self.slots, self._random = DraftSlots(drafter, loading.slots, loading.length), np.random.default_rng(seed)
+        self._anchors: dict[int, int] = {}
+
+    def open(self, slot: int, prompt: int) -> None:
+        """A request with so many tokens of context, which the drafter has had the time to take in."""
+        self.slots.open(slot)
+        self._anchors[slot] = self._tokens[0]
+        self.commit(slot, prompt)
+        while self.drafter.catch_up():
+            pass
+
+    def commit(self, slot: int, count: int) -> None:
+        """The anchor and further tokens, `count` in all, become context."""
+        first, tokens = self.slots.context_end(slot), self._random.choice(self._tokens, count).tolist()
+        taps = self._random.standard_normal((count, self._tap_width), np.float32).view(np.uint16)[:, 1::2]
+        self.slots.extend(slot, first, np.ascontiguousarray(taps))
+        self.slots.tell(slot, first, [self._anchors[slot], *tokens[:-1]])
+        self._anchors[slot] = tokens[-1]
+
+    def draft(self, requests: Sequence[tuple[int, int, DraftPolicy]]) -> list[Draft]:
+        """One round of these (slot, depth, policy)."""
+        drafts = []
+        for slot, depth, policy in requests:
+            end = self.slots.context_end(slot)
+            drafts.append(Draft(Chain(slot, depth, policy, [self._anchors[slot]]), end, Keys(slot, 0, end)))
+        self.sampler.sample(drafts)
+        return drafts
+
+    def mixed(self, depth: int, rounds: int) -> list[Proposal]:
+        """Batches of changing size, with every form of row and depths up to `depth`. Raises what ends a draft."""
+        random, proposals, slots = self._random, [], self.slots.slots
+        for slot in range(slots):
+            self.open(slot, int(random.integers(1, self.slots.length - rounds * (depth + 1))))
+        for _ in range(rounds):
+            batch = random.permutation(slots)[: random.integers(1, slots + 1)].tolist()
+            for slot in batch:
+                self.commit(slot, int(random.integers(1, depth + 2)))
+            for draft in self.draft([(s, depth - s % 2, POLICIES[s % len(POLICIES)]) for s in batch]):
+                if draft.error is not None:
+                    raise draft.error
+                proposals.append(draft.proposal)
+        return proposals
+
+
+def distance(first: Proposal, second: Proposal) -> float:
+    """The largest total variation of two rows, or difference of two confidences; 1 where the tokens differ."""
+    if first.tokens != second.tokens:
+        return 1.0
+    apart = [abs(a - b) / CONFIDENCE_MAX for a, b in zip(first.confidences, second.confidences, strict=True)]
+    for a, b in zip(first.rows, second.rows, strict=True):
+        differences = np.bincount(np.concatenate([a.ids, b.ids]), np.concatenate([a.counts, -b.counts]))
+        apart.append(float(np.abs(differences).sum()) / (2 * MASS))
+    return max(apart)

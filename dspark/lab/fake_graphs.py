@@ -1,0 +1,82 @@
+"""CUDA graphs for the stand-in device: a capture records calls, and a replay makes them again as one launch.
+
+As on a card, a capture fails at a call that makes the host wait, and a replay uses the very tensors and Python values
+that were captured. Unlike there, a capture also computes, and what it makes is not renewed by a replay.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+
+@dataclass(frozen=True, slots=True)
+class _Made:
+    """Stands for a tensor that a call of the graph makes. The graph does not keep it, as a card's does not."""
+
+    graph: object
+    number: int
+
+
+def _mapped(value: Any, change: Any) -> Any:
+    if isinstance(value, dict):
+        return {name: _mapped(part, change) for name, part in value.items()}
+    if isinstance(value, list):
+        return [_mapped(part, change) for part in value]
+    return tuple(_mapped(part, change) for part in value) if isinstance(value, tuple) else change(value)
+
+
+def _results(result: object) -> list[Tensor]:
+    return [part for part in (result if isinstance(result, list | tuple) else [result]) if isinstance(part, Tensor)]
+
+
+class FakeGraph:
+    def __init__(self, gpu: Any) -> None:
+        """gpu: the `FakeCuda`."""
+        self._gpu, self._made, self._thread = gpu, 0, threading.get_ident()
+        self._calls: list[tuple[Any, Any, Any]] = []
+
+    def record(self, call: Any) -> None:
+        if threading.get_ident() != self._thread:
+            return
+        if call.blocking:
+            raise RuntimeError(f"CUDA error: operation not permitted when stream is capturing ({call.name})")
+        self._calls.append((call.function, _mapped(call.args, self._named), _mapped(call.kwargs, self._named)))
+        for tensor in _results(call.result):
+            tensor.__dict__["fake_made"] = _Made(self, self._made)
+            self._made += 1
+
+    def _named(self, value: object) -> object:
+        made = value.__dict__.get("fake_made") if isinstance(value, Tensor) else None
+        return made if made is not None and made.graph is self else value
+
+    def replay(self) -> None:
+        made: list[Tensor] = []
+
+        def found(value: object) -> object:
+            return made[value.number] if isinstance(value, _Made) else value
+
+        with self._gpu.unseen(), torch.inference_mode():
+            for function, args, kwargs in self._calls:
+                made += _results(function(*_mapped(args, found), **_mapped(kwargs, found)))
+        self._gpu.counts.launches += 1
+
+
+def graph_functions(gpu: Any) -> dict[str, Any]:
+    """What replaces the functions of `torch.cuda` for graphs."""
+
+    @contextmanager
+    def capture(graph: FakeGraph, **options: object) -> Iterator[None]:
+        gpu.hooks.append(graph.record)
+        try:
+            yield
+        finally:
+            gpu.hooks.remove(graph.record)
+
+    return {"CUDAGraph": lambda: FakeGraph(gpu), "graph": capture, "graph_pool_handle": lambda: (0, 1)}

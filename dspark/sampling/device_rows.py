@@ -1,0 +1,105 @@
+"""Proposal rows and their draws on a device, for all requests of a batch at once.
+
+Invariants:
+
+- For the same logits the counts are those of ``dyadic.sparse_row`` and ``dense.dense_row``, and a draw is
+  ``dyadic.draw``. Every FP64 operation is one that IEEE 754 rounds once, in an operator of its own so that none is
+  fused, and weights are added in numpy's order.
+- Nothing is read on the host and no shape depends on data, so a CUDA graph can hold it.
+- Logits that define no row give valid places and counts without meaning: the caller asks ``define_rows``.
+
+It never makes a random number.
+"""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.sampling.exponential import EXPONENT_SHIFT, LOWEST, reduced
+from dspark.sampling.row import MASS
+
+_LEAF, _LANES = 128, 8
+"""numpy halves a sum until a part has at most so many values, and adds those in so many interleaved sums."""
+
+
+def define_rows(logits: Tensor) -> Tensor:
+    """For float32[rows, n], whether each row has a finite maximum and no NaN."""
+    return logits.amax(1).isfinite()
+
+
+def best_places(logits: Tensor, count: int) -> Tensor:
+    """Places [rows, count] of the largest of float32[rows, n], the largest first, ties to the lowest place."""
+    bits = (logits + 0.0).view(torch.int32)  # the sum turns -0.0 into the 0.0 that it equals
+    ranks = bits ^ ((bits >> 31) & 0x7FFFFFFF)
+    # `topk` breaks ties as it likes, so no two keys are equal.
+    keys = (ranks.long() << 32) - torch.arange(logits.shape[1], device=logits.device)
+    return keys.topk(count).indices
+
+
+def rows(logits: Tensor, temperatures: Tensor, entries: Tensor, width: int) -> tuple[Tensor, Tensor]:
+    """Places and counts, both int64[rows, width]: first a row's entries with ascending places, then counts of zero.
+
+    Args:
+        logits: float32[rows, n], before the temperature; ``-inf`` masks a token.
+        temperatures: float64[rows], above 0.
+        entries: int64[rows], the most entries of each row, at most ``width`` <= n.
+    """
+    length = logits.shape[1]
+    places = best_places(logits, width)
+    values = logits.gather(1, places)
+    kept = (torch.arange(width, device=logits.device) < entries[:, None]) & (values > -torch.inf)
+    shifted = (values.double() - values[:, :1].double()) / temperatures[:, None]
+    order = torch.where(kept, places, places + length).argsort(dim=1)
+    weights = _exponentials(torch.where(kept, shifted, -torch.inf).gather(1, order))
+    scaled = weights / _ordered_sum(weights, kept.sum(1)) * MASS
+    floors = scaled.floor()
+    counts = floors.long()
+    by_remainder = (floors - scaled).argsort(dim=1, stable=True)
+    raised = torch.arange(width, device=logits.device) < MASS - counts.sum(1, keepdim=True)
+    return places.gather(1, order), counts.scatter_add_(1, by_remainder, raised.long())
+
+
+def draw(places: Tensor, counts: Tensor, words: Tensor) -> Tensor:
+    """The place [rows] of each 24-bit word: that of the first cumulative count strictly above it."""
+    passed = (counts.cumsum(1) <= words[:, None]).sum(1, keepdim=True)
+    return places.gather(1, passed.clamp_(max=places.shape[1] - 1))[:, 0]
+
+
+def _exponentials(values: Tensor) -> Tensor:
+    series, shifted = reduced(values.clamp(min=LOWEST))
+    bits: Tensor = series.view(torch.int64) + (shifted.view(torch.int64) << EXPONENT_SHIFT)
+    return bits.view(torch.float64).masked_fill_(values < LOWEST, 0.0)
+
+
+def _ordered_sum(weights: Tensor, lengths: Tensor) -> Tensor:
+    """``numpy.sum`` [rows, 1] of the first `lengths` weights of each row.
+
+    The lengths are data, so all rows go through the tree of the longest. What a row's own tree lacks adds zeros.
+    """
+    starts, lengths, longest = torch.zeros_like(lengths)[:, None], lengths[:, None], weights.shape[1]
+    while longest > _LEAF:
+        left = torch.where(lengths > _LEAF, lengths // (2 * _LANES) * _LANES, lengths)
+        starts = torch.stack([starts, starts + left], dim=2).flatten(1)
+        lengths = torch.stack([left, lengths - left], dim=2).flatten(1)
+        longest = longest // 2 + _LANES
+    padded = F.pad(weights, (0, 1))
+
+    def taken(first: Tensor, count: Tensor, most: int) -> Tensor:
+        steps = torch.arange(most, device=weights.device)
+        places = torch.where(steps < count[..., None], first[..., None] + steps, weights.shape[1])
+        return padded.gather(1, places.flatten(1)).view_as(places)
+
+    rest, groups = lengths % _LANES, min(_LEAF, weights.shape[1] + _LANES - 1) // _LANES
+    in_lanes = lengths - rest
+    total, *later = taken(starts, in_lanes, groups * _LANES).view(*starts.shape, groups, _LANES).unbind(2)
+    total = _halving_sum(sum(later, total))[..., 0]
+    return _halving_sum(sum(taken(starts + in_lanes, rest, _LANES - 1).unbind(2), total))
+
+
+def _halving_sum(values: Tensor) -> Tensor:
+    """Neighbours along the last axis, a power of two long, are added until one value is left."""
+    while values.shape[-1] > 1:
+        values = values[..., ::2] + values[..., 1::2]
+    return values

@@ -1,0 +1,247 @@
+"""A round that stays on the device drafts what the host's sampler drafts, in a fixed number of launches and one
+wait."""
+
+import logging
+from contextlib import contextmanager
+
+import numpy as np
+import pytest
+import torch
+
+from dspark.drafter_kinds import dspark_checkpoint
+from dspark.drafter_kinds.blocks import loading as blocks
+from dspark.drafter_kinds.kind import DeviceDrafter, Loading
+from dspark.drafter_kinds.on_device import block_drafter, block_steps, model_drafter
+from dspark.drafter_kinds.register import kind_of
+from dspark.lab.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
+from dspark.lab.fake_cuda import FakeCuda
+from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.drafter import DrafterNetwork
+from dspark.models.shapes import EMBED
+from dspark.sampling.dyadic import RowError
+from dspark_workers.device_chain import DeviceSampler
+from tests.parallel.threads import groups_of, on_all
+
+CLOSE = 1e-3
+"""Padding changes the order of fp32 sums."""
+
+
+@pytest.fixture(scope="module")
+def target(tiny_pair):
+    return open_target(str(tiny_pair.target))
+
+
+@pytest.fixture(scope="module")
+def sibling(tiny_pair, tmp_path_factory):
+    return write_sibling(tmp_path_factory.mktemp("sibling") / "model", tiny_pair.target)
+
+
+@pytest.fixture
+def gpu():
+    with FakeCuda() as gpu:
+        yield gpu
+
+
+@pytest.fixture
+def eager(monkeypatch):
+    monkeypatch.setattr(DeviceSampler, "_capture", lambda _: "this test wants none")
+
+
+def loaded(where, target, device, slots=5, length=64, **options):
+    kind, loading = kind_of(str(where)), Loading(device, "fp32", slots, length, **options)
+    return DraftedRounds(kind.load(where, target, loading), kind.read(str(where), target.config), loading)
+
+
+def random_network(target, device, slots=5, length=64, tokens=(3, 4, 5), **changes):
+    config = drafter_config(target.config, **changes)
+    weights = drafter_weights(config) | {EMBED: torch.randn(288, 64, generator=torch.Generator().manual_seed(0))}
+    network = DrafterNetwork(config, {name: weight.to(device) for name, weight in weights.items()})
+    loading = Loading(device, "fp32", slots, length)
+    drafter = blocks.lead(network, config, draft_ids(config).int().numpy(), loading)
+    return DraftedRounds(drafter, config, loading, tokens)
+
+
+def assert_same(on_device, on_host):
+    assert max(distance(*pair) for pair in zip(on_device, on_host, strict=True)) < CLOSE
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("kind", ["dspark", "draft_model"])
+def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target, sibling, gpu, monkeypatch):
+    monkeypatch.setattr(block_drafter, "SHORTEST_SPAN", 32)
+    monkeypatch.setattr(model_drafter, "SHORTEST_SPAN", 64)
+    where = tiny_pair.drafter if kind == "dspark" else sibling
+    rounds = loaded(where, target, "cuda", slots=7, length=90, stop_below=0.01)
+    assert rounds.sampler.eager_because is None
+    assert len(rounds.drafter.spans) > 1
+    pinned, proposals = gpu.counts.pinned_allocations, rounds.mixed(4, 10)
+    assert_same(proposals, loaded(where, target, "cpu", slots=7, length=90, stop_below=0.01).mixed(4, 10))
+    assert kind != "dspark" or gpu.counts.pinned_allocations == pinned
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"markov_head": "rnn"},
+        {"markov_head": "gated", "confidence_head": False, "first_row": 1},
+        {"windows": (6, 3), "causal": (1,)},
+        {"windows": (0, 5)},
+    ],
+    ids=str,
+)
+def test_every_form_of_the_network(changes, target, gpu, eager, monkeypatch):
+    monkeypatch.setattr(block_steps, "LEAST_ROWS", 1)  # so that prompts take several uploads
+    assert_same(*(random_network(target, device, **changes).mixed(4, 4) for device in ("cuda", "cpu")))
+
+
+def test_repetitions_are_favoured_and_drafted_outright_as_on_the_host(target, gpu, eager):
+    made = [], []
+    for device, proposals in zip(("cuda", "cpu"), made, strict=True):
+        rounds = random_network(target, device, tokens=(3, 5))
+        for prompt in (1, 2, 3, 5, 9, 30, 50):
+            rounds.open(0, prompt)
+            rounds.open(1, prompt)
+            proposals += [draft.proposal for draft in rounds.draft([(0, 4, GREEDY), (1, 4, SPARSE)])]
+    assert_same(*made)
+    tokens = [token for proposal in made[0] for token in proposal.tokens]
+    assert 5 in tokens, "a token that the draft vocabulary lacks"
+    assert 3 in tokens
+
+
+@pytest.mark.parametrize("kind", ["dspark", "draft_model"])
+@pytest.mark.parametrize("policy", [GREEDY, SPARSE], ids=["greedy", "sampled"])
+def test_sixteen_requests_cost_the_launches_of_one_and_one_wait(kind, policy, tiny_pair, target, sibling, gpu, eager):
+    rounds = loaded(tiny_pair.drafter if kind == "dspark" else sibling, target, "cuda", slots=16, length=32)
+    for slot in range(16):
+        rounds.open(slot, 3 + slot)
+    counts = []
+    for requests in (1, 1, 16):
+        gpu.reset()
+        for slot in range(requests):
+            rounds.commit(slot, 1)
+        rounds.draft([(slot, 4, policy) for slot in range(requests)])
+        counts.append(gpu.reset())
+    _, one, many = counts
+    assert many.launches <= 1.2 * one.launches
+    assert (many.uploads, many.downloads, many.blocking, many.pinned_allocations) == (1, 1, 1, 0)
+
+
+def test_in_graphs_a_round_is_two_launches_a_position(target, gpu, caplog):
+    with caplog.at_level(logging.INFO):
+        rounds = random_network(target, "cuda", slots=1, markov_head="rnn")
+    assert "CUDA graphs, checked in" in caplog.text
+    rounds.open(0, 9)
+    gpu.reset()
+    [draft] = rounds.draft([(0, 4, SPARSE)])
+    assert (gpu.counts.launches, gpu.counts.blocking) == (8, 1)
+    on_host = random_network(target, "cpu", slots=1, markov_head="rnn")
+    on_host.open(0, 9)
+    assert_same([draft.proposal], [on_host.draft([(0, 4, SPARSE)])[0].proposal])
+
+
+@contextmanager
+def steering(change):
+    honest = DrafterNetwork.steer
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(DrafterNetwork, "steer", lambda *given: honest(*given[:3], change(given[3]), given[4]))
+        yield
+
+
+def baked_in(previous):
+    """What a kernel does whose launch depends on data that the host has seen."""
+    with torch._C.DisableTorchFunction():
+        token = int(previous[0])
+    return torch.full_like(previous, token)
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"), [(lambda p: p + 0 * int(p[0]), "a capture failed: CUDA"), (baked_in, "gave other drafts")]
+)
+def test_a_graph_that_fails_or_differs_is_not_used_and_one_line_says_why(change, reason, target, gpu, caplog):
+    with steering(change):
+        rounds = random_network(target, "cuda", slots=1)
+    [line] = caplog.messages
+    assert "without CUDA graphs" in line
+    assert reason in line
+    assert len(rounds.sampler.graphs) == 0
+    assert_same(rounds.mixed(4, 2), random_network(target, "cpu", slots=1).mixed(4, 2))
+
+
+@pytest.mark.parametrize("policy", POLICIES, ids=str)
+def test_taps_that_are_no_numbers_cost_their_request_alone(policy, target, gpu, eager):
+    rounds = random_network(target, "cuda", slots=2)
+    nan = np.full((20, 128), 0x7FC0, np.uint16)
+    for slot in range(2):
+        rounds.open(slot, 1)
+    rounds.slots.extend(0, 1, nan)
+    rounds.commit(1, 30)
+    spoilt, neighbour = rounds.draft([(0, 4, policy), (1, 4, policy)])
+    assert isinstance(spoilt.error, RowError)
+    assert (neighbour.error, neighbour.drawn) == (None, 4)
+    rounds.slots.extend(0, 21, nan)  # these still wait for an upload when the slot gets its next request
+    rounds.open(0, 2)
+    assert [draft.error for draft in rounds.draft([(0, 4, policy), (1, 4, policy)])] == [None, None]
+
+
+def test_a_batch_beyond_the_largest_size_takes_several_passes(target, gpu, eager):
+    made = []
+    for device in ("cuda", "cpu"):
+        rounds = random_network(target, device, slots=45, length=8)
+        for slot in range(45):
+            rounds.open(slot, 2)
+        drafts = rounds.draft([(slot, 2, SPARSE if slot < 35 else POLICIES[-1]) for slot in range(45)])
+        made.append([draft.proposal for draft in drafts])
+    assert_same(*made)
+
+
+def test_a_draft_model_ends_its_chain_where_its_context_does(target, sibling, gpu, eager):
+    made = []
+    for device in ("cuda", "cpu"):
+        rounds = loaded(sibling, target, device, slots=3, length=512, stop_below=0.0)
+        for slot, prompt in enumerate((510, 4, 512)):
+            rounds.open(slot, prompt)
+        drafts = rounds.draft([(slot, 6, GREEDY) for slot in range(3)])
+        assert [draft.drawn for draft in drafts] == [2, 6, 0]
+        made.append([draft.proposal for draft in drafts])
+    assert_same(*made)
+
+
+def test_a_draft_model_goes_on_from_its_own_accepted_drafts_without_a_further_pass(target, sibling, gpu, eager):
+    made = []
+    for device in ("cpu", "cuda"):
+        rounds, proposals = loaded(sibling, target, device, slots=1, stop_below=0.0), []
+        rounds.open(0, 5)
+        for accepted in (4, 0, 2, 4):
+            gpu.reset()
+            [draft] = rounds.draft([(0, 4, SPARSE)])
+            assert gpu.counts.uploads == (device == "cuda")
+            end, kept = rounds.slots.context_end(0), draft.chain.tokens[: 1 + accepted]
+            rounds.slots.extend(0, end, np.empty((len(kept), 0), np.uint16))
+            rounds.slots.tell(0, end, kept)
+            proposals.append(draft.proposal)
+        made.append(proposals)
+    assert_same(*made)
+
+
+def test_who_insists_on_working_ahead_gets_the_hosts_sampler(target, sibling, gpu):
+    rounds = loaded(sibling, target, "cuda", slots=2, work_ahead=True)
+    assert rounds.drafter.works_ahead
+    assert not isinstance(rounds.drafter, DeviceDrafter)
+    assert_same(rounds.mixed(3, 2), loaded(sibling, target, "cpu", slots=2).mixed(3, 2))
+
+
+@pytest.mark.system
+def test_two_ranks_on_devices_draft_what_one_host_drafts(tiny_pair, target, gpu):
+    def work(group):
+        loading = Loading("cuda", "fp32", 5, 64, group=group)
+        try:
+            if group.rank:
+                return dspark_checkpoint.follow(tiny_pair.drafter, target, loading)
+            return loaded(tiny_pair.drafter, target, "cuda", group=group).mixed(4, 6)
+        finally:
+            group.close()
+
+    with groups_of(2) as groups:
+        proposals = on_all(groups, work)[0]
+    assert_same(proposals, loaded(tiny_pair.drafter, target, "cpu").mixed(4, 6))

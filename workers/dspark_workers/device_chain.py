@@ -1,0 +1,191 @@
+"""The sequential part of a round on a GPU: `chain`'s rows and draws, without the host between two positions.
+
+The host derives every random word from the requests' keys beforehand. It uploads once, launches a few graphs for each
+position, and downloads once. A round takes the same time whatever is drawn.
+
+Batches, spans of attention and widths of rows come in a few static sizes. At start each of them is rehearsed with
+made-up requests, captured, and replayed with others; graphs are used only if every replay gave the eager bytes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from dspark.drafter_kinds.kind import MATCH_SUPPORT, DeviceDrafter, Shape
+from dspark.drafter_kinds.on_device.buffers import rounded_up
+from dspark.models.on_torch.graphs import Graphs, Mode
+from dspark.models.on_torch.staging import Staging, room
+from dspark.sampling import device_rows
+from dspark.sampling.dyadic import MASS, Row, RowError, RowFault, greedy_row
+from dspark_workers.chain import Draft
+from dspark_workers.report import logger
+
+TEMPERATURE, ENTRIES, WORDS = range(3)
+"""The sampler's words of a request's record."""
+TOKEN, STATE, BELIEF, ROW = range(4)
+"""Words of a result. ROW: ids and counts; only counts where a row is as wide as the vocabulary; nothing at width 1."""
+NO_ROW, DRAWN, OUTRIGHT = range(3)
+MOST_WHOLE_ROWS = 8
+"""Requests of a pass whose rows span the vocabulary: each takes megabytes of pinned memory."""
+
+
+class DeviceSampler:
+    """Draws the drafts of a batch. most_support: of a sparse row. eager_because: why the drafter runs in no graph, if
+    so.
+    """
+
+    def __init__(self, drafter: DeviceDrafter, most_support: int) -> None:
+        self._drafter, self._buffers = drafter, drafter.buffers
+        device, self._vocab_size = self._buffers.device, len(drafter.draft_ids)
+        self._widths = sorted({min(w, self._vocab_size) for w in (1, MATCH_SUPPORT, most_support, self._vocab_size)})
+        self._ids = torch.tensor(drafter.draft_ids, dtype=torch.int64, device=device)
+        words = self._buffers.depth * max(shape.batch * self._result_words(shape) for shape in self._shapes())
+        self._results = torch.zeros(words, dtype=torch.int32, device=device)
+        self._staging = Staging(device, down=room(self._results.nbytes))
+        self.graphs = Graphs(device)
+        started = time.perf_counter()
+        if failure := self._capture():
+            self.graphs.clear()
+            logger.warning("rounds run without CUDA graphs, and more slowly, because %s", failure)
+        elif drafter.eager_because:
+            logger.info("only the draws of a round run in CUDA graphs, because %s", drafter.eager_because)
+        else:
+            seconds = time.perf_counter() - started
+            logger.info("rounds run in %d CUDA graphs, checked in %.1f s", len(self.graphs), seconds)
+        self.eager_because = failure or drafter.eager_because
+
+    def _capture(self) -> str | None:
+        """Capture and check all graphs, before any slot is open. Returns what is wrong with them."""
+        for shape in self._shapes():
+            expected = self._rehearse(shape, "eager", seed=1)  # what fails here would fail in a round too
+            try:
+                self._rehearse(shape, "capture", seed=2)
+                if self._rehearse(shape, "replay", seed=1) != expected:
+                    return f"a replay for {shape.batch} requests gave other drafts than the eager round"
+            except RuntimeError as error:
+                return f"a capture failed: {str(error).splitlines()[0]}"
+        return None
+
+    @torch.inference_mode()
+    def sample(self, drafts: Sequence[Draft]) -> None:
+        """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
+        sparse: list[Draft] = []
+        whole: list[Draft] = []
+        for draft, ready in zip(drafts, self._drafter.ready([draft.chain for draft in drafts]), strict=True):
+            if not ready:
+                draft.fill()
+            elif draft.grows:
+                (whole if self._width([draft]) == self._vocab_size else sparse).append(draft)
+        for group in filter(None, (sparse, whole)):
+            width = self._width(group)
+            most = self._batches(width)[-1]
+            for first in range(0, len(group), most):
+                self._draft(group[first : first + most], width)
+
+    def _entries(self, draft: Draft) -> int:
+        return min(draft.chain.policy.entries or self._vocab_size, self._vocab_size)
+
+    def _width(self, drafts: Sequence[Draft]) -> int:
+        return rounded_up(max(map(self._entries, drafts)), self._widths)
+
+    def _batches(self, width: int) -> list[int]:
+        return [n for n in self._buffers.batches if n <= MOST_WHOLE_ROWS or width < self._vocab_size]
+
+    def _shapes(self) -> Iterator[Shape]:
+        """Every batch with every span and every width, which no graph depends on together; the largest first."""
+        spans = self._drafter.spans[::-1]
+        for batch in reversed(self._buffers.batches):
+            widths = [width for width in reversed(self._widths) if batch in self._batches(width)]
+            for n in range(max(len(spans), len(widths))):
+                yield Shape(batch, spans[min(n, len(spans) - 1)], widths[min(n, len(widths) - 1)])
+
+    def _result_words(self, shape: Shape) -> int:
+        return ROW + shape.width * (0 if shape.width == 1 else 1 if shape.width == self._vocab_size else 2)
+
+    @torch.inference_mode()
+    def _rehearse(self, shape: Shape, mode: Mode, seed: int) -> bytes:
+        random, (records, _) = np.random.default_rng(seed), self._buffers.host_records(shape.batch)
+        records[:] = random.integers(0, MASS, records.shape)
+        records[:, TEMPERATURE] = random.uniform(0.5, 1.5, shape.batch).view(np.int64)
+        records[:, ENTRIES] = random.integers(1, shape.width + 1, shape.batch)
+        self._drafter.rehearse(shape, random)
+        with self.graphs.mode(mode):
+            return self._run(shape, min(self._buffers.depth, 3)).tobytes()
+
+    def _draft(self, drafts: Sequence[Draft], width: int) -> None:
+        batch = rounded_up(len(drafts), self._buffers.batches)
+        span = self._drafter.stage([draft.chain for draft in drafts], batch)
+        records, _ = self._buffers.host_records(batch)
+        temperatures = records.view(np.float64)[:, TEMPERATURE]
+        temperatures[:], records[:, ENTRIES] = 1.0, 1
+        for number, draft in enumerate(drafts):
+            if draft.chain.policy.temperature:
+                temperatures[number], records[number, ENTRIES] = draft.chain.policy.temperature, self._entries(draft)
+                records[number, WORDS : WORDS + draft.chain.depth] = [draft.word(n) for n in range(draft.chain.depth)]
+        results = self._run(Shape(batch, span, width), max(draft.chain.depth for draft in drafts))
+        for number, draft in enumerate(drafts):
+            draft.most = self._drafter.took(draft.chain, results[:, number, TOKEN].tolist())
+            try:
+                self._finish(draft, results[:, number], width)
+            except Exception as error:  # the others still get their drafts
+                draft.error = error
+
+    def _run(self, shape: Shape, depth: int) -> NDArray[np.int32]:
+        """Results [depth, batch, words], valid until the next round."""
+        drafter, size = self._drafter, (self._buffers.depth, shape.batch, self._result_words(shape))
+        results = self._results[: size[0] * size[1] * size[2]].view(size)
+        drafter.upload(shape.batch)
+        try:
+            for position in range(depth):
+                step = partial(drafter.next if position else self._first, shape)
+                if drafter.eager_because:
+                    step()
+                else:
+                    self.graphs.run((position > 0, shape.batch, shape.span), step)
+                self.graphs.run(("draw", shape.batch, shape.width), partial(self._draw, shape, results))
+        except Exception:
+            self._buffers.wait()  # for the upload, before the host writes the next one
+            raise
+        return self._staging.download(results[:depth])[0]
+
+    def _first(self, shape: Shape) -> None:
+        self._buffers.position.zero_()
+        self._drafter.first(shape)
+
+    def _draw(self, shape: Shape, results: torch.Tensor) -> None:
+        buffers, batch = self._buffers, shape.batch
+        (records, _), logits, outright = buffers.records(batch), buffers.logits[:batch], buffers.outright[:batch]
+        if shape.width == 1:
+            drawn, row = logits.argmax(1), []
+        else:
+            temperatures = records.view(torch.float64)[:, TEMPERATURE]
+            places, counts = device_rows.rows(logits, temperatures, records[:, ENTRIES], shape.width)
+            drawn = device_rows.draw(places, counts, records[:, WORDS:].index_select(1, buffers.position)[:, 0])
+            is_whole = shape.width == self._vocab_size
+            row = [torch.empty_like(counts).scatter_(1, places, counts)] if is_whole else [self._ids[places], counts]
+        tokens = buffers.previous[:batch].copy_(self._ids[drawn].where(outright < 0, outright))
+        states = device_rows.define_rows(logits).long().where(outright < 0, OUTRIGHT)
+        head = torch.stack([tokens, states, buffers.beliefs[:batch].view(torch.int32).long()], dim=1)
+        results.index_copy_(0, buffers.position, torch.cat([head, *row], dim=1).int()[None])
+        buffers.position.add_(1)
+
+    def _finish(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
+        ids_only = draft.chain.policy.ids_only or self._entries(draft) == 1
+        beliefs = results.view(np.float32)[:, BELIEF].tolist()
+        for (token, state), belief, row in zip(results[:, :BELIEF].tolist(), beliefs, results[:, ROW:], strict=True):
+            if not draft.grows:
+                return
+            if state == NO_ROW:
+                raise RowError(RowFault.NOT_FINITE, "draft logits hold NaN or +inf, or nothing but -inf")
+            if ids_only or state == OUTRIGHT:
+                draft.take(token, greedy_row(token), belief, self._drafter.stop_below)
+                continue
+            ids, counts = (self._drafter.draft_ids, row) if width == self._vocab_size else (row[:width], row[width:])
+            kept = counts.nonzero()
+            draft.take(token, Row(ids[kept], counts[kept].astype(np.int64)), belief, self._drafter.stop_below)

@@ -1,0 +1,26 @@
+"""Which sampler draws for a drafter: the one on the side where its logits are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from dspark.drafter_kinds.kind import DeviceDrafter, Drafter
+from dspark_workers.ahead import Guesses
+from dspark_workers.chain import ChainSampler, Draft
+
+if TYPE_CHECKING:
+    from dspark_workers.device_chain import DeviceSampler
+
+
+def sampler_for(
+    drafter: Drafter, vocab_size: int, most_support: int
+) -> tuple[ChainSampler | DeviceSampler, Callable[[Draft], Guesses] | None]:
+    """The sampler, and what works ahead after a round if the drafter can. No slot may be open yet."""
+    if isinstance(drafter, DeviceDrafter):
+        from dspark_workers.device_chain import DeviceSampler  # a worker on a CPU does without torch
+
+        return DeviceSampler(drafter, most_support), None
+    sampler = ChainSampler(drafter, vocab_size)
+    return sampler, partial(Guesses, drafter, sampler) if drafter.works_ahead else None
