@@ -86,11 +86,11 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         "--drafter (digest of its weights)": identity.draft_identity,
         "--drafter (digest of its config)": _digest(sizes),
         "--max-context": str(machine.max_context),
-        "--block-size": str(loading.block_size),
+        "--draft-block-size": str(loading.block_size),
     }
     del source  # it holds the target's vocabulary
     words = [*binding.arguments(machine, without=Machine.TARGET_ONLY), "--drafter", str(spec.location)]
-    words += ["--block-size", str(settings.block_size)] if settings.block_size else []
+    words += ["--draft-block-size", str(settings.draft_block_size)] if settings.draft_block_size else []
     with _process(place, machine, secret_file, ["worker", *words], facts).joined() as group:
         (follow if place.rank else roles.run_worker)(replace(settings, group=group))
 

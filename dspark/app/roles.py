@@ -222,7 +222,7 @@ def local_workers(
     kind_of(str(resolved.directory)).sizes(resolved.directory)  # raises for a drafter that no worker of ours can load
     drafting = drafting or Drafting()
     if resolved.config.tap_width and resolved.depth > resolved.config.usual_depth:
-        drafting = replace(drafting, block_size=drafting.block_size or resolved.depth)
+        drafting = replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
     arguments = binding.arguments(machine, drafting, without=Machine.TARGET_ONLY)
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]

@@ -196,7 +196,7 @@ class Drafting:
             help="A draft model ends a chain once the chance that all of it is accepted is below this.",
         ),
     ] = None
-    block_size: Annotated[
+    draft_block_size: Annotated[
         int | None,
         Option(min=1, show_default="the drafter's own", help="Drafts of a block: DeepSeek-V4's drafter takes 5 to 7."),
     ] = None

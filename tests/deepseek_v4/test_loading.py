@@ -122,7 +122,7 @@ def test_a_foreign_drafter_may_tap_the_last_layer_of_such_a_target(model, tmp_pa
 
 
 def test_a_block_has_5_rows_unless_the_worker_is_told_7(model, tiny_pair):
-    assert (hello(model).max_depth, hello(model, block_size=7).max_depth) == (5, 7)
+    assert (hello(model).max_depth, hello(model, draft_block_size=7).max_depth) == (5, 7)
     assert (plugins_pair(model).drafter.depth, plugins_pair(model, 7).drafter.depth) == (5, 7)
     with pytest.raises(UserError, match="use 7 or less"):
         plugins_pair(model, 8)
@@ -132,8 +132,8 @@ def test_a_block_has_5_rows_unless_the_worker_is_told_7(model, tiny_pair):
         (tiny_pair.target, tiny_pair.drafter, 7, "have 4 drafts"),
         (tiny_pair.target, tiny_pair.target, 7, "has no block"),
     ):
-        with pytest.raises(UserError, match=f"^--block-size {wanted}: .*{message}"):
-            find_drafter(settings(target, drafter, block_size=wanted))
+        with pytest.raises(UserError, match=f"^--draft-block-size {wanted}: .*{message}"):
+            find_drafter(settings(target, drafter, draft_block_size=wanted))
 
 
 def test_plan_takes_taps_and_depth_from_the_drafter(model):

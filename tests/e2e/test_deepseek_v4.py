@@ -76,7 +76,7 @@ def checked(ask, depth, own_text):
 
 
 def remotely(target, own_text, depth, ranks, support):
-    options = ("--tp", str(ranks), "--step-deadline-s", "120", *["--block-size", "7"] * (depth == 7))
+    options = ("--tp", str(ranks), "--step-deadline-s", "120", *["--draft-block-size", "7"] * (depth == 7))
     with (
         role("worker", target, "--listen", "tcp://127.0.0.1:0", *options) as address,
         verifier("spark", target, "--worker", address, num_speculative_tokens=depth, draft_support=support) as ask,

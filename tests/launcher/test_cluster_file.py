@@ -183,13 +183,18 @@ def test_a_vllm_group(tmp_path, monkeypatch):
         vllm_role.main([str(tmp_path / "keys") if "api-keys" in word else word for word in made[role].words[4:]])
     assert ["--headless" in words for words in started] == [False, True]
     assert os.environ["VLLM_API_KEY"] == "hush"
-    assert json.loads(started[0][started[0].index("--speculative-config") + 1])["speculator_options"] == {
+    options = json.loads(started[0][started[0].index("--speculative-config") + 1])["speculator_options"]
+    assert options == {
         "workers_file": "/state/main.workers",
         "secret_file": "/home/u/dspark/link.secret",
-        "drafter": "/home/u/models/qwen3-32b-drafter",
-        "worker_context": 8192,
-        "worker_slots": 8,
+        "worker_context": 2048,
+        "worker_slots": 16,
     }
+    text = (EXAMPLES / "two-sparks.yaml").read_text()
+    (tmp_path / "named.yaml").write_text(text.replace("# ranks_per_worker: 2", "drafter: ~/d\n    draft_block_size: 7"))
+    named = commands(read(tmp_path / "named.yaml"))
+    assert speculative(named["main.rank0"])["speculator_options"] == options | {"drafter": "/home/u/d"}
+    assert parsed(named["pool-0"])["draft_block_size"] == 7
 
 
 def test_an_address_is_never_loopback_and_never_a_guess(cluster):

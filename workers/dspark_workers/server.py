@@ -67,7 +67,7 @@ class WorkerSettings:
     copy: bool = True
     work_ahead: WorkAhead = "auto"
     stop_below: float | None = None
-    block_size: int | None = None
+    draft_block_size: int | None = None
     allow_v1: bool = False
     digest_whole_files: bool = False
     http_host: str = "127.0.0.1"
@@ -91,7 +91,7 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
         settings.copy,
         settings.group,
         settings.stop_below,
-        _block_size(spec, settings.block_size),
+        _block_size(spec, settings.draft_block_size),
         work_ahead=settings.work_ahead == "on",
     )
     return target, kind, spec, loading
@@ -102,12 +102,14 @@ def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
     if wanted is None:
         return spec.usual_depth if spec.tap_width else None
     if not spec.tap_width:
-        raise UserError(f"--block-size {wanted}: {spec.location} is a draft model, which has no block: leave it out")
+        raise UserError(
+            f"--draft-block-size {wanted}: {spec.location} is a draft model, which has no block: leave it out"
+        )
     if not spec.usual_depth <= wanted <= spec.max_depth:
         sizes = " to ".join(map(str, sorted({spec.usual_depth, spec.max_depth})))
         raise UserError(
-            f"--block-size {wanted}: this drafter's blocks have {sizes} drafts: leave it out, and give the verifier "
-            "num_speculative_tokens for fewer"
+            f"--draft-block-size {wanted}: this drafter's blocks have {sizes} drafts: leave it out, and give "
+            "the verifier num_speculative_tokens for fewer"
         )
     return wanted
 

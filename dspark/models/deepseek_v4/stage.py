@@ -32,7 +32,7 @@ class Rotation(NamedTuple):
     def __call__(self, heads: Tensor) -> Tensor:
         """Only the last values of a head turn, in pairs of neighbours."""
         rotated = 2 * self.cos.shape[-1]
-        a, b = heads[..., -rotated:].unflatten(-1, (-1, 2)).unbind(-1)
+        a, b = torch.unflatten(heads[..., -rotated:], -1, (-1, 2)).unbind(-1)
         turned = torch.stack((a * self.cos - b * self.sin, a * self.sin + b * self.cos), -1).flatten(-2)
         return torch.cat((heads[..., :-rotated], turned), -1)
 
@@ -42,7 +42,7 @@ class Rotation(NamedTuple):
 
 def through_fp8(x: Tensor) -> Tensor:
     """What is left of x in E4M3, with a power of two as the scale of each run. Not every device has that type."""
-    runs = x.unflatten(-1, (-1, ROUNDED_RUN))
+    runs = torch.unflatten(x, -1, (-1, ROUNDED_RUN))
     sizes = runs.abs()
     scale = (sizes.amax(-1, keepdim=True).clamp(min=_LEAST_PEAK) / _FP8_LARGEST).log2().ceil()
     step = torch.maximum(sizes.log2().floor() - _FP8_MANTISSA_BITS, scale + _FP8_LOWEST_POWER).exp2()
@@ -73,7 +73,7 @@ class StreamMixer:
     def _balanced(self, logits: Tensor) -> Tensor:
         """Sinkhorn's steps towards rows and columns that sum to one: [..., from stream, to stream]."""
         c = self._c
-        mixing = logits.unflatten(-1, (c.streams, c.streams)).softmax(-1) + c.stream_eps
+        mixing = torch.unflatten(logits, -1, (c.streams, c.streams)).softmax(-1) + c.stream_eps
         for axis in (-2, *(-1, -2) * (c.sinkhorn_steps - 1)):
             mixing = mixing / (mixing.sum(axis, keepdim=True) + c.stream_eps)
         return mixing
@@ -103,10 +103,10 @@ class LatentAttention:
     def __call__(self, x: Tensor, rotation: Rotation, context: Tensor, unseen: Tensor) -> Tensor:
         """x [requests, block, d]. context: its keys [requests, window, head_dim]. unseen: a mask of all keys."""
         c = self._c
-        q = self._q_up(normed(self._q_down(x), c, self._q_norm)).unflatten(-1, (c.heads, c.head_dim))
+        q = torch.unflatten(self._q_up(normed(self._q_down(x), c, self._q_norm)), -1, (c.heads, c.head_dim))
         q = rotation(normed(q, c))
         keys = torch.cat((context.float(), self.keys(x, rotation)), 1)
-        scores = (q.flatten(1, 2) @ keys.mT).unflatten(1, (-1, c.heads)) * c.head_dim**-0.5
+        scores = torch.unflatten(q.flatten(1, 2) @ keys.mT, 1, (-1, c.heads)) * c.head_dim**-0.5
         scores = scores.masked_fill(unseen, -torch.inf)
         # The sink takes a share of the attention, and has no value.
         shares = torch.cat((scores, self._sink.expand(*scores.shape[:-1], 1)), -1).softmax(-1)[..., :-1]
