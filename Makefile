@@ -8,22 +8,32 @@ TARGET ?=
 SPARK_TP ?= 1
 JOBS ?= 2
 SLOWEST ?= 5
+UCX_EXTRA ?= ucx
 SPEC ?= {}
 # A bare number is the depth.
 SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"num_speculative_tokens":$(SPEC)})
 BIN = $(VENV)/bin
+PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet
 C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
 READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup serve chat test test-all test-slow check format coverage ci bench installed prove clean
+.PHONY: setup optional serve chat test test-all test-slow check format coverage ci bench installed prove clean
 
 setup: $(READY)
 
 $(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(C_SOURCES)
 	PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)" $(if $(filter $(READY),$@),dev,train)
 	@touch $@
+
+# Packages whose tests are skipped without them: ucxx (70 MB), and the DFlash authors' model, which judges ours. Both go
+# past the torch that is installed: ucxx needs none, and dflash comes without its dependencies, which would replace it.
+optional: setup
+	$(BIN)/python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$(UCX_EXTRA)"], sep="\n")' \
+		< pyproject.toml > $(VENV)/optional.txt
+	$(PIP) -r $(VENV)/optional.txt
+	$(PIP) --no-deps 'dflash==0.1.0'
 
 serve: $(SERVABLE)
 	$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) $(if $(TARGET),--target $(TARGET)) --speculative-config '$(SPECULATIVE)'
@@ -63,8 +73,10 @@ coverage: setup
 	DSPARK_NATIVE=0 $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
 	$(BIN)/coverage report
 
-# What continuous integration runs. Checks and coverage take one core each.
-ci: setup
+# What continuous integration runs. Checks and coverage take one core each. A test that misses one of the packages in
+# TESTS_REQUIRE fails instead of being skipped.
+ci: export TESTS_REQUIRE += dflash $(if $(filter Linux,$(shell uname -s)),ucxx)
+ci: optional
 	$(MAKE) -j $(JOBS) check coverage
 	$(MAKE) test test-all SLOWEST=25
 

@@ -17,6 +17,7 @@ from dspark.app.local_worker import LocalWorker
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
 
 torch.set_num_threads(1)
+pytest_plugins = ["tests.required", "tests.ucx"]
 
 
 SYSTEM = (

@@ -1,12 +1,20 @@
 """What the set-up asks pip for. Python, `uname` and `nvidia-smi` are scripts here, so nothing is downloaded."""
 
 import os
+import re
 import subprocess
+import sys
+import tomllib
+from importlib.metadata import requires
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
+
+from tests.ucx import need_ucxx
 
 ROOT = Path(__file__).resolve().parent.parent
+EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
 PYTHON = """case "$*" in
     *find_spec*) exit 1;;
     *" install "*) echo "pip $*";;
@@ -59,3 +67,57 @@ def test_test_tools_come_with_the_tests_only(make):
     assert "pip " not in make("serve").stdout
     assert "-e .[dev]" in make("test").stdout
     assert "pip " not in make("serve").stdout
+
+
+def test_ci_installs_ucxx_beside_the_torch_that_is_there_and_requires_it(make, tmp_path):
+    make("setup")
+    (tmp_path / "bin" / "python").write_text(
+        f'#!/bin/sh\n[ "$1" = -c ] && exec {sys.executable} "$@"\necho "$TESTS_REQUIRE: $*"\n'
+    )
+    for tool in ("ruff", "clang-format", "mypy", "coverage"):
+        (tmp_path / "bin" / tool).symlink_to("dspark")
+    lines = [line for line in make("ci").stdout.splitlines() if ": -m " in line]
+    assert [
+        line for line in lines if " install " in line and "--no-deps" not in line and "optional.txt" not in line
+    ] == []
+    assert (tmp_path / "optional.txt").read_text().splitlines() == EXTRAS["ucx"]
+    assert [line.partition(":")[0].split() for line in lines if ": -m pytest -n" in line] == [["dflash", "ucxx"]] * 2
+
+
+@pytest.mark.system
+def test_a_skip_for_a_required_package_is_a_failure(tmp_path):
+    (tmp_path / "test_a.py").write_text("import pytest\npytest.importorskip('whole_file')")
+    tests = (f"def test_{name}(): pytest.skip('{name} is not installed')" for name in ("ucxx", "other"))
+    (tmp_path / "test_b.py").write_text("\n".join(["import pytest", *tests]))
+    environment = os.environ | {"TESTS_REQUIRE": "ucxx whole_file", "PYTHONPATH": str(ROOT)}
+    command = [sys.executable, "-m", "pytest", "-p", "tests.required", "--continue-on-collection-errors"]
+    said = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True).stdout
+    assert "1 failed, 1 skipped, 1 error" in said
+
+
+def test_the_ucx_extra_takes_the_cuda_of_torch_and_vllm():
+    """torch 2.14, which vLLM 0.35 pins, wants cuda-bindings from 13.0.3 on; rmm is how ucxx comes to want them."""
+    need_ucxx()
+    ucxx = Requirement(EXTRAS["ucx"][0]).name
+    rmm = next(one.name for one in map(Requirement, requires(ucxx)) if one.name.startswith("rmm"))
+    (bindings,) = (one for one in map(Requirement, requires(rmm)) if one.name == "cuda-bindings")
+    assert "13.0.3" in bindings.specifier
+
+
+@pytest.mark.parametrize(
+    ("file", "machine", "extra"),
+    [
+        ("Containerfile", {"TORCH": "cu130"}, "ucx"),
+        ("Containerfile", {"TORCH": "cu128"}, "ucx-cu12"),
+        ("Containerfile.vllm", {"CUDA_VERSION": "13.0.2"}, "ucx"),
+        ("Containerfile.vllm", {"CUDA_VERSION": "12.9.1"}, "ucx-cu12"),
+    ],
+)
+def test_images_have_the_ucxx_of_their_cuda_and_a_ucx_with_verbs(file, machine, extra):
+    text = (ROOT / "deploy" / "containers" / file).read_text().replace("\\\n", "")
+    step = 'pip() { echo "$@"; }; python3() { echo "$@"; }; ' + re.search(r"case .* esac .*", text)[0]
+    assert f" /src[{extra}]\n" in subprocess.check_output(["/bin/sh", "-c", step], env=machine, text=True)
+    assert extra in EXTRAS
+    last_stage = text.rpartition("\nFROM ")[2]
+    assert all(part in last_stage for part in ("--from=ucx", "ldconfig", "RAPIDS_LIBUCX_PREFER_SYSTEM_LIBRARY=true"))
+    assert "!" + re.search(r"COPY (\S+build-ucx.sh)", text)[1] in (ROOT / ".dockerignore").read_text().split()

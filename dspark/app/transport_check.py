@@ -91,14 +91,9 @@ def _ucx() -> str:
     """UCX works only with the transports that UCX_TLS names, so the answer names them."""
     if importlib.util.find_spec("ucxx") is None:
         return "ucxx is not installed: pip install 'dspark[ucx]'"
-    answer = round_trip("ucx://127.0.0.1:0")
-    named = os.environ.get("UCX_TLS")
-    return f"{answer} with UCX_TLS={named}; {_verbs()}" if named else answer
-
-
-def _verbs() -> str:
-    """Whether the installed libucx has InfiniBand and RoCE: the wheel's modules say so."""
-    found = importlib.util.find_spec("libucx")
-    roots = [Path(place) for place in (found.submodule_search_locations or [])] if found else []
-    modules = [module for root in roots for module in root.rglob("libuct_ib*.so*")]
-    return "libucx has InfiniBand and RoCE" if modules else "this libucx has no InfiniBand and no RoCE"
+    try:
+        from dspark_proto.transports.ucx_library import description
+    except TransportError as error:
+        return str(error)
+    answer, named = round_trip("ucx://127.0.0.1:0"), os.environ.get("UCX_TLS")
+    return f"{answer}{f' with UCX_TLS={named}' if named else ''}; {description()}"

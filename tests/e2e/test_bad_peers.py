@@ -6,7 +6,6 @@ text stays what it is, the good worker drafts, and the bad ones are tried again 
 
 from __future__ import annotations
 
-import importlib.util
 import logging
 import subprocess
 import sys
@@ -32,6 +31,7 @@ from tests.conftest import TinyPair
 from tests.cutting_relay import Cut, CuttingRelay
 from tests.link_keys import Keys, make_keys
 from tests.rig import LENGTH, Parts, Rig, Wire, load_parts, plain_settings
+from tests.ucx import need_ucxx
 
 PATIENT_MS = 60_000
 LIMIT_S = 120.0
@@ -122,8 +122,8 @@ def test_a_peer_that_breaks_off_anywhere_harms_no_other(
     name: str, parts: Parts, keys: Keys, caplog: pytest.LogCaptureFixture
 ) -> None:
     kind = KINDS[name]
-    if kind.scheme == "ucx" and importlib.util.find_spec("ucxx") is None:
-        pytest.skip("ucxx is not installed: pip install 'dspark[ucx]'")
+    if kind.scheme == "ucx":
+        need_ucxx()
     security = kind.verifier(keys)
     with ExitStack() as stack:
         worker = parts.worker(slots=8, step_deadline_ms=PATIENT_MS)

@@ -1,6 +1,7 @@
-"""The UCX transport's own parts: how the ends meet, which memory is used again, and what it refuses to start with.
+"""The UCX transport's own parts: how the ends meet, how frames share messages, and what it refuses to start with.
 
-What needs the package `ucxx` is skipped without it; the contract is in test_wire_transports.py.
+What needs the package `ucxx` is skipped without it; the contract is in test_wire_transports.py, the memory in
+test_wire_ucx_staging.py.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import pytest
 from transport_ends import context_frame, copies, ping, receive_down, send_up, wait_until
 
 from dspark_proto.transports import TransportError, open_client, open_server
-from dspark_proto.transports.block_pool import BlockPool
 from dspark_proto.transports.bounds import LinkLimits
 from dspark_proto.transports.endpoint import parse_address
 from dspark_proto.transports.ucx_meeting import ADDRESS_BYTES_MAX, MAGIC, MEETING_BYTES, Introduction, Meeting
@@ -31,6 +31,7 @@ from dspark_proto.transports.ucx_message import (
     messages_of,
     write_message,
 )
+from tests.ucx import need_ucxx
 
 
 def test_an_introduction_is_read_as_it_was_written() -> None:
@@ -96,36 +97,6 @@ def test_a_meeting_says_nothing_more() -> None:
     theirs.close()
 
 
-def test_blocks_are_used_again_unless_something_may_still_write_into_them() -> None:
-    pool = BlockPool(3 * 4096)
-    first = pool.take(1)
-    assert first is not None
-    assert len(first) == 4096
-    pool.give(first)
-    again, other, third = pool.take(4096), pool.take(100), pool.take(4000)
-    assert again is first
-    assert other is not None
-    assert third is not None
-    assert len({id(block) for block in (again, other, third)}) == 3
-    assert pool.take(1) is None
-    pool.quarantine(other)
-    assert pool.take(1) is None
-    assert pool.quarantined == 1
-    pool.give(third)
-    assert pool.take(1) is third
-
-
-def test_blocks_of_every_size_count_against_one_limit() -> None:
-    pool = BlockPool(2**16)
-    large = pool.take(2**15 + 1)
-    assert large is not None
-    assert len(large) == 2**16
-    assert pool.take(1) is None
-    pool.give(large)
-    assert pool.take(2**15 - 1) is None
-    assert pool.take(2**16) is large
-
-
 @pytest.mark.parametrize(
     ("sizes", "messages"),
     [
@@ -185,7 +156,7 @@ def test_what_is_no_message_has_no_frames(message: bytes) -> None:
 
 def test_without_the_package_the_message_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "ucxx._lib", None)
-    for name in ("ucx", "ucx_link"):
+    for name in ("ucx", "ucx_link", "ucx_library"):
         monkeypatch.delitem(sys.modules, f"dspark_proto.transports.{name}", raising=False)
     for open_one in (open_client, open_server):
         with pytest.raises(TransportError, match=r"pip install 'dspark\[ucx\]'"):
@@ -196,9 +167,8 @@ def test_without_the_package_the_message_says_what_to_install(monkeypatch: pytes
 
 
 @pytest.fixture
-def module(monkeypatch: pytest.MonkeyPatch) -> Any:
-    pytest.importorskip("ucxx", reason="ucxx is not installed: pip install 'dspark[ucx]'")
-    monkeypatch.setenv("UCX_TLS", os.environ.get("UCX_TLS", "tcp,self"))
+def module() -> Any:
+    need_ucxx()
     return importlib.import_module("dspark_proto.transports.ucx")
 
 
@@ -292,7 +262,8 @@ def test_transfers_under_way_are_cancelled_before_their_memory_is_used_again(ser
     server._forget(server._guests[name])
     assert time.monotonic() - began < 5
     assert server._link.quarantined == 0
-    assert server._link._sent.take(len(block)) is block
+    assert id(block) not in server._link._sent._taken
+    assert server._link._sent.take(server._link._sent.ready_bytes, may_grow=False) is not None
     client.close()
 
 
@@ -354,7 +325,7 @@ def test_a_look_without_a_timeout_sees_what_has_come(server: Any, module: Any) -
     ("environment", "told"),
     [
         ({}, {"TCP_TX_SEG_SIZE", "TCP_RX_SEG_SIZE", "RNDV_THRESH"}),
-        ({"UCX_RNDV_THRESH": "8192"}, {"TCP_TX_SEG_SIZE", "TCP_RX_SEG_SIZE", "RNDV_THRESH"}),
+        ({"UCX_RNDV_THRESH": "8192"}, {"TCP_TX_SEG_SIZE", "TCP_RX_SEG_SIZE"}),
         ({"UCX_RNDV_THRESH": "1k", "UCX_TCP_TX_SEG_SIZE": "8k"}, {"TCP_RX_SEG_SIZE"}),
     ],
 )

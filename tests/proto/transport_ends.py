@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import importlib.util
-import os
 import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-import pytest
 from wire_pairs import parameters
 
 from dspark_proto import Buffer, encode_frame
@@ -26,6 +23,7 @@ from dspark_proto.transports import (
 )
 from dspark_proto.transports.inproc import InprocServer
 from tests.link_keys import Keys
+from tests.ucx import need_ucxx
 
 WAIT_S = 10.0
 EPOCH = parameters(1).epoch
@@ -43,9 +41,8 @@ class Kind:
     def server(self, keys: Keys, port: int = 0) -> ServerTransport:
         if self.scheme == "inproc":
             return InprocServer()
-        if self.scheme == "ucx" and importlib.util.find_spec("ucxx") is None:
-            pytest.skip("ucxx is not installed: pip install 'dspark[ucx]'")
-        os.environ.setdefault("UCX_TLS", "tcp,self")
+        if self.scheme == "ucx":
+            need_ucxx()
         return open_server(f"{self.scheme}://127.0.0.1:{port}", self.server_security(keys))
 
     def client(self, keys: Keys, server: ServerTransport) -> ClientTransport:

@@ -1,47 +1,93 @@
-"""Memory for transfers that outlive a call, taken once and used again.
+"""Memory for transfers that outlive a call, made ready ahead of them and used again.
 
-Invariants: blocks have power-of-two sizes and are never freed, so that a steady state allocates nothing and a
-library that registers memory registers each once; all blocks together stay below a limit; a block whose
-transfer was never confirmed to have ended is not used again.
+Invariants: all blocks are cut from the registered beginning of one range of addresses, whose length is the limit, and
+whose rest costs no memory; the lowest gap that fits is taken, so that a steady state stays in the same few pages; a
+block whose transfer was never confirmed to have ended is not used again.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
+import logging
+import mmap
+from bisect import bisect_left
+from collections.abc import Callable
 from typing import Final
 
-from ..memory import aligned_memory
+from .base import TransportError
+
+logger = logging.getLogger(__name__)
 
 SMALLEST_BYTES: Final = 4096
+_GROWTH_BYTES: Final = 4 * 2**20
 
 
 class BlockPool:
-    """Blocks of up to ``limit_bytes`` in all, quarantined ones included."""
+    """Blocks of up to ``limit_bytes`` in all, quarantined ones included.
 
-    def __init__(self, limit_bytes: int) -> None:
-        self._left = limit_bytes
-        self._free: defaultdict[int, list[memoryview]] = defaultdict(list)
-        self._quarantined: list[memoryview] = []
+    ``register`` gets all of the memory that is to be usable, each time that becomes more, and may raise TransportError.
+    """
 
-    @property
-    def quarantined(self) -> int:
+    def __init__(self, limit_bytes: int, register: Callable[[memoryview], None]) -> None:
+        self.ready_bytes = 0
+        self.quarantined = 0
         """Blocks that are lost, because something may still write into them."""
-        return len(self._quarantined)
+        self._memory = memoryview(mmap.mmap(-1, _whole(limit_bytes), mmap.MAP_PRIVATE))
+        self._register = register
+        self._gaps: list[tuple[int, int]] = []
+        self._taken: dict[int, tuple[int, memoryview]] = {}
 
-    def take(self, size: int) -> memoryview | None:
-        """A block of at least ``size`` bytes; None when the limit does not allow another."""
-        wanted = max(SMALLEST_BYTES, 1 << (size - 1).bit_length())
-        if self._free[wanted]:
-            return self._free[wanted].pop()
-        if wanted > self._left:
-            return None
-        self._left -= wanted
-        return aligned_memory(wanted)
+    def reserve(self, total_bytes: int) -> None:
+        """Have so much ready, or all that the limit allows. Raises TransportError."""
+        total = min(_whole(total_bytes), len(self._memory))
+        if total > self.ready_bytes:
+            self._register(self._memory[:total])
+            self._free(self.ready_bytes, total)
+            self.ready_bytes = total
+
+    def take(self, size: int, may_grow: bool = True) -> memoryview | None:
+        """A block of at least ``size`` bytes; None when none is ready, and no more memory may or can be made so."""
+        wanted = _whole(size)
+        for number, (start, end) in enumerate(self._gaps):
+            if end - start >= wanted:
+                self._gaps[number : number + 1] = [(start + wanted, end)] if end - start > wanted else []
+                block = self._memory[start : start + wanted]
+                self._taken[id(block)] = start, block
+                return block
+        return self.take(size, False) if may_grow and self._grow(wanted) else None
 
     def give(self, block: memoryview) -> None:
         """The block's transfer has ended."""
-        self._free[len(block)].append(block)
+        start, _ = self._taken.pop(id(block))
+        self._free(start, start + len(block))
 
     def quarantine(self, block: memoryview) -> None:
         """The block's transfer may never end: keep the memory, and never use it again."""
-        self._quarantined.append(block)
+        del self._taken[id(block)]
+        self.quarantined += 1
+
+    def _grow(self, wanted: int) -> bool:
+        start, end = self._gaps[-1] if self._gaps else (0, 0)
+        needed = (start if end == self.ready_bytes else self.ready_bytes) + wanted
+        if needed > len(self._memory):
+            return False
+        try:
+            self.reserve(max(needed, self.ready_bytes + _GROWTH_BYTES))
+        except TransportError as error:
+            logger.warning("a message of %d bytes finds no memory: %s", wanted, str(error))
+            return False
+        return True
+
+    def _free(self, start: int, end: int) -> None:
+        gaps = self._gaps
+        first = last = bisect_left(gaps, (start, end))
+        if first and gaps[first - 1][1] == start:
+            first -= 1
+            start = gaps[first][0]
+        if last < len(gaps) and gaps[last][0] == end:
+            end = gaps[last][1]
+            last += 1
+        gaps[first:last] = [(start, end)]
+
+
+def _whole(size: int) -> int:
+    return -(-size // SMALLEST_BYTES) * SMALLEST_BYTES or SMALLEST_BYTES

@@ -18,6 +18,7 @@ class LinkLimits:
     ``receive_bytes_max`` covers all connections together, ``queue_bytes_max`` what waits for one slow peer
     (beyond a single frame). A connection must bring its first whole frame within ``first_frame_ms``, and
     another at least every ``idle_ms``. ``spin_us`` is the longest spin before a sleep, 0 for none (see ``patience``).
+    ``staging_bytes`` is what UCX registers for each direction of each link, before its first frame.
     """
 
     frame_bytes_max: int = FRAME_BYTES_MAX
@@ -27,6 +28,7 @@ class LinkLimits:
     first_frame_ms: int = 5_000
     idle_ms: int = 600_000
     spin_us: int = SPIN_US
+    staging_bytes: int = 16 * 2**20
 
 
 @dataclass(slots=True)

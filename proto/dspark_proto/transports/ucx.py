@@ -18,7 +18,7 @@ from typing import Final
 
 from ..buffers import Buffer
 from ..placement import Place
-from .base import OnRefusal, PeerFrame, ignore_refusal
+from .base import OnRefusal, PeerFrame, TransportError, ignore_refusal
 from .bounds import LinkCounters, LinkLimits
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
@@ -98,6 +98,7 @@ class UcxClient:
         self._is_shut = True
         self._dialer.close()
         self._drop()
+        self._link.close()
 
     def _advance(self) -> UcxPeer | None:
         """The link, after doing what can be done about one that is missing."""
@@ -216,6 +217,7 @@ class UcxServer:
         for guest in list(self._guests.values()):
             self._forget(guest)
         self._listener.close()
+        self._link.close()
 
     def _heard(self, guest: _Guest, frame: memoryview) -> PeerFrame:
         guest.heard_s, guest.is_known = time.monotonic(), True
@@ -259,7 +261,12 @@ class UcxServer:
         """Finish the meeting, or end a link that is lost or owes a frame."""
         guest.meeting.advance()
         if guest.peer.endpoint is None and guest.meeting.peer is not None and not guest.meeting.is_closed:
-            self._link.connect(guest.peer, guest.meeting.peer)
+            try:
+                self._link.reserve(1 + sum(one.peer.endpoint is not None for one in self._guests.values()))
+                self._link.connect(guest.peer, guest.meeting.peer)
+            except TransportError as error:
+                self.on_refusal(host_of(guest.meeting.socket), "memlock", str(error))
+                guest.peer.is_broken = True
         allowed_ms = self._limits.idle_ms if guest.is_known else self._limits.first_frame_ms
         overdue = (time.monotonic() - guest.heard_s) * 1000 > allowed_ms
         self.counters.overdue += overdue

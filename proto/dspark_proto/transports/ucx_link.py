@@ -7,7 +7,8 @@ of 18 us for a small message and 8 of 47 us for a STEP, and each link would hold
 that it may ever get, for a longer one ends its receive with an error, and the link with it. Sending copies the
 frames into a block, because UCX reads them after ``send`` has returned; it goes on in the next ``send`` or
 ``poll``, for UCX moves only when it is called. Invariants: UCX uses the transports that ``UCX_TLS`` names and
-nothing else; a block is used again only after its transfer has completed, or else never; a link whose messages
+nothing else, and only memory that is registered: each link's staging from its start, and more only for a message that
+does not fit; a block is used again only after its transfer has completed, or else never; a link whose messages
 wait for more memory than there is ends. What UCX holds of messages that nobody has probed yet, those below its
 rendezvous threshold, it holds without a bound: a peer must be trusted that far. Spec: SPEC.md, section "UCX
 mapping". For one thread.
@@ -27,14 +28,9 @@ from ..buffers import Buffer, byte_view
 from .base import TransportError
 from .block_pool import SMALLEST_BYTES, BlockPool
 from .bounds import LinkLimits
+from .ucx_library import Array, Registration, ucx
 from .ucx_meeting import Introduction
 from .ucx_message import HEAD_BYTES_MAX, frames_of, message_bytes, messages_of, write_message
-
-try:
-    from ucxx._lib import libucxx as ucx  # type: ignore[import-not-found, unused-ignore]
-    from ucxx._lib.arr import Array  # type: ignore[import-not-found, unused-ignore]
-except ImportError as missing:
-    raise TransportError(f"ucxx is not usable ({missing}): pip install 'dspark[ucx]'") from None
 
 _CLOSE_PERIOD_NS: Final = 10_000_000
 _CLOSE_ATTEMPTS: Final = 3
@@ -45,8 +41,8 @@ _TCP_SETTINGS: Final = {"TCP_TX_SEG_SIZE": "256k", "TCP_RX_SEG_SIZE": "512k", "R
 """For UCX's TCP alone: its pieces of 8 KiB make a large frame up to three times as slow, and a rendezvous, two more
 wake-ups before any byte of a STEP moves, pays where memory is read remotely, not here."""
 
-_NOBODYS_CHOICE: Final = "8192"
-"""RNDV_THRESH as ``ucxx`` puts it into the environment when it is imported, for GPU memory."""
+_WITHOUT_CARDS: Final = {"tcp", "self", "shm", "sm", "mm", "posix", "sysv", "cma"}
+"""Transports that work on memory that is not locked."""
 
 _WAITING_SHARE: Final = 2
 """A link whose messages wait for more than so many times the receive memory ends."""
@@ -81,7 +77,8 @@ class UcxPeer:
 class UcxLink:
     """The UCX side of a client or of a server: one UCX worker for all its links.
 
-    Raises :class:`TransportError` when ``UCX_TLS`` is not set, or names what this machine does not have.
+    Raises :class:`TransportError` when ``UCX_TLS`` is not set, or names what this machine does not have, and when
+    the staging of a first link cannot be registered.
     """
 
     def __init__(self, limits: LinkLimits) -> None:
@@ -107,7 +104,13 @@ class UcxLink:
                 "(rc, ud, dc, tcp; not shm alone)"
             ) from None
         self._limits = limits
-        self._received, self._sent = BlockPool(limits.receive_bytes_max), BlockPool(limits.receive_bytes_max)
+        self._registered = [Registration(context, not set(named.split(",")) <= _WITHOUT_CARDS) for _ in range(2)]
+        self._received, self._sent = (BlockPool(limits.receive_bytes_max, one.extend) for one in self._registered)
+        try:
+            self.reserve(1)
+        except TransportError:
+            self.close()
+            raise
         self._peers: dict[int, UcxPeer] = {}
         self._handed_out: list[memoryview] = []
         self._stray: list[Transfer] = []
@@ -116,6 +119,16 @@ class UcxLink:
         self._waiting.register(self._descriptor, select.POLLIN)
         self.is_called = False
         """Whether a watched socket was readable when last looked at, or a link broke; the caller clears it."""
+
+    def reserve(self, links: int) -> None:
+        """Have the staging of so many links registered. Raises :class:`TransportError`."""
+        for pool in (self._received, self._sent):
+            pool.reserve(links * self._limits.staging_bytes)
+
+    def close(self) -> None:
+        """Unlock the staging, after the last link has ended: ``memlock`` counts all of a process."""
+        for registration in self._registered:
+            registration.close()
 
     def attach(self, tag: int) -> UcxPeer:
         """A link whose frames will arrive with ``tag``."""
@@ -245,9 +258,9 @@ class UcxLink:
         else:
             self._stray.append(transfer)
 
-    def _start_receiving(self, found: Any) -> Transfer | None:
+    def _start_receiving(self, found: Any, may_grow: bool = True) -> Transfer | None:
         """Receive a probed message into a block; None when there is no memory for it."""
-        block = self._received.take(max(1, found.length))
+        block = self._received.take(found.length, may_grow)
         if block is None:
             return None
         request = self._worker.tag_recv_with_handle(Array(block[: max(1, found.length)]), found)
@@ -256,7 +269,8 @@ class UcxLink:
     def _receive(self, peer: UcxPeer) -> Iterator[memoryview]:
         """The link's frames that are whole, after all its messages have been given memory."""
         while peer.waiting and not peer.is_broken:
-            transfer = self._start_receiving(peer.waiting[0])
+            # A burst waits for the memory of the link's earlier messages, rather than have more registered in a round.
+            transfer = self._start_receiving(peer.waiting[0], may_grow=not peer.receiving)
             if transfer is None:
                 # Memory of frames that are in use or under way comes back; without them none will.
                 peer.is_broken = not (self._handed_out or any(one.receiving for one in self._peers.values()))
@@ -327,5 +341,4 @@ def _succeeded(request: Any) -> bool:
 def _settings(named: str) -> dict[str, str]:
     """What a UCX context is told; what somebody has set in the environment has the last word."""
     wanted = _TCP_SETTINGS if set(named.split(",")) <= {"tcp", "self"} else {}
-    free = {key for key in wanted if os.environ.get(f"UCX_{key}", _NOBODYS_CHOICE) == _NOBODYS_CHOICE}
-    return {"TLS": named, **{key: wanted[key] for key in free}}
+    return {"TLS": named, **{key: value for key, value in wanted.items() if f"UCX_{key}" not in os.environ}}

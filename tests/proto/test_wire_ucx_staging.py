@@ -1,0 +1,199 @@
+"""UCX's memory: how it is dealt out, when it is registered, and what too low a `memlock` does. And which UCX it is."""
+
+import ctypes
+import os
+import random
+import re
+import resource
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+from itertools import pairwise
+from pathlib import Path
+
+import pytest
+from transport_ends import context_frame, ping, receive_down, send_up, wait_until
+
+from dspark.app import transport_check
+from dspark_proto.transports import TransportError, memlock, open_client, open_server
+from dspark_proto.transports.block_pool import BlockPool
+from tests.ucx import need_ucxx
+
+MIB = 2**20
+
+
+def address(block):
+    return ctypes.addressof(ctypes.c_char.from_buffer(block))
+
+
+def test_blocks_are_used_again_unless_something_may_still_write_into_them():
+    pool = BlockPool(3 * 4096, lambda memory: None)
+    first = pool.take(1)
+    assert len(first) == 4096
+    pool.give(first)
+    again, other, third = pool.take(4096), pool.take(100), pool.take(4000)
+    assert [address(block) - address(first) for block in (again, other, third)] == [0, 4096, 8192]
+    assert pool.take(1) is None
+    pool.quarantine(other)
+    assert (pool.take(1), pool.quarantined) == (None, 1)
+    pool.give(again)
+    pool.give(third)
+    assert pool.take(4097) is None
+    assert address(pool.take(1)) == address(again)
+
+
+def test_blocks_of_every_size_share_one_limit_and_never_a_byte():
+    registered, held, chance = [], [], random.Random(1)
+    pool = BlockPool(16 * MIB, registered.append)
+    for _ in range(1500):
+        if chance.random() < 0.45 and held:
+            pool.give(held.pop(chance.randrange(len(held))))
+        elif (block := pool.take(size := int(2 ** chance.uniform(0, 22)))) is not None:
+            assert size <= len(block) < size + 4096
+            held.append(block)
+        start = address(registered[-1]) if registered else 0
+        edges = [edge for one in sorted(held, key=address) for edge in (address(one), address(one) + len(one))]
+        assert all(a <= b for a, b in pairwise([start, *edges, start + pool.ready_bytes]))
+    for block in held:
+        pool.give(block)
+    assert len(pool.take(16 * MIB)) == len(registered[-1]) == 16 * MIB
+    assert pool.take(1) is None
+
+
+def test_memory_that_cannot_be_registered_is_not_used(caplog):
+    def register(memory):
+        if len(memory) > MIB:
+            raise TransportError("memlock is low")
+
+    pool = BlockPool(8 * MIB, register)
+    pool.reserve(MIB)
+    assert pool.take(MIB + 1) is None
+    assert "memlock is low" in caplog.text
+    assert len(pool.take(MIB)) == MIB
+
+
+@pytest.fixture
+def library():
+    need_ucxx()
+    from dspark_proto.transports import ucx_library
+
+    return ucx_library
+
+
+@pytest.fixture
+def mapped(library, monkeypatch):
+    """The ranges that UCX has been told to register."""
+    ranges, real = [], library._ucp.ucp_mem_map
+
+    def watched(context, wanted, handle):
+        ranges.append(range(wanted._obj.address, wanted._obj.address + wanted._obj.length))
+        return real(context, wanted, handle)
+
+    monkeypatch.setattr(library._ucp, "ucp_mem_map", watched)
+    return ranges
+
+
+def test_no_round_registers_memory_or_uses_any_that_is_not(mapped, monkeypatch):
+    from dspark_proto.transports import ucx_link
+
+    used = []
+    monkeypatch.setattr(ucx_link, "Array", lambda block, real=ucx_link.Array: used.append(block) or real(block))
+    with ExitStack() as stack:
+        server = stack.enter_context(closing(open_server("ucx://127.0.0.1:0")))
+        assert [len(one) // MIB for one in mapped] == [16, 16]
+        clients = [stack.enter_context(closing(open_client(server.endpoint))) for _ in range(2)]
+        names = [send_up(server, client, ping(1))[0][0] for client in clients]
+        assert [len(one) // MIB for one in mapped] == [16] * 6 + [32] * 2
+        rows = [bytes(context_frame(517_120, fill)) for fill in range(20)]  # four dense replies of depth five
+        for client, name in zip(clients, names, strict=True):
+            for size in (64, 300_032, 10 * MIB):
+                step = bytes(context_frame(size))
+                assert send_up(server, client, step) == [(name, step)]
+            assert server.send(name, rows, 1000)
+            assert receive_down(server, client, len(rows)) == rows
+        assert len(mapped) == 8
+        assert len(used) > 80
+        assert all(
+            any(address(one) in some and address(one) + len(one) <= some.stop for some in mapped) for one in used
+        )
+        larger = bytes(context_frame(17 * MIB))
+        assert send_up(server, clients[0], larger) == [(names[0], larger)]
+        assert len(mapped) == 9
+
+
+def locked_mib():
+    return int(re.search(r"VmLck:\s*(\d+)", Path("/proc/self/status").read_text())[1]) // 1024
+
+
+def test_staging_is_locked_from_the_start_until_the_end(library):
+    if (memlock.limit_bytes() or 2**30) < 2**30:
+        pytest.skip("needs `ulimit -l unlimited`")
+    server, opened = open_server("ucx://127.0.0.1:0"), locked_mib()
+    server.close()
+    assert opened - locked_mib() == 32
+
+
+def test_a_verifier_whose_staging_cannot_be_registered_is_refused_by_name_and_alone(library, monkeypatch):
+    refusals = []
+    with ExitStack() as stack:
+        server = stack.enter_context(closing(open_server("ucx://127.0.0.1:0")))
+        first, second = (stack.enter_context(closing(open_client(server.endpoint))) for _ in range(2))
+        server.on_refusal = lambda *told: refusals.append(told)
+        send_up(server, first, ping(1))
+        with monkeypatch.context() as patch:
+            patch.setattr(library._ucp, "ucp_mem_map", lambda *_: -3)  # as a card answers
+            wait_until(lambda: second.poll(5) or server.poll(5) or refusals)
+            assert send_up(server, first, ping(2))[0][1] == ping(2)
+        assert refusals[0][:2] == ("127.0.0.1", "memlock")
+        assert "memlock" in refusals[0][2]
+        assert send_up(server, second, ping(3))[0][1] == ping(3)
+
+
+def with_little_memlock(*words, **environment):
+    def lower():
+        resource.setrlimit(resource.RLIMIT_MEMLOCK, (64 << 10, 64 << 10))
+        ctypes.CDLL(None).prctl(24, 14, 0, 0, 0)  # root too starts without CAP_IPC_LOCK; nobody else has it
+
+    options = {"env": os.environ | environment, "capture_output": True, "text": True, "timeout": 120}
+    return subprocess.run([sys.executable, *words], preexec_fn=lower, **options)
+
+
+@pytest.mark.system
+def test_too_low_a_memlock_ends_a_worker_on_rdma_before_it_loads(library):
+    words = ["worker", "--listen", "ucx://127.0.0.1:0", "--target", "none", "--drafter", "none"]
+    ended = with_little_memlock("-m", "dspark.cli", *words, UCX_TLS="rc,tcp,self")
+    assert ended.returncode == 2
+    assert re.search(r"16 MiB of staging .* memlock is 64 KiB .* `ulimit -l unlimited`", ended.stderr.splitlines()[-1])
+
+
+@pytest.mark.system
+def test_over_tcp_too_low_a_memlock_is_a_warning_and_ucxx_leaves_the_environment_alone(library):
+    program = """
+import os
+from dspark.app.transport_check import round_trip
+print(round_trip("ucx://127.0.0.1:0"), *sorted(name for name in os.environ if "RNDV" in name))
+from dspark_proto.transports.ucx_library import ucx
+settings = ucx.UCXContext({"TLS": "self"}, (ucx.Feature.TAG,)).config
+print(settings["MAX_RNDV_RAILS"], "auto" in settings["RNDV_THRESH"])
+"""
+    ended = with_little_memlock("-c", program, UCX_TLS="tcp,self", UCX_RNDV_SCHEME="auto")
+    assert ended.stdout.splitlines()[-2:] == ["works UCX_RNDV_SCHEME", "2 True"], ended.stderr
+    assert "memlock is 64 KiB" in ended.stderr
+
+
+def test_doctor_describes_the_ucx_that_is_loaded(library, monkeypatch):
+    assert library.loaded_file() in Path("/proc/self/maps").read_text()
+    assert f"({library.loaded_file()}) has " in transport_check._ucx()
+    for components, words in ((["tcp", "ib"], "has InfiniBand and RoCE"), (["tcp", "cma"], "has no InfiniBand")):
+        info = "".join(f"#     component {number}  :  {name}\n" for number, name in enumerate(components))
+        monkeypatch.setattr(library.ucx, "UCXContext", lambda *_, info=info: type("Context", (), {"info": info}))
+        assert words in library.description()
+
+
+def test_a_ucx_that_is_too_old_is_named_and_the_package_is_not_blamed(library, monkeypatch):
+    assert "pip install" in library._why_not(ImportError("no module"))
+    monkeypatch.setattr(library, "_loaded_version", lambda file: (1, 13, 1))
+    said = library._why_not(ImportError("undefined symbol"))
+    assert f"{library.loaded_file()} is UCX 1.13.1, and ucxx needs 1.19 or newer" in said
+    assert "pip install" not in said
+    assert sys.modules["ucxx"].__ucx_min_version__ == "{}.{}.0".format(*library.OLDEST)
