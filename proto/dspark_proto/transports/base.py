@@ -65,6 +65,14 @@ class KnowsHosts(Protocol):
         """The host that sent a frame of the last ``poll``."""
 
 
+@runtime_checkable
+class HasBacklog(Protocol):
+    """A client whose queue is too small for a long prompt's taps, which must be given to it as they leave."""
+
+    def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
+        """Whether no more than so much waits to be sent, within ``timeout_ms``; without a connection nothing does."""
+
+
 class ClientTransport(Protocol):
     """Spark's end: one connection to one worker."""
 

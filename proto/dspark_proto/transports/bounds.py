@@ -6,6 +6,7 @@ ZeroMQ has options of its own for the same things.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from ..limits import FRAME_BYTES_MAX
 from .patience import SPIN_US
@@ -29,6 +30,10 @@ class LinkLimits:
     idle_ms: int = 600_000
     spin_us: int = SPIN_US
     staging_bytes: int = 16 * 2**20
+
+
+ROOMY: Final = LinkLimits(queue_bytes_max=LinkLimits().staging_bytes)
+"""A client's, whose STEPs carry many MiB of a large target's taps, and UCX's, whose queue lies in its staging."""
 
 
 @dataclass(slots=True)

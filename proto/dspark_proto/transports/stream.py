@@ -66,9 +66,7 @@ class Stream:
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
         """Send or queue all of ``frames``; False, and nothing taken, when closed or when the queue is full."""
         parts = [byte_view(frame) for frame in frames]
-        if self._queue:
-            self._flush()
-        if self._queue and not self._has_room(sum(map(len, parts)), timeout_ms):
+        if self._queue and not self.drains_to(self._queue_bytes_max - sum(map(len, parts)), timeout_ms):
             return False
         if self.is_closed or not self.is_ready:
             return False
@@ -78,15 +76,16 @@ class Stream:
             self._queued_bytes += len(part)
         return not self.is_closed
 
-    def _has_room(self, wanted_bytes: int, timeout_ms: int) -> bool:
-        """Whether the queue can take ``wanted_bytes``, waiting for it to empty."""
+    def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
+        """Whether the queue is empty, or holds no more than so much, waiting for that."""
         until = time.monotonic() + timeout_ms / 1000
-        while self._queue and self._queued_bytes + wanted_bytes > self._queue_bytes_max:
+        self._flush()
+        while self._queue and self._queued_bytes > backlog_bytes and not self.is_closed:
             remaining_ms = (until - time.monotonic()) * 1000
             if remaining_ms <= 0 or not wait_for(self.socket, select.POLLOUT, remaining_ms):
                 return False
             self._flush()
-        return not self.is_closed
+        return True
 
     def _transmit(self, parts: list[memoryview]) -> list[memoryview]:
         """Write ``parts``; what is left when the peer stalls, or when patience ends."""

@@ -25,7 +25,7 @@ from typing import Final
 from ..buffers import Buffer
 from ..placement import Place, Received
 from .base import OnRefusal, PeerFrame, ignore_refusal
-from .bounds import LinkCounters, LinkLimits
+from .bounds import ROOMY, LinkCounters, LinkLimits
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
 from .frame_buffer import START_BYTES, FrameBuffer
@@ -54,7 +54,7 @@ class TcpClient:
         self.endpoint = endpoint
         self.place: Place | None = None
         self._address = parse_address(endpoint)
-        self._limits = limits or LinkLimits()
+        self._limits = limits or ROOMY
         self._tls = renewed(security.tls, client_context)
         self._dialer = Dialer(self._address)
         self._stream: Stream | None = None
@@ -91,6 +91,10 @@ class TcpClient:
                 return False
             self._wait(remaining_ms, SLEEP_AT_ONCE)
         return False
+
+    def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
+        """See ``HasBacklog``."""
+        return self._stream is None or self._stream.drains_to(backlog_bytes, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[Received]:
         """Frames that have arrived, see ``ClientTransport``."""

@@ -19,7 +19,7 @@ from typing import Final
 from ..buffers import Buffer
 from ..placement import Place
 from .base import OnRefusal, PeerFrame, TransportError, ignore_refusal
-from .bounds import LinkCounters, LinkLimits
+from .bounds import ROOMY, LinkCounters, LinkLimits
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
 from .endpoint import Address, parse_address
 from .patience import SLEEP_AT_ONCE, Patience
@@ -44,7 +44,7 @@ class UcxClient:
         check_fits(endpoint, security)
         self.endpoint = endpoint
         self._dialer = Dialer(parse_address(endpoint))
-        limits = limits or LinkLimits()
+        limits = limits or ROOMY
         self._link = UcxLink(limits)
         self._for_frames = Patience(limits.spin_us)
         self._for_the_rest = Patience(limits.spin_us)
@@ -74,6 +74,10 @@ class UcxClient:
                 return False
             self._wait(remaining_ms, SLEEP_AT_ONCE)
         return False
+
+    def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
+        """See ``HasBacklog``."""
+        return self._peer is None or self._link.drains_to(self._peer, backlog_bytes, timeout_ms)
 
     def poll(self, timeout_ms: int) -> list[memoryview]:
         """Frames that have arrived, see ``ClientTransport``."""
@@ -160,7 +164,7 @@ class UcxServer:
         address = parse_address(endpoint)
         self.on_refusal: OnRefusal = ignore_refusal
         self.counters = LinkCounters()
-        self._limits = limits or LinkLimits()
+        self._limits = limits or ROOMY
         self._link = UcxLink(self._limits)
         self._listener = listen(address)
         self._endpoint = str(Address(address.scheme, address.host, self._listener.getsockname()[1]))

@@ -158,7 +158,8 @@ class UcxLink:
     def send(self, peer: UcxPeer, frames: Sequence[Buffer], timeout_ms: int) -> bool:
         """Start sending copies of ``frames``; False, and nothing sent, without an endpoint or room."""
         parts = [byte_view(frame) for frame in frames]
-        if peer.endpoint is None or not self._has_room(peer, sum(map(len, parts)), timeout_ms):
+        room_bytes = self._limits.queue_bytes_max - sum(map(len, parts))
+        if peer.endpoint is None or not self.drains_to(peer, room_bytes, timeout_ms) or peer.is_broken:
             return False
         blocks: list[tuple[memoryview, int]] = []
         for message in messages_of(parts):
@@ -176,21 +177,19 @@ class UcxLink:
             self._progress()
         return not peer.is_broken
 
-    def _has_room(self, peer: UcxPeer, wanted_bytes: int, timeout_ms: int) -> bool:
-        """Whether what is under way leaves room for ``wanted_bytes``, waiting for it to arrive."""
-        until = time.monotonic() + timeout_ms / 1000
+    def drains_to(self, peer: UcxPeer, backlog_bytes: int, timeout_ms: int) -> bool:
+        """Whether nothing is under way, or no more than so much, waiting for it to arrive. True of a broken link."""
+        until, is_late = time.monotonic() + timeout_ms / 1000, False
         while True:
             self._reap(peer)
-            if peer.is_broken:
-                return False
-            if not peer.sending or peer.sending_bytes + wanted_bytes <= self._limits.queue_bytes_max:
+            if peer.is_broken or not peer.sending or peer.sending_bytes <= backlog_bytes:
                 return True
+            if is_late:
+                return False
             remaining_ms = (until - time.monotonic()) * 1000
-            if remaining_ms <= 0:
-                self._progress()
-                self._reap(peer)
-                return not peer.sending or peer.sending_bytes + wanted_bytes <= self._limits.queue_bytes_max
+            is_late = remaining_ms <= 0
             self.look(remaining_ms)
+            self._progress()
 
     def _start_sending(self, peer: UcxPeer, block: memoryview, size: int) -> None:
         try:

@@ -13,10 +13,14 @@ from dspark_proto import (
     LocalProtocolError,
     VerifierConnection,
 )
-from dspark_proto.transports.base import ClientTransport
+from dspark_proto.transports.base import ClientTransport, HasBacklog
 from dspark_spark.drafting.link.guard import Reopening
 from dspark_spark.drafting.link.journal import Journal
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
+
+BULK_BYTES = 2 << 20
+"""Context goes out in pieces of this size, each behind no more than one other: the rest of a queue is for STEPs."""
+_BULK_WAIT_MS = 5
 
 
 class Channel:
@@ -50,6 +54,13 @@ class Channel:
             return True
         self.down("send_failed")
         return False
+
+    def takes_bulk(self) -> bool:
+        """Whether more context may be sent now. Only a worker that took the last piece in time is waited for."""
+        if self._backlog is None:
+            return True
+        self._flows = self._backlog.drains_to(BULK_BYTES, _BULK_WAIT_MS if self._flows else 0)
+        return self._flows
 
     def tell(self, make: Callable[..., memoryview], *arguments: object) -> bool:
         """Build a frame and send it; False, and down, when either fails."""
@@ -92,3 +103,4 @@ class Channel:
     def _use(self, client: ClientTransport) -> None:
         client.place = self.connection.place
         self.client: ClientTransport = client
+        self._backlog, self._flows = client if isinstance(client, HasBacklog) else None, True

@@ -12,7 +12,7 @@ from dspark_proto import (
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS, SILENT_HEARTBEATS
 from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.drafting.link.channel import Channel
+from dspark_spark.drafting.link.channel import BULK_BYTES, Channel
 
 PIECE_ROWS = 256
 """Rows that are offered at a time: those that lie in scattered blocks are copied, also where credit then ends."""
@@ -23,6 +23,8 @@ class ContextCredit:
 
     def __init__(self, channel: Channel) -> None:
         self._channel = channel
+        row_bytes = channel.connection.parameters.compatibility.tap_row_bytes
+        self._piece_rows = max(1, min(PIECE_ROWS, BULK_BYTES // max(1, row_bytes)))
         self.starvations = 0  # new starts for lack of credit, with this worker process
         self.allowance: int | None = None  # rows that the engine lets go out, whatever the credit
         self._starved_ns: int | None = None  # since when there has been too little
@@ -61,9 +63,9 @@ class ContextCredit:
                 return False
             end = lease.start
         while lease.known - end > keep:
-            if self.allowance == 0:
+            if self.allowance == 0 or not self._channel.takes_bulk():
                 return False
-            stop = min(lease.known, end + min(PIECE_ROWS, self.allowance or PIECE_ROWS))
+            stop = min(lease.known, end + min(self._piece_rows, self.allowance or PIECE_ROWS))
             try:
                 sent = self._channel.connection.context(
                     wire, end, stop - end, lease.raw_taps(end, stop), lease.raw_tokens(end, stop)
