@@ -26,9 +26,7 @@ def check_options(service: Service) -> None:
         return
     if service.option("--distributed-backend") == "nccl" and len(service.placements[0]) > 1 and not service.on_gpu:
         raise UserError("--distributed-backend nccl: it needs `device: cuda`: on CPUs use auto")
-    dtype = service.option("--dtype") or "auto"
-    if (flag := _needs_packed(service)) and (dtype in ("fp32", "bf16") or (dtype == "auto" and service.on_gpu)):
-        raise UserError(f"{flag} {service.option(flag)}: it needs the dtype packed or packed16, on a CPU")
+    _needs_packed(service)
     if int(service.option("--kv-cache-tokens") or service.max_context) < service.max_context:
         raise UserError(f"--kv-cache-tokens: it must hold one request of full length: give {service.max_context}")
     if override := service.option("--override-generation-config"):
@@ -36,15 +34,23 @@ def check_options(service: Service) -> None:
 
 
 def _needs_packed(service: Service) -> str | None:
-    usual = {"--quantization": "none", "--kv-cache-dtype": "auto"}
-    return next((flag for flag, value in usual.items() if service.option(flag) not in (None, value)), None)
+    """The option that needs packed weights. Raises UserError for options that exclude each other."""
+    usual = {"--dtype": "auto", "--quantization": "none", "--kv-cache-dtype": "auto"}
+    dtype, quantization, kv_cache_dtype = chosen = [service.option(flag) or value for flag, value in usual.items()]
+    if chosen == list(usual.values()):
+        return None
+    from dspark.models import serving  # it brings numpy, which a launcher does without otherwise
+
+    if dtype == "auto" and not service.on_gpu:
+        dtype = serving.PACKED
+    return serving.check_options(service.option("--device") or "cpu", dtype, quantization, kv_cache_dtype)
 
 
 @dataclass(frozen=True, slots=True)
 class Demands:
     """What a service asks of its models; plain data, which travels to the hosts.
 
-    context: 0 for the model's own. packed_for: the flag that needs packed weights, if any.
+    context: 0 for the model's own. packed_for: the option that needs packed weights, if any.
     """
 
     kind: str
