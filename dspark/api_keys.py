@@ -41,6 +41,14 @@ def read_api_keys(path: Path, option: str) -> tuple[str, ...]:
     return tuple(line.text for line in lines)
 
 
+def key_to_send(path: Path) -> str:
+    """For a client's --api-key-file, which may be the server's. Raises UserError."""
+    for key in read_api_keys(path, "--api-key-file"):
+        if not key.startswith(_HASHED):
+            return key
+    raise UserError(f"--api-key-file {path}: it has only hashes, and a client needs the key itself")
+
+
 def check_api_key(key: str, where: str = "--api-key") -> None:
     """Raises UserError, without the key. An empty one is mostly a variable that the shell did not know."""
     if not key.strip():

@@ -153,9 +153,11 @@ def test_an_installation_does_its_job(environment: Path, tmp_path: Path) -> None
     call(dspark, "conformance", "codec", f"{python} -m dspark_proto.codec_pipe.testee", cwd=tmp_path)
 
     with serving(environment, tmp_path) as (pid, ready):
-        # The printed request, and not as a stream, because a whole answer counts its drafts.
-        words = shlex.split(ready.partition("try: ")[2])
-        url, body = words[2], json.loads(words[-1]) | {"stream": False, "temperature": 0}
+        question = "What is the capital of France? Answer in one sentence."
+        assert "Paris" in call(dspark, "chat", "--url", ready.split()[1], "--prompt", question, cwd=tmp_path)
+        with urllib.request.urlopen(f"{ready.split()[1]}/v1/models", timeout=120) as response:
+            body = {"model": json.load(response)["data"][0]["id"], "temperature": 0, "max_tokens": 100}
+        url, body["messages"] = f"{ready.split()[1]}/v1/chat/completions", [{"role": "user", "content": question}]
         asked = urllib.request.Request(url, json.dumps(body).encode(), {"Content-Type": "application/json"})
         with urllib.request.urlopen(asked, timeout=120) as response:
             answer = json.load(response)

@@ -1,61 +1,83 @@
-"""A terminal chat over a running endpoint: accepted draft tokens in green, the running acceptance under each answer.
+"""A terminal chat over a running endpoint: accepted draft tokens in green, speed and acceptance under each answer.
 
-Talks plain HTTP to any dspark endpoint (server-sent events over the standard library), keeps the conversation, and ends
-on Ctrl-D; Ctrl-C stops the current answer, which cancels it at the server.
+It keeps the conversation and ends on Ctrl-D; Ctrl-C stops the current answer, which cancels it at the server.
 """
 
 from __future__ import annotations
 
-import http.client
-import json
-from collections.abc import Generator, Iterator
-from contextlib import closing, contextmanager
+import importlib
+import re
+import secrets
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import urlsplit
 
 from rich.console import Console
 from rich.text import Text
 
+from dspark.app.chat_client import ChatError, Client
+
 DRAFT_STYLE = "green"
 TARGET_STYLE = "default"
+HELP = """\
+/compare [TEXT]  answer TEXT, or the last question, without and with drafts
+/new             forget the conversation
+/exit            end, as Ctrl-D does; Ctrl-C stops an answer
+Begin with // to send a line that begins with a slash."""
+_COMMAND = re.compile(r"/([a-z?]+)(?:\s+(.*))?", re.IGNORECASE)
+_EVEN = 1.05
+"""Times that differ by less than this factor count as equal."""
+
+Messages = list[dict[str, str]]
 
 
 @dataclass(frozen=True, slots=True)
 class ChatOptions:
-    """What the command line asked for."""
+    """What the command line asked for; None leaves a parameter to the server."""
 
     url: str
-    temperature: float
-    max_tokens: int
+    temperature: float | None
+    max_tokens: int | None
     system: str | None
     prompt: str | None
+    api_key: str | None = field(default=None, repr=False)
+    compare: bool = False
 
 
-class ChatError(RuntimeError):
-    """The endpoint refused or is not there; the text says which."""
+@dataclass(slots=True)
+class Answer:
+    """seconds: from the request to its last event. speculation: the server's counts, which come with that event."""
+
+    text: str = ""
+    tokens: int = 0
+    seconds: float = 0.0
+    is_cut: bool = False
+    is_stopped: bool = False
+    speculation: dict[str, Any] = field(default_factory=dict)
+
+    def summary(self) -> str:
+        speed = f"{self.tokens} tokens in {self.seconds:.1f} s, {self.tokens / max(self.seconds, 1e-6):.1f} tokens/s"
+        cut = "\nThe answer reached its limit: --max-tokens allows more." * self.is_cut
+        accepted, verified = self.speculation.get("accepted", 0), self.speculation.get("verified", 0)
+        if not verified:
+            return f"{speed}, no drafts{cut}"
+        per_step = self.speculation.get("mean_tokens_per_step", 0)
+        share = f"{accepted} of {verified} draft tokens accepted ({accepted / verified:.0%})"
+        return f"{speed}\n{share}, {per_step:.2f} tokens per step{cut}"
 
 
-@dataclass
-class Acceptance:
-    """Running totals over the conversation."""
-
-    drafted: int = 0
-    accepted: int = 0
-    steps: int = 0
-
-    def add(self, speculation: dict[str, Any]) -> None:
-        self.drafted += speculation.get("drafted", 0)
-        self.accepted += speculation.get("accepted", 0)
-        self.steps += speculation.get("rounds", 0) + speculation.get("target_only_steps", 0)
-
-    def line(self) -> str:
-        if not self.drafted:
-            return "no drafts were verified (target only)"
-        return (
-            f"{self.accepted} of {self.drafted} draft tokens accepted ({self.accepted / self.drafted:.0%}), "
-            f"{1 + self.accepted / max(1, self.steps):.2f} tokens per step"
-        )
+def verdict(alone: Answer, drafted: Answer) -> str:
+    """Of the same request without and with drafts."""
+    times = f"{alone.seconds:.1f} s without drafts, {drafted.seconds:.1f} s with them"
+    if alone.text != drafted.text:
+        return f"{times}, but the texts differ: in bf16 and on GPUs a near-tie can fall the other way."
+    if not drafted.speculation.get("verified"):
+        return "The text is the same, but no drafts were used: the server's log says why."
+    gain = alone.seconds / drafted.seconds
+    speed = f"{gain:.2f} times as fast" if gain > _EVEN else "slower" if gain < 1 / _EVEN else "about as fast"
+    return f"{times}: {speed}. The text is the same."
 
 
 @dataclass
@@ -63,124 +85,126 @@ class Conversation:
     """Messages so far and the endpoint that they go to."""
 
     options: ChatOptions
-    messages: list[dict[str, str]] = field(default_factory=list)
-    acceptance: Acceptance = field(default_factory=Acceptance)
+    console: Console
+    messages: Messages = field(default_factory=list)
+    clock: Callable[[], float] = time.perf_counter
 
-    def ask(self, text: str, console: Console) -> None:
-        """One turn: stream the answer to the console, remember it, and show the acceptance so far."""
-        self.messages.append({"role": "user", "content": text})
-        answer = ""
+    @property
+    def client(self) -> Client:
+        return Client(self.options.url, self.options.api_key)
+
+    def ask(self, text: str) -> None:
+        """One turn. Raises ChatError, and then the conversation stays as it was."""
+        messages = [*self.messages, {"role": "user", "content": text}]
+        self._keep(messages, self._answer(messages))
+
+    def compare(self, text: str) -> None:
+        """A turn that is answered twice; without text, the last one again."""
+        messages = [*self.messages, {"role": "user", "content": text}] if text else self.messages[:-1]
+        if not messages:
+            self._note("There is no question yet: write one after /compare.")
+            return
+        seed, answers = secrets.randbits(31), []
+        for title, speculate in (("Without drafts:", False), ("With drafts:", True)):
+            self.console.print(title, style="bold")
+            # One seed makes the texts equal. A salt for each keeps the second from finding its prompt in the cache.
+            answers.append(
+                self._answer(messages, seed=seed, cache_salt=secrets.token_hex(8), dspark_speculate=speculate)
+            )
+            if answers[-1].is_stopped:
+                return
+        self.console.print(verdict(*answers), style="bold", markup=False)
+        if text:
+            self._keep(messages, answers[-1])
+
+    def obey(self, line: str) -> None:
+        """What the user has typed. Raises EOFError at the end of the chat, and ChatError."""
+        command = _COMMAND.fullmatch(line := line.strip())
+        match command and command[1].lower():
+            case None if line:
+                self.ask(line[1:] if line.startswith("//") else line)
+            case None:
+                pass
+            case "help" | "?":
+                self._note(HELP)
+            case "compare":
+                self.compare((command and command[2]) or "")
+            case "new" | "clear" | "reset":
+                self.messages = []
+                self._note("The conversation is forgotten.")
+            case "exit" | "quit" | "bye":
+                raise EOFError
+            case unknown:
+                self._note(f"There is no command /{unknown}.\n{HELP}")
+
+    def _note(self, text: str) -> None:
+        self.console.print(text, style="dim", markup=False)
+
+    def _keep(self, messages: Messages, answer: Answer) -> None:
+        if answer.text:
+            self.messages = [*messages, {"role": "assistant", "content": answer.text}]
+
+    def _answer(self, messages: Messages, **fields: object) -> Answer:
+        """Stream one answer to the console."""
+        options, answer = self.options, Answer()
+        fields |= {"temperature": options.temperature, "max_tokens": options.max_tokens}
+        fields["messages"] = [{"role": "system", "content": options.system}] * bool(options.system) + messages
+        began = self.clock()
         try:
-            with closing(stream(self.options, self.messages)) as events:
+            with closing(self.client.stream(fields)) as events:
                 for event in events:
-                    answer += self._show(event, console)
+                    self._show(event, answer)
         except KeyboardInterrupt:
-            # The counts come with an answer's last event, so nothing is known about the drafts of this one.
-            console.print("\n[stopped]", style="yellow", markup=False)
+            answer.is_stopped = True
+            self.console.print("\n[stopped]", style="yellow", markup=False)
+        except ChatError:
+            self.console.print(end="\n" * bool(answer.text))
+            raise
         else:
-            console.print(f"\n{self.acceptance.line()}", style="dim")
-        self.messages.append({"role": "assistant", "content": answer})
+            answer.seconds = self.clock() - began
+            self._note(f"\n{answer.summary()}")
+        return answer
 
-    def _show(self, event: dict[str, Any], console: Console) -> str:
+    def _show(self, event: dict[str, Any], answer: Answer) -> None:
         if event.get("usage"):
-            self.acceptance.add(event.get("speculation") or {})
-        if not event["choices"]:
-            return ""
-        choice = event["choices"][0]
-        piece: str = choice["delta"].get("content") or ""
-        flags = (choice.get("dspark") or {}).get("from_draft") or [False]
-        # Text of one step cannot be cut at token borders inside a character: the step's majority colours it.
-        style = DRAFT_STYLE if sum(flags) * 2 >= len(flags) and any(flags) else TARGET_STYLE
-        console.print(Text(piece, style=style), end="", soft_wrap=True)
-        return piece
-
-
-def stream(options: ChatOptions, messages: list[dict[str, str]]) -> Generator[dict[str, Any], None, None]:
-    """Events of one streamed chat completion. Raises ChatError; closing the iterator closes the connection."""
-    body = {
-        "messages": messages,
-        "model": _model(options.url),
-        "temperature": options.temperature,
-        "max_tokens": options.max_tokens,
-        "stream": True,
-        "stream_options": {"include_usage": True},
-        "dspark_token_origins": True,
-    }
-    with _response(options.url, "POST", "/v1/chat/completions", json.dumps(body)) as response:
-        yield from _events(response)
-
-
-@contextmanager
-def _response(url: str, method: str, path: str, body: str | None = None) -> Iterator[http.client.HTTPResponse]:
-    """The answer to one request; every way in which it can fail is a ChatError."""
-    connection = _connection(url)
-    try:
-        connection.request(method, urlsplit(url).path.rstrip("/") + path, body, {"Content-Type": "application/json"})
-        response = connection.getresponse()
-        if response.status != 200:
-            raise ChatError(_refusal(response.status, response.read()))
-        yield response
-    except OSError as error:
-        raise ChatError(f"cannot reach {url}: {error}; start it with `dspark serve`") from None
-    except (http.client.HTTPException, ValueError, LookupError, TypeError) as error:
-        raise ChatError(f"{url} does not answer like a dspark endpoint: {error!r}") from None
-    finally:
-        connection.close()
-
-
-def _connection(url: str) -> http.client.HTTPConnection:
-    kinds: dict[str, type[http.client.HTTPConnection]] = {
-        "http": http.client.HTTPConnection,
-        "https": http.client.HTTPSConnection,
-    }
-    try:
-        parts = urlsplit(url)
-        return kinds[parts.scheme](parts.hostname or "", parts.port)
-    except (KeyError, ValueError):
-        raise ChatError(f"--url {url!r}: give the endpoint's base URL, e.g. http://127.0.0.1:8000") from None
-
-
-def _model(url: str) -> str:
-    with _response(url, "GET", "/v1/models") as response:
-        name: str = json.loads(response.read())["data"][0]["id"]
-        return name
-
-
-def _events(response: http.client.HTTPResponse) -> Iterator[dict[str, Any]]:
-    for raw in response:
-        line = raw.decode().strip()
-        if not line.startswith("data: ") or line == "data: [DONE]":
-            continue
-        event = json.loads(line.removeprefix("data: "))
-        if "error" in event:
-            raise ChatError(event["error"]["message"])
-        yield event
-
-
-def _refusal(status: int, body: bytes) -> str:
-    try:
-        return f"{status}: {json.loads(body)['error']['message']}"
-    except (ValueError, KeyError, TypeError):
-        return f"{status}: {body[:200].decode(errors='replace')}"
+            answer.tokens, answer.speculation = event["usage"]["completion_tokens"], event.get("speculation") or {}
+        for choice in event["choices"]:
+            piece: str = choice["delta"].get("content") or ""
+            flags = (choice.get("dspark") or {}).get("from_draft") or [False]
+            # Text of one step cannot be cut at token borders inside a character: the step's majority colours it.
+            style = DRAFT_STYLE if sum(flags) * 2 >= len(flags) and any(flags) else TARGET_STYLE
+            if thought := choice["delta"].get("reasoning"):
+                self.console.print(Text(thought, style="dim"), end="", soft_wrap=True)
+            self.console.print(Text(piece, style=style), end="", soft_wrap=True)
+            answer.text += piece
+            answer.is_cut |= choice.get("finish_reason") == "length"
 
 
 def run(options: ChatOptions) -> int:
     """The chat loop; returns the exit status."""
     console = Console(highlight=False)
-    conversation = Conversation(options)
-    if options.system:
-        conversation.messages.append({"role": "system", "content": options.system})
+    conversation = Conversation(options, console)
+    turn = conversation.compare if options.compare else conversation.ask
     try:
         if options.prompt is not None:
-            conversation.ask(options.prompt, console)
+            turn(options.prompt)
             return 0
-        console.print(f"{_model(options.url)} at {options.url}", markup=False)
-        console.print("Accepted draft tokens are ", Text("green", style=DRAFT_STYLE), ". Ctrl-D ends.", sep="")
+        console.print(f"{conversation.client.model()} at {options.url}", markup=False)
+        console.print("Accepted drafts are ", Text("green", style=DRAFT_STYLE), ". /help lists the commands.", sep="")
+        with suppress(ImportError):
+            importlib.import_module("readline")  # gives `input` its arrow keys and history
         while True:
-            conversation.ask(console.input("[bold]> [/bold]"), console)
+            try:
+                conversation.obey(input("> "))
+            except ChatError as error:  # a prompt that is too long, a server that restarts: the chat goes on
+                _complain(console, error)
     except (EOFError, KeyboardInterrupt):
         console.print()
         return 0
     except ChatError as error:
-        console.print(f"dspark chat: {error}", style="red", markup=False)
+        _complain(console, error)
         return 1
+
+
+def _complain(console: Console, error: ChatError) -> None:
+    console.print(f"dspark chat: {error}", style="red", markup=False)

@@ -34,7 +34,7 @@ from dspark.app.commands import (
     training,
     wire,
 )
-from dspark.app.options import Json, known_device
+from dspark.app.options import DEFAULT_URL, Json, known_device
 from dspark.app.wrong_usage import ConformanceGroup
 
 app = typer.Typer(
@@ -83,16 +83,27 @@ plugin.register(app, bench_app)
 
 @app.command()
 def chat(
-    url: Annotated[str, typer.Option(help="Base URL of a running endpoint.")] = "http://127.0.0.1:8000",
-    temperature: Annotated[float, typer.Option(min=0.0, max=2.0, help="0 is greedy.")] = 0.7,
-    max_tokens: Annotated[int, typer.Option(min=1, help="Longest answer.")] = 512,
+    url: Annotated[str, typer.Option(help="A running endpoint, with or without /v1.")] = DEFAULT_URL,
+    api_key: Annotated[str | None, typer.Option(envvar="DSPARK_API_KEY", help="The API key to send.")] = None,
+    api_key_file: Annotated[Path | None, typer.Option(help="File whose first key that is no hash is sent.")] = None,
+    temperature: Annotated[
+        float | None, typer.Option(min=0.0, max=2.0, help="0 is greedy; by default the server's.")
+    ] = None,
+    max_tokens: Annotated[int | None, typer.Option(min=1, help="Longest answer; by default the server's.")] = None,
     system: Annotated[str | None, typer.Option(help="System prompt.")] = None,
     prompt: Annotated[str | None, typer.Option(help="Ask this one question and end.")] = None,
+    compare: Annotated[
+        bool, typer.Option("--compare", help="With --prompt: answer without and with drafts, and compare the times.")
+    ] = False,
 ) -> None:
     """Chat in the terminal; accepted draft tokens are shown in green."""
+    from dspark.api_keys import key_to_send
     from dspark.app import chat as terminal
 
-    raise typer.Exit(terminal.run(terminal.ChatOptions(url, temperature, max_tokens, system, prompt)))
+    if compare and prompt is None:
+        raise typer.BadParameter("give --prompt too, or type /compare in the chat", param_hint="--compare")
+    key = key_to_send(api_key_file) if api_key_file else api_key
+    raise typer.Exit(terminal.run(terminal.ChatOptions(url, temperature, max_tokens, system, prompt, key, compare)))
 
 
 @app.command()

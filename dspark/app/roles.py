@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import errno
 import json
+import shlex
+import shutil
 import socket
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -18,6 +21,7 @@ from typing import TYPE_CHECKING
 from dspark import __version__, certificates, device_health, logs
 from dspark.api_keys import check_api_key, read_api_keys
 from dspark.app import binding, cores, interrupts, local_worker, ports
+from dspark.app.options import DEFAULT_URL
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 
@@ -56,9 +60,9 @@ def open_endpoint(http: Http) -> Endpoint:
     return Endpoint(http, ports.take_port(http.host, http.port))
 
 
-def say(text: str) -> None:
-    """One line of progress, at once."""
-    print(logs.printable(text) + "\n", end="", flush=True)  # one write: the log's thread may share the pipe
+def say(*lines: str) -> None:
+    """Lines of progress, at once and in one write: the log's thread may share the pipe."""
+    print("".join(logs.printable(line) + "\n" for line in lines), end="", flush=True)
 
 
 def prepare_machine(
@@ -407,7 +411,7 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
                 endpoint.http.host,
                 port,
                 sockets=endpoint.sockets,
-                on_listening=lambda port: announce(endpoint.http.host, port, model),
+                on_listening=lambda port: announce(replace(endpoint.http, port=port), model),
                 is_alive=is_alive,
                 on_signal=on_signal,
                 limits=ConnectionLimits(endpoint.http.client_timeout),
@@ -418,24 +422,37 @@ def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[],
         raise ports.port_in_use(endpoint.http.host, port) from None
 
 
-def announce(host: str, port: int, model: str) -> None:
+def announce(http: Http, model: str) -> None:
     """Say where the endpoint listens, and before that whether no other machine reaches it although a name was given."""
     from dspark_proto.transports.dialer import hides
     from dspark_proto.transports.endpoint import PLAIN_TCP, Address
 
-    address = str(Address(PLAIN_TCP, host, port))
+    host, address = http.host, str(Address(PLAIN_TCP, http.host, http.port))
     if host and hides(address, address):
         say(
             f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "
             "give the address of a network interface, or 0.0.0.0 for all of them"
         )
-    say(ready_line(host, port, model))
+    say(*ready_lines(http, model))
 
 
-def ready_line(host: str, port: int, model: str) -> str:
-    """The line that ends the start: where it listens, and a command to paste."""
-    url = f"http://{'127.0.0.1' if host in ('0.0.0.0', '::') else host}:{port}"
-    question = {"role": "user", "content": "What is the capital of France? Answer in one sentence."}
-    # With a length and a temperature: a model's first answer should be short, and make sense.
-    body = json.dumps({"model": model, "stream": True, "max_tokens": 100, "temperature": 0.2, "messages": [question]})
-    return f"ready: {url}  try: curl -N {url}/v1/chat/completions -H 'Content-Type: application/json' -d '{body}'"
+def ready_lines(http: Http, model: str) -> list[str]:
+    """They end the start. Programs wait for the first, whose second word is the endpoint's URL."""
+    host = "127.0.0.1" if http.host in ("0.0.0.0", "::", "") else http.host
+    url = f"http://{f'[{host}]' if ':' in host else host}:{http.port}"
+    script = Path(sys.executable).with_name("dspark")  # `make serve` runs it from an environment that is not active
+    words = ["dspark" if shutil.which("dspark") or not script.is_file() else _short(script), "chat"]
+    words += ["--url", url] * (url != DEFAULT_URL)
+    words += (
+        ["--api-key-file", str(http.api_key_file)] if http.api_key_file else ["--api-key", "KEY"] * bool(http.api_key)
+    )
+    return [
+        f"ready: {url}" + " (open it in a browser to chat)" * http.ui,
+        f"  in a terminal:   {shlex.join(words)}",
+        f"  OpenAI clients:  {url}/v1",
+        f"  the model:       {model}",
+    ]
+
+
+def _short(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if path.parent.parent.is_relative_to(Path.cwd()) else path)

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 from rich.console import Console
+from typer.testing import CliRunner
 
 from dspark.app import chat
-from dspark.app.chat import Acceptance, ChatOptions, Conversation
+from dspark.app.chat import Answer, ChatOptions, Conversation, verdict
+from dspark.app.chat_client import Client
+from dspark.app.cli import app
+from dspark.app.roles import ready_lines
+from dspark.app.settings import Http
 from tests.conftest import RunningEndpoint
 
 
@@ -27,28 +33,45 @@ def test_one_question_prints_the_answer_and_the_acceptance(
     assert chat.run(options(tiny_endpoint.url)) == 0
     lines = capsys.readouterr().out.strip().splitlines()
     assert len(lines) >= 2
-    assert "draft tokens accepted (" in lines[-1]
-    assert "tokens per step" in lines[-1]
+    assert re.search(r"\d tokens/s\n\d+ of \d+ draft tokens accepted \(.* tokens per step", "\n".join(lines))
 
 
 def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: RunningEndpoint) -> None:
     console = Console(file=io.StringIO(), force_terminal=True, color_system="standard", highlight=False)
-    conversation = Conversation(options(tiny_endpoint.url, max_tokens=40))
-    conversation.ask("hello", console)
+    conversation = Conversation(options(tiny_endpoint.url, max_tokens=40), console)
+    conversation.ask("hello")
     shown = console.file.getvalue()  # type: ignore[attr-defined]
     assert "\x1b[32m" in shown
     assert [m["role"] for m in conversation.messages] == ["user", "assistant"]
     assert conversation.messages[1]["content"]
-    assert 0 < conversation.acceptance.accepted <= conversation.acceptance.drafted
-    conversation.ask("again", console)
+    conversation.ask("again")
     assert len(conversation.messages) == 4
 
 
-def test_acceptance_line() -> None:
-    acceptance = Acceptance()
-    assert "target only" in acceptance.line()
-    acceptance.add({"drafted": 20, "accepted": 9, "rounds": 5, "target_only_steps": 1})
-    assert acceptance.line() == "9 of 20 draft tokens accepted (45%), 2.50 tokens per step"
+def test_the_lines_under_an_answer() -> None:
+    assert Answer("", 30, 2.0).summary() == "30 tokens in 2.0 s, 15.0 tokens/s, no drafts"
+    drafted = Answer("", 30, 2.0, is_cut=True, speculation={"verified": 20, "accepted": 9, "mean_tokens_per_step": 2.5})
+    assert "\n9 of 20 draft tokens accepted (45%), 2.50 tokens per step\nThe answer reached" in drafted.summary()
+
+
+def test_a_sampled_comparison_has_the_same_text(tiny_endpoint, capsys):
+    assert chat.run(options(tiny_endpoint.url, temperature=1.0, compare=True)) == 0
+    shown = " ".join(capsys.readouterr().out.split())
+    assert re.search("Without drafts: .* no drafts.* With drafts: .* accepted .* The text is the same.$", shown)
+
+
+@pytest.mark.parametrize(
+    ("text", "seconds", "verified", "said"),
+    [
+        ("a", 1.0, 5, "2.0 s without drafts, 1.0 s with them: 2.00 times as fast. The text is the same."),
+        ("a", 2.05, 5, "about as fast"),
+        ("a", 3.0, 5, "slower"),
+        ("a", 1.0, 0, "no drafts were used"),
+        ("b", 1.0, 5, "the texts differ"),
+    ],
+)
+def test_a_verdict_claims_only_what_happened(text, seconds, verified, said):
+    assert said in verdict(Answer("a", 9, 2.0), Answer(text, 9, seconds, speculation={"verified": verified}))
 
 
 class Canned(BaseHTTPRequestHandler):
@@ -59,7 +82,8 @@ class Canned(BaseHTTPRequestHandler):
             self._answer(*self.server.models)  # type: ignore[attr-defined]
 
     def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["Content-Length"]))
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        self.server.asked.append((self.path, self.headers["Authorization"], body))
         self._answer(*self.server.reply)  # type: ignore[attr-defined]
 
     def _answer(self, status: int, body: bytes) -> None:
@@ -75,6 +99,7 @@ class Canned(BaseHTTPRequestHandler):
 def canned() -> Iterator[HTTPServer]:
     server = HTTPServer(("127.0.0.1", 0), Canned)
     server.models = (200, b'{"data": [{"id": "m"}]}')  # type: ignore[attr-defined]
+    server.asked, server.reply = [], (200, b"data: " + json.dumps(EVENT).encode() + b"\n\ndata: [DONE]\n\n")
     threading.Thread(target=server.serve_forever, daemon=True).start()
     yield server
     server.shutdown()
@@ -88,7 +113,8 @@ EVENT = {"choices": [{"delta": {"content": "half an ans"}}]}
     ("models", "reply", "words"),
     [
         ((200, b'{"data": [{"id": "m"}]}'), (503, b'{"error": {"message": "engine is busy"}}'), "503: engine is busy"),
-        ((401, b'{"error": {"message": "no key"}}'), (200, b""), "401: no key"),
+        ((401, b'{"error": {"message": "no key"}}'), (200, b""), "asks for an API key: give one with --api-key-file"),
+        ((200, b'{"data": [{"id": "m"}]}'), (200, b"data: " + json.dumps(EVENT).encode()), "cut off"),
         ((200, b"<html>"), (200, b""), "does not answer like a dspark endpoint"),
         ((200, b'{"data": []}'), (200, b""), "does not answer like a dspark endpoint"),
         (
@@ -125,26 +151,74 @@ def test_an_endpoint_that_is_not_there(capsys: pytest.CaptureFixture[str], url: 
     assert words in " ".join(capsys.readouterr().out.split())
 
 
-def test_end_of_input_ends_the_chat(
-    canned: HTTPServer, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    canned.reply = (200, b"data: " + json.dumps(EVENT).encode() + b"\n\ndata: [DONE]\n\n")  # type: ignore[attr-defined]
-    questions = iter(["first"])
+def typed(canned, lines, *words, path="", env=None):
+    url = f"http://127.0.0.1:{canned.server_port}{path}"
+    result = CliRunner().invoke(app, ["chat", "--url", url, *words], lines, env, catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
 
-    def ask(self: Console, *_: object) -> str:
-        try:
-            return next(questions)
-        except StopIteration:
-            raise EOFError from None
 
-    monkeypatch.setattr(Console, "input", ask)
-    assert chat.run(options(f"http://127.0.0.1:{canned.server_port}", prompt=None, system="be brief")) == 0
-    assert "half an ans" in capsys.readouterr().out
+def questions(canned):
+    return [[message["content"] for message in body["messages"]] for *_, body in canned.asked]
+
+
+def test_end_of_input_ends_the_chat(canned):
+    assert "half an ans" in typed(canned, "first\n", "--system", "be brief")
+    assert questions(canned) == [["be brief", "first"]]
+
+
+@pytest.mark.parametrize("path", ["", "/", "/v1", "/v1/", "/v1/chat/completions", "/behind/v1"])
+def test_a_clients_base_url_works_and_the_servers_defaults_hold(canned, path):
+    typed(canned, "hi\n", path=path)
+    ((route, key, body),) = canned.asked
+    assert (route, key) == ("/behind" * ("behind" in path) + "/v1/chat/completions", None)
+    assert {"temperature", "max_tokens", "seed"} & body.keys() == set()
+
+
+def test_three_ways_to_give_a_key(canned, tmp_path):
+    (tmp_path / "keys").write_text(f"\ufeffsha256:{'0' * 64}\r\n\r\nthree # mine\r\n")
+    typed(canned, "hi\n", "--api-key", "one")
+    typed(canned, "hi\n", env={"DSPARK_API_KEY": "two"})
+    typed(canned, "hi\n", "--api-key-file", str(tmp_path / "keys"))
+    assert [key for _, key, _ in canned.asked] == ["Bearer one", "Bearer two", "Bearer three"]
+
+
+def test_commands_are_not_sent_to_the_model(canned):
+    shown = typed(canned, "/help\n/hlep\n \n/compare\n/usr/bin/x?\n//help\n/new\nagain\n/exit\nnever\n")
+    assert questions(canned) == [["/usr/bin/x?"], ["/usr/bin/x?", "half an ans", "/help"], ["again"]]
+    assert ("/compare [TEXT]" in shown, "no command /hlep" in shown, "no question yet" in shown) == (True, True, True)
+
+
+def test_a_comparison_repeats_the_last_question_with_one_seed_and_no_shared_cache(canned):
+    typed(canned, "hi\n/compare\nnext\n")
+    assert questions(canned) == [["hi"], ["hi"], ["hi"], ["hi", "half an ans", "next"]]
+    alone, drafted = (body for *_, body in canned.asked[1:3])
+    assert {name for name in alone if alone[name] != drafted[name]} == {"dspark_speculate", "cache_salt"}
+    assert (alone["dspark_speculate"], "seed" in alone) == (False, True)
+
+
+def test_a_refused_question_ends_nothing_and_is_not_kept(canned):
+    canned.reply = (400, b'{"error": {"message": "too long"}}')
+    assert typed(canned, "one\ntwo\n").count("400: too long") == 2
+    assert questions(canned) == [["one"], ["two"]]
+
+
+def test_the_ready_lines_name_the_page_and_the_chat_first(monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda name: name)
+    page, terminal, *_ = lines = ready_lines(Http(), "HuggingFaceTB/SmolLM2-360M-Instruct")
+    assert (page.split()[1], "browser" in page, terminal.endswith(" dspark chat")) == (
+        "http://127.0.0.1:8000",
+        True,
+        True,
+    )
+    assert max(map(len, lines)) < 80
+    page, terminal, *_ = ready_lines(Http("::1", 81, api_key=["hush"], ui=False), "m")
+    assert (page, terminal.partition("chat ")[2]) == ("ready: http://[::1]:81", "--url 'http://[::1]:81' --api-key KEY")
 
 
 def test_the_server_is_asked_before_the_user(canned, monkeypatch, capsys):
     canned.models = (503, b"loading")
-    monkeypatch.setattr(Console, "input", lambda *_: pytest.fail("the user typed a question in vain"))
+    monkeypatch.setattr("builtins.input", lambda *_: pytest.fail("the user typed a question in vain"))
     assert chat.run(options(f"http://127.0.0.1:{canned.server_port}", prompt=None)) == 1
     assert "503: loading" in capsys.readouterr().out
 
@@ -154,6 +228,6 @@ def test_an_interrupted_answer_says_nothing_about_drafts(monkeypatch, capsys):
         yield EVENT
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(chat, "stream", interrupted)
+    monkeypatch.setattr(Client, "stream", interrupted)
     assert chat.run(options("unused")) == 0
     assert capsys.readouterr().out == "half an ans\n[stopped]\n"

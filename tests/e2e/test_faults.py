@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -27,6 +26,8 @@ from openai import OpenAI
 
 from dspark.app import roles
 from dspark.app.local_worker import LocalWorker, stop_all
+from dspark.app.roles import ready_lines
+from dspark.app.settings import Http
 from dspark.lab.chaos.processes import process_state
 from dspark.lab.proof.tiny_pair import write_drafter
 from dspark_spark.build import Spark
@@ -389,11 +390,9 @@ def test_serve_says_how_to_use_it_and_sigterm_ends_it_with_its_workers(packed_pa
     try:
         workers = running.workers()
         assert len(workers) == 2
-        assert shutil.which("curl"), "the ready line is a curl command"
-        _, _, command = running.ready.partition("try: ")
-        shown = subprocess.run(["sh", "-c", command.replace("curl ", "curl -sS ", 1)], capture_output=True, text=True)
-        assert shown.returncode == 0, shown.stderr
-        assert "data: [DONE]" in shown.stdout
+        command = ready_lines(Http(port=int(running.url.rpartition(":")[2])), "target")[1].partition(":")[2]
+        shown = subprocess.run(f"{command} --prompt abc --max-tokens 8", shell=True, capture_output=True, text=True)
+        assert (shown.returncode, "tokens/s" in shown.stdout) == (0, True), shown
         client = OpenAI(base_url=f"{running.url}/v1", api_key="none", max_retries=0)
         answer = client.completions.create(
             model="target", prompt="abc", temperature=0, max_tokens=60, extra_body={"ignore_eos": True}

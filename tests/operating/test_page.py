@@ -18,6 +18,7 @@ OFFLINE = [
     "--no-proxy-server",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
 ]
+COPIED = "all => all.map(one => (getSelection().selectAllChildren(one), `${getSelection()}`.trimEnd()))"
 
 
 @pytest.fixture
@@ -50,7 +51,61 @@ def test_colours_follow_the_tokens_and_a_cut_stream_is_said(page):
     page.route("**/completions", lambda route: route.fulfill(body=f"data: {json.dumps(chunk)}\n\n"))
     assert send(page, "hello", 5) == "The answer was cut off."
     assert page.text_content(".answer") == "né <b>x</b> end"
-    assert page.locator(".answer mark").all_text_contents() == ["né", " <b>x</b>"]
+    assert page.locator(".answer mark").all_text_contents() == ["né <b>x</b>"]
+
+
+def answer_with(page, *texts):
+    """Each request gets the next text, letter by letter. Returns the list that their bodies go to."""
+    asked, rest = [], iter(texts)
+
+    def answer(route):
+        asked.append(route.request.post_data_json)
+        chunks = [{"choices": [{"delta": {"content": letter}}]} for letter in next(rest)]
+        chunks.append({"choices": [], "usage": {"completion_tokens": 3}, "speculation": {"verified": 0}})
+        route.fulfill(body="".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks) + "data: [DONE]\n\n")
+
+    page.route("**/completions", answer)
+    return asked
+
+
+def test_an_example_is_asked_with_the_servers_defaults_and_code_is_shown_as_code(page):
+    text = "Use `a<b` **now**:\n```python\nif a ** b ** c:\n\n    `x`\n```\n2**3 and 2**4\n````\n```\nopen"
+    asked = answer_with(page, text, "next")
+    assert "draft" in page.inner_text("#welcome p")
+    example = page.inner_text("#examples button >> nth=0")
+    page.click("#examples button >> nth=0")
+    assert "tokens/s · 3 tokens in" in page.inner_text(".note:not(:empty)")
+    assert not page.is_visible("#welcome")
+    assert {"temperature", "max_tokens"} & asked[0].keys() == set()
+    assert page.locator(".answer pre").evaluate_all(COPIED) == ["if a ** b ** c:\n\n    `x`", "```\nopen"]
+    assert page.locator(".answer code, .answer b").all_inner_texts() == ["a<b", "now"]
+    page.fill("#prompt", "more")
+    page.press("#prompt", "Enter")
+    page.wait_for_selector(".note:not(:empty) >> nth=1")
+    assert [message["content"] for message in asked[1]["messages"]] == [example, text, "more"]
+    page.click("#clear")
+    assert page.is_visible("#welcome")
+
+
+@pytest.mark.parametrize(("second", "said"), [("one", "No drafts were used"), ("two", "The texts differ")])
+def test_a_comparison_claims_only_what_happened(page, second, said):
+    asked = answer_with(page, "one", second)
+    page.fill("#prompt", "hello")
+    page.click("#compare")
+    assert said in page.inner_text(".verdict b")
+    assert {name for name in asked[0] if asked[0][name] != asked[1][name]} == {"dspark_speculate", "cache_salt"}
+    assert [body["dspark_speculate"] for body in asked] == [False, True]
+
+
+def test_a_sampled_answer_is_the_same_without_and_with_drafts(page):
+    page.fill("#temperature", "1")
+    assert "tokens/s" in send(page, "hello", 40)
+    page.click(".again")
+    assert "The text is the same" in page.inner_text(".verdict:has(b)")
+    alone, drafted = (page.locator(".texts .answer").nth(index) for index in (0, 1))
+    assert alone.text_content() == drafted.text_content() != ""
+    assert (alone.locator("mark").count(), drafted.locator("mark").count() > 0) == (0, True)
+    assert [time.endswith(" s") for time in page.locator(".time").all_inner_texts()] == [True, True]
 
 
 def test_chat_rounds_trace_and_a_lost_worker(page, deployment):
@@ -62,6 +117,7 @@ def test_chat_rounds_trace_and_a_lost_worker(page, deployment):
         page.click("#trace")
     assert "verify" in {one["name"] for one in json.loads(download.value.path().read_text())["traceEvents"]}
     assert page.inner_text("#workers b") == "up"
+    assert not page.is_visible("#raised")
     deployment.worker.process.kill()
     page.wait_for_selector("#workers :text('nobody listens')")
     page.wait_for_selector("#alarms :text('pool_degraded')")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from dspark.app.roles import announce
+from dspark.app.settings import Http
 from dspark.models.packed import step_library
 from dspark_proto.transports import Security
 from dspark_workers.server import WorkerSettings, _listen
@@ -50,10 +51,9 @@ def test_the_endpoint_says_it_too(
 ) -> None:
     answer = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (found, 8000))]
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answer)
-    announce(host, 8000, "target")
+    announce(Http(host), "target")
     said = capsys.readouterr().out.splitlines()
-    assert len(said) == lines
-    assert said[-1].startswith("ready: ")
+    assert [line.startswith("ready: ") for line in said].index(True) == lines - 1
 
 
 @pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")

@@ -81,11 +81,11 @@ def soak(
     as_json: options.Json = False,
 ) -> None:
     """Load a running endpoint for a day; exit code 0 if memory and acceptance stay flat and no request fails."""
-    from dspark.api_keys import read_api_keys
+    from dspark.api_keys import key_to_send
     from dspark.lab.chaos import soak as soaks
     from dspark.lab.chaos import soak_report
 
-    key = read_api_keys(api_key_file, "--api-key-file")[0] if api_key_file else None
+    key = key_to_send(api_key_file) if api_key_file else None
     directory = report or Path("runs") / time.strftime("soak-%Y%m%d-%H%M%S")
     plan = soaks.Plan(url, worker_url or [], 3600 * hours, concurrency, max_tokens, key, directory)
     result = soaks.run(plan, lambda text: typer.echo(text, err=True))
