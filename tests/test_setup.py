@@ -63,9 +63,11 @@ def test_behind_a_mirror_the_usual_index_serves_after_a_warning(make):
 
 
 def test_test_tools_come_with_the_tests_only(make):
-    assert "-e .[train]" in make("serve").stdout
+    serving = make("serve").stdout
+    assert ("-e .[train]" in serving, "dflash" in serving) == (True, False)
     assert "pip " not in make("serve").stdout
-    assert "-e .[dev]" in make("test").stdout
+    testing = make("test").stdout
+    assert ("-e .[dev]" in testing, "--no-deps dflash" in testing) == (True, True)
     assert "pip " not in make("serve").stdout
 
 

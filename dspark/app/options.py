@@ -94,7 +94,7 @@ Speculative = Annotated[
     str,
     typer.Option(
         "--speculative-config",
-        help="JSON as vLLM takes it: method (dspark, draft_model, ngram, suffix), model, "
+        help="JSON as vLLM takes it: method (dspark, dflash, draft_model, ngram, suffix), model, "
         "num_speculative_tokens (0: the target alone). By default dspark chooses.",
     ),
 ]

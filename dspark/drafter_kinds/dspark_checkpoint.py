@@ -9,7 +9,7 @@ from dspark.drafter_kinds.blocks import loading as blocks
 from dspark.drafter_kinds.blocks.network import BlockNetwork
 from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.identity import token_map_hash
-from dspark.models.config import DecoderConfig, TargetSizes
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafters import drafter_config
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter
@@ -29,7 +29,12 @@ class CheckpointSpec:
 
     location: Path
     network: DrafterConfig
-    usual_support: None = None
+
+    @property
+    def usual_support(self) -> int | None:
+        """The narrowest row that holds all of a selector's candidates."""
+        selector = self.network.selector
+        return next((width for width in (16, 32, 64, 256) if selector and selector.candidates <= width), None)
 
     @property
     def vocab_size(self) -> int:
@@ -77,9 +82,11 @@ def claims(where: str) -> bool:
     return Path(where).expanduser().is_dir()
 
 
-def read(where: str, target: DecoderConfig | TargetSizes) -> CheckpointSpec:
+def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) -> CheckpointSpec:
     directory = locate_drafter(where)
     network = drafter_config.read(directory)
+    if (own := METHOD if network.markov_rank else "dflash") != method:
+        raise ModelConfigError(f'the method of the drafter {where} is {own}, not {method}: leave "method" out')
     network.check_target(target)
     return CheckpointSpec(directory, network)
 

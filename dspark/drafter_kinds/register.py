@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from dspark.drafter_kinds import deepseek_v4, draft_model, dspark_checkpoint, foreign
+from dspark.drafter_kinds import deepseek_v4, dflash, draft_model, dspark_checkpoint, foreign
 from dspark.drafter_kinds.kind import Kind
 
 KINDS: tuple[Kind, ...] = (
     foreign,
     deepseek_v4,
     draft_model,
+    dflash,
     dspark_checkpoint,
 )
 """In the order in which they are asked."""

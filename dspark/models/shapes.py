@@ -14,6 +14,8 @@ EMBED = "embed_tokens.weight"
 """The target's embedding among the tensors of a drafter."""
 HEAD = "lm_head.weight"
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
+_COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
+"""A drafter's tensors that begin so would be left out of the arithmetic without a sign."""
 
 
 class Shaped(Protocol):
@@ -67,32 +69,50 @@ def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
             raise ModelConfigError(f"the checkpoint has the tensor {name}, which the config does not imply")
 
 
+def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
+    d, q_rows, kv_rows = c.hidden_size, c.heads * c.head_dim, c.kv_heads * c.head_dim
+    shapes: dict[str, tuple[int, ...]] = {
+        "input_layernorm.weight": (d,),
+        "post_attention_layernorm.weight": (d,),
+        "self_attn.q_proj.weight": (q_rows, d),
+        "self_attn.k_proj.weight": (kv_rows, d),
+        "self_attn.v_proj.weight": (kv_rows, d),
+        "self_attn.o_proj.weight": (d, q_rows),
+        "self_attn.q_norm.weight": (c.head_dim,),
+        "self_attn.k_norm.weight": (c.head_dim,),
+        "mlp.gate_proj.weight": (c.intermediate_size, d),
+        "mlp.up_proj.weight": (c.intermediate_size, d),
+        "mlp.down_proj.weight": (d, c.intermediate_size),
+    }
+    if c.values_from_keys:
+        del shapes["self_attn.v_proj.weight"]
+    if c.gemma:
+        shapes |= {f"{place}_feedforward_layernorm.weight": (d,) for place in ("pre", "post")} | {"layer_scalar": (1,)}
+    if c.convolution:
+        rows, group = c.convolution
+        for part in ("attention_conv", "mlp_conv"):
+            shapes[f"{part}.base_kernel"] = (2, rows, d)
+            shapes[f"{part}.kernel_projection.weight"] = (2 * rows * d // group, d)
+    return shapes
+
+
 def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
     """Every tensor of a native checkpoint (without the shared embedding) and its shape."""
     c = config
-    q_rows, kv_rows = c.heads * c.head_dim, c.kv_heads * c.head_dim
     shapes: dict[str, tuple[int, ...]] = {
         "fc.weight": (c.hidden_size, c.tap_width),
         "hidden_norm.weight": (c.hidden_size,),
         "norm.weight": (c.hidden_size,),
         "lm_head.weight": (c.draft_vocab_size, c.hidden_size),
-        "markov_head.markov_w1.weight": (c.vocab_size, c.markov_rank),
-        "markov_head.markov_w2.weight": (c.draft_vocab_size, c.markov_rank),
     }
-    for i in range(c.layers):
-        shapes |= {
-            f"layers.{i}.input_layernorm.weight": (c.hidden_size,),
-            f"layers.{i}.post_attention_layernorm.weight": (c.hidden_size,),
-            f"layers.{i}.self_attn.q_proj.weight": (q_rows, c.hidden_size),
-            f"layers.{i}.self_attn.k_proj.weight": (kv_rows, c.hidden_size),
-            f"layers.{i}.self_attn.v_proj.weight": (kv_rows, c.hidden_size),
-            f"layers.{i}.self_attn.o_proj.weight": (c.hidden_size, q_rows),
-            f"layers.{i}.self_attn.q_norm.weight": (c.head_dim,),
-            f"layers.{i}.self_attn.k_norm.weight": (c.head_dim,),
-            f"layers.{i}.mlp.gate_proj.weight": (c.intermediate_size, c.hidden_size),
-            f"layers.{i}.mlp.up_proj.weight": (c.intermediate_size, c.hidden_size),
-            f"layers.{i}.mlp.down_proj.weight": (c.hidden_size, c.intermediate_size),
-        }
+    if c.markov_rank:
+        shapes["markov_head.markov_w1.weight"] = (c.vocab_size, c.markov_rank)
+        shapes["markov_head.markov_w2.weight"] = (c.draft_vocab_size, c.markov_rank)
+    shapes |= {f"layers.{i}.{name}": shape for i in range(c.layers) for name, shape in _draft_layer_shapes(c).items()}
+    if c.selector:
+        shapes["candidate_selector.hidden_projection.weight"] = (c.selector.rank, c.hidden_size)
+        for book in ("predecessor", "successor"):
+            shapes[f"candidate_selector.{book}_codebook"] = (c.vocab_size, c.selector.rank)
     if mixer := MARKOV_MIXERS.get(c.markov_head):
         outputs, inputs = (ranks * c.markov_rank for ranks in ((3, 2) if c.markov_head == "rnn" else (1, 1)))
         shapes |= {f"{mixer}.weight": (outputs, inputs + c.hidden_size), f"{mixer}.bias": (outputs,)}
@@ -113,7 +133,7 @@ def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embed
         if tuple(weights[name].shape) != shape:
             raise ModelConfigError(f"{name} has shape {tuple(weights[name].shape)}, config.json implies {shape}")
     for name in weights:
-        if name.startswith(("layers.", "markov_head.", "fc.")) and name not in shapes and "rotary_emb" not in name:
+        if name.startswith(_COMPUTED) and name not in shapes and "rotary_emb" not in name:
             raise ModelConfigError(f"the drafter checkpoint has the tensor {name}, which config.json does not imply")
 
 

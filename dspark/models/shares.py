@@ -50,6 +50,10 @@ class Shareable(Protocol):
 
 def check_ranks(config: Shareable, size: int) -> None:
     """Raises ModelConfigError unless `size` ranks can share this model."""
+    if size > 1 and isinstance(config, DrafterConfig) and config.selector:
+        raise ModelConfigError(
+            f"--tensor-parallel-size {size}: DFlash 2's selector_top_k needs the whole head on one rank: give 1"
+        )
     if size > config.heads:
         raise ModelConfigError(
             f"--tensor-parallel-size {size}: the model has {config.heads} attention heads, and each rank needs one: "
@@ -145,7 +149,7 @@ class Share:
                 return span(self.kv_heads, self.head_dim), _ALL
             case "o_proj":
                 return _ALL, span(self.heads, self.head_dim)
-            case "gate_proj" | "up_proj":
+            case "gate_proj" | "up_proj" if not name.startswith("markov_head."):
                 return span(self.mlp), _ALL
             case "down_proj":
                 return _ALL, span(self.mlp)

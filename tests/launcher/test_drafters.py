@@ -10,6 +10,7 @@ from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.files.source import open_target
 from dspark.siblings import Sibling
 from tests.launcher.conftest import read
+from tests.models.outside_drafters import DFlash
 
 
 def found(user, service, **fields):
@@ -44,6 +45,18 @@ def test_preflight_refuses_a_draft_model_that_cannot_work(user, sibling_pair):
     assert "ranks_per_worker" in error("pool", small, {"ranks_per_worker": 5})
     assert "its method is draft_model" in error("main", small, speculative_config={"method": "dspark"})
     assert "its method is dspark" in error("main", user.pair.drafter, speculative_config={"method": "draft_model"})
+
+
+def test_preflight_tells_dflash_from_dspark(user):
+    drafter = str(DFlash(user.pair.target).save(user.home / "dflash"))
+
+    def facts(method):
+        return found(user, "main", drafter=drafter, workers={"pool": {}}, speculative_config={"method": method})[
+            drafter
+        ]
+
+    assert ("digest" in facts("dflash"), "error" in facts("dflash")) == (True, False)
+    assert "its method is dflash" in facts("dspark")["error"]
 
 
 def test_one_group_drafts_with_a_pools_model_and_another_by_copies(user, sibling_pair):

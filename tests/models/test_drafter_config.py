@@ -96,7 +96,7 @@ def test_the_old_rope_field() -> None:
         ({"quantization_config": {"quant_method": "fp8"}}, "quantization_config"),
         ({"hidden_act": "gelu"}, "hidden_act"),
         ({"dspark_target_layer_ids": [40]}, "dspark_target_layer_ids: the DeepSeek-V4 layout"),
-        ({"architectures": ["Gemma4DSparkModel"]}, "architectures 'Gemma4DSparkModel'"),
+        ({"architectures": ["K3DSparkModel"]}, "architectures 'K3DSparkModel'"),
         ({"architectures": None}, "architectures"),
         ({"sample_from_anchor": False, "markov_head_type": "rnn"}, "sample_from_anchor"),
         ({"sample_from_anchor": None}, "sample_from_anchor"),

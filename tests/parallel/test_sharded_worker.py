@@ -60,6 +60,7 @@ def drafts(network, checkpoint):
     [
         (2, "fp32", "vanilla", 1e-4),
         (3, "fp32", "rnn", 1e-4),
+        (2, "fp32", "gated", 1e-4),
         pytest.param(2, "packed", "vanilla", 0, marks=needs_native),
     ],
 )

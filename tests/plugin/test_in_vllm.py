@@ -9,6 +9,7 @@ import signal
 import subprocess
 import time
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import httpx
 import numpy as np
@@ -25,6 +26,7 @@ from dspark.models.segments import Segment
 from dspark.speculative import EMBEDDED_DRAFTER
 from dspark.training import portable
 from tests.conftest import TinyPair, worker_arguments
+from tests.deepseek_v4.checkpoints import CODED, write_model
 
 RIG = os.environ.get("DSPARK_VLLM_RIG")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not RIG, reason="needs DSPARK_VLLM_RIG: see docs/guides/vllm.md")]
@@ -342,6 +344,20 @@ def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path):
     (target / "config.json").write_text(json.dumps(like_llama))
     with with_plugin(TinyPair(target, pair.drafter), "--tensor-parallel-size", 2, method="probabilistic") as server:
         check_ranks(pair, server)
+
+
+def test_the_taps_of_deepseek_v4_are_the_means_of_its_streams_behind_the_layers_that_its_drafter_names(tmp_path):
+    plain = {"compress_ratios": [0] * 7, "mlp_layer_types": ["moe"] * 4, "rope_scaling": None}
+    plain["num_experts_per_tok"] = CODED["n_routed_experts"]  # so that no rounding chooses another expert
+    script, target = Path(__file__).with_name("v4_taps.py"), write_model(tmp_path / "v4", CODED | plain)
+    command = ["sh", "-c", '. "$0/env.sh" && exec python "$@"', RIG, script, target]
+    printed = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    errors = json.loads(next(line for line in printed.splitlines() if line.startswith('{"mean"')))
+    mean, first, head = (np.array(errors[name]) for name in ("mean", "first", "head"))
+    own = np.eye(4, dtype=bool)[CODED["dspark_target_layer_ids"]]  # the last of them is the last layer
+    print(f"means: {mean[own]}; other layers: {mean[~own].min()}; first stream: {first.min()}; hc_head: {head.min()}")
+    assert mean[own].max() < 0.03  # vLLM's streams are bf16
+    assert min(mean[~own].min(), first.min(), head.min()) > 0.1
 
 
 def test_an_export_is_accepted_as_often_from_our_worker_as_from_vllms_own_drafter(tmp_path):

@@ -14,6 +14,7 @@ from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
 from dspark_vllm.options import Options, field_names, parse
 from dspark_vllm.pair import find_pair
+from tests.models.outside_drafters import SECOND, DFlash
 
 ROOT = Path(__file__).parents[2]
 WORKER = "tcp://127.0.0.1:7777"
@@ -51,6 +52,12 @@ def spec(pair, depth=None, vocab=288, model=None, **options):
 
 def test_the_drafter_may_be_named_as_for_vllms_own_methods_and_gives_the_depth(tiny_pair):
     assert find_pair(spec(tiny_pair, drafter=None, model=str(tiny_pair.drafter))).drafter.depth == 4
+
+
+def test_dflash_is_recognised_and_gives_taps_and_depth(tiny_pair, tmp_path):
+    DFlash(tiny_pair.target, SECOND).save(tmp_path)
+    drafter = find_pair(spec(tiny_pair, drafter=str(tmp_path))).drafter
+    assert (drafter.config.target_layer_ids, drafter.depth) == ((0, 2), 7)
 
 
 @pytest.mark.parametrize("field", ["drafter", "model", None])

@@ -175,7 +175,9 @@ def worker(
     model: Model = None,
     drafter: Annotated[
         Path | None,
-        typer.Option(help="A DSpark checkpoint, or a small model with the target's tokens; by default dspark chooses."),
+        typer.Option(
+            help="A DSpark or DFlash checkpoint, or a small model of the target's family; else dspark chooses."
+        ),
     ] = None,
     listen: Annotated[
         str,

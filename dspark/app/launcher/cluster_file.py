@@ -277,12 +277,11 @@ class _Reader:
                 raise section.value.error("other machines reach these workers: add `secrets: {secret_file: PATH}`")
         for name, section in self._groups.items():
             group = cluster.services[name]
-            if (
-                group.speculative.get("method") == "draft_model"
-                and group.speculative.get("num_speculative_tokens") != 0
-            ):
+            if (method := group.speculative.get("method")) in ("draft_model", "dflash") and group.speculative.get(
+                "num_speculative_tokens"
+            ) != 0:
                 if not group.pools:
-                    raise section.value.error("a draft model runs in a worker: add `workers: {pool: {drafter: MODEL}}`")
+                    raise section.value.error(f"{method} runs in a worker: add `workers: {{pool: {{drafter: MODEL}}}}`")
                 if not cluster.drafters(group):
                     raise section.value.error("give its pool a `drafter`, or leave `method` out to let dspark choose")
             if len(cluster.workers_of(group)) > MOST_WORKERS:

@@ -1,4 +1,4 @@
-"""What a DSpark drafter checkpoint says about itself, in the fields of the native Qwen3 layout (see `drafter_layouts`).
+"""What a DSpark or DFlash checkpoint says about itself, in the fields of the native Qwen3 layout (`drafter_layouts`).
 
 Source of the field names and rules: the published ``Qwen3DSparkModel`` checkpoints and their loaders. The writers of
 such files copy the target's whole config and override some fields, so fields not named here are noise and are not
@@ -11,14 +11,32 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
+
+import numpy as np
 
 from dspark.models import rotary
 from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, TargetSizes, integer, positive, read_json
-from dspark.models.drafters.drafter_layouts import ARCHITECTURE, native_fields
+from dspark.models.drafters.drafter_layouts import ARCHITECTURE, DFLASH, DFLASH2, GEMMA4, native_fields
 
 MARKOV_HEADS = ("vanilla", "gated", "rnn")
 MAX_BLOCK = 32
+MASK_EMBEDDING = "mask_embedding.pt"
+"""Some DFlash checkpoints keep the mask token's embedding in this file, and draft badly without it."""
+
+
+class Convolution(NamedTuple):
+    """DFlash 2's, along a block: how many rows it mixes, and how many features share the part that depends on a row."""
+
+    rows: int
+    group: int
+
+
+class Selector(NamedTuple):
+    """DFlash 2's: only a row's best `candidates` can be drafted, and the token before scores them at this rank."""
+
+    rank: int
+    candidates: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +46,7 @@ class DrafterConfig:
     target_layer_ids: zero-based indices of the target layers whose outputs are the taps, strictly increasing.
     num_target_layers: 0 where the checkpoint does not say. block_size: drafts per block, the largest depth.
     draft_vocab_size: rows of lm_head and of Markov W2; `vocab_size` is the target's and indexes W1 and the embedding.
+    markov_rank: 0 without a Markov head, as in DFlash.
     """
 
     hidden_size: int
@@ -58,6 +77,16 @@ class DrafterConfig:
     causal: tuple[int, ...] = ()
     """Layers in which a row of a block does not see the rows behind it."""
     rope_scaling: RopeScaling | None = None
+    window_slides: bool = False
+    """A row sees only what is less than the window away from itself, instead of the window before the anchor."""
+    embedding_scale: float = 1.0
+    logit_multiplier: float = 1.0
+    logit_cap: float | None = None
+    convolution: Convolution | None = None
+    selector: Selector | None = None
+    gemma: bool = False
+    """Gemma 4's layer: norms behind attention and MLP too, normed values, unscaled scores, GELU, and a last factor."""
+    values_from_keys: bool = False
 
     def __post_init__(self) -> None:
         taps = self.target_layer_ids
@@ -76,8 +105,10 @@ class DrafterConfig:
             )
         if not 1 <= self.block_size <= MAX_BLOCK:
             raise ModelConfigError(f"block_size {self.block_size} must lie in [1, {MAX_BLOCK}]")
-        if self.markov_rank < 1:
-            raise ModelConfigError(f"markov_rank {self.markov_rank} must be positive")
+        if self.markov_rank < (self.confidence_head and self.confidence_with_markov):
+            raise ModelConfigError(
+                f"markov_rank {self.markov_rank} must be positive, or 0 without confidence_head_with_markov"
+            )
         if self.markov_head not in MARKOV_HEADS:
             raise ModelConfigError(f"markov_head_type {self.markov_head!r} is none of {', '.join(MARKOV_HEADS)}")
         if self.markov_head == "rnn" and self.first_row:
@@ -86,6 +117,12 @@ class DrafterConfig:
             raise ModelConfigError(f"mask_token_id {self.mask_token_id} is outside the vocabulary {self.vocab_size}")
         if not 1 <= self.draft_vocab_size <= self.vocab_size:
             raise ModelConfigError(f"draft_vocab_size {self.draft_vocab_size} must lie in [1, {self.vocab_size}]")
+        if self.convolution and self.hidden_size % self.convolution.group:
+            raise ModelConfigError(f"conv_group_size {self.convolution.group} must divide {self.hidden_size}")
+        if self.selector and self.draft_vocab_size != self.vocab_size:
+            raise ModelConfigError("draft_vocab_size is not supported with DFlash 2's selector: use one without it")
+        if self.selector and self.selector.candidates > self.vocab_size:
+            raise ModelConfigError(f"selector_top_k {self.selector.candidates} is more than {self.vocab_size} tokens")
 
     @property
     def tap_width(self) -> int:
@@ -107,9 +144,17 @@ class DrafterConfig:
         """How many of the last context rows matter to a draft; None for all."""
         return max(self.windows) if self.windows and all(self.windows) else None
 
+    @property
+    def qwen_arithmetic(self) -> bool:
+        """Whether layers, embedding and base logits are Qwen3's, without any addition."""
+        scaled = self.embedding_scale != 1 or self.logit_multiplier != 1 or self.logit_cap
+        return not (scaled or self.gemma or self.convolution or self.selector)
+
     def check_plain(self, purpose: str) -> None:
         """Refuse what workers serve, but training does not make. Raises ModelConfigError naming the field."""
         for name, departs in (
+            ("architectures", not self.qwen_arithmetic),
+            ("markov_rank", not self.markov_rank),
             ("markov_head_type", self.markov_head != "vanilla"),
             ("sample_from_anchor", self.first_row),
             ("sliding_window", self.windows),
@@ -179,19 +224,36 @@ _ONLY = {
     "quantization_config": None,
     "quantization": None,
     "dspark_bonus_anchor": False,
+    "input_embedding_scale": 1,
+    "output_multiplier": 1,
+    "is_neox_style": True,
+    "attention_sink_bias": False,
+    "add_swa_attention_sink_bias": False,
+    "attention_value_scale": 1,
+    "use_aux_hidden_state": True,
 }
 """Fields that change the arithmetic, and the one value of each that is computed."""
+_ONLY_IN_GEMMA = {
+    "hidden_activation": "gelu_pytorch_tanh",
+    "enable_moe_block": False,
+    "hidden_size_per_layer_input": 0,
+    "use_double_wide_mlp": False,
+}
+_SCALES = ("input_embedding_scale", "output_multiplier", "final_logit_softcapping")
 
 
 def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
     """Read a config.json of any layout. Raises ModelConfigError naming the missing or refused field."""
     try:
         fields = native_fields(raw)
-        for name, value in _ONLY.items():
-            if fields.get(name) not in (None, value):
+        architecture = (fields.get("architectures") or [""])[0]
+        obeyed = _SCALES if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
+        for name, value in (_ONLY | _ONLY_IN_GEMMA if architecture == GEMMA4 else _ONLY).items():
+            if name not in obeyed and fields.get(name) not in (None, value):
                 remedy = "use one without it" if value is None else f"only {value!r} is"
                 raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
-        return _with_rotation(_with_attention(_sizes(fields), fields), fields)
+        config = _with_additions(_sizes(fields), fields, architecture)
+        return _with_rotation(_with_attention(config, fields), fields)
     except KeyError as missing:
         raise ModelConfigError(f"the drafter's config.json lacks the field {missing}") from None
     except (TypeError, AttributeError) as error:
@@ -229,6 +291,27 @@ def _sizes(raw: Mapping[str, Any]) -> DrafterConfig:
     )
 
 
+def _with_additions(config: DrafterConfig, raw: Mapping[str, Any], architecture: str) -> DrafterConfig:
+    """What DFlash, DFlash 2 and Gemma 4 add to Qwen3's arithmetic."""
+    config = replace(
+        config,
+        embedding_scale=positive(raw, "input_embedding_scale", 1.0),
+        logit_multiplier=positive(raw, "output_multiplier", 1.0),
+        logit_cap=positive(raw, "final_logit_softcapping") if raw.get("final_logit_softcapping") else None,
+    )
+    if architecture == GEMMA4:
+        return replace(config, gemma=True, values_from_keys=bool(raw.get("attention_k_eq_v")))
+    if architecture != DFLASH2:
+        return config
+    sizes = {name: integer(raw, name) for name in ("conv_kernel_size", "conv_group_size", "selector_rank")}
+    sizes["selector_top_k"] = integer(raw, "selector_top_k")
+    for name, size in sizes.items():
+        if size < 1:
+            raise ModelConfigError(f"{name} {size} must be positive")
+    rows, group, rank, candidates = sizes.values()
+    return replace(config, convolution=Convolution(rows, group), selector=Selector(rank, candidates))
+
+
 def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
     """Without `is_causal`, layers with a window are causal and the others are not, as in vLLM and Speculators."""
     kinds = raw.get("layer_types") or []
@@ -237,7 +320,8 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
         raise ModelConfigError(f"layer_types must say full_attention or sliding_attention for {config.layers} layers")
     if sliding:
         window = int(positive(raw, "sliding_window"))
-        config = replace(config, windows=tuple(window if layer in sliding else 0 for layer in range(config.layers)))
+        windows = tuple(window if layer in sliding else 0 for layer in range(config.layers))
+        config = replace(config, windows=windows, window_slides=bool(raw.get("window_slides")))
     if raw.get("is_causal") is None:
         return replace(config, causal=sliding)
     return replace(config, causal=tuple(range(config.layers)) if raw["is_causal"] else ())
@@ -258,6 +342,10 @@ def _with_rotation(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
         tied_embeddings=False,
         rope_theta=c.rope_theta,
     )
+    if c.gemma and (rope := raw["rope_parameters"]).get("rope_type") == "proportional":  # only the first pairs turn
+        turning = np.arange(c.head_dim // 2) < positive(rope, "partial_rotary_factor", 1.0) * c.head_dim // 2
+        divisors = np.where(turning, positive(rope, "factor", 1.0), np.inf)
+        return replace(c, rope_scaling=rotary.scaled(decoder, divisors).rope_scaling)
     whole_heads = {**(raw.get("rope_scaling") or {}), "partial_rotary_factor": 1.0}
     rotated = rotary.configured(decoder, {**raw, "rope_scaling": whole_heads})
     return replace(c, rope_scaling=rotated.rope_scaling, max_context=rotated.max_context)
@@ -268,4 +356,8 @@ def read(directory: Path) -> DrafterConfig:
     file = directory / "config.json"
     if not file.is_file():
         raise ModelConfigError(f"{directory} has no config.json: give a drafter directory written by `dspark train`")
+    if (directory / MASK_EMBEDDING).exists():
+        raise ModelConfigError(
+            f"{directory} has a {MASK_EMBEDDING}, a pickle, which is never loaded: use another drafter"
+        )
     return from_json(read_json(file))

@@ -1,6 +1,6 @@
 """The ways in which trainers write a drafter's config.json, each turned into the fields of the native one.
 
-A new layout is a function and a line in `LAYOUTS`. Tensors have the same names in all that are read today.
+A new layout is a function and a line in `LAYOUTS` or `_ARCHITECTURES`. Tensors have the same names in all of them.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from typing import Any, NoReturn
 from dspark.models.config import ModelConfigError, integer
 
 ARCHITECTURE = "Qwen3DSparkModel"
-_SPECFORGE_ARCHITECTURES = (ARCHITECTURE, "DSparkDraftModel", "DFlashDraftModel")
+DFLASH, DFLASH2, GEMMA4 = "DFlashDraftModel", "DFlash2DraftModel", "Gemma4DSparkModel"
+_SPECFORGE_ARCHITECTURES = (ARCHITECTURE, "DSparkDraftModel", DFLASH)
+_NO_HEADS = {"markov_rank": 0, "enable_confidence_head": False, "sample_from_anchor": False}
 _UNSTATED = {"num_target_layers": 0, "max_position_embeddings": 131072}
 
 Fields = Mapping[str, Any]
@@ -22,13 +24,23 @@ def native_fields(raw: Fields) -> Fields:
     for mark, translate in LAYOUTS.items():
         if mark in raw:
             return translate(raw)
-    _check_architecture(raw, (ARCHITECTURE,))
-    return raw
+    return _ARCHITECTURES[_check_architecture(raw, tuple(_ARCHITECTURES))](raw)
+
+
+def is_dflash(raw: Fields) -> bool:
+    """Whether it is a block drafter without a Markov head. DeepSpec writes those as DSpark drafters of rank 0."""
+    nested = raw.get("dflash_config")
+    fields = {**raw, **nested} if isinstance(nested, dict) else raw
+    if "speculators_model_type" in raw:
+        return raw["speculators_model_type"] in ("dflash", "dflash2")
+    return fields.get("markov_rank") == 0 or (_architecture(raw) in (DFLASH, DFLASH2) and "markov_rank" not in fields)
 
 
 def _speculators(raw: Fields) -> Fields:
-    if (kind := raw["speculators_model_type"]) != "dspark":
-        raise ModelConfigError(f"speculators_model_type {kind!r} is not supported: use a drafter of the type 'dspark'")
+    if (kind := raw["speculators_model_type"]) not in ("dspark", "dflash", "dflash2"):
+        raise ModelConfigError(f"speculators_model_type {kind!r} is not supported: use dspark, dflash or dflash2")
+    if kind != "dspark":
+        raw = {**_NO_HEADS, **raw, "architectures": [DFLASH2 if kind == "dflash2" else DFLASH]}
     fields = {**_UNSTATED, **raw["transformer_layer_config"], **raw}
     fields["head_dim"] = fields.get("head_dim") or fields["hidden_size"] // fields["num_attention_heads"]
     # Here layer i means "after i layers".
@@ -53,6 +65,8 @@ def _drafts_from_anchor(raw: Fields) -> bool:
 
 
 def _specforge(raw: Fields) -> Fields:
+    if is_dflash(raw) and _architecture(raw) in (DFLASH, DFLASH2):
+        return _dflash(raw)
     _check_architecture(raw, _SPECFORGE_ARCHITECTURES)
     nested = raw["dflash_config"]
     if (kind := nested.get("projector_type", "dspark")) != "dspark":
@@ -61,9 +75,50 @@ def _specforge(raw: Fields) -> Fields:
         if raw.get(name) not in (None, value):
             raise ModelConfigError(f"{name} is {raw[name]!r}, and {value!r} in dflash_config: remove the wrong one")
     fields = {**_UNSTATED, "is_causal": nested.get("causal"), **raw, **nested}
-    if raw["architectures"][0] == "DFlashDraftModel" and not {"projector_type", "sample_from_anchor"} & fields.keys():
+    if _architecture(raw) == DFLASH and not {"projector_type", "sample_from_anchor"} & fields.keys():
         raise ModelConfigError("sample_from_anchor is missing, and DFlash and DSpark differ: add it to config.json")
     return fields
+
+
+def _dflash(raw: Fields) -> Fields:
+    """Z Lab's. What `dflash_config` says goes before the fields beside it, which are mostly a copy of the target's."""
+    nested = raw.get("dflash_config") or {}
+    fields = {**_UNSTATED, **_NO_HEADS, "block_size": 16, **raw, **nested, "window_slides": True}
+    for name, wanted in (("markov_rank", 0), ("projector_type", None)):
+        if fields.get(name) != wanted:
+            raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a {_architecture(raw)}")
+    if fields.get("is_causal") is None:
+        fields["is_causal"] = nested.get("causal")
+    if fields.get("target_layer_ids") is None:
+        fields["target_layer_ids"] = _spread_taps(integer(raw, "num_target_layers"), integer(raw, "num_hidden_layers"))
+    if nested.get("use_swa") and "sliding_attention" not in (raw.get("layer_types") or ()):
+        fields["layer_types"] = ["sliding_attention"] * integer(raw, "num_hidden_layers")
+        fields["is_causal"] = bool(fields["is_causal"])
+    fields["sliding_window"] = nested.get("swa_window_size", fields.get("sliding_window"))
+    return fields
+
+
+def _spread_taps(target_layers: int, taps: int) -> list[int]:
+    """DFlash's choice where a config names none: evenly from layer 1 to the last but two, or the middle one."""
+    if taps == 1:
+        return [target_layers // 2]
+    return [round(1 + tap * (target_layers - 4) / (taps - 1)) for tap in range(taps)]
+
+
+def _gemma4(raw: Fields) -> Fields:
+    """DeepSpec's. Every layer is one of the target's layers of full attention, whose sizes have fields of their own."""
+    if set(raw.get("layer_types") or ()) - {"full_attention"}:
+        raise ModelConfigError(f"layer_types must all be full_attention in a {GEMMA4}")
+    if "global_head_dim" in raw:
+        own = {"head_dim": raw["global_head_dim"]}
+        if raw.get("attention_k_eq_v"):
+            own["num_key_value_heads"] = raw["num_global_key_value_heads"]
+    else:  # as later releases of transformers write it
+        own, *others = raw["per_layer_config"].values() or [{}]
+        if any(other != own for other in others):
+            raise ModelConfigError("per_layer_config must give all layers the same sizes")
+    rope = raw["rope_parameters"]["full_attention"]
+    return {**raw, **own, "rope_parameters": rope, "input_embedding_scale": integer(raw, "hidden_size") ** 0.5}
 
 
 def _deepseek_v4(_: Fields) -> NoReturn:
@@ -73,12 +128,23 @@ def _deepseek_v4(_: Fields) -> NoReturn:
     )
 
 
-def _check_architecture(raw: Fields, known: tuple[str, ...]) -> None:
-    architecture = (raw.get("architectures") or ["?"])[0]
-    if architecture not in known:
+def _architecture(raw: Fields) -> Any:
+    names = raw.get("architectures")
+    return names[0] if isinstance(names, list) and names else "?"
+
+
+def _check_architecture(raw: Fields, known: tuple[str, ...]) -> str:
+    if (architecture := _architecture(raw)) not in known:
         raise ModelConfigError(f"architectures {architecture!r} is not supported: use {' or '.join(known)}")
+    return str(architecture)
 
 
+_ARCHITECTURES: dict[str, Callable[[Fields], Fields]] = {
+    ARCHITECTURE: dict,
+    GEMMA4: _gemma4,
+    DFLASH: _dflash,
+    DFLASH2: _dflash,
+}
 LAYOUTS: dict[str, Callable[[Fields], Fields]] = {
     "transformer_layer_config": _speculators,
     "dflash_config": _specforge,

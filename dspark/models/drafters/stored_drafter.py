@@ -35,7 +35,7 @@ class StoredDrafter:
     def tensors(self) -> dict[str, StoredTensor]:
         """The checkpoint's own weights."""
         return {
-            name: tensor
+            name.replace("_codebook.weight", "_codebook"): tensor  # published without the ending, saved with it
             for file in self.files
             for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
         }

@@ -27,6 +27,7 @@ DESCRIPTIONS = [
     "special_tokens_map.json",
     "chat_template.jinja",
     "additional_chat_templates/default.jinja",
+    drafter_config.MASK_EMBEDDING,
     INDEX,
 ]
 

@@ -9,6 +9,9 @@
       rnn    tanh(o) for W1[prev]; g, c, o = J [s ; W1[prev] ; h_j]   s starts at 0, and g blends it with tanh(c)
     conf.    c_j = sigmoid(w . [h_j ; W1[prev]])                      sees x_<j only
 
+DFlash has neither of these two heads. DFlash 2 keeps the best k of U_j, and adds to each of these candidates c the sum
+of P[prev] * (W h_j) * S[c]. `drafter_layers` has its convolutions, and Gemma 4's layer.
+
 Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. The same code trains (weights are
 parameters, plain products) and serves (weights in the machine's fastest layout): the caller passes the `linear`
 factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into target ids.
@@ -17,6 +20,7 @@ factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -27,33 +31,14 @@ from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.on_torch.block_network import TorchBlockNetwork
 from dspark.models.on_torch.drafter_contexts import BlockAttention, ContextMemory, SlotAttention
+from dspark.models.on_torch.drafter_layers import DraftLayer, Product
 from dspark.models.on_torch.linear import Linear
 from dspark.models.on_torch.loading import as_tensor
-from dspark.models.on_torch.rotation import RopeTable, rotate
+from dspark.models.on_torch.rotation import RopeTable
 from dspark.models.shapes import EMBED, MARKOV_MIXERS, check_drafter
 from dspark.models.shares import Share
 
-_Product = Callable[[Tensor], Tensor]
-
-
-class _DraftLayer:
-    """Weights of one draft layer; k and v are separate from q because context rows need them alone."""
-
-    def __init__(self, prefix: str, weights: Mapping[str, Tensor], linear: Callable[[Tensor], _Product]) -> None:
-        def get(name: str) -> Tensor:
-            return weights[f"{prefix}{name}.weight"]
-
-        self.input_norm = get("input_layernorm")
-        self.post_norm = get("post_attention_layernorm")
-        self.q = linear(get("self_attn.q_proj"))
-        self.k = linear(get("self_attn.k_proj"))
-        self.v = linear(get("self_attn.v_proj"))
-        self.out = linear(get("self_attn.o_proj"))
-        self.gate = linear(get("mlp.gate_proj"))
-        self.up = linear(get("mlp.up_proj"))
-        self.down = linear(get("mlp.down_proj"))
-        self.q_norm = get("self_attn.q_norm")
-        self.k_norm = get("self_attn.k_norm")
+_SELECTOR = ("hidden_projection.weight", "predecessor_codebook", "successor_codebook")
 
 
 class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
@@ -70,22 +55,26 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         config: DrafterConfig,
         weights: Mapping[str, Tensor],
         *,
-        linear: Callable[[Tensor], _Product] = Linear,
+        linear: Callable[[Tensor], Product] = Linear,
         max_positions: int | None = None,
         share: Share | None = None,
     ) -> None:
         self.config = config
-        self._summed: _Product = share.ranks.sum_tensor if share else lambda whole: whole
+        summed: Product = share.ranks.sum_tensor if share else lambda whole: whole
         check_drafter(config, weights, embedding=True)
         self.embed = weights[EMBED]
         self.device, self.dtype = self.embed.device, self.embed.dtype
         self.norm = weights["norm.weight"]
         self.hidden_norm = weights["hidden_norm.weight"]
         self._fc = linear(weights["fc.weight"])
-        self._layers = [_DraftLayer(f"layers.{i}.", weights, linear) for i in range(config.layers)]
+        self._layers = [
+            DraftLayer(config, _within(f"layers.{i}.", weights), linear, summed) for i in range(config.layers)
+        ]
         self._lm_head = linear(weights["lm_head.weight"])
-        self.markov_w1 = weights["markov_head.markov_w1.weight"]
-        self._markov_w2 = linear(weights["markov_head.markov_w2.weight"])
+        if config.markov_rank:
+            self.markov_w1 = weights["markov_head.markov_w1.weight"]
+            self._markov_w2 = linear(weights["markov_head.markov_w2.weight"])
+        self._selector = [weights[f"candidate_selector.{name}"] for name in _SELECTOR if config.selector]
         self._confidence_weight = weights.get("confidence_head.proj.weight")
         self._confidence_bias = weights.get("confidence_head.proj.bias")
         mixer = MARKOV_MIXERS.get(config.markov_head)
@@ -102,28 +91,16 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
 
     def context_kv(self, layer: int, context: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
         """Keys (normed, rotated) and values [..., kv_heads, hd] of context rows [..., d] at int64 positions [...]."""
-        weights = self._layers[layer]
-        return self._kv(weights, context, *self._rope.at(positions))
-
-    def _kv(self, layer: _DraftLayer, rows: Tensor, cos: Tensor, sin: Tensor) -> tuple[Tensor, Tensor]:
-        c = self.config
-        shape = (*rows.shape[:-1], c.kv_heads, c.head_dim)
-        k = F.rms_norm(layer.k(rows).view(shape), (c.head_dim,), layer.k_norm, c.rms_eps)
-        return rotate(k, cos, sin), layer.v(rows).view(shape)
+        return self._layers[layer].kv(context, self._rope.at(positions))
 
     def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor:
         """Block ids and positions, both int64 [...], to normed hidden rows [..., d]."""
         c = self.config
-        cos, sin = self._rope.at(positions)
-        x = self.embed[ids]
+        x, angles = self.embed[ids], self._rope.at(positions)
+        if c.embedding_scale != 1:
+            x = x * c.embedding_scale
         for index, layer in enumerate(self._layers):
-            h = F.rms_norm(x, (c.hidden_size,), layer.input_norm, c.rms_eps)
-            q = layer.q(h).view(*h.shape[:-1], c.heads, c.head_dim)
-            q = rotate(F.rms_norm(q, (c.head_dim,), layer.q_norm, c.rms_eps), cos, sin)
-            k, v = self._kv(layer, h, cos, sin)
-            x = x + self._summed(layer.out(attention(index, q, k, v)))
-            h = F.rms_norm(x, (c.hidden_size,), layer.post_norm, c.rms_eps)
-            x = x + self._summed(layer.down(F.silu(layer.gate(h)) * layer.up(h)))
+            x = layer(x, angles, partial(attention, index))
         return F.rms_norm(x, (c.hidden_size,), self.norm, c.rms_eps)
 
     def new_memory(self, slots: int, length: int) -> ContextMemory:
@@ -135,7 +112,7 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
     def write_context(self, memory: ContextMemory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
         context, angles = self.context_rows(taps), self._rope.at(positions)
         for index, places in enumerate(memory.places(slots, positions)):
-            k, v = self._kv(self._layers[index], context, *angles)
+            k, v = self._layers[index].kv(context, angles)
             memory.keys[index][slots, :, places] = k
             memory.values[index][slots, :, places] = v
 
@@ -148,8 +125,19 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
     def steer(
         self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
+        if self.config.selector:
+            return self._selected(base, hidden, previous, self.config.selector.candidates), None
+        if not self.config.markov_rank:
+            return base, None
         rows, state = self._mixed(hidden, previous, state)
         return base + self._markov_w2(rows), state
+
+    def _selected(self, base: Tensor, hidden: Tensor, previous: Tensor, count: int) -> Tensor:
+        projection, predecessors, successors = self._selector
+        best, candidates = base.topk(count, sorted=False)
+        query = predecessors[previous] * F.linear(hidden, projection)
+        scores = best + (successors[candidates] @ query[..., None]).squeeze(-1)
+        return torch.full_like(base, -torch.inf).scatter_(-1, candidates, scores)
 
     def state_after(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> Tensor | None:
         return self._mixed(hidden, previous, state)[1] if self.config.markov_head == "rnn" else None
@@ -167,7 +155,10 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
 
     def base_logits(self, hidden: Tensor) -> Tensor:
         """hidden [..., d] -> U [..., draft vocab], before the Markov bias and before temperature."""
-        return self._lm_head(hidden)
+        c, logits = self.config, self._lm_head(hidden)
+        if c.logit_cap:
+            return (logits * (c.logit_multiplier / c.logit_cap)).tanh() * c.logit_cap
+        return logits if c.logit_multiplier == 1 else logits * c.logit_multiplier
 
     def markov_bias(self, previous: Tensor) -> Tensor:
         """Bias [..., draft vocab] for previous tokens (target ids, int64 [...])."""
@@ -181,6 +172,10 @@ class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
         if self.config.confidence_with_markov:
             features = torch.cat([hidden, self.markov_w1[previous]], dim=-1)
         return F.linear(features, self._confidence_weight, self._confidence_bias).squeeze(-1)
+
+
+def _within(prefix: str, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name.removeprefix(prefix): weights[name] for name in weights if name.startswith(prefix)}
 
 
 class DrafterCheckpoint:

@@ -7,6 +7,7 @@ keeps a ring of that many rows, and the block behind it: keys carry their positi
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Protocol
 
 import torch
@@ -54,12 +55,13 @@ class SlotAttention:
         # Gathering the slots of a batch reads, writes and reads their rows again: from a third of all slots on it is
         # cheaper to attend to every slot where it lies.
         self._in_place = 3 * len(slots) >= memory.slots
-        self._plans: dict[tuple[int, bool], tuple[Tensor, Tensor]] = {}
+        self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor]] = {}
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         memory, slots = self._memory, self._slots
         requests, block, kv_heads, head_dim = k.shape
-        kind = memory.kept[layer], layer in memory.config.causal
+        c = memory.config
+        kind = memory.kept[layer], layer in c.causal, c.windows[layer] if c.window_slides else 0
         if kind not in self._plans:
             self._plans[kind] = self._plan(*kind, q)
         places, mask = self._plans[kind]
@@ -68,21 +70,27 @@ class SlotAttention:
         keys, values = (rows[layer][:, :, : mask.shape[-1]] for rows in (memory.keys, memory.values))
         # Query heads of one kv head become extra rows: one product per kv head instead of repeated keys.
         rows = q.view(requests, block, kv_heads, -1, head_dim).permute(0, 2, 3, 1, 4).flatten(2, 3)
+        attend = partial(F.scaled_dot_product_attention, attn_mask=mask, scale=1.0 if c.gemma else None)
         if self._in_place:
-            mixed = F.scaled_dot_product_attention(self._by_slot(rows), keys, values, mask)[slots]
+            mixed = attend(self._by_slot(rows), keys, values)[slots]
         else:
-            mixed = F.scaled_dot_product_attention(rows, keys[slots], values[slots], mask)
+            mixed = attend(rows, keys[slots], values[slots])
         return torch.unflatten(mixed, 2, (-1, block)).permute(0, 3, 1, 2, 4).flatten(2)
 
-    def _plan(self, kept: int, causal: bool, q: Tensor) -> tuple[Tensor, Tensor]:
-        """Where the block's rows are kept, and what is added to the scores."""
+    def _plan(self, kept: int, causal: bool, sliding: int, q: Tensor) -> tuple[Tensor, Tensor]:
+        """Where the block's rows are kept, and what is added to the scores. sliding: the window of each row, or 0."""
         c, block = self._memory.config, q.shape[1]
-        places = self._ends.clamp(max=kept)[:, None] + torch.arange(block, device=q.device)
-        last_seen = places.repeat(1, c.heads // c.kv_heads) if causal else places[:, -1:]
-        if self._in_place:
-            last_seen = self._by_slot(last_seen)
-        unseen = torch.arange(min(self._span, kept) + block, device=q.device) > last_seen[:, None, :, None]
-        return places, q.new_zeros(unseen.shape).masked_fill_(unseen, -torch.inf)
+        rows, keys = (torch.arange(size, device=q.device) for size in (block, min(self._span, kept) + block))
+        first = self._ends.clamp(max=kept)[:, None]
+        ahead = (keys - first)[:, None]  # of the anchor: [requests, 1, keys]
+        unseen = ahead > (rows[:, None] if causal else block - 1)
+        if sliding:
+            in_ring = -1 - (self._ends[:, None, None] - 1 - keys) % kept
+            unseen = unseen | ((torch.where(ahead < 0, in_ring, ahead) - rows[:, None]).abs() >= sliding)
+        mask = q.new_zeros(unseen.shape).masked_fill_(unseen, -torch.inf)[:, None]
+        if causal or sliding:
+            mask = mask.repeat(1, 1, c.heads // c.kv_heads, 1)
+        return first + rows, self._by_slot(mask) if self._in_place else mask
 
     def _by_slot(self, rows: Tensor) -> Tensor:
         spread = rows.new_zeros(self._memory.slots, *rows.shape[1:])

@@ -35,9 +35,10 @@ def is_supported(config: DrafterConfig, max_positions: int | None = None) -> boo
     return (
         packed_network.is_supported(config)
         and not (config.markov_rank % BLOCK or config.tap_width % BLOCK)
+        and config.qwen_arithmetic
         and config.markov_head == "vanilla"
         and len(config.causal) in (0, config.layers)
-        and all(window >= positions for window in config.windows if window)
+        and all(window >= positions + config.window_slides * config.block_rows for window in config.windows if window)
     )
 
 
@@ -75,7 +76,7 @@ class PackedDrafter:
         )
         self._taps_to_hidden = self._network.panels.matrix("fc.weight")
         self._hidden_norm = self._network.vector("hidden_norm.weight")
-        self._markov = _MarkovHead(self._network)
+        self._markov = _MarkovHead(self._network) if config.markov_rank else None
         self._confidence = _confidence_parts(config, stored)
         self._network.forget_file()
 
@@ -105,7 +106,10 @@ class PackedDrafter:
         self, block: tuple[np.ndarray, np.ndarray], previous: Sequence[int], best: int = 0, also: int = -1
     ) -> np.ndarray:
         """Logits of the draft after the anchor and drafts `previous`: its base logits with the Markov head's bias."""
-        return self._markov.logits(block[0][len(previous) - 1], previous[-1])
+        base: np.ndarray = block[0][len(previous) - 1]
+        return (
+            base.copy() if self._markov is None else self._markov.logits(base, previous[-1])
+        )  # the caller writes to it
 
     def confidence_logit(self, hidden: np.ndarray, previous: int) -> float | None:
         """Logit of the confidence that the draft at this hidden row is accepted; None without a confidence head."""
