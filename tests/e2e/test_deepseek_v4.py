@@ -4,6 +4,7 @@ Our engine does not compute DeepSeek-V4, so the checkpoint that holds the drafte
 """
 
 import json
+import sys
 from contextlib import contextmanager
 
 import httpx
@@ -11,6 +12,7 @@ import pytest
 import torch
 from tokenizers import Tokenizer
 
+from dspark.lab.chaos.processes import Child
 from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights
 from dspark.models.deepseek_v4 import config, tensors
 from dspark.models.families import from_hf
@@ -99,3 +101,30 @@ def test_serve_finds_the_drafter_and_gives_its_worker_the_longer_block(target, o
 @pytest.mark.parametrize("depth", [5, 7])
 def test_two_ranks_draft_what_one_drafts(target, own_text, depth, support):
     assert remotely(target, own_text, depth, 1, support) == remotely(target, own_text, depth, 2, support)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("ranks", ["1", "2"])
+def test_a_worker_on_a_gpu_drafts_what_one_on_a_cpu_drafts(target, own_text, ranks, tmp_path):
+    words = ["worker", str(target), "--device", "cuda", "--dtype", "fp32", "--listen", "tcp://127.0.0.1:0"]
+    words += [
+        "--threads",
+        "1",
+        "--slots",
+        "2",
+        "--tp",
+        ranks,
+        "--step-deadline-s",
+        "120",
+        "--distributed-backend",
+        "tcp",
+    ]
+    worker = Child("worker", [sys.executable, "-m", "dspark.lab.fake_cuda", *words], "worker ready ", tmp_path / "log")
+    worker.start()
+    try:
+        with verifier("spark", target, "--worker", worker.wait_ready(300).split()[0], draft_support=32) as ask:
+            found = checked(ask, 5, own_text)
+    finally:
+        worker.stop()
+        print(worker.with_last_lines("said"))
+    assert found == remotely(target, own_text, 5, 1, 32)
