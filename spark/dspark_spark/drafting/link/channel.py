@@ -46,6 +46,7 @@ class Channel:
         self.health = LinkHealth()
         self.journal = Journal(address, now_ns)
         self._connect = connect
+        self._flows = True
         self._use(client)
 
     def send(self, frames: Sequence[memoryview]) -> bool:
@@ -103,4 +104,4 @@ class Channel:
     def _use(self, client: ClientTransport) -> None:
         client.place = self.connection.place
         self.client: ClientTransport = client
-        self._backlog, self._flows = client if isinstance(client, HasBacklog) else None, True
+        self._backlog = client if isinstance(client, HasBacklog) else None
