@@ -59,7 +59,11 @@ class Leases:
             if lease.state_slot is None:
                 logger.warning("verifier %s: all slots are taken: raise --slots, or add a worker", peer.host)
         if lease.state_slot is not None:
-            self._state.open(lease.state_slot, context_start, start_digest)
+            try:
+                self._state.open(lease.state_slot, context_start, start_digest)
+            except Exception:  # see the invariants; on a GPU this is work for the device
+                logger.exception("verifier %s: a context could not be opened", peer.host)
+                self.vacate(lease)
 
     def extend(self, peer: Peer, slot: int, first: int, rows: int, taps: Buffer, token_ids: Buffer | None) -> bool:
         """Append context rows; a slot that cannot take them is given up (its steps are refused until RESET)."""
@@ -84,17 +88,29 @@ class Leases:
         self.vacate(lease)
         return False
 
-    def commit(self, peer: Peer, slot: int, accepted: int) -> None:
-        """The first drafts of the last round have survived. Where taps travel, a STEP does not repeat their ids."""
+    def commit(self, peer: Peer, slot: int, accepted: int) -> bool:
+        """The first drafts of the last round have survived. Where taps travel, a STEP does not repeat their ids.
+
+        False, as of `extend`, when the slot has been given up.
+        """
         lease = peer.leases.get(slot)
         if lease is not None and lease.state_slot is not None:
             first, drafts = lease.drafted
-            self._state.tell(lease.state_slot, first, drafts[:accepted])
+            try:
+                self._state.tell(lease.state_slot, first, drafts[:accepted])
+            except Exception:
+                logger.exception("verifier %s: a context could not be extended", peer.host)
+                self.vacate(lease)
+                return False
+        return True
 
     def vacate(self, lease: Lease) -> None:
         """Free the lease's state slot; the lease stays."""
         if lease.state_slot is not None:
-            self._state.close(lease.state_slot)
+            try:
+                self._state.close(lease.state_slot)
+            except Exception:  # the slot's next `open` forgets what it held
+                logger.exception("a context could not be closed")
             self.free.append(lease.state_slot)
             lease.state_slot = lease.guesses = None
 

@@ -175,6 +175,7 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
     with (
         served(health, settings.http_host, settings.http_port),
         certificates.watched(settings.security.tls, health.alarms),
+        device_health.blamed(settings.device),
     ):
         _run(build(settings), settings, health, on_ready)
 

@@ -265,9 +265,8 @@ class Worker:
             self._started_ns = time.perf_counter_ns()
         for item in event.items:
             self.idle.stepped(peer.leases.get(item.slot), item)
-            if self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids):
-                if item.accepted_count != NO_COMMIT:
-                    self._leases.commit(peer, item.slot, item.accepted_count)
+            held = self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids)
+            if held and (item.accepted_count == NO_COMMIT or self._leases.commit(peer, item.slot, item.accepted_count)):
                 self._pending.append((peer, item))
             else:
                 self._refuse(peer, item)

@@ -1,4 +1,4 @@
-"""A forward pass that runs out of memory costs the request that is too large, and nobody else."""
+"""A lack of memory costs the request that is too large, or the drafts of one, and nobody else."""
 
 import pytest
 
@@ -27,3 +27,18 @@ def test_the_largest_request_ends_and_the_others_keep_their_text(rig, monkeypatc
     assert [one.ids for one in (*others, rig.answer(SHORT))] == [wanted] * (len(others) + 1)
     rig.check_idle()
     rig.check_books()
+
+
+@pytest.mark.parametrize("call", ["open", "add_taps", "add_tokens", "close"])
+def test_a_worker_outlives_a_lack_of_memory_in_every_call_of_its_slots(rig, monkeypatch, call):
+    worker, wanted = rig.wire.worker, rig.answer(SHORT).ids
+    failures = worker.counters.failed_steps
+
+    def fail(*_):
+        raise out_of_memory()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(worker._leases._state._drafter, call, fail)
+        assert rig.answer(SHORT).ids == wanted
+    assert rig.link.up  # the rig's worker runs within the link, which would go down with what the worker raises
+    assert (worker.counters.failed_steps > failures, worker.free_slots) == (call != "close", 4)
