@@ -83,6 +83,7 @@ def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -
         dtype = dtype if packed or not dtype.startswith("packed") else "fp32"
     if spec.tail is not None:  # it keeps a window, and only its table of rotations grows with the context
         return _within(context, memory / 100, 1, 8 * sizes.head_dim)
+    assert isinstance(sizes, DecoderConfig | DrafterConfig)  # every other network keeps a window
     weights = _WEIGHT_BYTES.get(dtype, 2) * _parameters(sizes)
     budget = (memory - weights) * _share(loading.device, dtype)
     return _within(context, budget, loading.slots, _token_bytes(sizes, dtype))

@@ -47,6 +47,9 @@ class Shareable(Protocol):
     @property
     def heads(self) -> int: ...
 
+    @property
+    def head_dim(self) -> int: ...
+
 
 def check_ranks(config: Shareable, size: int) -> None:
     """Raises ModelConfigError unless `size` ranks can share this model."""

@@ -136,6 +136,10 @@ def test_a_block_has_5_rows_unless_the_worker_is_told_7(model, tiny_pair):
             find_drafter(settings(target, drafter, draft_block_size=wanted))
 
 
+def test_a_worker_without_a_max_context_finds_its_own(model):
+    assert hello(model, length=0).compatibility == hello(model).compatibility
+
+
 def test_plan_takes_taps_and_depth_from_the_drafter(model):
     def planned(*words):
         return json.loads(CliRunner().invoke(app, ["plan", "--json", *words]).stdout)
