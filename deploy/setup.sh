@@ -7,7 +7,7 @@ venv=${1:-.venv}
 extras=${2:-dev}
 python=${PYTHON:-python3}
 torch_index=${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
-torch='torch>=2.6,<3'
+torch='torch>=2.13,<2.15'
 tested_cpu_torch='torch==2.13.0+cpu'
 
 "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {

@@ -56,6 +56,7 @@ class TorchBackend:
         elif os.environ.get("GLOO_SOCKET_IFNAME"):
             self._group = dist.ProcessGroupGloo(store, rank, size, _CONNECT)
         else:
+            # No public name binds gloo to an address. pyproject.toml admits only releases of torch that have these.
             options = dist.ProcessGroupGloo._Options()
             options._devices, options._timeout = [dist.ProcessGroupGloo.create_device(hostname=own)], _CONNECT
             self._group = dist.ProcessGroupGloo(store, rank, size, options)
@@ -63,7 +64,7 @@ class TorchBackend:
         self.sum(torch.zeros(1, device=device)).item()  # NCCL connects in its first collective
 
     def set_deadline(self, seconds: float) -> None:
-        self._group._set_default_timeout(timedelta(seconds=seconds))
+        self._group.set_timeout(timedelta(seconds=seconds))
 
     def gather(self, memory: np.ndarray) -> None:
         """Of equal parts, this rank's is there; the others are filled in."""
