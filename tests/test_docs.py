@@ -151,6 +151,13 @@ def run_train(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -
     assert "data:image/png" in (tmp / "run" / "report.html").read_text()
 
 
+def run_bench_device(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
+    """Its counts are exact, so the guide has the very table."""
+    table = subprocess.run(replaced(line), capture_output=True, text=True, timeout=300, check=True, cwd=ROOT).stdout
+    assert "| verifier" in table
+    assert table in (ROOT / "docs" / "guides" / "gpus.md").read_text("utf-8")
+
+
 def run_bench(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
     command = replaced(
         line,
@@ -248,6 +255,7 @@ RUNNERS: dict[str, Callable[[str, TinyPair, RunningEndpoint, Path], None]] = {
     "dspark train": run_train,
     "dspark bench spec": run_bench,
     "dspark bench rows": run_bench_rows,
+    "dspark bench device": run_bench_device,
     "dspark bench acceptance": run_bench_acceptance,
     "dspark bench perplexity": run_bench_perplexity,
     "dspark bench wire": run_bench_wire,

@@ -132,7 +132,8 @@ class FakeCuda:
 
         self._exits.enter_context(mock.patch.object(threading.Thread, "start", start_on_device))
         self._exits.enter_context(mock.patch.multiple(torch.cuda, **_cuda_functions(self)))
-        self._exits.enter_context(mock.patch.object(torch, "autocast", _Autocast))
+        # In a CUDA build of torch, its optimisers would look for the real card's stream.
+        self._exits.enter_context(mock.patch.object(torch.accelerator, "current_accelerator", return_value=None))
         self._exits.enter_context(_Calls(self))
         return self
 
@@ -366,11 +367,6 @@ class _Temporaries(TorchDispatchMode):
         result = func(*args, **(kwargs or {}))
         self._gpu.allocate(_fresh(result, tensors_in((args, kwargs))), self._device)
         return result
-
-
-class _Autocast(torch.autocast):
-    def __init__(self, device_type: str, *args: Any, **kwargs: Any) -> None:
-        super().__init__("cpu", *args, **kwargs)
 
 
 def _cuda_functions(gpu: FakeCuda) -> dict[str, Any]:

@@ -102,8 +102,17 @@ def _prompt(s: Conversation) -> bytes:
     return s.tokens[: s.answer_start].numpy().tobytes()
 
 
-def make_batch(sequences: Sequence[Conversation], anchors: int, block: int, generator: torch.Generator) -> Batch:
-    """Sample `anchors` anchor positions per sequence among the answer's rows (with the row just before it)."""
+def make_batch(
+    sequences: Sequence[Conversation],
+    anchors: int,
+    block: int,
+    generator: torch.Generator,
+    device: torch.device | str = "cpu",
+) -> Batch:
+    """Sample `anchors` anchor positions per sequence among the answer's rows (with the row just before it).
+
+    device: of the taps, which are nearly all of a batch; the rest is on the host.
+    """
     picked, valid, tokens, ids, probabilities = [], [], [], [], []
     steps = torch.arange(block)
     for s in sequences:
@@ -121,7 +130,7 @@ def make_batch(sequences: Sequence[Conversation], anchors: int, block: int, gene
         ids.append(best.ids[rows - first].long())
         probabilities.append(best.probabilities[rows - first].float())
     return Batch(
-        taps=torch.nn.utils.rnn.pad_sequence([s.taps() for s in sequences], batch_first=True),
+        taps=torch.nn.utils.rnn.pad_sequence([s.taps(device) for s in sequences], batch_first=True),
         anchors=torch.stack(picked),
         valid=torch.stack(valid),
         block_tokens=torch.stack(tokens),

@@ -28,10 +28,12 @@ class Estimate:
     training_s: float
     memory_bytes: float
     disk_bytes: float
+    gpu_bytes: float = 0
 
     def __str__(self) -> str:
+        gpu = f"{self.gpu_bytes / 1e9:.1f} GB on the GPU, " if self.gpu_bytes else ""
         return (
-            f"estimate: {duration(self.writing_s)} of writing, {duration(self.training_s)} of training, "
+            f"estimate: {duration(self.writing_s)} of writing, {duration(self.training_s)} of training, {gpu}"
             f"{self.memory_bytes / 1e9:.1f} GB of memory, {self.disk_bytes / 1e9:.1f} GB more on disk"
         )
 
@@ -48,6 +50,16 @@ def operations_per_second() -> float:
         square.mm(square)
         best = min(best, time.perf_counter() - started)
     return 2 * len(square) ** 3 / best
+
+
+def block_rows(drafter: DrafterConfig) -> float:
+    """Rows of a block that are trained, in the mean over a run."""
+    return sum(TrainSettings(steps=40).rows(step, drafter.block_size) for step in range(40)) / 40
+
+
+def disk_bytes(drafter: DrafterConfig, tokens: int, blocks: int) -> float:
+    kept = FED * drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
+    return tokens * kept + (34 * sum(map(math.prod, drafter_shapes(drafter).values())) if blocks else 0)
 
 
 def estimate(
@@ -68,8 +80,6 @@ def estimate(
     target_weights = sum(map(math.prod, target_shapes(target).values()))
     drafter_weights = sum(map(math.prod, drafter_shapes(drafter).values()))
     multiplied = drafter_weights - drafter.vocab_size * drafter.markov_rank
-    kept = FED * drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
-    block_rows = sum(TrainSettings(steps=40).rows(step, drafter.block_size) for step in range(40)) / 40
     keys_and_values = 4 * target.layers * target.kv_heads * target.head_dim
     writing = target_bytes + rows * CONVERSATION * (keys_and_values + 2 * drafter.tap_width) if tokens else 0
     # A weight has a gradient, two moments and an average; a row keeps tensors as wide as the head, and as each MLP.
@@ -78,7 +88,7 @@ def estimate(
     training = 4 * (5 * drafter_weights + embedding + STEP_BLOCKS * drafter.block_size * row)
     return Estimate(
         writing_s=tokens * FED * 2 * target_weights / (rate * SHARE_OF_PEAK),
-        training_s=blocks * block_rows * 6 * multiplied / (rate * SHARE_OF_PEAK),
+        training_s=blocks * block_rows(drafter) * 6 * multiplied / (rate * SHARE_OF_PEAK),
         memory_bytes=PROCESS_BYTES + (writing + training if in_turns else max(writing, training)),
-        disk_bytes=tokens * kept + (34 * drafter_weights if blocks else 0),
+        disk_bytes=disk_bytes(drafter, tokens, blocks),
     )

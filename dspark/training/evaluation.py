@@ -22,14 +22,17 @@ MOST_SEQUENCES, AT_ONCE, ANCHORS = 144, 12, 32
 
 @torch.no_grad()
 def evaluate(
-    held_out: Sequence[Conversation], block: int, drafted: Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]]
+    held_out: Sequence[Conversation],
+    block: int,
+    drafted: Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]],
+    device: torch.device | str = "cpu",
 ) -> dict[str, Any]:
     """drafted: logits [N, B, Vd] and confidence logits [N, B] of a batch, and what they should be."""
     generator = torch.Generator().manual_seed(1234)
     tallies = {"t1": torch.zeros(2, block), "t0": torch.zeros(2, block)}
     bins = torch.zeros(3, 10)
     for start in range(0, min(len(held_out), MOST_SEQUENCES), AT_ONCE):
-        batch = make_batch(held_out[start : start + AT_ONCE], ANCHORS, block, generator)
+        batch = make_batch(held_out[start : start + AT_ONCE], ANCHORS, block, generator, device)
         logits, confidence, teaching = drafted(batch)
         acceptance = block_losses(logits, confidence, teaching).acceptance.cpu()
         hits = (logits.argmax(dim=-1) == teaching.labels).float().cpu()

@@ -39,8 +39,9 @@ from dspark.speculative import shipped_drafter
 from dspark.training import losses, portable, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
 from dspark.training.dataset import Corpus
-from dspark.training.estimate import duration, estimate, operations_per_second
+from dspark.training.estimate import Estimate, duration, estimate, operations_per_second
 from dspark.training.export import write_checkpoint
+from dspark.training.gpu_estimate import REMEDY, GpuJob, measured_speed
 from dspark.training.instructions import ModelWritten
 from dspark.training.near_copies import NearCopies
 from dspark.training.prompt_file import PromptFile
@@ -93,6 +94,7 @@ class TrainOptions:
     rounds: int = 1
     renew_vocab: bool = False
     excluded: tuple[str, ...] = ()
+    device: str = "cpu"
 
 
 def train(options: TrainOptions) -> None:
@@ -104,6 +106,10 @@ def train(options: TrainOptions) -> None:
     except KeyboardInterrupt:
         run.say(f"interrupted; run the same command again to resume from {options.output}")
         raise SystemExit(128 + next(iter(run.stop_signals), signal.SIGINT)) from None
+    except torch.OutOfMemoryError:
+        raise UserError(
+            f"--device {options.device} is out of memory: {REMEDY}; the run resumes from its last save"
+        ) from None
 
 
 @contextmanager
@@ -147,7 +153,7 @@ class _Run:
             self._scripts = file = PromptFile(options.prompts, source.tokenizer(), longest, options.seed)
             self.say(f"{options.prompts}: {file.summary}")
         check_prompts(options.output / "corpus", self._scripts)
-        _say_estimate(options, source, self._config, self._console)
+        _say_estimate(options, source, self._config, self._writing, self.say)
         self.stop_signals: list[int] = []
         self._writer: CorpusWriter | None = None
 
@@ -186,7 +192,7 @@ class _Run:
         if before.answer_tokens >= tokens:
             return
         if self._writer is None:
-            model, excluded = _writing_model(self._source, options.quantization), NearCopies(options.excluded)
+            model, excluded = _writing_model(self._source, options), NearCopies(options.excluded)
             tokenizer = self._source.tokenizer()
             self._writer = CorpusWriter(model, tokenizer, self._writing, directory, self._scripts, excluded)
         writer, ticker = self._writer, _Ticker()
@@ -219,7 +225,9 @@ class _Run:
         weights, draft_ids = _starting_point(options, self._source, self._config, corpus, self._initial)
         self.say(f"draft vocabulary {len(draft_ids)} covers {corpus.coverage(draft_ids):.2%} of the answer tokens")
         settings = TrainSettings(steps=steps, learning_rate=options.learning_rate, seed=options.seed)
-        trainer = Trainer(self._config, weights, draft_ids, corpus, settings, options.output / "training")
+        trainer = Trainer(
+            self._config, weights, draft_ids, corpus, settings, options.output / "training", options.device
+        )
         if self._initial is not None and not trainer.state.log and not trainer.state.step:
             self.say(_held_out_line(trainer.log_figures({}), trainer))
         return trainer
@@ -268,26 +276,55 @@ def _planned_config(options: TrainOptions, target: DecoderConfig, initial: Draft
     return drafter_config(target, taps, options, min(options.draft_vocab, target.vocab_size))
 
 
-def _say_estimate(options: TrainOptions, source: TargetSource, config: DrafterConfig, console: Console) -> None:
-    """Of what is left to do. Raises UserError when the disk cannot hold it."""
+def _say_estimate(
+    options: TrainOptions,
+    source: TargetSource,
+    config: DrafterConfig,
+    writing: CorpusSettings,
+    say: Callable[[str], None],
+) -> None:
+    """Of what is left to do. Raises UserError when the disk or the GPU cannot hold it."""
     state = options.output / "training"
     steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
-    on_torch = obstacle(source.config, MAX_POSITIONS) is not None
-    left = estimate(
-        source.config,
-        config,
-        tokens=max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens),
-        blocks=max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS,
-        rows=options.rows,
-        in_turns=options.rounds > 1,
-        target_bytes=sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored()),
-        rate=operations_per_second(),
-    )
-    console.print(str(left), soft_wrap=True)
+    tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
+    blocks, in_turns = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS, options.rounds > 1
+    if options.device == "cpu":
+        on_torch = obstacle(source.config, MAX_POSITIONS) is not None
+        left = estimate(
+            source.config,
+            config,
+            tokens=tokens,
+            blocks=blocks,
+            rows=options.rows,
+            in_turns=in_turns,
+            target_bytes=sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored()),
+            rate=operations_per_second(),
+        )
+        say(str(left))
+    else:
+        length = writing.longest_prompt(source.config) + writing.max_answer
+        old = open_target(options.initial_target).config if options.initial_target and not steps else None
+        left = _say_gpu_estimate(
+            GpuJob(source.config, config, tokens, blocks, options.rows, length, in_turns, old), options.device, say
+        )
     output = options.output.absolute()
     free = shutil.disk_usage(next(folder for folder in (output, *output.parents) if folder.exists())).free
     if free < left.disk_bytes:
         raise UserError(f"--output {options.output}: {free / 1e9:.1f} GB are free: use another disk or fewer --tokens")
+
+
+def _say_gpu_estimate(job: GpuJob, device: str, say: Callable[[str], None]) -> Estimate:
+    """Only what can never fit is refused: the estimate is for the longest texts, and caches may count as used."""
+    free, total = torch.cuda.mem_get_info(device)
+    if (least := job.memory(surely=True)) > total:
+        raise UserError(
+            f"--device {device} has {total / 1e9:.1f} GB, and the run needs over {least / 1e9:.1f}: {REMEDY}"
+        )
+    left = job.estimate(measured_speed(job.target, device))
+    say(str(left))
+    if left.gpu_bytes > free:
+        say(f"warning: {free / 1e9:.1f} GB of {device} are free; if that is too little, {REMEDY}")
+    return left
 
 
 def parse_taps(text: str, layers: int) -> tuple[int, ...]:
@@ -305,10 +342,12 @@ def parse_taps(text: str, layers: int) -> tuple[int, ...]:
     return tuple(sorted({first + round(i * (last - first) / max(1, count - 1)) for i in range(count)}))
 
 
-def _writing_model(source: TargetSource, quantization: str) -> PackedTarget | TargetModel:
+def _writing_model(source: TargetSource, options: TrainOptions) -> PackedTarget | TargetModel:
+    if options.device != "cpu":
+        return load_target(source, device=options.device, dtype=torch.bfloat16, max_positions=MAX_POSITIONS)
     if obstacle(source.config, MAX_POSITIONS) is not None:
         return load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
-    stored = dict(quantize.quantized(source.stored(), quantization))
+    stored = dict(quantize.quantized(source.stored(), options.quantization))
     return PackedTarget(source.config, stored, max_positions=MAX_POSITIONS)
 
 
@@ -363,7 +402,7 @@ def _starting_point(
         weights["fc.weight"] = (
             torch.zeros(config.hidden_size, config.tap_width)
             if resumed
-            else transfer.fitted_fc(initial, its_target, corpus.training)
+            else transfer.fitted_fc(initial, its_target, corpus.training, options.device)
         )
     if not options.renew_vocab:
         return weights, initial.draft_ids
@@ -442,7 +481,7 @@ It drafts blocks of {trainer.config.block_size} from the taps of layers
 | instructions | {scripts.origin} |
 | answer temperatures | {temperatures} |
 | training | {trainer.state.step:,} steps, {blocks:,} blocks |
-| compute | {hours} |
+| compute | {hours}{"" if options.device == "cpu" else ", on the host of a GPU"} |
 | learning rate | {options.learning_rate:g}, warm-up, linear fall at the end; weights averaged |
 | started from | {_origin(options)} |
 | losses | {losses.DESCRIPTION} |

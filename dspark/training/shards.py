@@ -49,14 +49,15 @@ class Conversation:
     """One sequence: n positions fed to the target, n + 1 tokens (the last is only a label).
 
     Answer tokens start at `answer_start`; `temperature` is the one that they were sampled with. `taps()` reads
-    [n, taps * d] in fp32, and `best()` a row for each answer token. held_out: None where the shard does not say.
+    [n, taps * d] in fp32, onto a device if it is given one, and `best()` a row for each answer token.
+    held_out: None where the shard does not say.
     """
 
     tokens: Tensor
     answer_start: int
     temperature: float
     held_out: bool | None
-    taps: Callable[[], Tensor]
+    taps: Callable[..., Tensor]
     best: Callable[[], Best]
 
     @property
@@ -108,13 +109,14 @@ def read_shard(
     with safe_open(str(path), framework="pt") as opened:
         tensors = {name: opened.get_tensor(name) for name in opened.keys()}  # noqa: SIM118 (no dict)
 
-    def taps(places: slice) -> Tensor:
+    def taps(places: slice, device: torch.device | str = "cpu") -> Tensor:
+        """They travel as they are stored, in a quarter of the bytes, and become floats on the device."""
         if "taps" in tensors:
-            values: Tensor = tensors["taps"][places].float()
+            values: Tensor = tensors["taps"][places].to(device).float()
         else:
             rows = tensors["tap_rows"][places]
-            codes, scales = (tensors[name].index_select(0, rows).float() for name in ("tap_codes", "tap_scales"))
-            values = codes.mul_(scales).flatten(1)
+            codes, scales = (tensors[name].index_select(0, rows).to(device) for name in ("tap_codes", "tap_scales"))
+            values = codes.float().mul_(scales.float()).flatten(1)
         if tuple(wanted) == tuple(stored):
             return values
         by_layer = values.view(len(values), len(stored), -1)

@@ -5,6 +5,7 @@ the draft vocabulary (frozen, like the shared embedding): from there a useful dr
 The learning rate is constant until the last fifth of the steps, so a run can be made longer. What is evaluated and
 exported is a running average of the weights, which is free of most of the noise that this rate leaves in them.
 Every minute or `save_every` steps all goes to disk, so an interrupted run resumes exactly where it stopped.
+On a GPU the products with weights are in bf16; the weights themselves, the optimiser and all else stay in fp32.
 """
 
 from __future__ import annotations
@@ -41,6 +42,8 @@ STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
 FROZEN = (EMBED, "lm_head.weight")
 LONGEST_WARMUP, LONGEST_AVERAGE = 100, 300
 """In steps."""
+SAVING_SHARE = 0.1
+"""Of the time on a GPU, at most: it trains a hundred steps in less time than a disk takes for their state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +126,13 @@ def fc_pace(sample: Sequence[Conversation]) -> Tensor:
     return (size.median() / size).clamp(max=1)
 
 
+def _product(weight: Tensor) -> Callable[[Tensor], Tensor]:
+    if weight.device.type == "cpu":
+        return lambda x: F.linear(x, weight)
+    # Not autocast: which other operations it narrows differs between devices and between releases of torch.
+    return lambda x: F.linear(x.bfloat16(), weight.bfloat16()).float()
+
+
 class Trainer:
     """One training run in `directory`, resumed if that holds a state.
 
@@ -137,16 +147,18 @@ class Trainer:
         corpus: Corpus,
         settings: TrainSettings,
         directory: Path,
+        device: str = "cpu",
     ) -> None:
+        self.device = torch.device(device)
         self.config, self.settings, self.directory = config, settings, directory
         self.corpus, self.draft_ids = corpus, draft_ids
         self.state = TrainState()
-        self.weights = {n: t.float().requires_grad_(n not in FROZEN) for n, t in weights.items()}
+        self.weights = {n: t.to(device, torch.float32).requires_grad_(n not in FROZEN) for n, t in weights.items()}
         self.average = {n: t if n in FROZEN else t.detach().clone() for n, t in self.weights.items()}
         self._trained = {n: t for n, t in self.weights.items() if n not in FROZEN}
         to_draft = torch.full((config.vocab_size,), -1).index_put_((draft_ids,), torch.arange(len(draft_ids)))
-        self._to_draft = to_draft.to(self.weights[EMBED].device)
-        self._fc_pace = fc_pace(corpus.training[:16]).to(self._to_draft.device)
+        self._to_draft = to_draft.to(device)
+        self._fc_pace = fc_pace(corpus.training[:16]).to(device)
         self._generator = torch.Generator().manual_seed(settings.seed)
         self._order: list[int] = []
         self._passes = torch.zeros(0, dtype=torch.int64)
@@ -154,15 +166,14 @@ class Trainer:
             self._trained.values(), lr=settings.learning_rate, weight_decay=0.0, betas=(0.9, 0.95), fused=True
         )
         self.network, self._averaged = (
-            DrafterNetwork(config, held, linear=lambda w: lambda x: F.linear(x, w), max_positions=4096)
-            for held in (self.weights, self.average)
+            DrafterNetwork(config, held, linear=_product, max_positions=4096) for held in (self.weights, self.average)
         )
         self._resume()
 
     def run(self, report: Callable[[dict[str, Any]], None], until: int | None = None) -> None:
         """Train to the step `until`, or to the last one."""
         until = self.settings.steps if until is None else until
-        saved_at = time.monotonic()
+        saved_at, saving_s, on_cpu = time.monotonic(), 0.0, self.device.type == "cpu"
         while self.state.step < until:
             started, cpu_started = time.perf_counter(), time.process_time()
             entry = self._step()
@@ -170,10 +181,12 @@ class Trainer:
             self.state.cpu_seconds += time.process_time() - cpu_started
             if self.state.step % self.settings.evaluate_every == 0 or self.state.step == until:
                 entry = self.log_figures(entry)
-            overdue = time.monotonic() - saved_at > SAVE_EVERY_S
-            if overdue or self.state.step % self.settings.save_every == 0 or self.state.step == until:
+            now = time.monotonic()
+            overdue = now - saved_at > max(SAVE_EVERY_S, 0 if on_cpu else saving_s / SAVING_SHARE)
+            if overdue or (on_cpu and self.state.step % self.settings.save_every == 0) or self.state.step == until:
                 self.save()
                 saved_at = time.monotonic()
+                saving_s = saved_at - now
             report(entry)
 
     def log_figures(self, entry: dict[str, Any]) -> dict[str, Any]:
@@ -211,10 +224,10 @@ class Trainer:
     def _step(self) -> dict[str, Any]:
         rate, rows = self.settings.rate(self.state.step), self.settings.rows(self.state.step, self.config.block_size)
         self._optimiser.param_groups[0]["lr"] = rate
-        batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator)
+        batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator, self.device)
+        self._optimiser.zero_grad(set_to_none=True)  # first: the last gradients need not lie beside the activations
         logits, confidence, teaching = self.drafted(self.network, batch)
         losses = block_losses(logits, confidence, teaching, self.settings.kl(self.state.step))
-        self._optimiser.zero_grad(set_to_none=True)
         losses.loss.backward()  # type: ignore[no-untyped-call]
         norm = torch.nn.utils.clip_grad_norm_(self._trained.values(), self.settings.clip)
         fc = self.weights["fc.weight"].detach()
@@ -235,7 +248,7 @@ class Trainer:
 
     def drafted(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
         """Logits after the Markov bias [S*A, B, Vd] and confidence logits [S*A, B], and what they should be."""
-        c, device = self.config, self._to_draft.device
+        c, device = self.config, self.device
         # No block sees the padding, or what lies behind a sequence's last anchor.
         seen = (torch.arange(batch.taps.shape[1]) < batch.anchors.amax(dim=1, keepdim=True)).nonzero().to(device)
         batch, (sequence, place) = batch.to(device), seen.unbind(dim=1)
@@ -262,7 +275,9 @@ class Trainer:
 
     def evaluate(self) -> dict[str, Any]:
         """Held-out figures of the averaged weights (see `evaluation`)."""
-        return evaluate(self.corpus.held_out, self.config.block_size, partial(self.drafted, self._averaged))
+        return evaluate(
+            self.corpus.held_out, self.config.block_size, partial(self.drafted, self._averaged), self.device
+        )
 
     def save(self) -> None:
         """Weights, optimiser and log in one file, written beside its place and renamed: a kill leaves the old one."""
@@ -277,7 +292,7 @@ class Trainer:
         told = {"settings": json.dumps(asdict(self.settings)), "state": json.dumps(asdict(self.state))}
         self.directory.mkdir(parents=True, exist_ok=True)
         with replacing(self.directory / STATE_FILE) as beside:
-            save_file(tensors, str(beside), metadata=told)
+            save_file({name: tensor.cpu() for name, tensor in tensors.items()}, str(beside), metadata=told)
 
     def _resume(self) -> None:
         file = self.directory / STATE_FILE

@@ -41,35 +41,40 @@ def moved_config(config: DrafterConfig, target: DecoderConfig, taps: tuple[int, 
     return replace(config, target_hidden_size=width, target_layer_ids=taps, num_target_layers=target.layers)
 
 
-def fitted_fc(initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation]) -> Tensor:
+def fitted_fc(
+    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation], device: str = "cpu"
+) -> Tensor:
     """`fc` for the taps of `conversations`, with the magnitude of the old one: learning rates then mean the same."""
     old_fc = initial.tensors["fc.weight"].float()
-    fc = _least_squares(_pairs(initial, old, conversations), conversations[0].taps().shape[1], len(old_fc))
+    fc = _least_squares(
+        _pairs(initial, old, conversations, device), conversations[0].taps().shape[1], len(old_fc), device
+    )
     return (fc * (old_fc.std() / fc.std())).contiguous()
 
 
 def _pairs(
-    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation]
+    initial: DrafterCheckpoint, old: TargetSource, conversations: Sequence[Conversation], device: str
 ) -> Iterator[tuple[Tensor, Tensor]]:
     """New taps and old context rows, each of length 1: a norm follows `fc`, and a text's first taps are huge."""
     longest = max(conversation.positions for conversation in conversations)
-    target, _ = load_for_serving(old, device="cpu", dtype=PACKED, max_positions=longest)
-    cache, fc = target.new_cache(1, longest), initial.tensors["fc.weight"].float()
+    target, _ = load_for_serving(old, device=device, dtype=PACKED if device == "cpu" else "bf16", max_positions=longest)
+    cache, fc = target.new_cache(1, longest), initial.tensors["fc.weight"].to(device).float()
     for conversation in conversations:
         text = Segment(0, 0, conversation.tokens[:-1].tolist())
         read = target.forward(cache, [text], tap_layers=initial.config.target_layer_ids, logit_rows=[0])
-        taps = torch.as_tensor(read.taps).view(torch.bfloat16).float()
-        yield F.normalize(conversation.taps()), F.normalize(F.linear(taps, fc))
+        taps = torch.as_tensor(read.taps).view(torch.bfloat16).to(device).float()
+        yield F.normalize(conversation.taps(device)), F.normalize(F.linear(taps, fc))
 
 
-def _least_squares(pairs: Iterable[tuple[Tensor, Tensor]], inputs: int, outputs: int) -> Tensor:
-    gram, cross, rows = torch.zeros(inputs, inputs), torch.zeros(inputs, outputs), 0
+def _least_squares(pairs: Iterable[tuple[Tensor, Tensor]], inputs: int, outputs: int, device: str) -> Tensor:
+    gram, cross, rows = torch.zeros(inputs, inputs, device=device), torch.zeros(inputs, outputs, device=device), 0
     for x, y in pairs:
         gram.addmm_(x.T, x)
         cross.addmm_(x.T, y)
         rows += len(x)
         if rows >= ROWS_PER_FEATURE * inputs:
             break
+    gram, cross = gram.cpu(), cross.cpu()  # most GPUs are slow in fp64
     gram.diagonal().add_(RIDGE * gram.diagonal().median())
     solution: Tensor = torch.linalg.solve(gram.double(), cross.double())
     return solution.T.float()

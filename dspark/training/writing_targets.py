@@ -9,7 +9,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models.on_torch.decoder import LockstepAttention, TargetModel
+from dspark.models.on_torch.batched_attention import BatchedAttention
+from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 
@@ -55,8 +56,8 @@ class TorchWriting:
         return taps.cpu()
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> Rows:
-        ids, places = torch.tensor([tokens, positions], device=self._model.device)
-        attention = LockstepAttention(self._cache, places, max(positions) + 1)
+        ids, slots, places = torch.tensor([tokens, range(len(tokens)), positions], device=self._model.device)
+        attention = BatchedAttention(self._cache, slots, places, max(positions) + 1)
         x, taps = self._model.run_layers(ids, places, attention, self._tap_layers)
         assert taps is not None
         hidden = F.rms_norm(x, (x.shape[-1],), self._model.norm, self._model.config.rms_eps)

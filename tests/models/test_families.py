@@ -13,7 +13,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.families import FAMILIES, from_hf
 from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats
-from dspark.models.on_torch.decoder import LockstepAttention
+from dspark.models.on_torch.batched_attention import BatchedAttention
 from dspark.models.on_torch.loading import load_target
 from dspark.models.packed import step_library
 from dspark.models.packed.native_support import obstacle
@@ -134,7 +134,9 @@ def test_logits_in_lockstep(reference, sources):
     cache, rows = model.new_cache(1, 48), []
     for position, token in enumerate(TOKENS):
         at = torch.tensor([position])
-        rows.append(model.run_layers(torch.tensor([token]), at, LockstepAttention(cache, at, position + 1), ())[0])
+        rows.append(
+            model.run_layers(torch.tensor([token]), at, BatchedAttention(cache, 0 * at, at, position + 1), ())[0]
+        )
     hidden = torch.nn.functional.rms_norm(torch.cat(rows), model.norm.shape, model.norm, model.config.rms_eps)
     assert error(model.lm_head(hidden), reference) < 2e-5
 

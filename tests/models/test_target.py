@@ -11,7 +11,8 @@ from torch import Tensor
 from dspark.lab.proof.tiny_pair import hf_config, target_weights
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
-from dspark.models.on_torch.decoder import KVCache, LockstepAttention, RaggedAttention, TargetModel
+from dspark.models.on_torch.batched_attention import BatchedAttention
+from dspark.models.on_torch.decoder import KVCache, RaggedAttention, TargetModel
 from dspark.models.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from tests.models.conftest import Pair
@@ -178,7 +179,7 @@ def test_lockstep_equals_ragged_step_by_step(pair: Pair, dtype: torch.dtype) -> 
         inputs = [tokens[slot][p] for slot, p in enumerate(positions.tolist())]
         segments = [Segment(slot, p, [inputs[slot]]) for slot, p in enumerate(positions.tolist())]
         with torch.inference_mode():
-            attention = LockstepAttention(lockstep, positions, int(positions.max()) + 1)
+            attention = BatchedAttention(lockstep, torch.arange(3), positions, int(positions.max()) + 1)
             ours, _ = model.run_layers(torch.tensor(inputs), positions, attention, ())
             expected, _ = model.run_layers(torch.tensor(inputs), positions, RaggedAttention(ragged, segments), ())
         assert_near(ours, expected, 1e-4 if dtype is torch.float32 else 0.05 * float(expected.std()))

@@ -289,7 +289,7 @@ def test_the_fit_finds_the_old_context_rows_in_other_taps(finished: TrainOptions
         DrafterCheckpoint(finished.output / "checkpoint"),
         Corpus(finished.output / "corpus", (0, 1, 2), no_head),
     )
-    mirrored = [replace(s, taps=lambda s=s: s.taps().flip(1)) for s in corpus.training]
+    mirrored = [replace(s, taps=lambda device="cpu", s=s: s.taps(device).flip(1)) for s in corpus.training]
     fc, taps = fitted_fc(initial, open_target(finished.target), mirrored), corpus.held_out[0].taps()
     assert torch.cosine_similarity(taps.flip(1) @ fc.T, taps @ initial.tensors["fc.weight"].float().T).min() > 0.98
 

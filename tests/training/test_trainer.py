@@ -307,7 +307,9 @@ def test_overfitting_ten_sequences_raises_acceptance(make_trainer: MakeTrainer, 
 def test_columns_of_large_features_move_less(make_trainer: MakeTrainer, written: Written) -> None:
     corpus, sizes = written.read((0, 2)), torch.ones(128)
     sizes[5] = 100
-    corpus.training = [replace(s, taps=lambda s=s: s.taps().sign() * sizes) for s in corpus.training]
+    corpus.training = [
+        replace(s, taps=lambda device="cpu", s=s: s.taps(device).sign() * sizes) for s in corpus.training
+    ]
     trainer = make_trainer(corpus=corpus)
     before = trained(trainer)["fc.weight"]
     trainer._step()

@@ -9,7 +9,7 @@ from typing import Annotated, ClassVar
 import typer
 
 from dspark.app import binding, roles
-from dspark.app.options import Quantization, Target, Threads
+from dspark.app.options import Device, Quantization, Target, Threads
 
 
 def register(app: typer.Typer) -> None:
@@ -25,6 +25,7 @@ class Training:
     TITLE: ClassVar[str] = "Training"
 
     target: Target = "embedded"
+    device: Device = "cpu"
     tokens: Annotated[int, typer.Option(min=1000, help="Answer tokens that the target writes.")] = 400_000
     blocks: Annotated[int, typer.Option(min=100, help="Blocks to train on.")] = 560_000
     rounds: Annotated[
@@ -68,7 +69,8 @@ def train(
     training: Training,
 ) -> None:
     """Train a drafter for a target, which writes its own data. Interrupt and rerun to resume."""
-    roles.prepare_machine(training.target, "cpu", "fp32", training.threads, 1, 16)
+    roles.prepare_machine(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
+    roles.check_device(training.device)
     from dspark.lab.bench.held_out import PROMPT_SETS
     from dspark.training import run
 

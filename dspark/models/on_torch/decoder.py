@@ -137,36 +137,6 @@ class _BlockwiseAttention:
         return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
 
 
-class LockstepAttention:
-    """One new token for every slot at once, at its own position: the training corpus is generated this way.
-
-    positions: int64 [slots]; `span` is the largest position + 1, so that unused cache rows cost nothing.
-    """
-
-    def __init__(self, cache: KVCache, positions: Tensor, span: int) -> None:
-        self._cache = cache
-        self._positions = positions
-        self._rows = torch.arange(cache.slots, device=positions.device)
-        self._span = span
-        age = (positions[:, None] - torch.arange(span, device=positions.device))[:, None, None, :]
-        # In the cache's dtype: a wider mask would promote the weights, and bf16 values could not be mixed with them.
-        mask = torch.zeros(cache.slots, 1, 1, span, device=positions.device, dtype=cache.keys.dtype)
-        self._masks = {
-            window: mask.masked_fill((age < 0) | (age >= (window or span)), float("-inf"))
-            for window in set(cache.windows)
-        }
-
-    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        keys, values = self._cache.keys[layer], self._cache.values[layer]
-        keys[self._rows, :, self._positions] = k
-        values[self._rows, :, self._positions] = v
-        slots, kv_heads, head_dim = k.shape
-        q = q.reshape(slots, kv_heads, -1, head_dim)
-        scores = torch.matmul(q, keys[:, :, : self._span].transpose(-1, -2)) * head_dim**-0.5
-        weights = torch.softmax(scores + self._masks[self._cache.windows[layer]], dim=-1)
-        return torch.matmul(weights, values[:, :, : self._span]).reshape(slots, -1)
-
-
 class _Layer:
     """Weights of one decoder block. It takes them out of `weights`: one that is laid out anew is freed at once."""
 

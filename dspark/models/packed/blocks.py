@@ -18,9 +18,9 @@ class PackedBlockAttention:
     def __init__(self, context: list[tuple[Tensor, Tensor]], anchors: Tensor) -> None:
         self._context = context
         length = context[0][0].shape[1]
-        visible = torch.arange(length)[None, None, :] < anchors[:, :, None]
+        visible = torch.arange(length, device=anchors.device)[None, None, :] < anchors[:, :, None]
         # One mask row per block, broadcast over kv heads and the block's query rows: [S, 1, A, 1, N].
-        self._mask = torch.zeros(visible.shape).masked_fill_(~visible, float("-inf"))[:, None, :, None, :]
+        self._mask = torch.where(visible, 0.0, -torch.inf)[:, None, :, None, :]
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         context_k, context_v = self._context[layer]
