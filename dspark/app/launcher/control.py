@@ -56,6 +56,9 @@ class Control:
             left = any(map(state.is_locked, self.folder.path.glob("*.host-lock")))
             why = "its launcher is gone" + ", and processes of it are still alive" * left
             record |= {"state": "failed", "why": why, "replicas": {}}
+        elif alive and self.folder.is_stale():
+            why = f"its launcher cannot write to {self.folder.path}: make room there"
+            record |= {"state": "unknown", "why": why, "replicas": {}}
         replicas = record.setdefault("replicas", {}).values()
         well = all(one["state"] == "running" and pool_table.is_healthy(one["engine"]) for one in replicas)
         return record | {"healthy": record["state"] == "running" and well}

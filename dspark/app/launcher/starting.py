@@ -43,7 +43,8 @@ def dry_run(cluster: Cluster) -> str:
 def begin_record(cluster: Cluster, folder: state.Folder, **fields: object) -> None:
     roles = {role: [replica.name, replica.service.name] for replica in cluster.replicas for role in replica.roles}
     for role in (*roles, state.LAUNCHER):
-        folder.rotate(role)
+        with suppress(OSError):  # writing the record says what is wrong with the folder
+            folder.rotate(role)
     longest_stop_s = 2 * (cluster.deadlines.stop_s + cluster.deadlines.host_s)
     folder.write(
         name=cluster.name,

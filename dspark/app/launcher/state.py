@@ -9,12 +9,15 @@ import fcntl
 import json
 import os
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any
 
 from dspark.errors import UserError
 
 LOG_BYTES = 64 << 20
+RECORD_ROOM = 16 << 10
+"""A record is padded by this much, so that it can grow in place when the disk is full."""
 LAUNCHER = "launcher"
 POLL_S = 0.1
 
@@ -25,9 +28,15 @@ def root() -> Path:
 
 def write_whole(path: Path, text: str) -> None:
     """A reader finds the old text or the new one."""
+    with suppress(OSError, ValueError):
+        if path.read_text("utf-8") == text:  # a group that restarts needs no room on the disk
+            return
     new = path.with_name(f".{path.name}.new")
-    new.write_text(text, "utf-8")
-    new.replace(path)
+    try:
+        new.write_text(text, "utf-8")
+        new.replace(path)
+    finally:
+        new.unlink(missing_ok=True)
 
 
 def lock(path: Path) -> IO[bytes] | None:
@@ -84,7 +93,28 @@ class Folder:
         self.write(**(self.record() | fields))
 
     def write(self, **record: object) -> None:
-        write_whole(self.path / "run.json", json.dumps(record))
+        """Raises UserError, and then `is_stale` says so until a later one succeeds."""
+        file, text = self.path / "run.json", json.dumps(record)
+        try:
+            try:
+                write_whole(file, text + " " * RECORD_ROOM)
+            except OSError:
+                with file.open("r+b", buffering=0) as old:
+                    if len(text) > (room := file.stat().st_size):
+                        raise
+                    old.write(text.ljust(room).encode())
+            os.utime(file)
+        except OSError as error:
+            with suppress(OSError):
+                os.utime(file, (0, 0))  # a time takes no room
+            raise self._unwritable(error) from None
+
+    def is_stale(self) -> bool:
+        """Whether the launcher has failed to write its latest record."""
+        return (self.path / "run.json").stat().st_mtime == 0
+
+    def _unwritable(self, error: OSError) -> UserError:
+        return UserError(f"{self.path}: {error.strerror}: make room there, or set XDG_STATE_HOME to another folder")
 
     def log(self, role: str, previous: bool = False) -> Path:
         return self.path / (f"{role}.log.1" if previous else f"{role}.log")
@@ -105,7 +135,15 @@ class Folder:
     def ask(self, verb: str, role: str = "") -> Path:
         """Leave a request. The answer will be in the file returned: empty, or what went wrong."""
         request = self.path / f"{time.time_ns()}-{os.getpid()}.request"
-        write_whole(request, f"{verb} {role}")
+        try:
+            try:
+                write_whole(request, f"{verb} {role}")
+            except OSError:
+                if verb != "stop":
+                    raise
+                request.touch()  # an empty request takes no room, and means the same
+        except OSError as error:
+            raise self._unwritable(error) from None
         return request.with_suffix(".answer")
 
     def take_requests(self) -> list[tuple[str, str, Path]]:

@@ -142,6 +142,6 @@ class Supervisor:
         replicas = {name: runner.record() for name, runner in self._shared.runners.items()}
         record = self._began | {"state": self._state, "why": self._why, "code": self._code, "replicas": replicas}
         if record != self._written:
-            with suppress(OSError):
+            with suppress(UserError):
                 self._folder.write(**record)
                 self._written = record
