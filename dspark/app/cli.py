@@ -124,6 +124,9 @@ def keys(
 
 @app.command()
 def doctor(
+    model: Annotated[
+        str | None, typer.Argument(help="Check this model's files against their digests instead.", show_default=False)
+    ] = None,
     device: Annotated[
         str, typer.Option(callback=known_device, help="'cuda' also checks the GPU's results against the CPU's.")
     ] = "cpu",
@@ -132,8 +135,13 @@ def doctor(
     """What this machine has, what dspark will choose on it, and what will not work."""
     from dspark.app import doctor as checks
 
-    report = checks.examine(device)
-    typer.echo(checks.as_json(report) if as_json else checks.as_text(report))
+    if model is None:
+        report, as_text = checks.examine(device), checks.as_text
+    else:
+        from dspark.app import model_doctor
+
+        report, as_text = model_doctor.examine(model), model_doctor.as_text
+    typer.echo(checks.as_json(report) if as_json else as_text(report))
     raise typer.Exit(0 if report.usable else 1)
 
 

@@ -356,6 +356,11 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
     from dspark_spark.engine.async_engine import EngineBridge
     from dspark_spark.http import EndpointSettings, build_app, fingerprint
 
+    if not spark.tokenizer.has_chat_template:
+        say(
+            "warning: the model has no chat template, so only /v1/completions works; "
+            "if it is a chat model, put its tokenizer_config.json or chat_template.jinja beside its weights"
+        )
     changed = defaults.changed()
     name, *aliases = endpoint.http.served_model_name or [spark.model_name]
     settings = binding.fill(

@@ -4,6 +4,7 @@ import hashlib
 import json
 import socket
 import threading
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import huggingface_hub
@@ -26,7 +27,8 @@ class Hub(BaseHTTPRequestHandler):
         self.server.asked.append(self.path)
         files = self.server.files
         listing = [
-            {"type": "file", "path": n, "rfilename": n, "size": len(files[n]), "oid": self.etag(files[n])}
+            {"type": "file", "path": n, "rfilename": n, "size": len(files[n])}
+            | dict.fromkeys(("oid", "blobId"), self.etag(files[n]))
             for n in files
         ]
         if "/resolve/" in self.path:
@@ -55,6 +57,7 @@ def hub(tmp_path, monkeypatch):
     server.files = {file.name: file.read_bytes() for file in write_target(tmp_path / "original").iterdir()}
     server.asked, server.status = [], (200, "")
     client = huggingface_hub.HfApi(f"http://127.0.0.1:{server.server_port}", token=False)
+    monkeypatch.setattr(huggingface_hub, "hf_hub_url", partial(huggingface_hub.hf_hub_url, endpoint=client.endpoint))
     monkeypatch.setattr(huggingface_hub, "model_info", client.model_info)
     monkeypatch.setattr(huggingface_hub, "snapshot_download", client.snapshot_download)
 

@@ -110,7 +110,10 @@ def test_of_a_model_on_the_hub_a_worker_downloads_the_embeddings_shard_only(tiny
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}"
         monkeypatch.setattr(huggingface_hub, "snapshot_download", lambda *_, **__: snapshot)
-        monkeypatch.setattr(huggingface_hub, "hf_hub_download", lambda _, n, **__: shutil.copy(model / n, snapshot))
+        monkeypatch.setattr("dspark.models.files.download.listing", lambda *_: None)
+        monkeypatch.setattr(
+            "dspark.models.files.download.fetch", lambda _, names: shutil.copy(model / names[0], snapshot) and snapshot
+        )
         monkeypatch.setattr(huggingface_hub, "hf_hub_url", lambda _, name, **__: f"{url}/{name}")
         monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)

@@ -1,11 +1,12 @@
 """Models by their name on the Hugging Face hub: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF file of a repository.
 
-The standard client downloads into the cache that other tools share, and obeys its `HF_*` variables. A model that is
-complete in the cache is used without a request, so it neither needs a network nor changes between two starts.
+Files go into the cache that other tools share, and the `HF_*` variables of its client hold. A model that is whole in
+the cache is used without a request, so it neither needs a network nor changes between two starts.
 """
 
 from __future__ import annotations
 
+import errno
 import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -16,6 +17,7 @@ from typing import Any, NamedTuple
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.drafters import drafter_config
 from dspark.models.families import from_hf
+from dspark.models.files import cache_digests, download
 from dspark.models.files.weight_files import GGUF_PART, INDEX, SINGLE, gguf_files, listed_weights
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
@@ -56,11 +58,45 @@ def locate(where: str, role: _Role = _TARGET) -> Path:
     if path.exists() or not NAME.fullmatch(where):
         return path
     repository, _, tag = where.partition(":")
+    if (folder := cached_snapshot(repository)) is not None:
+        mend(repository, folder, DESCRIPTIONS)
     found = _cached(repository, tag, role)
-    if found is not None:
+    if folder is not None and found is not None:
+        mend(repository, folder, gguf_files(str(found.relative_to(folder))) if tag else listed_weights(folder))
+        if not tag and role is _TARGET:
+            _look_for(repository, folder, "tokenizer_config.json")
         return found
     with explained(repository, tag, role):
         return _download(repository, tag, role)
+
+
+def mend(repository: str, snapshot: Path, names: Sequence[str]) -> None:
+    """Fetch again those of a snapshot's files that are damaged. Raises ModelConfigError that names file and command."""
+    if not (damaged := [name for name in names if cache_digests.is_damaged(snapshot / name)]):
+        return
+    print(f"damaged in the cache: {', '.join(damaged)} of {repository}; fetching again", file=sys.stderr, flush=True)
+    try:
+        download.fetch(download.listing(repository, snapshot.name), damaged)
+    except Exception as error:  # as in `explained`
+        reason = _disk_trouble(error) or _reason(error)
+        raise ModelConfigError(
+            f"{snapshot / damaged[0]} is damaged, and cannot be fetched again ({reason}): "
+            f"once it can, start again, or run `hf download {repository} {' '.join(damaged)} --force-download`"
+        ) from None
+
+
+def _look_for(repository: str, snapshot: Path, name: str) -> None:
+    """A file that nearly every model has. Where the hub has none either, the client's mark for that is left."""
+    mark = snapshot.parent.parent / ".no_exist" / snapshot.name / name
+    if (snapshot / name).is_file() or mark.exists():
+        return
+    with suppress(Exception):  # offline: the model starts, and says what it lacks
+        if name in (listed := download.listing(repository, snapshot.name)).files:
+            print(f"missing in the cache: {name} of {repository}; fetching it", file=sys.stderr, flush=True)
+            download.fetch(listed, [name])
+        else:
+            mark.parent.mkdir(parents=True, exist_ok=True)
+            mark.touch()
 
 
 def is_cached(repository: str) -> bool:
@@ -70,9 +106,7 @@ def is_cached(repository: str) -> bool:
 
 def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
     """By the cache's documented layout: importing the client's own look-up takes most of a second of every start."""
-    from huggingface_hub import constants
-
-    root = Path(constants.HF_HUB_CACHE) / f"models--{repository.replace('/', '--')}"
+    root = download.folder_of(repository)
     commit = revision or "main"
     with suppress(OSError, ValueError):  # a commit has no file in refs
         commit = (root / "refs" / commit).read_text("ascii").strip()
@@ -94,22 +128,22 @@ def _cached(repository: str, tag: str, role: _Role) -> Path | None:
 
 
 def _download(repository: str, tag: str, role: _Role) -> Path:
-    import huggingface_hub
-
-    def fetch(names: Sequence[str]) -> Path:
-        return Path(huggingface_hub.snapshot_download(repository, allow_patterns=list(names)))
+    listed = download.listing(repository)
 
     def fetch_weights(names: Sequence[str]) -> Path:
-        size = sum(sizes.get(name, 0) for name in names)
+        size = sum(listed.files[name].size for name in names if name in listed.files)
         print(f"downloading {repository}" + (f" ({size / 1e6:,.0f} MB)" if size else ""), file=sys.stderr, flush=True)
-        return fetch(names)
+        download.fetch(listed, names)
+        refs = download.folder_of(repository) / "refs"
+        if cached_snapshot(repository) != listed.snapshot:
+            refs.mkdir(exist_ok=True)
+            (refs / "main").write_text(listed.commit, "ascii")
+        return listed.snapshot
 
-    listing = huggingface_hub.model_info(repository, files_metadata=True, timeout=30).siblings or []
-    sizes = {file.rfilename: file.size or 0 for file in listing}
-    if tag or not ("config.json" in sizes and {SINGLE, INDEX} & set(sizes)):
-        name = _one_gguf(repository, list(sizes), tag, role)
+    if tag or not ("config.json" in listed.files and {SINGLE, INDEX} & listed.files.keys()):
+        name = _one_gguf(repository, list(listed.files), tag, role)
         return fetch_weights(gguf_files(name)) / name
-    folder = fetch(DESCRIPTIONS)
+    folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files])
     role.check(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
     return fetch_weights(listed_weights(folder))
 
@@ -142,7 +176,8 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
 
     start = f"{role.option} {repository}: it is not on this disk ({Path(repository).absolute()}), and"
     try:
-        yield
+        with download.without_bars():
+            yield
     except ModelConfigError:
         raise
     except GatedRepoError:
@@ -152,9 +187,30 @@ def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator
             f"{start} the hub has no such model: check the name; for a private one run `hf auth login`"
         ) from None
     except Exception as error:  # the client lets through those of its HTTP library, which changes with its releases
-        reason = str(error).strip().partition("\n")[0] or type(error).__name__
+        if trouble := _disk_trouble(error):
+            raise ModelConfigError(f"{role.option} {repository}: {trouble}") from None
+        reason = _reason(error)
         only, result = (f" --include '*{tag}*'", "DIR/FILE.gguf") if tag else ("", "DIR")
         raise ModelConfigError(
             f"{start} the download failed ({reason}): where the hub can be reached, run "
             f"`hf download {repository}{only} --local-dir DIR`, then give {role.option} {result}"
         ) from None
+
+
+def _reason(error: BaseException) -> str:
+    return str(error).strip().partition("\n")[0] or type(error).__name__
+
+
+def _disk_trouble(error: BaseException | None) -> str | None:
+    """With the remedy, if the cache is at fault and not the network."""
+    from huggingface_hub import constants
+
+    while error is not None:
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return f"the cache {constants.HF_HUB_CACHE} is full ({error.strerror}): make room, or set HF_HUB_CACHE"
+        if isinstance(error, OSError) and error.errno in (errno.EROFS, errno.EACCES, errno.ENOTDIR) and error.filename:
+            return (
+                f"the cache {constants.HF_HUB_CACHE} cannot be written ({error.strerror}): set HF_HUB_CACHE to another"
+            )
+        error = error.__cause__
+    return None

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
-from dspark.models.files import hub, safetensors_file
+from dspark.models.files import download, hub, safetensors_file
 from dspark.models.files.source import END_BYTES, ends_digest, file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, listed_weights
 
@@ -70,28 +70,26 @@ class ModelFiles:
     def path(self, name: str) -> Path:
         """The file, downloaded if need be. Raises ModelConfigError."""
         file = self.directory / name
+        if self.repository is not None:
+            hub.mend(self.repository, self.directory, [name])
         if file.is_file():
             return file
         if self.repository is None:
             raise ModelConfigError(
                 f"{file} is missing: fetch it, or give a worker what `dspark outline` makes of the whole model"
             )
-        import huggingface_hub
-
         logger.info("downloading %s of %s", name, self.repository)
         with hub.explained(self.repository):
-            return Path(huggingface_hub.hf_hub_download(self.repository, name, revision=self.directory.name))
+            return download.fetch(download.listing(self.repository, self.directory.name), [name]) / name
 
     def fetch(self, names: Sequence[str]) -> list[Path]:
         """`path` of several weight files. What they weigh is said before the first is downloaded."""
         missing = [name for name in names if not (self.directory / name).is_file()]
         if missing and self.repository is not None:
-            import huggingface_hub
-
             commit, everything = self.directory.name, self.weights()
             with hub.explained(self.repository):
-                info = huggingface_hub.model_info(self.repository, revision=commit, files_metadata=True, timeout=30)
-                sizes = {file.rfilename: file.size or 0 for file in info.siblings or []}
+                listed = download.listing(self.repository, commit)
+                sizes = {file.name: file.size for file in listed.files.values()}
                 wanted, total = (sum(sizes.get(name, 0) for name in part) for part in (missing, everything))
                 unit, label = (1e9, "GB") if wanted >= 1e9 else (1e6, "MB")
                 share = f"{wanted / unit:,.1f} of {total / unit:,.1f} {label}"
@@ -102,7 +100,7 @@ class ModelFiles:
                     self.repository,
                     share,
                 )
-                huggingface_hub.snapshot_download(self.repository, revision=commit, allow_patterns=missing)
+                download.fetch(listed, missing)
         return [self.path(name) for name in names]
 
     def drafter_weights(self) -> list[str]:
@@ -179,6 +177,8 @@ def described(where: str, revision: str | None = None) -> dict[str, Any]:
 def _snapshot(repository: str, revision: str | None) -> Path:
     """The cached snapshot with all files but the weights. No request is made if they are there."""
     folder = hub.cached_snapshot(repository, revision)
+    if folder:
+        hub.mend(repository, folder, hub.DESCRIPTIONS)
     if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
         return folder
     from huggingface_hub import snapshot_download

@@ -17,7 +17,10 @@ def stored_tokenizer(directory: Path) -> Tokenizer:
     file = directory / "tokenizer.json"
     if not file.is_file():
         raise ModelConfigError(f"{directory} has no tokenizer.json: convert the tokenizer to the fast format first")
-    tokenizer = Tokenizer.from_file(str(file))
+    try:
+        tokenizer = Tokenizer.from_file(str(file))
+    except Exception as error:  # the library raises nothing narrower
+        raise ModelConfigError(f"{file} is no whole tokenizer ({error}): copy or download the file again") from None
     tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer

@@ -1,0 +1,83 @@
+"""`dspark doctor MODEL`: reads every byte of a model's files, and compares it with the hub's digests."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from dspark.app.doctor import Report
+from dspark.errors import UserError
+from dspark.models.config import read_json
+from dspark.models.files import cache_digests, hub, safetensors_file
+from dspark.models.files.gguf_source import GgufFile, embedded_gguf
+from dspark.models.files.source import EMBEDDED
+from dspark.models.files.weight_files import gguf_files, listed_weights
+from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config
+
+
+def examine(model: str) -> Report:
+    """`facts` has a verdict for each file. Nothing is downloaded. Raises UserError for a model that is not here."""
+    path = embedded_gguf() if model == EMBEDDED else Path(model).expanduser()
+    is_cached = not path.exists()
+    if is_cached and not (hub.NAME.fullmatch(model) and (path := hub.cached_snapshot(model.partition(":")[0]) or path)):
+        raise UserError(f"{model}: it is no file, no directory and no ORG/NAME")
+    if not path.exists():
+        raise UserError(
+            f"{model}: it is neither on this disk nor in the hub's cache: `dspark serve {model}` fetches it"
+        )
+    remedy = f"the next `dspark serve {model}` fetches it again" if is_cached else "copy or download it again"
+    report = Report()
+    folder = path if path.is_dir() else path.parent
+    for file in _files(path):
+        problem, has_digest = _problem(file), cache_digests.recorded_digest(file) is not None
+        whole = "its digest matches" if has_digest else "readable; no digest is known"
+        report.facts[str(file.relative_to(folder))] = "DAMAGED" if problem else whole
+        if problem:
+            report.findings.append(f"{file}: {problem}: {remedy}")
+    report.usable = not report.findings
+    if report.usable and (folder / "tokenizer.json").is_file() and not chat_template(folder, tokenizer_config(folder)):
+        report.findings.append("it has no chat template: a chat model lacks its tokenizer_config.json")
+    return report
+
+
+def as_text(report: Report) -> str:
+    width = max(map(len, report.facts), default=0)
+    lines = [f"{name:{width}}  {verdict}" for name, verdict in report.facts.items()]
+    return "\n".join(
+        [*lines, "findings" if report.findings else "findings: none", *(f"  - {f}" for f in report.findings)]
+    )
+
+
+def _files(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path.with_name(name) for name in gguf_files(path.name)]
+    files = {file for file in path.rglob("*") if not file.is_dir()}
+    files = {file for file in files if not any(part[0] == "." for part in file.relative_to(path).parts)}
+    if not any(file.suffix in (".safetensors", ".gguf") for file in files):
+        files.add(path / "model.safetensors")
+    elif path.parent.name != "snapshots" and (path / "model.safetensors.index.json").is_file():
+        files |= {path / name for name in listed_weights(path)}  # of a snapshot a worker needs only some
+    return sorted(files)
+
+
+def _problem(file: Path) -> str | None:
+    if not file.is_file():
+        return "it is missing"
+    if digest := cache_digests.recorded_digest(file):
+        is_whole = cache_digests.matches(file, digest)
+        if blob := cache_digests.blob_of(file):
+            cache_digests.remember(blob, is_whole)
+        return None if is_whole else "its digest is not the hub's"
+    try:
+        if file.suffix == ".safetensors":
+            tensors = safetensors_file.raw(file).items()
+            empty = [name for name, one in tensors if len(one.shape) > 1 and one.data.size and not one.data.any()]
+            return f"{empty[0]} is all zeros" if empty else None
+        if file.suffix == ".gguf" and gguf_files(file.name)[0] == file.name:
+            GgufFile(file).config()
+        elif file.name == "tokenizer.json":
+            stored_tokenizer(file.parent)
+        elif file.name in hub.DESCRIPTIONS and file.suffix == ".json":
+            read_json(file)
+    except UserError as error:
+        return str(error).removeprefix(f"{file} ").rpartition(": ")[0] or str(error)
+    return None

@@ -1,0 +1,79 @@
+"""Whether a file from the hub is still what was downloaded. In the cache, a file's content is named by its digest."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+_DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+_NOTES = "dspark-checked"
+_SMALL, _LARGE = 64 << 20, 2 << 30
+
+
+def hasher(digest: str, size: int) -> hashlib._Hash:
+    """The hub names large files by SHA-256, and the others as git does."""
+    return hashlib.sha256() if len(digest) == 64 else hashlib.sha1(b"blob %d\0" % size, usedforsecurity=False)
+
+
+def matches(file: Path, digest: str) -> bool:
+    """Reads all of it."""
+    try:
+        with file.open("rb") as opened:
+            return hashlib.file_digest(opened, lambda: hasher(digest, file.stat().st_size)).hexdigest() == digest
+    except FileNotFoundError:
+        return False
+
+
+def blob_of(file: Path) -> Path | None:
+    """What a file of a snapshot links to; None for any other file."""
+    blob = Path(os.path.normpath(file.parent / file.readlink())) if file.is_symlink() else None
+    return blob if blob and blob.parent.name == "blobs" and _DIGEST.fullmatch(blob.name) else None
+
+
+def recorded_digest(file: Path) -> str | None:
+    """Of a file in the cache, or of one that `hf download --local-dir` has written."""
+    if blob := blob_of(file):
+        return blob.name
+    with suppress(OSError, ValueError, IndexError):
+        digest = (file.parent / ".cache/huggingface/download" / f"{file.name}.metadata").read_text("ascii").split()[1]
+        return digest if _DIGEST.fullmatch(digest) else None
+    return None
+
+
+def is_damaged(file: Path) -> bool:
+    """Of a file of a snapshot. It is read once, and again when its size or time has changed."""
+    if (blob := blob_of(file)) is None:
+        return False
+    if not blob.is_file():
+        return True
+    noted = None
+    with suppress(OSError, ValueError):
+        noted = _note(blob).read_text("ascii")
+    size = blob.stat().st_size
+    # In a cache that takes no notes, every start would read all weights: `dspark doctor MODEL` does that.
+    if noted == _stamp(blob) or (noted is None and size > _SMALL and not os.access(blob.parent.parent, os.W_OK)):
+        return False
+    if size > _LARGE:
+        print(f"checking the digest of {file.name}, once ({size / 1e6:,.0f} MB)", file=sys.stderr, flush=True)
+    is_whole = matches(blob, blob.name)
+    remember(blob, is_whole)
+    return not is_whole
+
+
+def remember(blob: Path, is_whole: bool) -> None:
+    with suppress(OSError):  # a cache may be full or read-only
+        _note(blob).parent.mkdir(exist_ok=True)
+        _note(blob).write_text(_stamp(blob) if is_whole else "damaged", "ascii")
+
+
+def _note(blob: Path) -> Path:
+    return blob.parent.parent / _NOTES / blob.name
+
+
+def _stamp(blob: Path) -> str:
+    status = blob.stat()
+    return f"{status.st_size} {status.st_mtime_ns}"

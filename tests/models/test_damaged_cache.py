@@ -1,0 +1,124 @@
+"""Downloads that break, and a cache that is damaged, full or read-only; the hub is the one on loopback."""
+
+import errno
+import os
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from typer.testing import CliRunner
+
+from dspark.app.cli import app
+from dspark.models.config import ModelConfigError
+from dspark.models.files import download
+from dspark.models.files.source import open_target
+from dspark.models.outline import open_outline
+from tests.models.test_hub import Hub, hub  # noqa: F401
+
+WEIGHTS = "model.safetensors"
+DAMAGES = {"cut": lambda data: data[: len(data) // 2], "zeroed": lambda data: data[:-9000].ljust(len(data), b"\0")}
+
+
+class Ranges(Hub):
+    """Sends at most `server.most` bytes of the weights at a time."""
+
+    def do_GET(self):
+        if not self.path.endswith(WEIGHTS):
+            return super().do_GET()
+        first = int(self.headers.get("Range", "=0-").partition("=")[2].rstrip("-"))
+        self.server.starts.append(first)
+        rest = self.server.weights[first:]
+        self.send_response(206 if first else 200)
+        self.send_header("Content-Length", str(len(rest)))
+        self.end_headers()
+        return self.wfile.write(rest[: self.server.most])
+
+
+@pytest.fixture
+def served(hub, monkeypatch):  # noqa: F811
+    hub.RequestHandlerClass, hub.starts, hub.most, hub.weights = Ranges, [], None, hub.files[WEIGHTS]
+    monkeypatch.setattr(download, "RETRY_S", 0)
+    return hub
+
+
+def test_ctrl_c_keeps_what_has_come_and_a_cut_connection_goes_on(served, monkeypatch, tmp_path):
+    served.most = len(served.weights) // 3 + 1
+
+    def interrupt(seconds):
+        if served.starts:
+            raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+        patch.setattr(download, "time", SimpleNamespace(sleep=interrupt))
+        open_target("org/Tiny")
+    assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == served.weights
+    assert served.starts == [0, served.most, 2 * served.most]
+    assert not list(tmp_path.rglob("*.incomplete"))
+
+
+def test_wrong_bytes_never_enter_the_cache(served):
+    served.weights = bytes(len(served.weights))
+    with pytest.raises(ModelConfigError, match="wrong digest"):
+        open_target("org/Tiny")
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+@pytest.mark.parametrize("name", [WEIGHTS, "tokenizer.json", "config.json"])
+def test_a_damaged_file_is_fetched_again_or_named_with_the_command(served, name, damage):
+    file = open_target("org/Tiny").path / name
+    file.write_bytes(DAMAGES[damage](served.files[name]))
+    os.utime(file, (1, 1))  # the clock of file times is coarse
+    served.status = (403, "")
+    with pytest.raises(ModelConfigError, match=f"{name} is damaged.*hf download org/Tiny {name} --force-download"):
+        open_target("org/Tiny")
+    served.status = (200, "")
+    (open_outline if damage == "cut" else open_target)("org/Tiny").identity()
+    assert file.read_bytes() == served.files[name]
+
+
+def test_a_missing_tokenizer_config_is_fetched_and_asked_for_once(served):
+    file = open_target("org/Tiny").path / "tokenizer_config.json"
+    file.unlink()
+    assert open_target("org/Tiny").tokenizer().has_chat_template
+    file.unlink()
+    del served.files[file.name]
+    open_target("org/Tiny")
+    served.asked.clear()
+    assert (open_target("org/Tiny").tokenizer().has_chat_template, served.asked) == (False, [])
+
+
+def test_a_full_or_read_only_cache_is_not_blamed_on_the_network(served, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=0))
+    with pytest.raises(ModelConfigError, match=r"the cache \S+ is full .*HF_HUB_CACHE"):
+        open_target("org/Tiny")
+
+    def read_only(path, **_):
+        raise OSError(errno.EROFS, "Read-only file system", str(path))
+
+    monkeypatch.setattr(Path, "mkdir", read_only)
+    with pytest.raises(ModelConfigError, match=r"cannot be written \(Read-only.*HF_HUB_CACHE"):
+        open_target("org/Tiny")
+
+
+def test_doctor_finds_damage_that_kept_size_and_time(served):
+    file = open_target("org/Tiny").path / WEIGHTS
+    assert CliRunner().invoke(app, ["doctor", "org/Tiny"]).exit_code == 0
+    before = file.stat()
+    file.write_bytes(DAMAGES["zeroed"](served.weights))
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
+    assert (result.exit_code, f"{WEIGHTS}: its digest is not the hub's" in result.output) == (1, True)
+    assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == served.weights
+
+
+def test_a_directory_of_ones_own(tiny_pair, tmp_path):
+    folder = shutil.copytree(tiny_pair.target, tmp_path / "mine")
+    assert CliRunner().invoke(app, ["doctor", str(folder)]).exit_code == 0
+    data = (folder / WEIGHTS).read_bytes()
+    (folder / WEIGHTS).write_bytes(data[: len(data) // 2].ljust(len(data), b"\0"))
+    (folder / "tokenizer.json").write_text('{"version": "1.')
+    shown = CliRunner().invoke(app, ["doctor", str(folder)]).output
+    assert ("is all zeros" in shown, "tokenizer.json: is no whole tokenizer" in shown) == (True, True)
+    with pytest.raises(ModelConfigError, match=r"tokenizer\.json is no whole tokenizer"):
+        open_target(str(folder)).tokenizer()
