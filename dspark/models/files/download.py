@@ -15,11 +15,12 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 from dspark.models.files import cache_digests
 
 RETRIES, RETRY_S = 5, 1.0
+_LARGEST_IN_GIT = 10 << 20
 _PART = ".dspark.incomplete"
 
 
@@ -51,13 +52,17 @@ def listing(repository: str, revision: str | None = None) -> Listing:
     import huggingface_hub
 
     info = huggingface_hub.model_info(repository, revision=revision, files_metadata=True, timeout=30)
-    files = {
-        one.rfilename: HubFile(one.rfilename, one.size or 0, one.lfs.sha256 if one.lfs else one.blob_id or "")
-        for one in info.siblings or []
-    }
+    files = {one.rfilename: HubFile(one.rfilename, one.size or 0, _digest(one)) for one in info.siblings or []}
     # All three become parts of paths.
     safe = {n: f for n, f in files.items() if ".." not in Path(n).parts and n[0] != "/" and "/" not in f.digest}
     return Listing(repository, Path(str(info.sha)).name, safe)
+
+
+def _digest(entry: Any) -> str:
+    if entry.lfs:
+        return str(entry.lfs.sha256)
+    # Git keeps no larger file itself: its id would be that of the pointer to the content.
+    return (entry.blob_id or "") if entry.size is not None and entry.size <= _LARGEST_IN_GIT else ""
 
 
 @contextmanager
