@@ -172,6 +172,14 @@ def run_bench(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -
     assert "tokens per step" in result.stdout
 
 
+def run_bench_deepseek_v4(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
+    command = [*replaced(line, checkpoint=tmp / "v4", rounds=2, threads=1), "--small", "--json"]
+    result = json.loads(subprocess.check_output(command, text=True, timeout=300, cwd=ROOT))
+    assert result["rounds_with_equal_drafts"] == len(result["rank_resident_gb"]) == 2
+    assert 3 * 2 <= result["experts_a_round"] <= 3 * 5 * 2
+    assert 0 < result["touched_gb"] < result["files_gb"]
+
+
 def run_bench_rows(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
     result = subprocess.run(replaced(line, rounds=2), capture_output=True, text=True, timeout=300, check=True, cwd=ROOT)
     assert "dense validate" in result.stdout
@@ -254,6 +262,7 @@ RUNNERS: dict[str, Callable[[str, TinyPair, RunningEndpoint, Path], None]] = {
     "dspark spark": run_spark,
     "dspark train": run_train,
     "dspark bench spec": run_bench,
+    "dspark bench deepseek-v4": run_bench_deepseek_v4,
     "dspark bench rows": run_bench_rows,
     "dspark bench device": run_bench_device,
     "dspark bench acceptance": run_bench_acceptance,

@@ -6,6 +6,7 @@ import json
 import shlex
 import sys
 from enum import StrEnum
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -31,6 +32,7 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command("spec")(bench_spec)
     app.command("step")(bench_step)
+    app.command("deepseek-v4")(bench_deepseek_v4)
     app.command("features")(bench_features)
     app.command("load")(bench_load)
     app.command("rows")(bench_rows)
@@ -151,6 +153,25 @@ def bench_step(
         max_positions=context + max(step.ROWS),
     )
     typer.echo(step.shown(step.run(model, context, turns), as_json=as_json))
+
+
+def bench_deepseek_v4(
+    checkpoint: Annotated[
+        Path, typer.Option(help="A directory with the model; a new or empty one gets 13 GB of random weights.")
+    ],
+    small: Annotated[bool, typer.Option("--small", help="Write 8 MB instead, to try the command.")] = False,
+    threads: Threads = None,
+    rounds: Annotated[int, typer.Option(min=1, max=500, help="Interleaved rounds; medians are over these.")] = 30,
+    as_json: Json = False,
+) -> None:
+    """A worker with DeepSeek-V4's drafter on the CPU: its memory, and a round against a reading of the weights."""
+    directory = checkpoint.expanduser().resolve()
+    machine = roles.prepare_machine(str(directory), "cpu", "auto", threads, 1, 16)
+    from dspark.lab.bench import deepseek_v4, random_v4, step
+
+    if not (directory / "config.json").is_file():
+        random_v4.write(directory, random_v4.SMALL if small else random_v4.FLASH, _progress)
+    typer.echo(step.shown(deepseek_v4.run(directory, rounds, machine.threads or 1, _progress), as_json=as_json))
 
 
 def bench_rows(

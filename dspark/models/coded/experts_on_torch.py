@@ -62,7 +62,7 @@ class Together:
         shares = (hits * weights.float()).sum(2, keepdim=True)
         used = hits.flatten(1).sum(1).topk(min(len(self._numbers), chosen.numel())).indices
         total = torch.zeros(x.shape, device=x.device)
-        for some in used.split(self._at_once):
+        for some in torch.split(used, self._at_once):
             w1, w3, w2 = (decode_fp4(codes[some], scales[some]).to(x.dtype) for codes, scales in self._matrices)
             total += (_expert(x, w1, w3, w2, self._limit) * shares[some]).sum(0)
         return total

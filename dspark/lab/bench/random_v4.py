@@ -1,0 +1,137 @@
+"""A checkpoint with the tensors, formats and sizes of DeepSeek-V4-Flash's drafter, and random weights."""
+
+from __future__ import annotations
+
+import json
+import math
+import shutil
+from collections.abc import Callable, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from dspark.errors import UserError
+from dspark.models.deepseek_v4 import config, tensors
+from dspark.models.files import safetensors_file
+from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.weight_files import INDEX
+
+STAGES = 3
+FLASH: Mapping[str, Any] = {
+    "model_type": "deepseek_v4",
+    "vocab_size": 129_280,
+    "hidden_size": 4096,
+    "num_hidden_layers": 43,
+    "max_position_embeddings": 65_536,
+    "num_attention_heads": 64,
+    "head_dim": 512,
+    "qk_rope_head_dim": 64,
+    "q_lora_rank": 1024,
+    "o_groups": 8,
+    "o_lora_rank": 1024,
+    "sliding_window": 128,
+    "n_routed_experts": 256,
+    "num_experts_per_tok": 6,
+    "moe_intermediate_size": 2048,
+    "routed_scaling_factor": 1.5,
+    "swiglu_limit": 10.0,
+    "rms_norm_eps": 1e-6,
+    "rope_theta": 10_000.0,
+    "hc_mult": 4,
+    "hc_sinkhorn_iters": 20,
+    "hc_eps": 1e-6,
+    "dspark_target_layer_ids": [40, 41, 42],
+    "dspark_block_size": 5,
+    "dspark_markov_rank": 256,
+    "dspark_noise_token_id": 128_799,
+}
+SMALL = {
+    **FLASH,
+    **dict.fromkeys(("hidden_size", "moe_intermediate_size"), 256),
+    **dict.fromkeys(("head_dim", "q_lora_rank", "o_lora_rank", "dspark_markov_rank"), 128),
+    **{"vocab_size": 1024, "dspark_noise_token_id": 1023, "num_attention_heads": 2, "o_groups": 2},
+    **{"n_routed_experts": 16, "num_experts_per_tok": 2},
+}
+"""The smallest that the compiled kernels take."""
+
+_POOL = 4_194_301
+"""Tensors are cut from so many random values, in a circle. It is a prime, so no two rows of a matrix are equal."""
+_SIZE_OF_CODES = {"FP8": 100.0, "FP4": 2.9}
+"""The root of the mean square of evenly drawn codes."""
+
+
+def write(directory: Path, fields: Mapping[str, Any], log: Callable[[str], None]) -> None:
+    """Into a new or empty directory, in five shards as published. Raises UserError, and then leaves no file behind."""
+    table = tensors.table(config.from_json(fields, STAGES))
+    prefixes = [tensors.EMBEDDING, tensors.HEAD, *(f"mtp.{stage}." for stage in range(STAGES))]
+    needed, random = sum(size_in_file(name, entry) for name, entry in table.items()), np.random.default_rng(0)
+    shards = [f"model-{number:05}-of-{len(prefixes):05}.safetensors" for number in range(1, len(prefixes) + 1)]
+    if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+        raise UserError(f"{directory} holds no checkpoint, and is not empty: name a new or empty directory")
+    places: dict[str, str] = {}
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        if (free := shutil.disk_usage(directory).free) < needed:
+            raise UserError(f"the checkpoint takes {needed / 1e9:.1f} GB, and {directory} has {free / 1e9:.1f} free")
+        for file, prefix in zip(shards, prefixes, strict=True):
+            log(f"writing {directory / file} ({needed / 1e9:.2f} GB in all)")
+            shard: dict[str, RawTensor] = {}
+            for name in (name for name in table if name.startswith(prefix)):
+                shard |= _random_tensors(name, table[name], random)
+            safetensors_file.write(directory / file, shard)
+            places |= dict.fromkeys(shard, file)
+        (directory / INDEX).write_text(json.dumps({"weight_map": places}))
+        (directory / "tiktoken.model").write_text("IQ== 0\n")  # a worker only digests the vocabulary
+        (directory / "config.json").write_text(json.dumps(fields, indent=1))
+    except BaseException as error:
+        for written in directory.iterdir() if directory.is_dir() else ():
+            if written.name in (*shards, INDEX, "tiktoken.model", "config.json"):
+                written.unlink()
+        if isinstance(error, OSError):
+            raise UserError(f"cannot write the checkpoint to {directory}: {error}") from None
+        raise
+
+
+def size_in_file(name: str, entry: tensors.Entry) -> int:
+    """In bytes, with the scales."""
+    parts = tensors.in_file(name, entry).values()
+    return sum(math.prod(shape) * {"F32": 4, "BF16": 2}.get(dtype, 1) for dtype, shape in parts)
+
+
+def _random_tensors(name: str, entry: tensors.Entry, random: np.random.Generator) -> dict[str, RawTensor]:
+    """A matrix keeps the size of what it multiplies, and a norm's weights are near 1."""
+    (dtype, shape), *scales = tensors.in_file(name, entry).values()
+    size = 1 / math.sqrt(entry.shape[1]) if len(entry.shape) == 2 else 0.01
+    pool = _codes(entry.format) if scales else _floats(entry.format, size, 1.0 if "norm" in name else 0.0)
+    start, count = random.integers(_POOL), math.prod(shape)
+    data = pool[start : start + count]
+    if len(data) < count:
+        data = np.resize(pool[start : start + _POOL], count)
+    found = {name: RawTensor(dtype, shape, data.view(np.uint8).reshape(shape[0], -1))}
+    for kind, tiles in scales:
+        power = 127 + round(math.log2(size / _SIZE_OF_CODES[entry.format]))
+        found[tensors.scale_of(name)] = RawTensor(kind, tiles, random.integers(power - 1, power + 1, tiles, np.uint8))
+    return found
+
+
+@cache
+def _codes(kind: str) -> np.ndarray:
+    """Three turns of the circle, so that an expert's matrix is a view and takes no memory."""
+    codes = np.random.default_rng(1).integers(0, 256, _POOL, np.uint8)
+    if kind == "FP8":
+        codes[codes & 127 == 127] = 0  # NaN
+    return np.tile(codes, 3)
+
+
+@cache
+def _floats(kind: str, size: float, mean: float) -> np.ndarray:
+    """Two turns of the circle."""
+    values = np.random.default_rng(2).standard_normal(_POOL, np.float32) * size + mean
+    return np.tile(values if kind == "F32" else bf16_bits(values), 2)
+
+
+def bf16_bits(values: np.ndarray) -> np.ndarray:
+    """Of fp32, cut off."""
+    return (values.view(np.uint32) >> 16).astype(np.uint16)
