@@ -48,7 +48,7 @@ def choose(threads: int | None = None, environment: Mapping[str, str] = os.envir
 
     A container's CPU quota counts as that many cores: more threads would only be stopped in the middle of a product.
     """
-    cores = tuple(sorted(os.sched_getaffinity(0))) if hasattr(os, "sched_getaffinity") else (0,)
+    cores = step_library.usable_cores()
     wished = environment.get("OMP_NUM_THREADS", "")
     usable = min(MAX_THREADS, len(cores), cpu_quota() or MAX_THREADS)
     default = int(wished) if wished.isdigit() and int(wished) > 0 else usable

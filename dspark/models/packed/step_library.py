@@ -170,7 +170,25 @@ def threads() -> int:
     wished = os.environ.get("OMP_NUM_THREADS", "")
     if wished.isdigit() and int(wished):
         return int(wished)
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return len(usable_cores())
+
+
+def usable_cores() -> tuple[int, ...]:
+    """The CPUs that this process may run on. Of a Mac, as many numbers as it has performance cores: every thread gets
+    an equal share of a pass, which would wait for those on efficiency cores.
+    """
+    if hasattr(os, "sched_getaffinity"):
+        return tuple(sorted(os.sched_getaffinity(0)))
+    return tuple(range(_sysctl("hw.perflevel0.physicalcpu") or _sysctl("hw.physicalcpu") or os.cpu_count() or 1))
+
+
+def _sysctl(name: str) -> int:
+    """0 where the system has no such number."""
+    value = ctypes.c_int()
+    ask = getattr(ctypes.CDLL(None), "sysctlbyname", None) if os.name == "posix" else None
+    if ask is None or ask(name.encode(), ctypes.pointer(value), ctypes.pointer(_SIZE(4)), None, _SIZE(0)):
+        return 0
+    return value.value
 
 
 def usable_instructions() -> tuple[str, ...]:
