@@ -398,7 +398,7 @@ EXPORT int64_t dspark_sparse_reply(const int32_t *tokens, const int32_t *entries
  *
  * q [width], 1 <= vocab <= width, vocab < 2**31: what lies beyond the vocabulary must be zero. Out: ids, counts
  * of vocab entries. Returns how many of them are set, or -1 for a row that numpy would refuse. */
-VECTOR EXPORT int64_t dspark_dense_row(const float *q, int64_t width, int64_t vocab, int64_t token, int32_t *ids,
+VECTOR static int64_t cloned_dense_row(const float *q, int64_t width, int64_t vocab, int64_t token, int32_t *ids,
                                        int64_t *counts)
 {
     int64_t kept = 0, sum = 0, drafted = 0;
@@ -430,6 +430,12 @@ VECTOR EXPORT int64_t dspark_dense_row(const float *q, int64_t width, int64_t vo
     return padding == 0 && drafted > 0 && sum == MASS ? kept : REFUSED;
 }
 
+EXPORT int64_t dspark_dense_row(const float *q, int64_t width, int64_t vocab, int64_t token, int32_t *ids,
+                                int64_t *counts)
+{
+    return cloned_dense_row(q, width, vocab, token, ids, counts);
+}
+
 /* Write one dense row: count / 2**24 at every id, exact, and zero everywhere else.
  *
  * ids, counts [entries]; q [width], vocab <= width. Returns 0, or -1 for an id beyond the vocabulary. */
@@ -448,7 +454,7 @@ EXPORT int64_t dspark_write_dense_row(const int32_t *ids, const int64_t *counts,
 /* --- drawing -------------------------------------------------------------------------------------------- */
 
 /* The first index whose cumulative count is above `uniform`, or -1 when the counts do not reach it. */
-VECTOR EXPORT int64_t dspark_draw(const int64_t *counts, int64_t length, int64_t uniform)
+VECTOR static int64_t cloned_draw(const int64_t *counts, int64_t length, int64_t uniform)
 {
     int64_t reached = 0;
     for (int64_t first = 0; first < length; first += BLOCK) {
@@ -466,6 +472,11 @@ VECTOR EXPORT int64_t dspark_draw(const int64_t *counts, int64_t length, int64_t
         reached += inside;
     }
     return REFUSED;
+}
+
+EXPORT int64_t dspark_draw(const int64_t *counts, int64_t length, int64_t uniform)
+{
+    return cloned_draw(counts, length, uniform);
 }
 
 /* Word 0 of Philox4x32-10; `block` of dspark/sampling/philox.py. */

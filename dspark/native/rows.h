@@ -9,6 +9,7 @@
 
 /* One binary for every x86-64: the loader takes the widest clone that the CPU can run. It needs glibc's ifunc. */
 #if defined(__x86_64__) && defined(__GLIBC__) && defined(__GNUC__) && !defined(DSPARK_NO_CLONES)
+/* Only for static functions: clang cannot export clones. */
 #define VECTOR __attribute__((target_clones("avx512f", "avx2", "default")))
 #else
 #define VECTOR

@@ -60,12 +60,14 @@ static inline double exponential(double x)
 }
 
 /* values[i] = exp(values[i]) for values <= 0. Returns 0. */
-VECTOR EXPORT int64_t dspark_exponentials(double *values, int64_t length)
+VECTOR static int64_t cloned_exponentials(double *values, int64_t length)
 {
     for (int64_t i = 0; i < length; i++)
         values[i] = exponential(values[i]);
     return 0;
 }
+
+EXPORT int64_t dspark_exponentials(double *values, int64_t length) { return cloned_exponentials(values, length); }
 
 /* --- weights -------------------------------------------------------------------------------------------- */
 
@@ -167,7 +169,7 @@ typedef struct {
 } Floors;
 
 /* Replace the weights in `slots` by the floors of weight / total * 2**60. */
-VECTOR static Floors take_floors(int64_t *slots, int64_t length, double total)
+VECTOR static Floors take_target_floors(int64_t *slots, int64_t length, double total)
 {
     Floors floors = {0, -1};
     const double largest = 1.0 / total; /* the weight of the peak is 1 */
@@ -196,7 +198,7 @@ static int64_t finite_row(const float *logits, int64_t length, Scale scale, int6
     const double total = weigh(logits, length, scale, tickets);
     if (!(total >= 1.0 && total <= (double)length))
         return REFUSED;
-    const Floors floors = take_floors(tickets, length, total);
+    const Floors floors = take_target_floors(tickets, length, total);
     const int64_t leftover = TOTAL - floors.sum;
     if (leftover > length + SLACK || leftover < -(length + SLACK))
         return REFUSED;

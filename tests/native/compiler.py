@@ -14,11 +14,11 @@ COMPILER = shutil.which("cc") or shutil.which("gcc")
 STRICT = ["-Wall", "-Wextra", "-Wconversion", "-Wshadow", "-Wvla", "-Werror"]
 
 
-def extension() -> dict[str, object]:
+def extension(name: str = "dspark.native._rows") -> dict[str, object]:
     """How the package is built, as pyproject.toml says it."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))
     found: list[dict[str, object]] = project["tool"]["setuptools"]["ext-modules"]
-    return next(module for module in found if module["name"] == "dspark.native._rows")
+    return next(module for module in found if module["name"] == name)
 
 
 def package_sources() -> list[Path]:

@@ -1,6 +1,7 @@
 /* The packed pass without Python, for processors that are only emulated: a small random network in every format, by
  * every usable set of instructions. Prints a line for each: instructions, format, narrow, the logits' relative distance
- * from the plain code's, and whether rows kept their bits in passes of every size. */
+ * from the plain code's, whether rows kept their bits in passes of every size, and a digest of those bits. Products
+ * from stored bf16, FP8 and FP4 have the formats 100 to 102. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -11,6 +12,9 @@
 int dspark_step_instructions(void);
 int64_t dspark_step_matrix_bytes(int, int64_t, int64_t);
 void dspark_step_pack(int, matrix *, int, const uint8_t *, size_t, int);
+size_t dspark_step_pass(int, const network *, const key_values *, const pass *, const tapped *, int);
+void dspark_step_stored_product(int, const stored_product *, const crew *);
+size_t dspark_step_experts(int, const experts *, const routed *, const crew *);
 
 enum { WIDTH = 256, HEAD = 64, ROWS = 36, LENGTH = 64, VOCABULARY = 64 };
 
@@ -47,7 +51,7 @@ static void run(int code, const network *n, const key_values *c, int start, int 
               .logit_rows = counting, .logits = logits + start * VOCABULARY,
               .rows = rows,           .segment_count = 1,
               .logit_count = rows};
-    while ((p.scratch_bytes = step_codes[code]->run(n, c, &p, NULL, 1 + (rows + 1) % 3)))
+    while ((p.scratch_bytes = dspark_step_pass(code, n, c, &p, NULL, 1 + (rows + 1) % 3)))
         p.scratch = aligned_alloc(64, p.scratch_bytes);
     free(p.scratch);
 }
@@ -72,21 +76,70 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
     return !memcmp(pieces, logits, sizeof pieces);
 }
 
+enum { STORED_BF16 = 100, STORED_FP8, STORED_FP4 };
+
+static void multiply_stored(int code, int stored, int start, int rows, float *y)
+{
+    static uint8_t codes[3][WIDTH * WIDTH * 2], scales[WIDTH * WIDTH / BLOCK];
+    static float x[ROWS * WIDTH], weights[ROWS];
+    static int64_t chosen[ROWS];
+    if (!weights[0]) {
+        for (size_t i = 0; i < sizeof codes; i++)
+            ((uint8_t *)codes)[i] = (uint8_t)(rand() & 0xbf); /* finite in every format */
+        for (size_t i = 0; i < sizeof scales; i++)
+            scales[i] = (uint8_t)(122 + rand() % 3);
+        for (int i = 0; i < ROWS * WIDTH; i++)
+            x[i] = sinf(i), weights[i % ROWS] = 1 + i % ROWS;
+    }
+    const crew c = {NULL, 1 + (rows + 1) % 3};
+    stored_matrix m[3];
+    for (int i = 0; i < 3; i++)
+        m[i] = (stored_matrix){codes[i], stored == STORED_BF16 ? NULL : scales, 2 * WIDTH, WIDTH / BLOCK};
+    routed asked = {x + start * WIDTH, weights + start, chosen, y + start * WIDTH, .rows = rows, .k = 1};
+    if (stored != STORED_FP4)
+        dspark_step_stored_product(code, &(stored_product){m[0], WIDTH, WIDTH, asked.x, asked.y, rows}, &c);
+    else
+        while ((asked.scratch_bytes = dspark_step_experts(code, &(experts){m, 0, 1, WIDTH, WIDTH, 1.5}, &asked, &c)))
+            asked.scratch = aligned_alloc(64, asked.scratch_bytes);
+    free(asked.scratch);
+}
+
+static int stored_same_in_pieces(int code, int stored, float *y)
+{
+    static float pieces[ROWS * WIDTH];
+    multiply_stored(code, stored, 0, ROWS, y);
+    for (int start = 0, rows = 1; start < ROWS; start += rows++)
+        multiply_stored(code, stored, start, rows, pieces);
+    return !memcmp(pieces, y, sizeof pieces);
+}
+
+/* f: NULL for a product from stored bytes. */
+static void compare(const format *f, int stored, int narrow)
+{
+    static float plain[ROWS * WIDTH], found[ROWS * WIDTH];
+    for (int code = 0; code < 8; code++) {
+        if (!(dspark_step_instructions() >> code & 1))
+            continue;
+        const int same = f ? same_in_pieces(code, f, narrow, found) : stored_same_in_pieces(code, stored, found);
+        if (code == 0)
+            memcpy(plain, found, sizeof plain);
+        double apart = 0, size = 0;
+        uint32_t digest = 0, bits;
+        for (int i = 0; i < ROWS * (f ? VOCABULARY : WIDTH); i++) {
+            apart += pow(found[i] - plain[i], 2), size += pow(plain[i], 2);
+            memcpy(&bits, found + i, sizeof bits);
+            digest = (digest << 5 | digest >> 27) * 2654435761u + bits;
+        }
+        printf("%d %d %d %g %d %08x\n", code, stored, narrow, sqrt(apart / size), same, digest);
+    }
+}
+
 int main(void)
 {
-    static float plain[ROWS * VOCABULARY], logits[ROWS * VOCABULARY];
     for (const format *f = formats; f < formats + sizeof formats / sizeof *f; f++)
-        for (int narrow = 0; narrow < 2; narrow++) {
-            same_in_pieces(0, f, narrow, plain);
-            for (int code = 1; code < 8; code++) {
-                if (!(dspark_step_instructions() >> code & 1))
-                    continue;
-                const int same = same_in_pieces(code, f, narrow, logits);
-                double apart = 0, size = 0;
-                for (int i = 0; i < ROWS * VOCABULARY; i++)
-                    apart += pow(logits[i] - plain[i], 2), size += pow(plain[i], 2);
-                printf("%d %d %d %g %d\n", code, f->stored, narrow, sqrt(apart / size), same);
-            }
-        }
+        for (int narrow = 0; narrow < 2; narrow++)
+            compare(f, f->stored, narrow);
+    for (int stored = STORED_BF16; stored <= STORED_FP4; stored++)
+        compare(NULL, stored, 0);
     return 0;
 }

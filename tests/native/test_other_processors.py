@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dspark.models.packed.step_library import INSTRUCTIONS, usable_instructions
+from dspark.models.packed.step_library import usable_instructions
 from tests.native.compiler import NATIVE
+from tests.native.test_clang import digests
 
 pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent
@@ -22,22 +23,21 @@ def built(folder, *compiler):
 
 
 def instructions_that_agree(*command):
-    lines = [line.split() for line in subprocess.check_output(command, text=True).splitlines()]
-    for code, stored, narrow, distance, same_bits in lines:
-        assert float(distance) < (0.03 if narrow == "1" else 0.001), (code, stored, narrow)
-        assert same_bits == "1", (code, stored, narrow)
-    return {INSTRUCTIONS[int(line[0])] for line in lines}
+    return {instructions for instructions, *_ in digests(*command)} - {"plain"}
 
 
 @pytest.mark.skipif(
-    not (shutil.which(ARM_COMPILER) and shutil.which(ARM_EMULATOR)),
-    reason="needs Debian's gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user",
+    not (shutil.which(ARM_COMPILER) and shutil.which(ARM_EMULATOR) and shutil.which("clang")),
+    reason="needs Debian's clang, gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user",
 )
 def test_arm(tmp_path):
     program = built(tmp_path, ARM_COMPILER, "-static")
     usable = {"max": {"neon_dotprod", "neon_i8mm"}, "neoverse-n1": {"neon_dotprod"}, "cortex-a53": set()}
     for cpu, wanted in usable.items():
         assert instructions_that_agree(ARM_EMULATOR, "-cpu", cpu, program) == wanted
+    by_gcc = digests(ARM_EMULATOR, "-cpu", "max", program)
+    program = built(tmp_path, "clang", "--target=aarch64-linux-gnu", "-static")
+    assert digests(ARM_EMULATOR, "-cpu", "max", program) == by_gcc
 
 
 @pytest.mark.skipif("avx512" not in usable_instructions(), reason="needs AVX-512")

@@ -1,0 +1,52 @@
+"""A build by clang, as on a Mac, has the vector code and the bits of the installed build, which is GCC's on Linux."""
+
+import ctypes
+import shutil
+import subprocess
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from dspark.models.packed.step_library import INSTRUCTIONS, STEP, usable_instructions
+from tests.native.compiler import NATIVE, ROOT, extension
+
+pytestmark = [
+    pytest.mark.system,
+    pytest.mark.skipif(not (shutil.which("clang") and usable_instructions()), reason="needs clang and the library"),
+]
+
+
+def digests(*command):
+    """Of a run of step_check.c, by instructions, format and narrowness; all must agree with the plain code."""
+    found = {}
+    for line in subprocess.check_output(command, text=True).splitlines():
+        code, stored, narrow, distance, same_bits, digest = line.split()
+        assert float(distance) < (0.03 if narrow == "1" else 0.001), line
+        assert same_bits == "1", line
+        found[INSTRUCTIONS[int(code)], stored, narrow] = digest
+    return found
+
+
+def by_clang(name, folder):
+    module, library = extension(name), folder / "by_clang.so"
+    flags = [*module["extra-compile-args"], "-Werror", "-fPIC", "-shared", f"-I{sysconfig.get_path('include')}"]
+    subprocess.run(["clang", *flags, *module["sources"], "-lm", "-lpthread", "-o", library], cwd=ROOT, check=True)
+    return library
+
+
+def test_passes_and_products_have_the_same_bits(tmp_path):
+    results = []
+    for library in STEP.find(), by_clang("dspark.native._step", tmp_path):
+        source, program = Path(__file__).with_name("step_check.c"), tmp_path / "check"
+        subprocess.run(["cc", "-O1", f"-I{NATIVE / 'step'}", source, library, "-lm", "-o", program], check=True)
+        results.append(digests(program))
+    assert {instructions for instructions, *_ in results[1]} == set(usable_instructions())
+    assert results[0] == results[1]
+
+
+@pytest.mark.parametrize(
+    ("name", "function"), [("dspark.native._rows", "dspark_top_rows"), ("dspark_proto._codec", "PyInit__codec")]
+)
+def test_the_other_libraries_build_and_load(name, function, tmp_path):
+    assert hasattr(ctypes.CDLL(by_clang(name, tmp_path)), function)
