@@ -68,8 +68,9 @@ def test_the_first_token_under_a_host_name_and_a_rate_limit(user):
 
 
 def test_a_role_that_ends_while_loading_ends_the_launch_with_its_last_words(user):
-    assert user.start(user.write(max_context=9000)).wait() == 1
-    assert "longer than the target's context" in user.run("status").stdout
+    unseen_by_preflight = {"RANK": "x", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
+    assert user.start(user.write(env=unseen_by_preflight)).wait() == 1
+    assert "RANK='x' in the environment is no number" in user.run("status").stdout
 
 
 @pytest.mark.slow
