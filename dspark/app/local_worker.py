@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from dspark import logs
 from dspark.errors import UserError
@@ -75,7 +76,7 @@ class LocalWorker:
     ) -> None:
         self._arguments = list(arguments)
         self._restart = restart
-        self._log = log
+        self._say = log
         self._name = name
         self._process: subprocess.Popen[str] | None = None
         self._reader: threading.Thread | None = None
@@ -157,6 +158,11 @@ class LocalWorker:
                 self._ready.set()
             self._tail = [*self._tail[-40:], logs.message_of(line)]
             self._log(logs.relayed(self._name, line))
+
+    def _log(self, line: str) -> None:
+        """A log that nobody reads any more must not end its thread: the child would block on its full pipe."""
+        with suppress(OSError):
+            self._say(line)
 
     def _watch(self) -> None:
         """Restart the child with a growing pause while it keeps dying."""

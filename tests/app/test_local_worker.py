@@ -211,3 +211,17 @@ def test_copying_is_passed_to_the_worker(monkeypatch: pytest.MonkeyPatch, tiny_p
     with roles.one_local_worker(machine, tiny_pair.speculative(), restart=False, log=lambda text: None, copy=copy):
         pass
     assert ("--no-copy" in started[0]) is not copy
+
+
+def test_a_log_that_was_closed_does_not_block_the_worker(script: Callable[[str], None]) -> None:
+    def closed(line: str) -> None:
+        raise BrokenPipeError
+
+    script("for _ in range(3000): print('x' * 100)\n" + READY)
+    worker = LocalWorker([], restart=False, log=closed)
+    worker.start()
+    try:
+        worker.wait_ready(20)
+        assert alive(worker.pid)
+    finally:
+        worker.stop()
