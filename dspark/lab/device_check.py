@@ -16,6 +16,7 @@ import torch
 
 from dspark.drafter_kinds.kind import Loading
 from dspark.drafter_kinds.register import kind_of
+from dspark.lab.bench import random_v4
 from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_target
 from dspark.models.files.source import open_target
@@ -43,11 +44,14 @@ def run(device: str) -> Iterator[tuple[str, bool, str]]:
     with tempfile.TemporaryDirectory(prefix="dspark-doctor-") as name:
         folder = Path(name)
         target = write_target(folder / "target")
+        # Rounding its keys to FP8 would turn a last bit into a visible step.
+        random_v4.write(v4 := folder / "v4", {**random_v4.SMALL, "dspark_round_keys": False}, log=lambda line: None)
         checks: dict[str, Callable[[str], str]] = {
             "rows and draws": rows,
             "greedy text": partial(greedy_text, target),
             "rounds of a DSpark drafter": partial(rounds, target, write_drafter(folder / "dspark", target)),
             "rounds of a draft model": partial(rounds, target, write_sibling(folder / "sibling", target)),
+            "rounds of DeepSeek-V4's drafter": partial(rounds, v4, v4),
         }
         for title, check in checks.items():
             try:

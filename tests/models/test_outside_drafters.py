@@ -9,9 +9,10 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dspark.drafter_kinds import dflash, dspark_checkpoint
-from dspark.drafter_kinds.kind import DraftPolicy
+from dspark.drafter_kinds.kind import DraftPolicy, Loading
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
+from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.drafters.drafter_config import from_json, read
@@ -157,6 +158,21 @@ def test_a_batch_on_a_device_has_the_launches_of_one_request_and_its_drafts(case
     assert four.launches <= 1.1 * one.launches  # from a third of the slots on, attention runs in place
     torch.testing.assert_close(logits, wanted, atol=1e-4, rtol=1e-4)
     torch.testing.assert_close(logits[:1], first, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("case", [*NETWORKS, "open windows"])
+def test_a_workers_round_in_graphs_drafts_what_the_host_drafts(case, made, target):
+    proposals, source, directory = [], open_target(str(target)), made(case)[1]
+    kind = kind_of(str(directory))
+    with FakeCuda():
+        for device in ("cpu", "cuda"):
+            loading = Loading(device, "fp32", 5, 48)
+            spec = kind.read(str(directory), source.config)
+            drafting = DraftedRounds(kind.load(directory, source, loading), spec, loading)
+            proposals.append(drafting.mixed(4, 5))
+    assert drafting.sampler.eager_because is None
+    assert max(distance(*pair) for pair in zip(*proposals, strict=True)) < 1e-3
 
 
 @pytest.mark.parametrize("case", ["open windows", "scales", "gemma 4"])

@@ -1,0 +1,63 @@
+"""`dspark doctor --device cuda` passes a device that computes what the CPU does, and names one that does not."""
+
+import pytest
+import torch
+
+from dspark.app import doctor
+from dspark.lab import device_check
+from dspark.models.on_torch.batched_attention import BatchedAttention
+from dspark.models.on_torch.drafter import DrafterNetwork
+from dspark.sampling import device_rows
+
+
+@pytest.fixture
+def findings(monkeypatch):
+    """Of the device alone."""
+    monkeypatch.setattr(doctor, "_check_transports", lambda report: None)
+    monkeypatch.setattr(doctor.cores, "prepare", lambda placement: None)
+    return lambda: doctor.examine("cuda")
+
+
+@pytest.mark.system
+def test_the_stand_in_passes_every_check(gpu, findings):
+    report = findings()
+    assert report.usable, report.device
+    assert sum(seen.endswith("in CUDA graphs") for seen in report.device.values()) == 3
+    assert "tokens are the CPU's" in doctor.as_text(report)
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
+def test_a_machine_without_a_card_is_told_so(findings):
+    report = findings()
+    assert not report.usable
+    assert any(finding.startswith("--device cuda: ") for finding in report.findings)
+
+
+@pytest.mark.system
+def test_arithmetic_in_fp32_fails_the_rows_and_the_other_checks_still_run(gpu, findings, monkeypatch):
+    monkeypatch.setattr(device_rows, "_exponentials", lambda values: values.float().exp().double())
+    monkeypatch.setattr(device_check, "rounds", lambda *_: 1 / 0)
+    report = findings()
+    assert not report.usable
+    assert report.device["rows and draws"].startswith("FAILED: a row of")
+    assert report.device["greedy text"].startswith("96 tokens")
+    assert report.device["rounds of a draft model"] == "FAILED: ZeroDivisionError: division by zero"
+
+
+def test_wrong_attention_fails_the_greedy_text(gpu, tiny_pair, monkeypatch):
+    honest = BatchedAttention.__call__
+    monkeypatch.setattr(BatchedAttention, "__call__", lambda *given: honest(*given).flip(0))
+    with pytest.raises(device_check.MismatchError, match="the text differs"):
+        device_check.greedy_text(tiny_pair.target, "cuda")
+
+
+@pytest.mark.system
+def test_a_product_that_is_slightly_off_fails_the_rounds(gpu, tiny_pair, monkeypatch):
+    honest = DrafterNetwork.markov_bias
+
+    def steer(network, base, hidden, previous, state):
+        return base + honest(network, previous) * (1.01 if base.is_cuda else 1), None
+
+    monkeypatch.setattr(DrafterNetwork, "steer", steer)
+    with pytest.raises(device_check.MismatchError, match="the CPU's"):
+        device_check.rounds(tiny_pair.target, tiny_pair.drafter, "cuda")
