@@ -205,3 +205,9 @@ def test_an_address_is_never_loopback_and_never_a_guess(cluster):
     assert choose_address(cluster(text + "network: 10.0.0.0/8"), "a", interfaces, ["172.17.0.1"]) == "10.0.0.5"
     with pytest.raises(UserError, match=r"docker0.*choose with"):
         choose_address(cluster(text), "a", interfaces, ["127.0.1.1"])
+
+
+@pytest.mark.parametrize(("release", "slots"), [("0.1.0", None), ("0.2.0", None), ("0.3.0", 16), ("", 16)])
+def test_a_plugin_gets_only_options_that_its_release_takes(release, slots):
+    made = commands(read(EXAMPLES / "two-sparks.yaml"), release=release)
+    assert speculative(made["main.rank0"])["speculator_options"].get("worker_slots") == slots

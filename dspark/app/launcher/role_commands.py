@@ -169,7 +169,8 @@ class Layout:
         contexts = [self.cluster.services[pool].option("--max-context") for pool in replica.service.pools]
         if contexts and all(contexts):
             plugin["worker_context"] = min(int(context or 0) for context in contexts)
-        if slots := self._worker_slots(replica.service):
+        # The plugins of earlier releases refuse an option that they do not know.
+        if (slots := self._worker_slots(replica.service)) and not site.release.startswith(("0.1.", "0.2.")):
             plugin["worker_slots"] = slots
         if options.pop("--digest-whole-files", None) is not None:
             plugin["digest_whole_files"] = True
