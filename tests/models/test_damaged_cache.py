@@ -1,6 +1,7 @@
 """Downloads that break, and a cache that is damaged, full or read-only; the hub is the one on loopback."""
 
 import errno
+import json
 import os
 import shutil
 from pathlib import Path
@@ -131,3 +132,31 @@ def test_a_directory_of_ones_own(tiny_pair, tmp_path):
     assert ("is all zeros" in shown, "tokenizer.json: is no whole tokenizer" in shown) == (True, True)
     with pytest.raises(ModelConfigError, match=r"tokenizer\.json is no whole tokenizer"):
         open_target(str(folder)).tokenizer()
+
+
+def test_a_config_that_was_edited_in_the_cache_is_kept(served):
+    file = open_target("org/Tiny").path / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"max_position_embeddings": 777}))
+    os.utime(file, (1, 1))
+    served.asked.clear()
+    assert (open_target("org/Tiny").config.max_context, served.asked) == (777, [])
+    assert CliRunner().invoke(app, ["doctor", "org/Tiny"]).exit_code == 1
+    assert (open_target("org/Tiny").path / file.name).read_bytes() == served.files[file.name]
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_a_process_that_waited_for_the_lock_takes_what_the_other_brought(served, monkeypatch, has_links):
+    listed = download.listing("org/Tiny")
+
+    def wait_for_the_other(*_):
+        monkeypatch.setattr(download.fcntl, "flock", lambda *_: None)
+        download.fetch(listed, [WEIGHTS])
+
+    def refuse(*_):
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr(download.fcntl, "flock", wait_for_the_other)
+    if not has_links:
+        monkeypatch.setattr(Path, "symlink_to", refuse)
+    assert (download.fetch(listed, [WEIGHTS]) / WEIGHTS).read_bytes() == served.weights
+    assert served.starts == [0]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import re
 import sys
@@ -10,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 _DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
-_NOTES = "dspark-checked"
+_NOTES, _DAMAGED = "dspark-checked", "damaged"
 _SMALL, _LARGE = 64 << 20, 2 << 30
 
 
@@ -59,15 +60,23 @@ def is_damaged(file: Path) -> bool:
         return False
     if size > _LARGE:
         print(f"checking the digest of {file.name}, once ({size / 1e6:,.0f} MB)", file=sys.stderr, flush=True)
-    is_whole = matches(blob, blob.name)
+    is_whole = matches(blob, blob.name) or (noted != _DAMAGED and _is_edited(file))
     remember(blob, is_whole)
     return not is_whole
+
+
+def _is_edited(file: Path) -> bool:
+    """People change a config.json where it lies, as for a longer context. JSON that is cut or zeroed does not parse."""
+    try:
+        return file.suffix == ".json" and isinstance(json.loads(file.read_bytes()), dict)
+    except (ValueError, RecursionError):
+        return False
 
 
 def remember(blob: Path, is_whole: bool) -> None:
     with suppress(OSError):  # a cache may be full or read-only
         _note(blob).parent.mkdir(exist_ok=True)
-        _note(blob).write_text(_stamp(blob) if is_whole else "damaged", "ascii")
+        _note(blob).write_text(_stamp(blob) if is_whole else _DAMAGED, "ascii")
 
 
 def _note(blob: Path) -> Path:

@@ -123,12 +123,15 @@ def _bring(listed: Listing, file: HubFile, blobs: Path, on_progress: Callable[[i
     link, blob, part = listed.snapshot / file.name, blobs / file.digest, blobs / f"{file.digest}{_PART}"
     if not file.digest or file.size > constants.MAX_HTTP_DOWNLOAD_SIZE:  # the hub has such files in Xet only
         with without_bars():
-            again = link.is_file()
+            again = cache_digests.is_damaged(link)
             huggingface_hub.hf_hub_download(listed.repository, file.name, revision=listed.commit, force_download=again)
         return
     with part.open("a+b") as out:
         with suppress(OSError):  # a file system without locks: the digest still catches a mix
             fcntl.flock(out, fcntl.LOCK_EX)  # ranks and workers of one host start together
+        if link.is_file() and not link.is_symlink():  # without links, one of them has moved `out` itself there
+            part.unlink(missing_ok=True)
+            return
         if not cache_digests.matches(blob, file.digest):
             url = huggingface_hub.hf_hub_url(listed.repository, file.name, revision=listed.commit)
             for was_begun in (_size(part) > 0, False):
