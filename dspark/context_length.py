@@ -5,6 +5,7 @@ Memory must hold every slot at full length, so that no load can exhaust it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,8 +58,9 @@ def of_target(
     quantization: str = "none",
     kv_cache_dtype: str = "auto",
     kv_cache_tokens: int | None = None,
+    beside: Sequence[DecoderConfig] = (),
 ) -> Context:
-    """memory: bytes for the whole model and its cache, on all ranks together."""
+    """memory: bytes for the whole model and its cache, on all ranks together. beside: draft models that share them."""
     config = source.config
     context = _packed_context(config, dtype)
     dtype = dtype if context or not dtype.startswith("packed") else "fp32"
@@ -70,6 +72,8 @@ def of_target(
     else:
         weights = sum(tensor.data.nbytes for _, tensor in source.stored())
     token_bytes = _token_bytes(config, dtype) // (2 if kv_cache_dtype == "int8" else 1)
+    weights += sum(_WEIGHT_BYTES.get(dtype, 2) * _parameters(model) for model in beside)
+    token_bytes += sum(_token_bytes(model, dtype) for model in beside)
     return _within(context, (memory - weights) * _share(device, dtype), slots, token_bytes)
 
 

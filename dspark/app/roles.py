@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.app.placement import Place
+    from dspark.models.config import DecoderConfig
     from dspark.speculative import ResolvedDrafter
     from dspark_proto.transports import Security, TlsFiles
     from dspark_spark.build import Spark
@@ -103,8 +104,11 @@ def check_device(device: str) -> None:
         raise UserError(f"--device {device}: {reason}: use --device cpu, or a torch build that has it") from None
 
 
-def with_context(machine: Machine, place: Place | None = None) -> Machine:
-    """A prepared machine with its context chosen, if nobody has. Says what it is; raises UserError for a wrong one."""
+def with_context(machine: Machine, place: Place | None = None, speculative: str = "{}", workers: int = 0) -> Machine:
+    """A prepared machine with its context chosen, if nobody has. Says what it is; raises UserError for a wrong one.
+
+    workers: how many will run the drafter of `speculative` on the same device, with the same context.
+    """
     from dspark import context_length
     from dspark.models.files.source import open_target
 
@@ -113,18 +117,35 @@ def with_context(machine: Machine, place: Place | None = None) -> Machine:
     context = context_length.Context(machine.max_context, source.config.max_context)
     if not machine.max_context:
         check_device(machine.device)
+        memories = place.memories(machine.device) if place else 1
         context = context_length.of_target(
             source,
-            context_length.free_memory(machine.device) * (place.memories(machine.device) if place else 1),
+            context_length.free_memory(machine.device) * memories,
             slots=machine.slots,
             device=machine.device,
             dtype=machine.dtype,
             quantization=machine.quantization,
             kv_cache_dtype=machine.kv_cache_dtype,
             kv_cache_tokens=machine.kv_cache_tokens,
+            # A worker is not split: the one rank beside it must have room for all of it.
+            beside=_draft_model(machine.target, speculative) * workers * memories if workers else [],
         )
     say(str(context))
     return replace(machine, max_context=context.tokens)
+
+
+def _draft_model(target: str, speculative: str) -> list[DecoderConfig]:
+    """Its config, if a whole model drafts: a token may take nearly as much of its cache as of the target's."""
+    from dspark.drafter_kinds.register import kind_of
+    from dspark.models.config import DecoderConfig
+    from dspark.speculative import NoDrafterError
+
+    try:
+        resolved = resolve_drafter(target, speculative)
+    except NoDrafterError:
+        return []
+    sizes = resolved and kind_of(str(resolved.directory)).sizes(resolved.directory)
+    return [sizes] if isinstance(sizes, DecoderConfig) else []
 
 
 def mention_gpu(machine: Machine) -> None:

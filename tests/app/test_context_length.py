@@ -1,5 +1,6 @@
 """The default context: the model's own, as far as memory allows. And the line about a GPU that is not used."""
 
+import json
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -102,3 +103,19 @@ def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
     assert said("cuda:0") == ""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     assert said("cpu") == ""
+
+
+def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, monkeypatch):
+    assert [chosen(80, beside=[LLAMA_8B] * count).tokens for count in (0, 1, 2)] == [32768, 8192, 4096]
+    seen = []
+
+    def of_target(*_, beside, **__):
+        seen.append(beside)
+        return context_length.Context(64, 64)
+
+    monkeypatch.setattr(context_length, "of_target", of_target)
+    machine, speculative = Machine(str(sibling_pair.target)), json.dumps({"model": str(sibling_pair.drafter)})
+    two_gpus = SimpleNamespace(memories=lambda device: 2)
+    roles.with_context(machine, two_gpus, speculative, workers=3)
+    roles.with_context(machine, two_gpus, '{"method": "ngram"}', workers=3)
+    assert seen == [[open_target(str(sibling_pair.drafter)).config] * 6, []]

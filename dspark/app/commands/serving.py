@@ -75,9 +75,9 @@ def serve(
     machine = roles.prepare(place.share_of(machine))
     roles.mention_gpu(machine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    machine = roles.with_context(machine, place)
-    whole = replace(machine, threads=all_threads)
     decoding = _with_drafter(machine, decoding, has_workers=False)
+    machine = roles.with_context(machine, place, decoding.speculative, workers)
+    whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
     with roles.local_workers(whole, decoding.speculative, workers, drafting, restart=restart_worker) as started:
