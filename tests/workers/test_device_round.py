@@ -3,6 +3,7 @@ wait."""
 
 import logging
 from contextlib import contextmanager
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,9 +19,11 @@ from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.drafter import DrafterNetwork
+from dspark.models.on_torch.graphs import Graphs
 from dspark.models.shapes import EMBED
 from dspark.sampling.dyadic import RowError
 from dspark_workers.device_chain import DeviceSampler
+from tests.failing_cuda import out_of_memory
 from tests.parallel.threads import groups_of, on_all
 
 CLOSE = 1e-3
@@ -166,6 +169,56 @@ def test_a_graph_that_fails_or_differs_is_not_used_and_one_line_says_why(change,
     assert reason in line
     assert len(rounds.sampler.graphs) == 0
     assert_same(rounds.mixed(4, 2), random_network(target, "cpu", slots=1).mixed(4, 2))
+
+
+def test_graphs_that_leave_no_memory_give_way_to_the_eager_round(target, gpu, caplog, monkeypatch):
+    made, init = [], Graphs.__init__
+    monkeypatch.setattr(Graphs, "__init__", lambda graphs, device: made.append(graphs) or init(graphs, device))
+
+    def beside_graphs(previous):
+        if len(made[0]) >= 3:  # those of the first shape
+            raise out_of_memory()
+        return previous
+
+    with steering(beside_graphs):
+        rounds = random_network(target, "cuda", slots=2)
+        rounds.open(0, 9)
+        [draft] = rounds.draft([(0, 4, SPARSE)])
+    assert (draft.error, draft.drawn) == (None, 4)
+    [line] = caplog.messages
+    assert "because a capture failed: CUDA out of memory" in line
+
+
+def test_a_spoiled_capture_gives_the_stream_back_and_names_its_first_error(target, gpu, caplog, monkeypatch):
+    streams = ["default"]
+
+    @contextmanager
+    def stream(wanted):
+        before = streams[-1]
+        streams.append(wanted)
+        try:
+            yield
+        finally:
+            streams.append(before)
+
+    @contextmanager
+    def spoiled(graph, **options):
+        """As torch's: the end of the capture raises an error of its own, before the stream is set back."""
+        streams.append("capturing")
+        try:
+            with capture(graph):
+                yield
+        finally:
+            raise RuntimeError("CUDA error: operation failed due to a previous error during capture")
+
+    capture = torch.cuda.graph
+    with monkeypatch.context() as patch, steering(lambda p: p + 0 * int(p[0])):
+        current = SimpleNamespace(synchronize=gpu.wait)
+        for name, function in {"graph": spoiled, "stream": stream, "current_stream": lambda _: current}.items():
+            patch.setattr(torch.cuda, name, function)
+        random_network(target, "cuda", slots=1)
+    assert ("capturing" in streams, streams[-1]) == (True, "default")
+    assert "operation not permitted when stream is capturing" in caplog.text
 
 
 @pytest.mark.parametrize("policy", POLICIES, ids=str)

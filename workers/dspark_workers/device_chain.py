@@ -62,14 +62,17 @@ class DeviceSampler:
 
     def _capture(self) -> str | None:
         """Capture and check all graphs, before any slot is open. Returns what is wrong with them."""
-        for shape in self._shapes():
-            expected = self._rehearse(shape, "eager", seed=1)  # what fails here would fail in a round too
+        # Before any graph holds memory: what fails here would fail in a round too.
+        eager = {shape: self._rehearse(shape, "eager", seed=1) for shape in self._shapes()}
+        for shape, expected in eager.items():
             try:
                 self._rehearse(shape, "capture", seed=2)
                 if self._rehearse(shape, "replay", seed=1) != expected:
                     return f"a replay for {shape.batch} requests gave other drafts than the eager round"
             except RuntimeError as error:
-                return f"a capture failed: {str(error).splitlines()[0]}"
+                # The end of a spoiled capture raises too, and says only that there was an error before.
+                cause = error.__context__ if "previous error" in str(error) else None
+                return f"a capture failed: {str(cause or error).splitlines()[0]}"
         return None
 
     @torch.inference_mode()

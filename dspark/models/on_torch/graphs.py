@@ -53,6 +53,7 @@ class Graphs:
         graph = torch.cuda.CUDAGraph()
         # thread_local: what a transport's thread does with CUDA meanwhile must not spoil the capture.
         capturing = torch.cuda.graph(graph, pool=self._pool, stream=self._stream, capture_error_mode="thread_local")
-        with torch.cuda.device(self._device), capturing:
+        # Where the end of a capture raises, torch leaves the thread on the capture's stream.
+        with torch.cuda.device(self._device), torch.cuda.stream(torch.cuda.current_stream(self._device)), capturing:
             step()
         self._graphs[key] = graph
