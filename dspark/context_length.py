@@ -90,6 +90,8 @@ def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -
     assert isinstance(sizes, DecoderConfig | DrafterConfig)  # every other network keeps a window
     weights = _WEIGHT_BYTES.get(dtype, 2) * _parameters(sizes)
     budget = (memory - weights) * _share(loading.device, dtype)
+    if loading.device != "cpu":  # a further slot takes the padding of its rounds
+        budget *= loading.slots / (loading.slots + 1)
     return _within(context, budget, loading.slots, _token_bytes(sizes, dtype))
 
 

@@ -87,6 +87,13 @@ def test_a_worker_takes_the_drafters_own():
     assert lengths == [8192, 2048, 100, 8192]
 
 
+@pytest.mark.parametrize(("slots", "tokens"), [(1, 16384), (2, 8192)])
+def test_a_worker_on_a_gpu_counts_the_slot_that_takes_the_padding(slots, tokens):
+    """Half of what the weights leave holds 32,768 tokens, and a little more."""
+    kind, spec = SimpleNamespace(sizes=lambda _: LLAMA_8B), SimpleNamespace(max_context=131072, location="", tail=None)
+    assert context_length.of_drafter(kind, spec, Loading("cuda", "bf16", slots, 0), 23 * GIB).tokens == tokens
+
+
 def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
     def said(device):
         roles.mention_gpu(Machine(device=device))
