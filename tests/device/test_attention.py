@@ -64,6 +64,14 @@ def test_decode_rows_share_one_call_that_reads_the_cache_in_place_and_a_chunk_ha
     assert (gpu.counts.uploads, gpu.counts.blocking, gpu.counts.pinned_allocations) == (1, 1, 0)
 
 
+@pytest.mark.parametrize("requests", [1, 2])
+def test_no_mask_is_one_that_the_kernel_would_copy_in_every_layer(gpu, requests):
+    model, masks = model_on("cuda"), []
+    gpu.hooks.append(lambda call: "attn_mask" in call.kwargs and masks.append(call.kwargs["attn_mask"]))
+    model.forward(model.new_cache(2, 64), [Segment(slot, 15, [1] * 6) for slot in range(requests)])
+    assert [(mask.shape[-1], mask.stride(-2)) for mask in masks] == 2 * [(21, 32)]
+
+
 def test_short_contexts_are_not_padded_to_a_very_long_one():
     segments = [Segment(slot, 100_000 if slot == 15 else 50 + 250 * slot, [1] * 6) for slot in range(16)]
     assert [block.among for block in blocks_of(segments)] == [range(15), range(15, 16)]

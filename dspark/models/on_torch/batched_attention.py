@@ -23,7 +23,7 @@ CALL = 8192
 """What a further call costs, in positions read: five launches of 8 µs are 8,192 times 4 kB at 1 TB/s, roughly."""
 MOST_SHORT = 2 * TILE
 """More rows are a prefill chunk, to whose length no decode rows are padded."""
-_MASK_ALIGNMENT = 16
+MASK_ALIGNMENT = 16
 """CUDA's kernel copies a mask in every call unless its rows start at multiples of this."""
 
 
@@ -62,7 +62,7 @@ class BatchedAttention:
 
     def _mask(self, latest: Tensor, window: int) -> Tensor:
         """Added to the scores. In their dtype, or every layer would convert it."""
-        places = torch.arange(-(-self._span // _MASK_ALIGNMENT) * _MASK_ALIGNMENT, device=latest.device)
+        places = torch.arange(-(-self._span // MASK_ALIGNMENT) * MASK_ALIGNMENT, device=latest.device)
         hidden = (places > latest) | (places <= latest - window) if window else places > latest
         return torch.zeros_like(hidden, dtype=self._cache.keys.dtype).masked_fill_(hidden, -torch.inf)[
             ..., : self._span

@@ -25,7 +25,7 @@ from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
 from dspark.models.on_torch import decode_attention
-from dspark.models.on_torch.batched_attention import BatchedAttention, Block, blocks_of
+from dspark.models.on_torch.batched_attention import MASK_ALIGNMENT, BatchedAttention, Block, blocks_of
 from dspark.models.on_torch.kv_cache import KVCache as KVCache
 from dspark.models.on_torch.linear import Linear
 from dspark.models.on_torch.placing import joined_weights
@@ -69,10 +69,12 @@ class RaggedAttention:
         native = not slides and decode_attention.fits(n, cache.keys[0, 0], cache.values[0, 0])
         if native or (n == 1 and not slides):
             return native, None
-        mask = torch.ones(n, segment.start + n, dtype=torch.bool, device=cache.keys.device).tril(segment.start)
+        end, device = segment.start + n, cache.keys.device
+        padding = 0 if device.type == "cpu" else -end % MASK_ALIGNMENT
+        mask = torch.ones(n, end + padding, dtype=torch.bool, device=device).tril(segment.start)
         mask = mask.triu(segment.start - window + 1) if slides else mask
         added = torch.zeros_like(mask, dtype=cache.keys.dtype).masked_fill_(~mask, -torch.inf)
-        return False, added.repeat(cache.heads // cache.keys.shape[2], 1)
+        return False, added.repeat(cache.heads // cache.keys.shape[2], 1)[:, :end]
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         outputs, row = [], 0
