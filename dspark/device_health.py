@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from dspark.errors import DeviceFailedError, UserError
+from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 
 IDLE_S = 5.0
 """How long a device may go without work before it is asked, so that no request has to find out."""
@@ -19,10 +19,25 @@ DOUBT_S = 0.1
 
 
 def is_out_of_memory(error: Exception) -> bool:
-    """In the words of Python, of torch's allocators and of CUDA."""
+    """In the words of Python, of torch's allocators, of CUDA and of cuBLAS."""
     return isinstance(error, MemoryError) or any(
-        text in str(error) for text in ("out of memory", "can't allocate memory")
+        text in str(error) for text in ("out of memory", "can't allocate memory", "CUBLAS_STATUS_ALLOC_FAILED")
     )
+
+
+@contextmanager
+def memory_explained() -> Iterator[None]:
+    """torch's error for memory that does not suffice becomes UserError."""
+    try:
+        yield
+    except RuntimeError as error:
+        if not is_out_of_memory(error) or isinstance(error, GroupBrokenError):
+            raise
+        reason = ". ".join(str(error).partition("\n")[0].split(". ")[:3])  # the rest is about torch's allocator
+        raise UserError(
+            f"memory does not suffice ({reason}): give fewer --slots or a smaller --max-context, "
+            "split the model with --tensor-parallel-size, or end what else uses the device"
+        ) from None
 
 
 def check(device: str) -> None:

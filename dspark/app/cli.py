@@ -150,10 +150,12 @@ help_pages.use_for_commands(app, bench_app, conformance_app)
 
 def main() -> None:
     """Entry point: configuration errors are one clear line, not a traceback."""
+    from dspark.device_health import memory_explained
     from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 
     try:
-        app()
+        with memory_explained():
+            app()
     except (UserError, GroupBrokenError) as error:
         print(logs.printable(f"dspark: {error}", logging.ERROR), file=sys.stderr)
         raise SystemExit(2 if isinstance(error, UserError) else error.EXIT_STATUS) from None

@@ -1,8 +1,11 @@
 """When a device is asked whether it lives, and what counts as its end."""
 
+from unittest.mock import Mock
+
 import pytest
 
 from dspark import device_health
+from dspark.app import cli
 from dspark.errors import DeviceFailedError, UserError
 from tests.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 
@@ -27,6 +30,20 @@ def test_a_dead_device_gets_the_blame(is_dead, raised, seen):
         gpu.is_dead = is_dead
         with pytest.raises(seen), device_health.blamed("cuda"):
             raise raised
+
+
+@pytest.mark.parametrize(
+    "error", [out_of_memory(), RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate`\nMore")]
+)
+def test_a_command_that_runs_out_of_memory_ends_with_one_line_and_a_remedy(error, monkeypatch, capsys):
+    monkeypatch.setattr(cli.interrupts, "ignore", lambda: None)
+    monkeypatch.setattr(cli, "app", Mock(side_effect=[error, RuntimeError("a bug")]))
+    with pytest.raises(SystemExit, match="2"):
+        cli.main()
+    [line] = capsys.readouterr().err.splitlines()
+    assert (str(error)[:30] in line, "fewer --slots" in line) == (True, True)
+    with pytest.raises(RuntimeError, match="a bug"):
+        cli.main()
 
 
 def test_good_rounds_pay_nothing_and_failures_and_idleness_are_looked_into(monkeypatch):
