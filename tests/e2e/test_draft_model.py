@@ -86,8 +86,9 @@ def test_a_worker_on_two_ranks_works_ahead_and_passes_the_check(sibling_pair, pa
         for report in (check(), check("--target", target, "--drafter", small)):
             assert (report["ok"], report["wire_version"], report["tap_layers"]) == (True, "2.1", [])
             assert report["draft_identity"] == open_target(small).identity()
+        assert count(httpx, "dspark:worker_refus", f"http://127.0.0.1:{port}/metrics") == 0, "a check is no verifier"
         assert "reads no taps" in check("--target", target, "--drafter", str(packed_pair.drafter))["problem"]
-        assert "its drafter is not" in check("--target", target, "--drafter", target)["problem"]
+        assert "the target is the same, but its drafter is" in check("--target", target, "--drafter", target)["problem"]
 
 
 def test_the_request_of_a_killed_worker_is_taken_over(sibling_pair):

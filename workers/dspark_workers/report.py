@@ -61,15 +61,16 @@ class VerifierLog:
         """
         found, said, theirs = mismatch or Mismatch("", "", ""), "", ""
         peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
-        self._counters.refusals[code.counter] += not peer.is_probe
         # These two come after authentication: a stranger learns no name.
         if hello is not None and code in (ErrorCode.INCOMPATIBLE, ErrorCode.BAD_VERSION) and self.names.target:
             with suppress(RemoteProtocolError):  # the fields of a version that is not ours
                 offered = compatibility_of(hello)
+                peer.is_probe |= offered.vocab_size == PROBE_VOCABULARY  # also where its version is refused first
                 said, theirs = (
                     remark(peer.connection.parameters.compatibility, offered, self.names),
                     offered.target_identity,
                 )
+        self._counters.refusals[code.counter] += not peer.is_probe
         reason = explain_to_worker(code, found, self.names, said, theirs)
         _say(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
         return said
