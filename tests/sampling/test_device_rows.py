@@ -66,3 +66,10 @@ def test_logits_without_a_row_are_known_and_give_places_that_exist(bad):
     places, counts = device_rows.rows(logits, torch.ones(2, dtype=torch.float64), torch.tensor([3, 3]), 3)
     assert set(device_rows.draw(places, counts, torch.tensor([MASS - 1, 0])).tolist()) <= {0, 1, 2}
     assert counts[1].sum() == MASS
+
+
+def test_a_word_at_the_border_of_two_entries_draws_the_later_one():
+    """Random words do not meet a border."""
+    words = torch.tensor([0, 4, 5, MASS - 2, MASS - 1])
+    places, counts = torch.tensor([[2, 3, 7, 9]] * 5), torch.tensor([[5, 0, MASS - 6, 1]] * 5)
+    assert device_rows.draw(places, counts, words).tolist() == [2, 2, 7, 7, 9]

@@ -1,4 +1,4 @@
-"""A `Drafter` whose network gives base logits for all positions of a round at once.
+"""A `HostDrafter` whose network gives base logits for all positions of a round at once.
 
 The Markov head makes position j depend on the token drawn at j - 1, so the logits are finished left to right.
 

@@ -1,4 +1,4 @@
-"""A `Drafter` that is a language model: the logits after a chain are a function of the text alone.
+"""A `HostDrafter` that is a language model: the logits after a chain are a function of the text alone.
 
 That is why it can work ahead. Whatever it computed for a text that was only guessed is what it would compute for the
 same text once it is committed, so it remembers logits by their text, and a reply is drawn from them as from new ones.
