@@ -291,14 +291,20 @@ def test_documented_command(line: str, packed_pair: TinyPair, tiny_endpoint: Run
     RUNNERS[command_of(line)](line, packed_pair, tiny_endpoint, tmp_path)
 
 
+def anchors_of(page: Path) -> list[str]:
+    """Of its headings, as GitHub makes them, and of the glossary's terms."""
+    text = page.read_text("utf-8")
+    headings = [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in re.findall(r"^#+ (.*)", text, re.M)]
+    return headings + re.findall(r'<a id="([\w-]+)">', text)
+
+
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
 def test_source_paths_and_linked_headings_exist(document: Path) -> None:
     text = document.read_text("utf-8")
     paths = re.findall(r"`((?:dspark\w*|proto|workers|spark|tests|deploy|docs)/[\w./*-]*)`", text)
     assert [path for path in paths if not any(ROOT.glob(path))] == []
     for page, anchor in re.findall(r"\]\(([\w./-]*)#([\w-]+)\)", text):
-        headings = re.findall(r"^#+ (.*)", (document.parent / (page or document.name)).read_text("utf-8"), re.M)
-        assert anchor in [re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings]
+        assert anchor in anchors_of(document.parent / (page or document.name))
 
 
 def test_the_readme_links_to_every_page() -> None:
