@@ -19,7 +19,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup optional serve chat test test-all test-slow check format coverage ci bench installed prove clean
+.PHONY: setup optional serve chat test test-all test-slow check format reference coverage ci bench installed prove clean
 
 setup: $(READY)
 
@@ -61,6 +61,10 @@ format: setup
 	$(BIN)/ruff check --fix-only --quiet .
 	$(BIN)/ruff format --quiet .
 	$(BIN)/clang-format -i $(C_SOURCES) $(wildcard tests/native/*.[ch])
+
+# After a change to a command or an option.
+reference: setup
+	$(BIN)/python -m dspark.app.reference docs/reference/commands.md
 
 CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.py placement.py rounds.py slots.py) \
 	$(addprefix tests/proto/test_wire_,staging.py v1.py without_taps.py) tests/proto/test_philox.py \

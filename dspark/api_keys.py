@@ -54,7 +54,7 @@ def check_api_key(key: str, where: str = "--api-key") -> None:
     if not key.strip():
         raise UserError(f"{where}: the key is empty: give one, or leave the option out")
     if key.startswith(_HASHED) and not re.fullmatch("[0-9a-fA-F]{64}", key.strip().removeprefix(_HASHED)):
-        raise UserError(f"{where}: write 64 hex digits behind {_HASHED}, and nothing else")
+        raise UserError(f"{where}: write 64 hex digits after {_HASHED}, and nothing else")
 
 
 def digest(key: bytes) -> bytes:

@@ -113,7 +113,8 @@ _Config = Annotated[
     typer.Option(
         callback=_read_config,
         is_eager=True,
-        help="YAML or JSON file with options of this command, e.g. `max-context: 4096`; the command line wins.",
+        help="A YAML or JSON file with options of this command, such as `max-context: 4096`. The command line "
+        "overrides it.",
     ),
 ]
 

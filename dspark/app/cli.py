@@ -83,15 +83,20 @@ plugin.register(app, bench_app)
 
 @app.command()
 def chat(
-    url: Annotated[str, typer.Option(help="A running endpoint, with or without /v1.")] = DEFAULT_URL,
+    url: Annotated[str, typer.Option(help="The URL of a running server, with or without /v1.")] = DEFAULT_URL,
     api_key: Annotated[str | None, typer.Option(envvar="DSPARK_API_KEY", help="The API key to send.")] = None,
-    api_key_file: Annotated[Path | None, typer.Option(help="File whose first key that is no hash is sent.")] = None,
-    temperature: Annotated[
-        float | None, typer.Option(min=0.0, max=2.0, help="0 is greedy; by default the server's.")
+    api_key_file: Annotated[
+        Path | None, typer.Option(help="A key file; its first key that is not a hash is sent.")
     ] = None,
-    max_tokens: Annotated[int | None, typer.Option(min=1, help="Longest answer; by default the server's.")] = None,
-    system: Annotated[str | None, typer.Option(help="System prompt.")] = None,
-    prompt: Annotated[str | None, typer.Option(help="Ask this one question and end.")] = None,
+    temperature: Annotated[
+        float | None,
+        typer.Option(min=0.0, max=2.0, help="The sampling temperature; 0 is greedy. By default the server chooses."),
+    ] = None,
+    max_tokens: Annotated[
+        int | None, typer.Option(min=1, help="The most tokens of an answer. By default the server chooses.")
+    ] = None,
+    system: Annotated[str | None, typer.Option(help="The system prompt.")] = None,
+    prompt: Annotated[str | None, typer.Option(help="Ask this one question and exit.")] = None,
     compare: Annotated[
         bool, typer.Option("--compare", help="With --prompt: answer without and with drafts, and compare the times.")
     ] = False,
@@ -108,7 +113,10 @@ def chat(
 
 @app.command()
 def keys(
-    path: Annotated[Path, typer.Argument(help="File for the secret key; the public one is beside it, ending in .pub.")],
+    path: Annotated[
+        Path,
+        typer.Argument(help="The file for the secret key. The public key is written beside it, with the ending .pub."),
+    ],
 ) -> None:
     """Make a pair of CURVE keys for one end of a ZeroMQ link between machines."""
     from dspark.errors import UserError
@@ -125,14 +133,17 @@ def keys(
 @app.command()
 def doctor(
     model: Annotated[
-        str | None, typer.Argument(help="Check this model's files against their digests instead.", show_default=False)
+        str | None,
+        typer.Argument(
+            help="Check this model's files against their digests, instead of checking the machine.", show_default=False
+        ),
     ] = None,
     device: Annotated[
         str, typer.Option(callback=known_device, help="'cuda' also checks the GPU's results against the CPU's.")
     ] = "cpu",
     as_json: Json = False,
 ) -> None:
-    """What this machine has, what dspark will choose on it, and what will not work."""
+    """Show what this machine has, what dspark will choose on it, and what will not work."""
     from dspark.app import doctor as checks
 
     if model is None:

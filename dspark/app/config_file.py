@@ -40,7 +40,7 @@ class Value:
         if self.is_empty:
             return {}
         if not isinstance(self.node, yaml.MappingNode):
-            raise self.error("write one `name: value` a line, with a space behind the colon")
+            raise self.error("write one `name: value` on each line, with a space after the colon")
         merged: dict[str, Value] = {}
         own: dict[str, Value] = {}
         for key, node in self.node.value:
@@ -99,7 +99,9 @@ def read(path: Path, option: str) -> Value:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         reason = ", ".join(part for part in (error.context, error.problem) if part)
-        raise UserError(f"{file}: line {mark.line + 1 if mark else 1}: it is no YAML or JSON: {reason}") from None
+        raise UserError(
+            f"{file}: line {mark.line + 1 if mark else 1}: it is not valid YAML or JSON: {reason}"
+        ) from None
     except yaml.YAMLError as error:
-        raise UserError(f"{file}: it is no YAML or JSON: {str(error).splitlines()[0]}") from None
+        raise UserError(f"{file}: it is not valid YAML or JSON: {str(error).splitlines()[0]}") from None
     return Value(node or yaml.ScalarNode(_NULL, ""), file)

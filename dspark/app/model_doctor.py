@@ -19,7 +19,7 @@ def examine(model: str) -> Report:
     path = embedded_gguf() if model == EMBEDDED else Path(model).expanduser()
     is_cached = not path.exists()
     if is_cached and not (hub.NAME.fullmatch(model) and (path := hub.cached_snapshot(model.partition(":")[0]) or path)):
-        raise UserError(f"{model}: it is no file, no directory and no ORG/NAME")
+        raise UserError(f"{model}: it is not a file, a directory or ORG/NAME")
     if not path.exists():
         raise UserError(
             f"{model}: it is neither on this disk nor in the hub's cache: `dspark serve {model}` fetches it"

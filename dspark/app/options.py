@@ -58,56 +58,67 @@ def _context(value: str) -> int:
 Target = Annotated[
     str,
     typer.Option(
-        help="ORG/NAME on the Hugging Face hub (ORG/NAME:Q8_0 for a GGUF there), a model directory, a .gguf file, or "
-        "'embedded' (SmolLM2-135M-Instruct)."
+        help="The target model: ORG/NAME on the Hugging Face hub (ORG/NAME:Q8_0 for a GGUF there), a model "
+        "directory, a .gguf file, or 'embedded' (SmolLM2-135M-Instruct)."
     ),
 ]
-Device = Annotated[str, typer.Option(callback=known_device, help="'cpu' or 'cuda'.")]
+Device = Annotated[
+    str, typer.Option(callback=known_device, help="Where to compute: 'cpu', 'cuda', or one GPU such as 'cuda:1'.")
+]
 Dtype = Annotated[
     str,
     typer.Option(
         "--dtype",
         callback=_dtype,
-        help="'packed' (CPU: weights as the file has them), 'packed16' (the same with finer activations: nearly the "
-        "logits of fp32, up to a third slower), 'fp32', 'bf16', or 'auto': the quickest of them.",
+        help="How to compute. On a CPU, 'packed' uses the weights as the file stores them, and 'packed16' adds "
+        "finer activations, which give nearly the logits of fp32 and are up to a third slower. 'fp32' and "
+        "'bf16' convert the weights. 'auto' takes the fastest.",
     ),
 ]
 Quantization = Annotated[
     str,
     typer.Option(
         callback=_quantization,
-        help="'int8' or 'int4' quantises a target in bf16, fp16 or fp32 while it is loaded (packed dtypes only); "
-        "'none' leaves it as it is.",
+        help="'int8' or 'int4' quantises weights that are stored in bf16, fp16 or fp32 while they are loaded "
+        "(packed dtypes only). 'none' leaves them as they are.",
     ),
 ]
 KvCacheDtype = Annotated[
     str,
     typer.Option(
         callback=_kv_cache_dtype,
-        help="The target's keys and values: 'auto' is f16 beside packed weights, else --dtype; 'int8' halves their "
-        "memory (packed dtypes only).",
+        help="The type of the target's KV cache. 'auto' is f16 with packed weights, and --dtype otherwise. 'int8' "
+        "halves its memory (packed dtypes only).",
     ),
 ]
-Threads = Annotated[int | None, typer.Option(min=1, help="OpenMP threads of each role; default one per core.")]
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of a table.")]
+Threads = Annotated[
+    int | None, typer.Option(min=1, help="The threads of each process; by default one for each core, and at most 16.")
+]
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of text.")]
 Speculative = Annotated[
     str,
     typer.Option(
         "--speculative-config",
-        help="JSON as vLLM takes it: method (dspark, dflash, draft_model, ngram, suffix), model, "
-        "num_speculative_tokens (0: the target alone). By default dspark chooses.",
+        help="JSON as vLLM takes it, with `method` (dspark, dflash, draft_model, ngram or suffix), `model` and "
+        "`num_speculative_tokens` (0 serves the target alone). By default dspark chooses.",
     ),
 ]
-MaxContext = Annotated[int, typer.Option(min=16, max=131072, help="Longest prompt plus answer, in tokens.")]
+MaxContext = Annotated[
+    int, typer.Option(min=16, max=131072, help="The most tokens of a prompt and its answer together.")
+]
 ServedContext = Annotated[
     int,
     typer.Option(
         parser=_context,
         metavar="TOKENS",
         show_default="the model's own, as far as memory allows",
-        help="Longest prompt plus answer, such as 8192 or 8K.",
+        help="The most tokens of a prompt and its answer together, such as 8192 or 8K.",
     ),
 ]
 Copy = Annotated[
-    bool, typer.Option("--copy/--no-copy", help="Draft what a text has said before where it begins to repeat itself.")
+    bool,
+    typer.Option(
+        "--copy/--no-copy",
+        help="Where a text begins to repeat itself, take drafts from its earlier occurrence (n-gram lookup).",
+    ),
 ]

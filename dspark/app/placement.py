@@ -89,7 +89,7 @@ def place(options: Ranks, environment: MutableMapping[str, str] = os.environ) ->
 def _from_torchrun(options: Ranks, environment: MutableMapping[str, str]) -> Place:
     def number(name: str, default: str = "") -> int:
         if not (text := environment.get(name, default)).isdecimal():
-            raise UserError(f"{name}={text!r} in the environment is no number: correct or unset it")
+            raise UserError(f"{name}={text!r} in the environment is not a number: correct or unset it")
         return int(text)
 
     rank, size, address, port = number("RANK"), number("WORLD_SIZE"), environment["MASTER_ADDR"], number("MASTER_PORT")

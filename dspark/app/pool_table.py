@@ -34,7 +34,7 @@ def fetch(url: str, timeout_s: float = 2.0) -> dict[str, Any]:
     except OSError as error:
         raise UserError(f"{url}: {getattr(error, 'reason', error)}: give the URL of a running endpoint") from None
     except (HTTPException, ValueError, KeyError, TypeError):
-        raise UserError(f"{url} is no dspark endpoint: give the URL of its ready line") from None
+        raise UserError(f"{url} is not a dspark endpoint: give the URL of its ready line") from None
 
 
 def is_healthy(facts: Mapping[str, Any]) -> bool:

@@ -40,7 +40,7 @@ class Machine:
     device: options.Device = "cpu"
     dtype: options.Dtype = "auto"
     threads: options.Threads = None
-    slots: Annotated[int, Option(min=1, max=256, help="Requests that decode at once.")] = USUAL_SLOTS
+    slots: Annotated[int, Option(min=1, max=256, help="How many requests decode at once.")] = USUAL_SLOTS
     max_context: options.ServedContext = 0
     quantization: options.Quantization = "none"
     kv_cache_dtype: options.KvCacheDtype = "auto"
@@ -48,15 +48,20 @@ class Machine:
         bool,
         Option(
             "--digest-whole-files",
-            help="Verifier and worker compare every byte of their weights, not only sizes and ends; give it to both.",
+            help="Verifier and worker compare digests of their whole weight files, not only of the files' sizes and "
+            "ends. Give it to both.",
         ),
     ] = False
     enable_prefix_caching: Annotated[
-        bool, Option(help="Start a prompt from the longest prefix that an earlier request has computed.")
+        bool, Option(help="Reuse the longest prefix of a prompt that an earlier request has computed.")
     ] = True
     kv_cache_tokens: Annotated[
         int | None,
-        Option(min=1, help="Most tokens that all slots hold together; beyond it requests wait or are preempted."),
+        Option(
+            min=1,
+            help="The most tokens that the KV cache holds for all requests together. Beyond that, requests wait or "
+            "are preempted.",
+        ),
     ] = None
 
 
@@ -79,7 +84,8 @@ class Logs:
     TITLE: ClassVar[str] = "Logs and monitoring"
 
     log_level: Annotated[
-        LogLevel, Option(case_sensitive=False, help="Log from this level on; 'debug' adds a line for every round.")
+        LogLevel,
+        Option(case_sensitive=False, help="The lowest level that is logged; 'debug' adds a line for every round."),
     ] = LogLevel.INFO
     log_format: Annotated[
         LogFormat, Option(case_sensitive=False, help="'json' makes every line of output one JSON object.")
@@ -100,7 +106,9 @@ class WorkerHttp:
     http_port: Annotated[
         int | None, Option(min=0, max=65535, help="Serve /health, /ready, /metrics and /version on this port.")
     ] = None
-    http_host: Annotated[str, Option(help="Interface of --http-port, which asks for no key.")] = "127.0.0.1"
+    http_host: Annotated[str, Option(help="The interface for --http-port. That port asks for no API key.")] = (
+        "127.0.0.1"
+    )
 
 
 class RequestGroups(StrEnum):
@@ -123,19 +131,29 @@ class Decoding:
 
     speculative: options.Speculative = options.DEFAULT_SPECULATIVE
     draft_deadline_ms: Annotated[
-        int, Option(min=1, max=600_000, help="Milliseconds to wait for drafts before going on.")
+        int,
+        Option(
+            min=1, max=600_000, help="How many milliseconds to wait for drafts before the target goes on without them."
+        ),
     ] = 1000
-    audit_rate: Annotated[float, Option(min=0, max=1, help="Share of the drafted tokens whose draw is repeated.")] = 1.0
+    audit_rate: Annotated[
+        float,
+        Option(min=0, max=1, help="The share of draft tokens whose draw the verifier repeats, to check the worker."),
+    ] = 1.0
     adaptive_depth: Annotated[
         bool,
         Option(
             "--adaptive-depth/--fixed-depth",
-            help="Draft as deep as pays by past acceptance and measured times, not at all where the target is quicker "
-            "alone; or always to num_speculative_tokens.",
+            help="Choose the number of drafts from past acceptance and measured times, and draft nothing where the "
+            "target alone is faster. --fixed-depth always drafts num_speculative_tokens.",
         ),
     ] = True
     request_groups: Annotated[
-        RequestGroups, Option(help="Groups of requests that take turns on the link; 'auto' measures.")
+        RequestGroups,
+        Option(
+            help="With 2, the worker drafts for one group of requests while the target verifies the other. 'auto' "
+            "measures which is faster."
+        ),
     ] = RequestGroups.AUTO
 
 
@@ -146,10 +164,16 @@ class Shorthands:
     TITLE: ClassVar[str] = "Speculation"
 
     drafter: Annotated[
-        str | None, Option(help="A DSpark checkpoint or a small model: short for `model` in --speculative-config.")
+        str | None,
+        Option(help="A DSpark checkpoint or a small draft model. It is short for `model` in --speculative-config."),
     ] = None
     num_speculative_tokens: Annotated[
-        int | None, Option(min=0, help="Most drafts of a round, 0 for none: short for that field of the same JSON.")
+        int | None,
+        Option(
+            min=0,
+            help="The most draft tokens of a round; 0 serves the target alone. It is short for the field of this name "
+            "in --speculative-config.",
+        ),
     ] = None
 
     def added_to(self, speculative: str) -> str:
@@ -183,8 +207,8 @@ class Drafting:
     work_ahead: Annotated[
         WorkAhead,
         Option(
-            help="A draft model prepares the next round while the target verifies; 'auto' does so for verifiers on "
-            "other machines."
+            help="A draft model prepares the next round while the target verifies this one. 'auto' does so for "
+            "verifiers on other machines."
         ),
     ] = WorkAhead.AUTO
     stop_below: Annotated[
@@ -193,12 +217,16 @@ class Drafting:
             min=0,
             max=1,
             show_default="0.4; 0 with --fixed-depth",
-            help="A draft model ends a chain once the chance that all of it is accepted is below this.",
+            help="A draft model stops drafting once the chance that all its drafts are accepted is below this.",
         ),
     ] = None
     draft_block_size: Annotated[
         int | None,
-        Option(min=1, show_default="the drafter's own", help="Drafts of a block: DeepSeek-V4's drafter takes 5 to 7."),
+        Option(
+            min=1,
+            show_default="the drafter's own",
+            help="The draft tokens of one block. DeepSeek-V4's drafter takes 5 to 7.",
+        ),
     ] = None
 
 
@@ -208,46 +236,76 @@ class Http:
 
     TITLE: ClassVar[str] = "HTTP endpoint"
 
-    host: Annotated[str, Option(help="Interface of the endpoint; 0.0.0.0 opens it to other machines.")] = "127.0.0.1"
-    port: Annotated[int, Option(min=0, max=65535, help="Port of the endpoint; 0 takes a free one.")] = 8000
+    host: Annotated[str, Option(help="The interface to listen on; 0.0.0.0 opens the server to other machines.")] = (
+        "127.0.0.1"
+    )
+    port: Annotated[int, Option(min=0, max=65535, help="The port to listen on; 0 takes a free one.")] = 8000
     api_key_file: Annotated[
-        Path | None, Option(help="File with one API key or sha256:HEX a line; without keys none is asked for.")
+        Path | None,
+        Option(
+            help="A file with one API key, or its hash as sha256:HEX, on each line. Without keys the server asks for "
+            "none."
+        ),
     ] = None
     api_key: Annotated[
         list[str] | None,
         Option(help="An API key; repeat it for more. Other users of this machine can read it: prefer --api-key-file."),
     ] = field(default=None, repr=False)
     allowed_host: Annotated[
-        list[str] | None, Option(help="Answer only under this name, e.g. '*.example.org'; repeat it for more.")
+        list[str] | None,
+        Option(help="Answer only requests for this host name, such as '*.example.org'; repeat it for more."),
     ] = None
-    max_requests: Annotated[int, Option(min=1, help="Requests in progress; more get 503.")] = 1024
+    max_requests: Annotated[int, Option(min=1, help="The most requests in progress. Further ones get status 503.")] = (
+        1024
+    )
     max_requests_per_key: Annotated[
-        int | None, Option(min=1, help="Requests in progress of one key (without keys: one address); more get 429.")
+        int | None,
+        Option(
+            min=1,
+            help="The most requests in progress for one API key, or without keys for one address. Further ones get "
+            "status 429.",
+        ),
     ] = None
     requests_per_minute: Annotated[
-        int | None, Option(min=1, help="Rate of one key (without keys: one address); more get 429.")
+        int | None,
+        Option(
+            min=1,
+            help="The most requests a minute for one API key, or without keys for one address. Further ones get "
+            "status 429.",
+        ),
     ] = None
     min_priority: Annotated[
-        int | None, Option(max=0, help="Lowest `priority` that requests may ask for; 0 lets none jump the queue.")
+        int | None,
+        Option(max=0, help="The lowest `priority` that a request may ask for; with 0, none can jump the queue."),
     ] = None
     reasoning_parser: Annotated[
         Literal["qwen3", "deepseek_r1"] | None,
-        Option(help="Give a model's <think> block a field of its own; vLLM's two names do the same, for SmolLM3 too."),
+        Option(
+            help="Return a model's `<think>` block in a field of its own. Both of vLLM's names do the same, and work "
+            "for SmolLM3 too."
+        ),
     ] = None
     client_timeout: Annotated[
-        int, Option(min=1, help="Seconds that a client may take to send a request, or to read on in an answer.")
+        int,
+        Option(
+            min=1, help="How many seconds a client may take to send its request, or to read the next part of an answer."
+        ),
     ] = 60
-    ui: Annotated[bool, Option(help="Serve the page at /: chat, rounds, workers and alarms.")] = True
+    ui: Annotated[bool, Option(help="Serve the web page at /, which shows a chat, rounds, workers and alarms.")] = True
     served_model_name: Annotated[
         list[str] | None,
         Option(help="The model's name in requests and answers; repeat it for further names that requests may use."),
     ] = None
     generation_config: Annotated[
-        str, Option(help="Sampling defaults: 'auto' (the target's own), 'vllm' (none), or a folder with the file.")
+        str,
+        Option(
+            help="Where sampling defaults come from: 'auto' (the target's generation_config.json), 'vllm' (no file), "
+            "or a folder that holds such a file."
+        ),
     ] = "auto"
-    override_generation_config: Annotated[str, Option(help="Sampling defaults that win: '{\"temperature\": 0.5}'.")] = (
-        "{}"
-    )
+    override_generation_config: Annotated[
+        str, Option(help="Sampling defaults that override --generation-config, as JSON: '{\"temperature\": 0.5}'.")
+    ] = "{}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,22 +315,30 @@ class Link:
     TITLE: ClassVar[str] = "Link between verifier and worker"
 
     secret_file: Annotated[
-        Path | None, Option(help="File with a secret that both ends share, 16 bytes or more, readable by you alone.")
+        Path | None,
+        Option(help="A file with a secret of 16 bytes or more that both ends share. Make it readable by you alone."),
     ] = None
     curve_secret_key: Annotated[
-        Path | None, Option(help="CURVE: this end's secret key, made by `dspark keys`; for tcp:// (ZeroMQ).")
+        Path | None,
+        Option(help="The file with this end's secret CURVE key, made by `dspark keys`. CURVE encrypts tcp:// links."),
     ] = None
-    curve_server_key: Annotated[Path | None, Option(help="CURVE: file with the worker's public key.")] = None
+    curve_server_key: Annotated[Path | None, Option(help="The file with the worker's public CURVE key.")] = None
     curve_clients: Annotated[
-        Path | None, Option(help="CURVE: public keys of the verifiers that may connect, one a line.")
+        Path | None,
+        Option(help="The file with the public CURVE keys of the verifiers that may connect, one on each line."),
     ] = None
-    tls_ca: Annotated[Path | None, Option(help="TLS: PEM file of the private CA; for tls+tcp://.")] = None
-    tls_certificate: Annotated[Path | None, Option(help="TLS: PEM file of this end's certificate.")] = None
-    tls_key: Annotated[Path | None, Option(help="TLS: PEM file of this end's private key, readable by you alone.")] = (
-        None
-    )
+    tls_ca: Annotated[Path | None, Option(help="The PEM file of your private CA, for tls+tcp:// links.")] = None
+    tls_certificate: Annotated[Path | None, Option(help="The PEM file of this end's TLS certificate.")] = None
+    tls_key: Annotated[
+        Path | None, Option(help="The PEM file of this end's private TLS key. Make it readable by you alone.")
+    ] = None
     allow_v1: Annotated[
-        bool, Option("--allow-v1", help="Also speak wire version 1: greedy requests only, tokens without rows.")
+        bool,
+        Option(
+            "--allow-v1",
+            help="Also speak wire version 1, which sends no draft distributions and so drafts for greedy requests "
+            "only.",
+        ),
     ] = False
 
 
@@ -303,25 +369,43 @@ class Ranks:
 
     tensor_parallel_size: Annotated[
         int | None,
-        Option("--tensor-parallel-size", "--tp", min=1, help="Ranks that share the model; default one a node."),
+        Option(
+            "--tensor-parallel-size", "--tp", min=1, help="How many ranks share the model; by default one on each node."
+        ),
     ] = None
-    nnodes: Annotated[int, Option(min=1, help="Nodes of the group; run the same command on each.")] = 1
+    nnodes: Annotated[
+        int, Option(min=1, help="How many nodes the ranks run on. Run the same command on each node.")
+    ] = 1
     node_rank: Annotated[int, Option(min=0, help="This node's number; node 0 serves.")] = 0
-    master_addr: Annotated[str | None, Option(help="Address of node 0 on the group's private network.")] = None
+    master_addr: Annotated[str | None, Option(help="The address of node 0 on the ranks' private network.")] = None
     master_port: Annotated[
-        int | None, Option(min=1, max=65535, help="Where the ranks meet; default 29500, on one node a free port.")
+        int | None,
+        Option(
+            min=1, max=65535, help="The port where the ranks meet; by default 29500, and on a single node a free one."
+        ),
     ] = None
     distributed_backend: Annotated[
-        Backend, Option(help="'auto': nccl on GPUs; shm on one host, tcp between two ranks, else gloo.")
+        Backend,
+        Option(
+            help="How ranks exchange data. 'auto' takes nccl on GPUs; on CPUs it takes shm on one host, tcp between "
+            "two ranks, and gloo otherwise."
+        ),
     ] = Backend.AUTO
-    tp_sampler: Annotated[Sampler, Option(help="Split head and sampling by token ids, not at all, or by requests.")] = (
-        Sampler.VOCABULARY
-    )
-    join_deadline_s: Annotated[float, Option(min=1, max=86_400, help="Seconds for all ranks to meet.")] = 120.0
-    load_deadline_s: Annotated[float, Option(min=1, max=86_400, help="Seconds to wait for a rank that loads.")] = 900.0
+    tp_sampler: Annotated[
+        Sampler,
+        Option(help="How ranks split the output head and the sampling: by token ids, not at all, or by requests."),
+    ] = Sampler.VOCABULARY
+    join_deadline_s: Annotated[
+        float, Option(min=1, max=86_400, help="How many seconds the ranks wait for each other at the start.")
+    ] = 120.0
+    load_deadline_s: Annotated[
+        float, Option(min=1, max=86_400, help="How many seconds to wait for a rank that is loading the model.")
+    ] = 900.0
     step_deadline_s: Annotated[
-        float, Option(min=1, max=86_400, help="Seconds that a rank may be silent or late before the group ends.")
+        float, Option(min=1, max=86_400, help="How many seconds a rank may be silent or late before all ranks stop.")
     ] = 8.0
-    restart_group: Annotated[bool, Option(help="On one node: start a broken group again, instead of exiting.")] = True
+    restart_group: Annotated[
+        bool, Option(help="On a single node, start all ranks again when one fails, instead of exiting.")
+    ] = True
     headless: Annotated[bool, Option("--headless", hidden=True, help="vLLM's; implied above node 0.")] = False
     local_rank: Annotated[int, Option(hidden=True, min=0, help="Given by the rank that starts this one.")] = 0

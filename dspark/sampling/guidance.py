@@ -206,7 +206,7 @@ class _Cursor:
         try:
             return self.first.mask_of(self._matcher)
         except GrammarError as error:
-            raise GrammarError(f"the grammar cannot go on behind {path.length} tokens; simplify it: {error}") from None
+            raise GrammarError(f"the grammar cannot go on after {path.length} tokens; simplify it: {error}") from None
 
 
 def _way(start: _Path, end: _Path) -> tuple[int, list[int]]:
@@ -269,7 +269,7 @@ class _State:
         if token not in self._following:
             path, first = self._path, self._cursor.first
             if not self.allowed()[token]:
-                raise GrammarError(f"token {token} is not allowed behind {path.length} tokens")
+                raise GrammarError(f"token {token} is not allowed after {path.length} tokens")
             mask = first.only_ends if token in first.ends else None
             self._following[token] = _State(self._cursor, _Path(path, token, path.length + 1), mask)
         return self._following[token]

@@ -110,7 +110,7 @@ def test_every_kind_of_value(config):
         ("api-key-file:", "line 1: api-key-file: it has no value"),
         ("config: other.yaml", "line 1: config: .*no such option"),
         ("slots = 3", "line 1: write one `name: value`"),
-        ("slots: 3\n  port: 1", "line 2: it is no YAML"),
+        ("slots: 3\n  port: 1", "line 2: it is not valid YAML"),
         ("slots: 3".encode("utf-16"), ".*save it as UTF-8"),
     ],
 )

@@ -51,7 +51,7 @@ def parsed(command):
         ("groups: {g: {port: 70000}}", "0 to 65535"),
         ("groups: {g: {workers: [p]}}", "no pool is named p"),
         ("groups: {g: {}, h: {}}", "g has 8000 on this machine too"),
-        ("groups: {../g: {}}", "is no name"),
+        ("groups: {../g: {}}", "cannot be a name"),
         ("groups: {p-0: {}}\nworkers: {p: {}}", "p-0 is taken"),
         ("groups: {g: {speculative_config: {depth: 3}}}", "speculative_config: depth"),
         ("groups: {g: {speculative_config: {method: eagle3}}}", "'eagle3' is unknown"),

@@ -70,7 +70,7 @@ def test_the_first_token_under_a_host_name_and_a_rate_limit(user):
 def test_a_role_that_ends_while_loading_ends_the_launch_with_its_last_words(user):
     unseen_by_preflight = {"RANK": "x", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     assert user.start(user.write(env=unseen_by_preflight)).wait() == 1
-    assert "RANK='x' in the environment is no number" in user.run("status").stdout
+    assert "RANK='x' in the environment is not a number" in user.run("status").stdout
 
 
 @pytest.mark.slow

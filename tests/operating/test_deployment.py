@@ -55,7 +55,7 @@ def test_version_status_and_check_name_the_same_worker(deployment, packed_pair):
     assert pool_table.render(facts).splitlines()[1].split() == [deployment.address, "up", "0", "4", "2.0", "-"]
     assert pool_table.is_healthy(facts)
     assert not pool_table.is_healthy(facts | {"alarms": {"pool_degraded": "why"}})
-    with pytest.raises(UserError, match="is no dspark endpoint"):
+    with pytest.raises(UserError, match="is not a dspark endpoint"):
         pool_table.fetch(deployment.worker_url)
 
 

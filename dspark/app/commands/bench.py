@@ -53,8 +53,15 @@ class PromptSet(StrEnum):
 Cases = Annotated[
     list[str] | None,
     typer.Option(
-        help="What to measure; repeatable. Set of prompts, requests at once and temperature, as in people_16_t0, "
-        "code_t0.7 or t1; or a prompt's tokens, as in prefill_1000."
+        help="A case to measure; repeat it for more. Its name gives the set of prompts, the requests at once and "
+        "the temperature, as in people_16_t0, code_t0.7 or t1, or a prompt's length, as in prefill_1000."
+    ),
+]
+Prompts = Annotated[
+    PromptSet,
+    typer.Option(
+        help="The prompts: 'self' are held out from the drafter's corpus, 'people' are chat questions, 'code' ask for "
+        "new code, and 'edit' ask to change a given text."
     ),
 ]
 LONGEST_DELAY_MS = 500
@@ -81,26 +88,32 @@ def bench_spec(
     dtype: Dtype = "auto",
     quantization: Quantization = "none",
     threads: Threads = None,
-    prompts: Annotated[int, typer.Option(min=1, help="Held-out prompts to use, in order.")] = 24,
-    prompt_set: Annotated[
-        PromptSet,
-        typer.Option(help="'self': held out from the drafter's corpus; 'people': chat; new 'code'; an 'edit'."),
-    ] = PromptSet.SELF,
+    prompts: Annotated[int, typer.Option(min=1, help="How many of the held-out prompts to use.")] = 24,
+    prompt_set: Prompts = PromptSet.SELF,
     case: Cases = None,
-    turns: Annotated[int, typer.Option(min=1, help="Turns of a case with several requests or a long prompt.")] = 3,
+    turns: Annotated[
+        int, typer.Option(min=1, help="How often to measure a case with several requests or a long prompt.")
+    ] = 3,
     link_ms: Annotated[
-        str, typer.Option(help="Also remote drafters, in turn and working ahead, at these round trips: 0,1,5.")
+        str,
+        typer.Option(
+            help="Also measure remote workers, with and without work ahead, at these round trips in ms: 0,1,5."
+        ),
     ] = "",
-    max_tokens: Annotated[int, typer.Option(min=8, help="Tokens per answer.")] = 128,
+    max_tokens: Annotated[int, typer.Option(min=8, help="The tokens of each answer.")] = 128,
     max_context: MaxContext = 1024,
     copy: Copy = True,
     adaptive_depth: Annotated[
-        bool, typer.Option("--adaptive-depth/--fixed-depth", help="Depths as `dspark serve` chooses them, or full.")
+        bool,
+        typer.Option(
+            "--adaptive-depth/--fixed-depth",
+            help="Choose the number of drafts as `dspark serve` does, or always draft the most.",
+        ),
     ] = True,
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve` and `spark`, in one string.")] = "",
     as_json: Json = False,
 ) -> None:
-    """Speculative against target-only decoding: one server, through HTTP, interleaved, warm; by default T = 0 and 1."""
+    """Compare decoding with and without drafts on one server, through HTTP, by default at T = 0 and 1."""
     from dspark.lab.bench import speculation, speculation_report
     from dspark.lab.bench.cases import named_case
     from dspark.speculative import parse
@@ -134,11 +147,11 @@ def bench_step(
     quantization: Quantization = "none",
     kv_cache_dtype: KvCacheDtype = "auto",
     threads: Threads = None,
-    context: Annotated[int, typer.Option(min=1, help="Positions before the rows of a pass.")] = 64,
-    turns: Annotated[int, typer.Option(min=1, help="Interleaved turns; medians are over these.")] = 40,
+    context: Annotated[int, typer.Option(min=1, help="How many tokens are in the KV cache before each pass.")] = 64,
+    turns: Annotated[int, typer.Option(min=1, help="How often to measure; the result is the median.")] = 40,
     as_json: Json = False,
 ) -> None:
-    """Passes of the target from packed weights, by their rows, against a plain reading of the weights."""
+    """Time the target's passes from packed weights by batch size, beside a plain read of the weights."""
     machine = roles.prepare_machine(target, "cpu", dtype, threads, 1, 16, quantization)
     from dspark.lab.bench import step
     from dspark.models.files.source import open_target
@@ -161,10 +174,12 @@ def bench_deepseek_v4(
     ],
     small: Annotated[bool, typer.Option("--small", help="Write 8 MB instead, to try the command.")] = False,
     threads: Threads = None,
-    rounds: Annotated[int, typer.Option(min=1, max=500, help="Interleaved rounds; medians are over these.")] = 30,
+    rounds: Annotated[
+        int, typer.Option(min=1, max=500, help="How many rounds to time; the result is the median.")
+    ] = 30,
     as_json: Json = False,
 ) -> None:
-    """A worker with DeepSeek-V4's drafter on the CPU: its memory, and a round against a reading of the weights."""
+    """Measure the memory and the round of a worker with DeepSeek-V4's drafter on the CPU."""
     directory = checkpoint.expanduser().resolve()
     machine = roles.prepare_machine(str(directory), "cpu", "auto", threads, 1, 16)
     from dspark.lab.bench import deepseek_v4, random_v4, step
@@ -175,10 +190,10 @@ def bench_deepseek_v4(
 
 
 def bench_rows(
-    rounds: Annotated[int, typer.Option(min=1, help="Interleaved rounds; medians are over these.")] = 60,
+    rounds: Annotated[int, typer.Option(min=1, help="How many rounds to time; the result is the median.")] = 60,
     as_json: Json = False,
 ) -> None:
-    """Proposal rows on one core: making, writing and checking them, against a softmax and a plain copy."""
+    """Time making, writing and checking draft distributions on one core, beside a softmax and a plain copy."""
     from dspark.lab.bench import rows as row_benchmark
 
     result = row_benchmark.run(rounds)
@@ -186,14 +201,18 @@ def bench_rows(
 
 
 def bench_wire(
-    turns: Annotated[int, typer.Option(min=8, help="Interleaved turns; cases with more bytes take fewer.")] = 400,
-    transports: Annotated[str, typer.Option(help="Comma-separated: zmq, tcp, ucx, memory (no link).")] = "zmq,tcp",
+    turns: Annotated[
+        int, typer.Option(min=8, help="How often to measure; cases with more bytes are measured less often.")
+    ] = 400,
+    transports: Annotated[
+        str, typer.Option(help="The transports to measure, separated by commas: zmq, tcp, ucx, memory (no link).")
+    ] = "zmq,tcp",
     trace_allocations: Annotated[
         bool, typer.Option("--trace-allocations", help="Also measure the memory that a round takes, in extra rounds.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """A round on the wire, on each transport, beside a plain socket that moves the same bytes."""
+    """Time a round on each transport, beside a plain socket that moves the same bytes."""
     from dspark.lab.bench import wire as wire_benchmark
 
     chosen = transports.split(",")
@@ -207,11 +226,11 @@ def bench_overlap(
     target: Target = "embedded",
     speculative: Speculative = DEFAULT_SPECULATIVE,
     threads: Threads = None,
-    repetitions: Annotated[int, typer.Option(min=1, help="Interleaved repetitions; medians are over these.")] = 5,
-    max_tokens: Annotated[int, typer.Option(min=8, max=256, help="Tokens per answer.")] = 64,
+    repetitions: Annotated[int, typer.Option(min=1, help="How often to measure; the result is the median.")] = 5,
+    max_tokens: Annotated[int, typer.Option(min=8, max=256, help="The tokens of each answer.")] = 64,
     as_json: Json = False,
 ) -> None:
-    """One group of requests against two in turn, over links with 0 to 20 ms added to a round trip."""
+    """Compare one request group with two that take turns, over links with 0 to 20 ms added to a round trip."""
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 8, 512)
     from dspark.lab.bench import overlap
 
@@ -230,12 +249,12 @@ def bench_acceptance(
     target: Target = "embedded",
     speculative: Speculative = DEFAULT_SPECULATIVE,
     threads: Threads = None,
-    prompts: Annotated[int, typer.Option(min=1, help="Held-out prompts to use, in order.")] = 20,
-    prompt_set: Annotated[PromptSet, typer.Option(help="As in `bench spec`.")] = PromptSet.SELF,
-    max_tokens: Annotated[int, typer.Option(min=8, help="Tokens per answer.")] = 128,
+    prompts: Annotated[int, typer.Option(min=1, help="How many of the held-out prompts to use.")] = 20,
+    prompt_set: Prompts = PromptSet.SELF,
+    max_tokens: Annotated[int, typer.Option(min=8, help="The tokens of each answer.")] = 128,
     as_json: Json = False,
 ) -> None:
-    """Acceptance against the width of the q rows: dense, k = 256 to 16, and the match lane, with bytes per reply."""
+    """Measure acceptance and bytes per reply by how many entries of the draft distribution are sent."""
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 1, 16)
     from dspark.lab.bench import acceptance as acceptance_curve
 

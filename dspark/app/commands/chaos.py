@@ -10,6 +10,8 @@ from typing import Annotated
 
 import typer
 
+from dspark.app.options import Json
+
 SOAK_MINUTES, SOAK_CONCURRENCY, SOAK_FAULT_EVERY_S = 30.0, 16, 10.0
 
 
@@ -37,27 +39,39 @@ class Scenario(StrEnum):
 
 
 def chaos(
-    minutes: Annotated[float, typer.Option(min=0.1, help="How long to do harm.")] = 10.0,
-    seed: Annotated[int, typer.Option(min=0, help="Of the plan of faults and of the mix of requests.")] = 1,
-    concurrency: Annotated[int | None, typer.Option(min=1, max=64, help="Requests at once.")] = None,
-    fault_every: Annotated[float, typer.Option(min=0.5, help="Seconds from one fault to the next.")] = 10.0,
+    minutes: Annotated[float, typer.Option(min=0.1, help="How many minutes to inject faults.")] = 10.0,
+    seed: Annotated[int, typer.Option(min=0, help="The seed of the faults and of the mix of requests.")] = 1,
+    concurrency: Annotated[int | None, typer.Option(min=1, max=64, help="How many requests run at once.")] = None,
+    fault_every: Annotated[float, typer.Option(min=0.5, help="How many seconds lie between two faults.")] = 10.0,
     pair: Annotated[
-        PairName, typer.Option(help="'tiny': random weights, made on the fly; 'embedded': real weights.")
+        PairName,
+        typer.Option(help="The models: 'tiny' has random weights, and 'embedded' has real ones."),
     ] = PairName.EMBEDDED,
     method: Annotated[
-        Method, typer.Option(help="Source of drafts: 'draft_model' works ahead; 'suffix' copies, and has no workers.")
+        Method,
+        typer.Option(help="Where drafts come from. 'draft_model' works ahead; 'suffix' copies, and has no workers."),
     ] = Method.DSPARK,
-    workers: Annotated[int, typer.Option(min=1, max=8, help="Worker processes, each behind a proxy of its own.")] = 2,
+    workers: Annotated[
+        int, typer.Option(min=1, max=8, help="How many workers to start. Each gets a proxy that injects the faults.")
+    ] = 2,
     scenario: Annotated[
         Scenario,
-        typer.Option(help="'mixed'; 'takeover': workers are killed under streams; 'swap': rolling swap under load."),
+        typer.Option(
+            help="'mixed' injects all kinds of faults, 'takeover' kills workers while answers stream, and 'swap' "
+            "replaces them one by one under load."
+        ),
     ] = Scenario.MIXED,
-    soak: Annotated[bool, typer.Option("--soak", help="30 minutes, 16 requests at once, a fault every 10 s.")] = False,
-    deadline: Annotated[float, typer.Option(min=1, help="Seconds after which a request counts as hung.")] = 120.0,
-    report: Annotated[Path | None, typer.Option(help="Directory for history, result and logs.")] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of tables.")] = False,
+    soak: Annotated[
+        bool, typer.Option("--soak", help="Run for 30 minutes with 16 requests at once and a fault every 10 s.")
+    ] = False,
+    deadline: Annotated[float, typer.Option(min=1, help="After how many seconds a request counts as hung.")] = 120.0,
+    report: Annotated[Path | None, typer.Option(help="A directory for the history, the result and the logs.")] = None,
+    as_json: Json = False,
 ) -> None:
-    """Kill and disturb real processes under load; exit code 0 if each fault took effect and no answer suffered."""
+    """Kill and disturb real processes under load.
+
+    The exit code is 0 if each fault took effect and no answer suffered.
+    """
     from dspark.app import cores
 
     cores.prepare(cores.choose(threads=1))

@@ -33,20 +33,27 @@ def launch(
     check: Annotated[
         bool, Option("--check", help="Only validate the file, also against the models here; no host is contacted.")
     ] = False,
-    preflight: Annotated[bool, Option("--preflight", help="Only check the hosts.")] = False,
+    preflight: Annotated[
+        bool, Option("--preflight", help="Only check the hosts: their software, models, keys, memory and ports.")
+    ] = False,
     dry_run: Annotated[
         bool, Option("--dry-run", help="Only print the commands, the sbatch script or the manifests.")
     ] = False,
     systemd: Annotated[Path | None, Option(help="Only write systemd units into this folder, by host.")] = None,
-    detach: Annotated[bool, Option("--detach", "-d", help="Return when it is ready, and leave it running.")] = False,
-    backend: Annotated[str | None, Option(help="local, ssh, slurm, kubernetes or ray; wins over the file.")] = None,
+    detach: Annotated[
+        bool, Option("--detach", "-d", help="Return when the cluster is ready, and leave it running.")
+    ] = False,
+    backend: Annotated[
+        str | None, Option(help="Use this backend instead of the file's: local, ssh, slurm, kubernetes or ray.")
+    ] = None,
     in_allocation: Annotated[
-        bool, Option("--in-allocation", help="Slurm: use the nodes of the current job, and submit none.")
+        bool, Option("--in-allocation", help="With Slurm, use the nodes of the current job instead of submitting one.")
     ] = False,
 ) -> None:
-    """Start the groups and workers of a cluster file, and keep them running.
+    """Start the verifiers and workers of a cluster file, and keep them running.
 
-    Exit code 2: the file is wrong. 3: a host is not fit, and nothing was started. 1: a role has failed for good.
+    The exit code is 2 if the file is wrong, 3 if a host fails its checks (nothing is started then), and 1 if a process
+    has failed for good.
     """
     from dspark.app.launcher import cluster_file, kubernetes, manifests, slurm, start_checks, starting
     from dspark.app.launcher.cluster import BACKENDS
@@ -123,7 +130,7 @@ def _control(which: str | None) -> Control:
 def status(
     which: Annotated[str | None, Argument(help="A cluster's name or file, or the URL of any endpoint.")] = None,
     cluster: Which = None,
-    url: Annotated[str | None, Option(help="An endpoint, however it was started.")] = None,
+    url: Annotated[str | None, Option(help="The URL of a server, however it was started.")] = None,
     as_json: Json = False,
 ) -> None:
     """Show a cluster's roles and worker pools, or the pool of one endpoint.
@@ -144,10 +151,14 @@ def status(
 
 
 def logs(
-    role: Annotated[str | None, Argument(help="A group, a pool, one role, or 'launcher'; default all.")] = None,
+    role: Annotated[
+        str | None, Argument(help="A group, a pool, one role, or 'launcher'; by default all of them.")
+    ] = None,
     follow: Annotated[bool, Option("--follow", "-f", help="Keep printing; Ctrl-C ends only the view.")] = False,
-    tail: Annotated[int | None, Option("--tail", "-n", min=0, help="Only the last lines of each file.")] = None,
-    previous: Annotated[bool, Option("--previous", help="The attempt before the last restart.")] = False,
+    tail: Annotated[
+        int | None, Option("--tail", "-n", min=0, help="Print only this many last lines of each file.")
+    ] = None,
+    previous: Annotated[bool, Option("--previous", help="Print the output from before the last restart.")] = False,
     cluster: Which = None,
 ) -> None:
     """Print the output of a cluster's roles."""

@@ -26,31 +26,42 @@ def register(app: typer.Typer) -> None:
 
 
 Cases = Annotated[
-    list[str] | None, typer.Option("--case", help="Case ids or families (ROW, 'DSP2-HEL-*'); repeatable.")
+    list[str] | None,
+    typer.Option("--case", help="Only this case or family of cases, such as ROW or 'DSP2-HEL-*'; repeat it for more."),
 ]
 
 
 def conformance_run(
-    own: Annotated[bool, typer.Option("--self", help="Our worker and our verifier, on every transport.")] = False,
-    own_worker: Annotated[bool, typer.Option("--worker", help="This project's worker with a tiny drafter.")] = False,
-    own_verifier: Annotated[bool, typer.Option("--verifier", help="This project's verifier, without a model.")] = False,
-    drafter: Annotated[str | None, typer.Option(help="Address of a drafter, e.g. tcp://127.0.0.1:7777.")] = None,
-    listen: Annotated[str | None, typer.Option(help="Address that a verifier will connect to.")] = None,
-    facts: Annotated[Path | None, typer.Option(help="JSON file with the testee's identities.")] = None,
+    own: Annotated[bool, typer.Option("--self", help="Test dspark's worker and verifier, on every transport.")] = False,
+    own_worker: Annotated[bool, typer.Option("--worker", help="Test dspark's worker, with a tiny drafter.")] = False,
+    own_verifier: Annotated[bool, typer.Option("--verifier", help="Test dspark's verifier, without a model.")] = False,
+    drafter: Annotated[
+        str | None, typer.Option(help="Test the drafter at this address, such as tcp://127.0.0.1:7777.")
+    ] = None,
+    listen: Annotated[str | None, typer.Option(help="Test the verifier that connects to this address.")] = None,
+    facts: Annotated[
+        Path | None, typer.Option(help="A JSON file with the identities of the program under test; `facts` prints one.")
+    ] = None,
     case: Cases = None,
-    exclude: Annotated[list[str] | None, typer.Option(help="Case ids or families to leave out; repeatable.")] = None,
+    exclude: Annotated[
+        list[str] | None, typer.Option(help="Leave out this case or family of cases; repeat it for more.")
+    ] = None,
     max_wait: Annotated[
-        int | None, typer.Option(min=0, help="Skip cases that must stay silent for more seconds than this; default 70.")
+        int | None,
+        typer.Option(min=0, help="Skip cases that must stay silent for more seconds than this; by default 70."),
     ] = None,
     transport: Annotated[
-        list[str] | None, typer.Option(help="With --self: inproc, zmq, tcp or ucx; repeatable.")
+        list[str] | None,
+        typer.Option(help="With --self: only this transport (inproc, zmq, tcp or ucx); repeat it for more."),
     ] = None,
-    known_failures: Annotated[Path | None, typer.Option(help="File with the ids of cases that may fail.")] = None,
+    known_failures: Annotated[Path | None, typer.Option(help="A file with the ids of cases that may fail.")] = None,
     strict: Annotated[bool, typer.Option("--strict", help="A broken SHOULD fails the run too.")] = False,
-    report: Annotated[Path | None, typer.Option(help="Directory for report.json, report.xml and report.html.")] = None,
+    report: Annotated[
+        Path | None, typer.Option(help="A directory for report.json, report.xml and report.html.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
-    """Run the cases against one testee: --self, --worker, --verifier, --drafter ADDRESS or --listen ADDRESS."""
+    """Run the cases against one program: --self, --worker, --verifier, --drafter ADDRESS or --listen ADDRESS."""
     from dspark.lab.conformance import runs
     from dspark_proto.conformance import Role
 
@@ -94,15 +105,20 @@ def _own_verifiers() -> Sequence[Peer]:
 
 def conformance_facts(
     target: Target,
-    draft_identity: Annotated[str | None, typer.Option(help="Name of a drafter of your own, e.g. my-draft@1.")] = None,
+    draft_identity: Annotated[
+        str | None, typer.Option(help="The name of a drafter of your own, such as my-draft@1.")
+    ] = None,
     taps: Annotated[
-        str, typer.Option(help="Target layers that it wants, e.g. 2,14,26, or none; default the middle one.")
+        str, typer.Option(help="The target's layers that it taps, such as 2,14,26, or none; by default the middle one.")
     ] = "",
     drafter: Annotated[
-        Path | None, typer.Option(help="Instead: a checkpoint directory; default the one that ships for the target.")
+        Path | None,
+        typer.Option(
+            help="A checkpoint directory, instead of --draft-identity; by default the one that ships for the target."
+        ),
     ] = None,
     digest_whole_files: Annotated[
-        bool, typer.Option("--digest-whole-files", help="For a verifier that runs with this option.")
+        bool, typer.Option("--digest-whole-files", help="Give this if the verifier runs with it.")
     ] = False,
 ) -> None:
     """Print the identities that a verifier of this target says in HELLO, as a facts file."""
@@ -128,14 +144,14 @@ def conformance_selftest(case: Cases = None, as_json: Json = False) -> None:
 
 
 def conformance_list(case: Cases = None, as_json: Json = False) -> None:
-    """All cases, one a line."""
+    """List all cases, one on each line."""
     from dspark.lab.conformance import runs
 
     runs.list_cases(tuple(case or ()), as_json=as_json, say=typer.echo)
 
 
-def conformance_show(case: Annotated[str, typer.Argument(help="Id of a case, e.g. DSP2-ROW-100.")]) -> None:
-    """What one case checks, and the sentence of the standard behind it."""
+def conformance_show(case: Annotated[str, typer.Argument(help="The id of a case, such as DSP2-ROW-100.")]) -> None:
+    """Show what one case checks, and the sentence of the standard that demands it."""
     from dspark.lab.conformance import runs
 
     runs.show(case, typer.echo)

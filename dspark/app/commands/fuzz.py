@@ -22,6 +22,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from dspark.app.options import Json
+
 if TYPE_CHECKING:
     from dspark_proto.fuzzing import Campaign
 
@@ -214,17 +216,20 @@ def _report(result: dict[str, Any], directory: Path, as_json: bool) -> None:
 
 
 def fuzz(
-    frames: Annotated[int, typer.Option(min=1, help="Frames to deliver, at least.")] = 100_000,
-    seed: Annotated[int, typer.Option(min=0, help="The same seed bends the same frames.")] = 1,
+    frames: Annotated[int, typer.Option(min=1, help="The least number of frames to deliver.")] = 100_000,
+    seed: Annotated[int, typer.Option(min=0, help="The same seed damages the same frames.")] = 1,
     minutes: Annotated[float | None, typer.Option(min=0, help="Stop after so many minutes.")] = None,
-    jobs: Annotated[int, typer.Option(min=1, max=64, help="Processes.")] = 1,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of a table.")] = False,
-    out: Annotated[Path, typer.Option(help="Directory for what escaped.")] = Path("fuzz-findings"),
+    jobs: Annotated[int, typer.Option(min=1, max=64, help="How many processes to use.")] = 1,
+    as_json: Json = False,
+    out: Annotated[Path, typer.Option(help="A directory for the frames that got through.")] = Path("fuzz-findings"),
     replay: Annotated[
         Path | None, typer.Option(exists=True, dir_okay=False, help="Run this saved finding again, and nothing else.")
     ] = None,
 ) -> None:
-    """Send damaged frames to both ends of the wire protocol; exit code 1 when one got through."""
+    """Send damaged frames to both ends of the wire protocol.
+
+    The exit code is 1 if one got through.
+    """
     if replay is not None:
         try:
             escape = run_again(replay)

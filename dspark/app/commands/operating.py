@@ -26,20 +26,21 @@ def register(app: typer.Typer) -> None:
 
 def check(
     link: Link,
-    address: Annotated[str, typer.Argument(help="The worker, as --worker of `dspark spark` takes it.")],
+    address: Annotated[str, typer.Argument(help="The worker's address, as --worker of `dspark spark` takes it.")],
     target: Annotated[str | None, typer.Option(help="Fail unless the worker serves this target.")] = None,
     drafter: Annotated[
-        str | None, typer.Option(help="With --target: its drafter; by default the one that a worker chooses.")
+        str | None, typer.Option(help="With --target: the drafter to expect; by default the one that a worker chooses.")
     ] = None,
     digest_whole_files: Annotated[
-        bool, typer.Option("--digest-whole-files", help="With --target: give it if the worker has it.")
+        bool, typer.Option("--digest-whole-files", help="With --target: give this if the worker runs with it.")
     ] = False,
-    timeout: Annotated[float, typer.Option(min=0.05, max=600, help="Seconds to wait for each answer.")] = 1.0,
+    timeout: Annotated[float, typer.Option(min=0.05, max=600, help="How many seconds to wait for each answer.")] = 1.0,
     as_json: options.Json = False,
 ) -> None:
-    """Shake hands with a worker: its wire version, identities and round trip, or what is in the way.
+    """Connect to a worker, and show its wire version, its models and the round trip, or what is wrong.
 
-    Exit code 0: it would draft; 1: it is unreachable or refuses; 2: the address or an option cannot be used.
+    The exit code is 0 if it would draft, 1 if it is unreachable or refuses, and 2 if the address or an option cannot be
+    used.
     """
     from dspark.app import worker_check
 
@@ -69,18 +70,25 @@ def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tup
 
 
 def soak(
-    url: Annotated[str, typer.Option(help="Base URL of a running endpoint.")] = "http://127.0.0.1:8000",
+    url: Annotated[str, typer.Option(help="The base URL of a running server.")] = "http://127.0.0.1:8000",
     worker_url: Annotated[
-        list[str] | None, typer.Option(help="URL of a worker's --http-port, to judge its memory too; repeat it.")
+        list[str] | None,
+        typer.Option(help="The URL of a worker's --http-port, to judge its memory too; repeat it for more."),
     ] = None,
-    hours: Annotated[float, typer.Option(min=0.0001, max=10_000, help="How long; Ctrl-C judges earlier.")] = 24.0,
-    concurrency: Annotated[int, typer.Option(min=1, max=256, help="Requests at once.")] = 2,
-    max_tokens: Annotated[int, typer.Option(min=2, help="Longest answer.")] = 128,
-    api_key_file: Annotated[Path | None, typer.Option(help="File with the API key to send, not its hash.")] = None,
-    report: Annotated[Path | None, typer.Option(help="Directory for the samples and the result.")] = None,
+    hours: Annotated[
+        float,
+        typer.Option(min=0.0001, max=10_000, help="How many hours to run. Ctrl-C ends the run early, with a verdict."),
+    ] = 24.0,
+    concurrency: Annotated[int, typer.Option(min=1, max=256, help="How many requests run at once.")] = 2,
+    max_tokens: Annotated[int, typer.Option(min=2, help="The most tokens of an answer.")] = 128,
+    api_key_file: Annotated[Path | None, typer.Option(help="A file with the API key to send, not its hash.")] = None,
+    report: Annotated[Path | None, typer.Option(help="A directory for the samples and the result.")] = None,
     as_json: options.Json = False,
 ) -> None:
-    """Load a running endpoint for a day; exit code 0 if memory and acceptance stay flat and no request fails."""
+    """Keep a running server under load for a day.
+
+    The exit code is 0 if memory and acceptance stay flat and no request fails.
+    """
     from dspark.api_keys import key_to_send
     from dspark.lab.chaos import soak as soaks
     from dspark.lab.chaos import soak_report

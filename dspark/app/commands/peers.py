@@ -10,40 +10,48 @@ from typing import Annotated
 
 import typer
 
-from dspark.app.commands.bench import Cases, PromptSet
+from dspark.app.commands.bench import Cases, Prompts, PromptSet
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
 
 
 def peers(
     llama_server: Annotated[str, typer.Option(help="llama.cpp's llama-server, built for this processor.")],
-    model: Annotated[str, typer.Option(help="What both serve: 'embedded', or a .gguf file.")] = "embedded",
+    model: Annotated[
+        str, typer.Option(help="The model that both servers run: 'embedded', or a .gguf file.")
+    ] = "embedded",
     peer_model: Annotated[
         list[Path] | None,
-        typer.Option(help="The same model in another GGUF format, for the peer alone; repeatable: the fastest counts."),
+        typer.Option(
+            help="The same model in another GGUF format, for llama.cpp alone; repeat it for more. The fastest counts."
+        ),
     ] = None,
     peer_draft_model: Annotated[
-        Path | None, typer.Option(help="A draft model's GGUF: the peer is also tried with it, and with n-grams.")
+        Path | None, typer.Option(help="A draft model's GGUF. llama.cpp is then also tried with it, and with n-grams.")
     ] = None,
     peer_spec: Annotated[
         list[str] | None,
         typer.Option(
-            help="A way to speculate that the peer is tried with: its --spec-type and further options, in one string; "
-            "repeatable. With a draft model, default: draft-simple, ngram-simple and ngram-mod."
+            help="A --spec-type that llama.cpp is also tried with, and its further options, in one string; repeat it "
+            "for more. With a draft model the default is draft-simple, ngram-simple and ngram-mod."
         ),
     ] = None,
     speculative: Speculative = DEFAULT_SPECULATIVE,
-    turns: Annotated[int, typer.Option(min=1, help="Interleaved turns of each case; medians are over these.")] = 8,
-    max_tokens: Annotated[int, typer.Option(min=2, help="Tokens per answer.")] = 128,
-    slots: Annotated[int, typer.Option(min=1, max=256, help="Requests at once, on both sides.")] = 16,
-    max_context: Annotated[int, typer.Option(min=16, help="Longest prompt plus answer, on both sides.")] = 2048,
-    prompt_set: Annotated[PromptSet, typer.Option(help="As in `dspark bench spec`.")] = PromptSet.SELF,
+    turns: Annotated[int, typer.Option(min=1, help="How often each case is measured; the result is the median.")] = 8,
+    max_tokens: Annotated[int, typer.Option(min=2, help="The tokens of each answer.")] = 128,
+    slots: Annotated[int, typer.Option(min=1, max=256, help="How many requests decode at once, on both sides.")] = 16,
+    max_context: Annotated[
+        int, typer.Option(min=16, help="The most tokens of a prompt and its answer together, on both sides.")
+    ] = 2048,
+    prompt_set: Prompts = PromptSet.SELF,
     case: Cases = None,
-    peer_threads: Annotated[int | None, typer.Option(min=1, help="Default: one for each physical core.")] = None,
+    peer_threads: Annotated[
+        int | None, typer.Option(min=1, help="llama.cpp's threads; by default one for each physical core.")
+    ] = None,
     peer_args: Annotated[str, typer.Option(help="More options for llama-server, in one string.")] = "",
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve`, in one string.")] = "",
     as_json: Json = False,
 ) -> None:
-    """`dspark serve` against llama.cpp's server: same model, same prompts, both through HTTP, in turns."""
+    """Compare `dspark serve` with llama.cpp's server, on the same model and prompts, through HTTP."""
     from dspark.lab.bench import peers as peers_benchmark
     from dspark.lab.bench import peers_report
     from dspark.lab.bench.held_out import PROMPT_SETS

@@ -19,14 +19,14 @@ def perplexity(
     kv_cache_dtype: KvCacheDtype = "auto",
     threads: Threads = None,
     text: Annotated[
-        Path | None, typer.Option(help="UTF-8 text to predict; default one that ships with dspark.")
+        Path | None, typer.Option(help="A UTF-8 text to predict; by default one that ships with dspark.")
     ] = None,
     like_peer: Annotated[
         bool, typer.Option("--like-peer", help="Judge the tokens that llama.cpp's llama-perplexity judges.")
     ] = False,
     as_json: Json = False,
 ) -> None:
-    """How well the target predicts a text in each format of its weights: what --dtype and --quantization cost."""
+    """Measure the target's perplexity, to see what --dtype and --quantization cost in quality."""
     machine = roles.prepare_machine(target, device, dtype, threads, 1, 16, quantization)
     roles.check_device(device)
     from dspark.lab.bench import perplexity as measure

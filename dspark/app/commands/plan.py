@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from dataclasses import fields
 from typing import Annotated
 
 import typer
@@ -14,12 +15,12 @@ from dspark.app.options import DEFAULT_SPECULATIVE, Device, Dtype, Json, Specula
 from dspark.app.settings import Drafting
 
 _REPORT = """\
-with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a session, {tokens_per_step:.2f} a step
+with drafts     {tok_s:,.0f} tokens/s, {session_tok_s:,.1f} a request, {tokens_per_step:.2f} a step
 target alone    {target_only_tok_s:,.0f} tokens/s: remote drafting {verdict}, {speedup:.2f}x
 round           {round_ms:.1f} ms: verify {verify_ms:.1f}, draft {draft_ms:.1f}, queue {queue_ms:.1f}, \
 link {link_ms:.1f}
 traffic         {bytes_s_up:,.0f} bytes/s to the pool, {bytes_s_down:,.0f} back
-workers         {worker_load:.0%} busy, {sessions_without_slot} sessions without a slot
+workers         {worker_load:.0%} busy, {sessions_without_slot} requests without a slot
 workers needed  {workers_needed}, for 95% of what any number gives
 best depth      {best_depth}: {best_tok_s:,.0f} tokens/s
 drafting loses  {rtt}; {acceptance}"""
@@ -36,24 +37,32 @@ def plan(
     target: Annotated[
         str | None, Option(help="Take --tap-bytes and --depth from this model's usual drafter, unless they are given.")
     ] = None,
-    step_ms: Annotated[float, Option(min=0.001, help="A step of the target alone, for one request.")] = 25.0,
-    row_ms: Annotated[float, Option(min=0, help="What each further row (request or draft) adds to it.")] = 0.05,
-    draft_ms: Annotated[float, Option(min=0.001, help="A worker's round for one request and one draft.")] = 4.0,
-    draft_request_ms: Annotated[float, Option(min=0, help="What each further request adds to it.")] = 0.5,
+    step_ms: Annotated[
+        float, Option(min=0.001, help="The time of one step of the target alone, for one request.")
+    ] = 25.0,
+    row_ms: Annotated[float, Option(min=0, help="What each further request or draft token adds to that step.")] = 0.05,
+    draft_ms: Annotated[float, Option(min=0.001, help="A worker's round for one request and one draft token.")] = 4.0,
+    draft_request_ms: Annotated[float, Option(min=0, help="What each further request adds to that round.")] = 0.5,
     draft_depth_ms: Annotated[
-        float, Option(min=0, help="What each further draft adds to it: a draft model's pass; 0 for DSpark.")
+        float, Option(min=0, help="What each further draft token adds to that round: a draft model's pass, or 0.")
     ] = 0.0,
-    acceptance: Annotated[float, Option(min=0, max=1, help="Chance that a draft holds if those before it did.")] = 0.6,
-    depth: Annotated[int, Option(min=1, max=64, help="Drafts a round.")] = 5,
-    rtt_ms: Annotated[float, Option(min=0, help="Round trip of the link.")] = 0.3,
-    gbit_s: Annotated[float, Option(min=0.0001, help="Bandwidth of a host.")] = 10.0,
+    acceptance: Annotated[
+        float, Option(min=0, max=1, help="The chance that a draft token is accepted if those before it were.")
+    ] = 0.6,
+    depth: Annotated[int, Option(min=1, max=64, help="The draft tokens of a round.")] = 5,
+    rtt_ms: Annotated[float, Option(min=0, help="The round trip of the link.")] = 0.3,
+    gbit_s: Annotated[float, Option(min=0.0001, help="The bandwidth of a host.")] = 10.0,
     tap_bytes: Annotated[
-        int, Option(min=0, help="Of a token: 2 x hidden size x tapped layers; 0 for a draft model.")
+        int, Option(min=0, help="The bytes of a token's taps: 2 x hidden size x tapped layers, or 0 for a draft model.")
     ] = 40960,
-    support: Annotated[int, Option(min=1, help="Entries of a draft's row; 1 for greedy requests.")] = 32,
-    sessions: Annotated[int, Option(min=1, max=100_000, help="Requests that decode at once, in all groups.")] = 8,
-    groups: Annotated[int, Option(min=1, help="Groups that share the pool.")] = 1,
-    workers: Annotated[int, Option(min=1, help="Workers in the pool.")] = 1,
+    support: Annotated[
+        int, Option(min=1, help="The entries that are sent of each draft distribution; 1 for greedy requests.")
+    ] = 32,
+    sessions: Annotated[
+        int, Option(min=1, max=100_000, help="How many requests decode at once, on all verifiers together.")
+    ] = 8,
+    groups: Annotated[int, Option(min=1, help="How many verifiers share the pool of workers.")] = 1,
+    workers: Annotated[int, Option(min=1, help="How many workers the pool has.")] = 1,
     worker_slots: Annotated[int, Option(min=1, help="A worker's --slots.")] = 16,
     as_json: Json = False,
 ) -> None:
@@ -61,32 +70,15 @@ def plan(
 
     The default times are an example. `dspark bench plan` measures those of your model and machine.
     """
-    from dataclasses import asdict
-
     from dspark import capacity
 
+    values = {field.name: context.params[field.name] for field in fields(capacity.Setup)}
     if target is not None:
-        tap_bytes, depth = _of_drafter(context, target)
-    setup = capacity.Setup(
-        step_ms,
-        row_ms,
-        draft_ms,
-        draft_request_ms,
-        acceptance,
-        depth,
-        rtt_ms,
-        gbit_s,
-        tap_bytes,
-        support,
-        sessions,
-        min(groups, sessions),
-        workers,
-        worker_slots,
-        draft_depth_ms,
-    )
-    for name, value in asdict(setup).items():
+        values["tap_bytes"], values["depth"] = _of_drafter(context, target)
+    for name, value in values.items():
         if not math.isfinite(value):
             raise typer.BadParameter("give a finite number", param_hint=f"--{name.replace('_', '-')}")
+    setup = capacity.Setup(**values | {"groups": min(groups, sessions)})
     result = capacity.plan(setup)
     typer.echo(json.dumps(result, indent=1) if as_json else _report(result))
 
@@ -126,9 +118,10 @@ def bench_plan(
     device: Device = "cpu",
     dtype: Dtype = "auto",
     threads: Threads = None,
-    repetitions: Annotated[int, Option(min=1, help="Interleaved repetitions; medians are over these.")] = 3,
+    repetitions: Annotated[int, Option(min=1, help="How often to measure; the result is the median.")] = 3,
     simulated: Annotated[
-        bool, Option("--simulated", help="Compare with simulated fleets instead, up to 1,000 sessions on 64 workers.")
+        bool,
+        Option("--simulated", help="Compare with simulated fleets instead, of up to 1,000 requests on 64 workers."),
     ] = False,
     as_json: Json = False,
 ) -> None:

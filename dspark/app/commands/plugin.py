@@ -19,8 +19,10 @@ def register(app: typer.Typer, bench_app: typer.Typer) -> None:
 
 
 def outline(
-    target: Annotated[str, typer.Argument(help="Hugging Face directory or ORG/NAME, of any family.")],
-    output: Annotated[Path, typer.Argument(help="New directory; give it to a worker as --target.")],
+    target: Annotated[
+        str, typer.Argument(help="A model directory or ORG/NAME on the Hugging Face hub, of any family.")
+    ],
+    output: Annotated[Path, typer.Argument(help="A new directory; give it to a worker as --target.")],
     digest_whole_files: Annotated[
         bool, typer.Option("--digest-whole-files", help="Also record the digest that this option of a worker needs.")
     ] = False,
@@ -39,13 +41,13 @@ def outline(
 
 
 def bench_vllm(
-    requests: Annotated[int, typer.Option(min=1, max=256, help="Decoding requests in the batch.")] = 16,
-    hidden_size: Annotated[int, typer.Option(min=1, max=32768, help="Width of the target.")] = 4096,
-    taps: Annotated[int, typer.Option(min=1, max=8, help="Tapped layers.")] = 3,
-    steps: Annotated[int, typer.Option(min=1, help="Steps that are timed.")] = 300,
+    requests: Annotated[int, typer.Option(min=1, max=256, help="How many requests the batch has.")] = 16,
+    hidden_size: Annotated[int, typer.Option(min=1, max=32768, help="The target's hidden size.")] = 4096,
+    taps: Annotated[int, typer.Option(min=1, max=8, help="How many layers are tapped.")] = 3,
+    steps: Annotated[int, typer.Option(min=1, help="How many steps are timed.")] = 300,
     as_json: Json = False,
 ) -> None:
-    """What the vLLM plugin adds to a step beside drafter and link, on made-up batches. Needs no vLLM."""
+    """Time what the vLLM plugin adds to a step, apart from drafter and link. It needs no vLLM."""
     from dspark.lab.bench import plugin_step
 
     result = plugin_step.measure(requests, hidden_size, taps, steps)

@@ -21,15 +21,16 @@ def register(app: typer.Typer) -> None:
 
 
 def prove(
-    quick: Annotated[bool, typer.Option("--quick", help="Smaller samples and fewer claims.")] = False,
-    seed: Annotated[int, typer.Option(min=0, max=10_000, help="Of all samples.")] = 0,
-    report: Annotated[Path | None, typer.Option(help="Directory for losslessness.md and losslessness.html.")] = None,
+    quick: Annotated[bool, typer.Option("--quick", help="Use smaller samples, and check fewer claims.")] = False,
+    seed: Annotated[int, typer.Option(min=0, max=10_000, help="The seed of all samples.")] = 0,
+    report: Annotated[Path | None, typer.Option(help="A directory for losslessness.md and losslessness.html.")] = None,
     plant: Annotated[
-        str | None, typer.Option(help="Put a mutant in the sampler's place, e.g. residual-from-p: the proof must fail.")
+        str | None,
+        typer.Option(help="Plant this bug in the sampler, such as residual-from-p. The proof must then fail."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Prove that speculation changes no distribution: exact laws, deliberate mistakes, tests of the real path."""
+    """Show that speculation changes no distribution, by exact arithmetic, planted bugs and statistical tests."""
     cores.prepare(cores.choose(threads=1))
     from dspark.lab.proof import prove as proof
     from dspark.lab.proof import report as reports

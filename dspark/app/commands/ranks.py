@@ -14,11 +14,17 @@ def ranks(
     options: Annotated[
         list[str] | None, typer.Argument(help="After `--`: options of `dspark serve`, for both servers.")
     ] = None,
-    tp: Annotated[int, typer.Option(min=2, help="Ranks of the group.")] = 2,
-    prompts: Annotated[int, typer.Option(min=1, max=50, help="Each is asked greedy and seeded.")] = 20,
-    max_tokens: Annotated[int, typer.Option(min=1, help="Length of each answer.")] = 48,
+    tp: Annotated[int, typer.Option(min=2, help="How many ranks the group has.")] = 2,
+    prompts: Annotated[
+        int,
+        typer.Option(min=1, max=50, help="How many prompts to send. Each is sent once greedy and once with a seed."),
+    ] = 20,
+    max_tokens: Annotated[int, typer.Option(min=1, help="The tokens of each answer.")] = 48,
     faults: Annotated[bool, typer.Option("--faults", help="Then kill a rank and stop one, and time both.")] = False,
-    url: Annotated[list[str] | None, typer.Option(help="Twice: running servers, the one with one rank first.")] = None,
+    url: Annotated[
+        list[str] | None,
+        typer.Option(help="Compare two running servers instead. Give it twice, first for the server with one rank."),
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Compare a tensor-parallel group with one rank: tokens, speed, and time to notice a failure."""

@@ -52,14 +52,17 @@ def serve(
     logs: Logs,
     model: Model = None,
     workers: Annotated[
-        int, typer.Option(min=1, max=16, help="Drafter worker processes; requests are shared out among them.")
+        int, typer.Option(min=1, max=16, help="How many worker processes to start. Requests are shared out among them.")
     ] = 1,
     restart_worker: Annotated[bool, typer.Option(help="Start a worker again when it dies.")] = True,
-    secret_file: Annotated[Path | None, typer.Option(help="With --nnodes: file with the secret of the ranks.")] = None,
+    secret_file: Annotated[
+        Path | None, typer.Option(help="With --nnodes: a file with the secret that the ranks share.")
+    ] = None,
 ) -> None:
     """Serve a model over an OpenAI-compatible API, with its drafter on this machine.
 
-    With --workers 2 the requests of a worker that dies are taken over by the other one at once.
+    If you name no model, the default one is served with `--quantization int8` on a CPU. With `--workers 2`, one
+    worker takes over the requests of the other as soon as that dies.
     """
     decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
     with_defaults = partial(default_pair.choose, speculative=decoding.speculative, is_given=partial(_is_given, context))
@@ -108,21 +111,21 @@ def spark(
     model: Model = None,
     worker: Annotated[
         list[str] | None,
-        typer.Option(help="Address of a drafter worker, e.g. tcp://10.0.0.7:7777; repeat it for several."),
+        typer.Option(help="The address of a worker, such as tcp://10.0.0.7:7777; repeat it for several."),
     ] = None,
     workers_file: Annotated[
         Path | None,
         typer.Option(
-            help="File with one worker a line, ADDRESS [DRAFTER_DIRECTORY], '#' comments; looked at once a second: "
-            "a new line joins, the worker of a missing line is drained."
+            help="A file with one worker on each line, as ADDRESS [DRAFTER_DIRECTORY]; '#' begins a comment. It is "
+            "read once a second: the worker of a new line joins, and that of a deleted line is drained."
         ),
     ] = None,
     copy: options.Copy = True,
 ) -> None:
-    """Serve a model whose drafter workers run elsewhere (`dspark worker`).
+    """Run the verifier: serve a model whose drafts come from workers elsewhere (`dspark worker`).
 
-    Name them with --worker, or in a file that may be edited while this runs. Requests are shared out among the workers;
-    those of a worker that dies go on with another one, or without drafts until there is one. No request notices.
+    Name the workers with --worker, or in a file that you may edit while this runs. Requests are shared out among them.
+    When a worker dies, its requests go on with another one, or without drafts until there is one.
     """
     decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
     place, machine = placement.place(ranks), _with_model(context, machine, model)
@@ -176,16 +179,22 @@ def worker(
     drafter: Annotated[
         Path | None,
         typer.Option(
-            help="A DSpark or DFlash checkpoint, or a small model of the target's family; else dspark chooses."
+            help="A DSpark or DFlash checkpoint, or a small model of the target's family. By default dspark chooses."
         ),
     ] = None,
     listen: Annotated[
         str,
-        typer.Option(help="Address to bind: tcp:// (ZeroMQ), plain+tcp://, tls+tcp:// or ucx://; port 0: a free one."),
+        typer.Option(
+            help="The address to listen on: tcp:// (ZeroMQ), plain+tcp://, tls+tcp:// or ucx://. Port 0 takes a free "
+            "one."
+        ),
     ] = "tcp://127.0.0.1:7777",
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,
 ) -> None:
-    """Run a drafter for one or more `dspark spark` servers."""
+    """Run a drafter for one or more verifiers (`dspark spark`).
+
+    Give it the same --target as the verifiers.
+    """
     place = placement.place(ranks)
     logs.start(place.name("worker"))
     machine = roles.prepare(place.share_of(_with_model(context, machine, model)))

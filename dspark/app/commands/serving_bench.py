@@ -12,7 +12,7 @@ from dspark.app import roles
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
 from dspark.app.settings import Decoding, Machine
 
-MaxTokens = Annotated[int, typer.Option(min=8, help="Tokens per answer.")]
+MaxTokens = Annotated[int, typer.Option(min=8, help="The tokens of each answer.")]
 
 
 def _log(text: str) -> None:
@@ -24,16 +24,22 @@ def bench_features(
     speculative: Speculative = DEFAULT_SPECULATIVE,
     quantization: Quantization = "none",
     threads: Threads = None,
-    prompts: Annotated[int, typer.Option(min=1, help="Held-out prompts to use, in order.")] = 8,
+    prompts: Annotated[int, typer.Option(min=1, help="How many of the held-out prompts to use.")] = 8,
     max_tokens: MaxTokens = 64,
-    long_prompt: Annotated[int, typer.Option(min=256, help="Tokens of the prompt that is cached.")] = 1500,
-    abandoned: Annotated[int, typer.Option(min=5, help="Requests that leave behind their first token.")] = 1000,
+    long_prompt: Annotated[
+        int, typer.Option(min=256, help="The tokens of the prompt that tests the prefix cache.")
+    ] = 1500,
+    abandoned: Annotated[int, typer.Option(min=5, help="How many requests disconnect after their first token.")] = 1000,
     adaptive_depth: Annotated[
-        bool, typer.Option("--adaptive-depth/--fixed-depth", help="Depths as `dspark serve` chooses them, or full.")
+        bool,
+        typer.Option(
+            "--adaptive-depth/--fixed-depth",
+            help="Choose the number of drafts as `dspark serve` does, or always draft the most.",
+        ),
     ] = True,
     as_json: Json = False,
 ) -> None:
-    """What grammars and logprobs cost, what the prefix cache gains, and memory under abandoned requests."""
+    """Measure what grammars and logprobs cost, what the prefix cache gains, and memory under abandoned requests."""
     context = long_prompt + max_tokens
     machine = roles.prepare(Machine(target, threads=threads, max_context=context, quantization=quantization))
     from dspark.lab.bench import features
@@ -53,13 +59,15 @@ def bench_load(
     speculative: Speculative = DEFAULT_SPECULATIVE,
     quantization: Quantization = "none",
     threads: Threads = None,
-    streams: Annotated[str, typer.Option(help="Numbers of requests at once, comma-separated.")] = "1,4,16,64",
-    repetitions: Annotated[int, typer.Option(min=1, help="Interleaved repetitions, whose requests are pooled.")] = 2,
+    streams: Annotated[str, typer.Option(help="The numbers of requests at once, separated by commas.")] = "1,4,16,64",
+    repetitions: Annotated[
+        int, typer.Option(min=1, help="How often to measure; the requests of all repetitions are pooled.")
+    ] = 2,
     max_tokens: MaxTokens = 48,
-    temperature: Annotated[float, typer.Option(min=0, max=2, help="Of every request.")] = 0.0,
+    temperature: Annotated[float, typer.Option(min=0, max=2, help="The temperature of every request.")] = 0.0,
     as_json: Json = False,
 ) -> None:
-    """Time to the first token and between tokens over HTTP, by streams, with speculation on and off."""
+    """Measure the time to the first token and between tokens under load, with and without drafts."""
     counts = [int(word) if word.strip().isdecimal() else 0 for word in streams.split(",")]
     if not all(1 <= count <= 256 for count in counts):
         raise typer.BadParameter("give numbers from 1 to 256, such as 1,4,16", param_hint="--streams")

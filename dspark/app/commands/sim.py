@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from dspark.app.options import Json
+
 if TYPE_CHECKING:
     from dspark.lab.sim.campaign import Tally
 
@@ -100,18 +102,21 @@ def _explain(result: dict[str, Any], plant: str | None, kinds: tuple[str, ...]) 
 
 
 def sim(
-    rounds: Annotated[int, typer.Option(min=1, help="Rounds to complete, at least.")] = 100_000,
+    rounds: Annotated[int, typer.Option(min=1, help="The least number of rounds to complete.")] = 100_000,
     seed: Annotated[
         int | None, typer.Option(min=0, help="The same seed makes the same worlds; without one, a new one is drawn.")
     ] = None,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object instead of a table.")] = False,
+    as_json: Json = False,
     world: Annotated[int | None, typer.Option(min=0, help="Run this world of the seed alone.")] = None,
     faults: Annotated[str | None, typer.Option(help="Keep these faults of the world: 3,17,42, or none.")] = None,
     kinds: Annotated[str | None, typer.Option(help="Only these kinds of faults, many of them: drop,corrupt.")] = None,
     plant: Annotated[str | None, typer.Option(help="Plant this bug first, to see it caught; `list` names all.")] = None,
     trace: Annotated[Path | None, typer.Option(dir_okay=False, help="Write every event as a line of JSON.")] = None,
 ) -> None:
-    """Run the engine, its ranks and the wire protocol in simulated worlds full of faults; exit code 1 if one fails."""
+    """Run the engine, its ranks and the wire protocol in simulated worlds full of faults.
+
+    The exit code is 1 if a world fails.
+    """
     from dspark.lab.sim import campaign, plants
     from dspark.lab.sim.world import World
 

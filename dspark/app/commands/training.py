@@ -26,49 +26,76 @@ class Training:
 
     target: Target = "embedded"
     device: Device = "cpu"
-    tokens: Annotated[int, typer.Option(min=1000, help="Answer tokens that the target writes.")] = 400_000
-    blocks: Annotated[int, typer.Option(min=100, help="Blocks to train on.")] = 560_000
+    tokens: Annotated[
+        int, typer.Option(min=1000, help="How many answer tokens the target writes as training data.")
+    ] = 400_000
+    blocks: Annotated[int, typer.Option(min=100, help="How many blocks of drafts to train on.")] = 560_000
     rounds: Annotated[
-        int, typer.Option(min=1, help="Write and train in so many turns, so that a long run has a checkpoint early.")
+        int,
+        typer.Option(
+            min=1,
+            help="Alternate between writing data and training this often, so that a long run has a checkpoint early.",
+        ),
     ] = 1
     prompts: Annotated[
-        Path | None, typer.Option(help="Your prompts: lines of text, JSON Lines of messages, or ShareGPT.")
+        Path | None, typer.Option(help="A file with your prompts: lines of text, JSON Lines of messages, or ShareGPT.")
     ] = None
     max_prompt: Annotated[
-        int, typer.Option(min=64, max=3072, help="Tokens that may come before an answer; longer prompts are left out.")
+        int, typer.Option(min=64, max=3072, help="The most tokens before an answer; longer prompts are left out.")
     ] = 1024
-    layers: Annotated[int, typer.Option(min=1, max=8, help="Draft layers.")] = 2
-    taps: Annotated[str, typer.Option(help="Target layers to tap, comma-separated, zero-based; default spread.")] = ""
-    block: Annotated[int, typer.Option(min=1, max=32, help="Block size: the largest depth.")] = 5
-    rank: Annotated[int, typer.Option(min=1, help="Rank of the Markov head.")] = 64
-    draft_vocab: Annotated[int, typer.Option(min=1, help="Size of the draft vocabulary.")] = 12288
-    learning_rate: Annotated[float, typer.Option(min=1e-6, help="Between warm-up and the final fall.")] = 1e-3
-    rows: Annotated[int, typer.Option(min=1, help="Sequences written in lock step.")] = 32
+    layers: Annotated[int, typer.Option(min=1, max=8, help="How many layers the drafter has.")] = 2
+    taps: Annotated[
+        str,
+        typer.Option(
+            help="The target's layers whose hidden states the drafter reads, zero-based, such as 2,8,14. By default "
+            "five are spread over the target."
+        ),
+    ] = ""
+    block: Annotated[int, typer.Option(min=1, max=32, help="The block size: the most draft tokens of a round.")] = 5
+    rank: Annotated[
+        int,
+        typer.Option(min=1, help="The rank of the Markov head, which makes each draft depend on the one before it."),
+    ] = 64
+    draft_vocab: Annotated[int, typer.Option(min=1, help="How many different tokens the drafter can propose.")] = 12288
+    learning_rate: Annotated[
+        float, typer.Option(min=1e-6, help="The learning rate between the warm-up and the final decay.")
+    ] = 1e-3
+    rows: Annotated[int, typer.Option(min=1, help="How many answers the target writes at once.")] = 32
     greedy_share: Annotated[
-        float, typer.Option(min=0, max=1, help="Share of the answers written at temperature 0, the others at 1.")
+        float,
+        typer.Option(
+            min=0, max=1, help="The share of answers that are written at temperature 0. The others are written at 1."
+        ),
     ] = 0.6
     initial: Annotated[
-        Path | None, typer.Option(help="Drafter checkpoint to go on from; its shape, taps and vocabulary then hold.")
+        Path | None, typer.Option(help="A drafter checkpoint to start from. Its shape, taps and vocabulary are kept.")
     ] = None
     initial_target: Annotated[
         str | None,
-        typer.Option(help="Start from the drafter of another target with the same tokenizer: --initial, or its own."),
+        typer.Option(
+            help="Start from a drafter of this other target, which has the same tokenizer: the one that --initial "
+            "names, or else the one that ships for it."
+        ),
     ] = None
     renew_vocab: Annotated[
         bool, typer.Option("--renew-vocab", help="Choose the draft vocabulary of --initial anew, from this corpus.")
     ] = False
     compact: Annotated[bool, typer.Option("--compact", help="Write the checkpoint in 8 bits instead of bf16.")] = False
-    export: Annotated[Path | None, typer.Option(help="New directory for a copy that vLLM and DeepSpec load.")] = None
+    export: Annotated[
+        Path | None, typer.Option(help="A new directory for a copy of the checkpoint that vLLM and DeepSpec load.")
+    ] = None
     quantization: Quantization = "none"
-    seed: Annotated[int, typer.Option(help="Seed of the corpus and of the training.")] = 1
+    seed: Annotated[int, typer.Option(help="The seed of the corpus and of the training.")] = 1
     threads: Threads = None
 
 
 def train(
-    output: Annotated[Path, typer.Option(help="Run directory: corpus, training state, checkpoint, report.")],
+    output: Annotated[
+        Path, typer.Option(help="The run's directory, for corpus, training state, checkpoint and report.")
+    ],
     training: Training,
 ) -> None:
-    """Train a drafter for a target, which writes its own data. Interrupt and rerun to resume."""
+    """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
     roles.prepare_machine(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
     roles.check_device(training.device)
     from dspark.lab.bench.held_out import PROMPT_SETS
@@ -79,8 +106,8 @@ def train(
 
 
 def export(
-    checkpoint: Annotated[Path, typer.Argument(help="Drafter directory.")],
-    output: Annotated[Path, typer.Argument(help="New directory.")],
+    checkpoint: Annotated[Path, typer.Argument(help="The drafter's directory.")],
+    output: Annotated[Path, typer.Argument(help="A new directory for the copy.")],
     target: Target = "embedded",
 ) -> None:
     """Write a drafter in the form that vLLM and DeepSpec's evaluator load."""

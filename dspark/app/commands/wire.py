@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
+from dspark.app.options import Json
+
 if TYPE_CHECKING:
     from dspark_proto.capture import Entry, Fault, Report, TransportKind
     from dspark_proto.codec_pipe import Judgement
@@ -26,9 +28,8 @@ BROKEN: Final = 1
 UNREACHABLE: Final = 4
 USAGE: Final = 5
 
-Brief = Annotated[bool, typer.Option("--brief", help="One line per record.")]
+Brief = Annotated[bool, typer.Option("--brief", help="Print one line for each record.")]
 AllChecks = Annotated[bool, typer.Option("--checks", help="Show every check of every frame, also those that passed.")]
-Json = Annotated[bool, typer.Option("--json", help="Print one JSON object instead of text.")]
 
 
 def register(app: typer.Typer) -> None:
@@ -63,9 +64,14 @@ def explain(
 def replay(
     file: Annotated[Path, typer.Argument(help="A .dspcap file that was recorded from the start of a connection.")],
     to: Annotated[
-        str, typer.Option(help="Address of a drafter, e.g. tcp://127.0.0.1:7777; empty: this package's own, in memory.")
+        str,
+        typer.Option(
+            help="The address of a drafter, such as tcp://127.0.0.1:7777; by default dspark's own, in memory."
+        ),
     ] = "",
-    connection: Annotated[int | None, typer.Option(min=0, help="Connection of the capture; default the first.")] = None,
+    connection: Annotated[
+        int | None, typer.Option(min=0, help="Which connection of the capture to replay; by default the first.")
+    ] = None,
     same_rows: Annotated[bool, typer.Option("--same-rows", help="Rows and tokens must be the same too.")] = False,
     timeout_ms: Annotated[int, typer.Option(min=1, max=600_000, help="How long to wait for an answer.")] = 2000,
     as_json: Json = False,
@@ -83,17 +89,19 @@ def replay(
 
 
 def capture(
-    to: Annotated[str, typer.Option(help="Address of the drafter, e.g. tcp://127.0.0.1:7777.")],
+    to: Annotated[str, typer.Option(help="The address of the drafter, such as tcp://127.0.0.1:7777.")],
     listen: Annotated[str, typer.Option(help="Where the verifier connects; port 0 takes a free one.")] = (
         "tcp://127.0.0.1:0"
     ),
-    output: Annotated[Path | None, typer.Option(help="New .dspcap file.")] = None,
+    output: Annotated[Path | None, typer.Option(help="A new .dspcap file for the frames.")] = None,
     rule: Annotated[
         list[str] | None,
-        typer.Option(help="Fault to inject, e.g. 'corrupt,dir=down,type=ROW,every=7,fix=1'. Repeat it for more."),
+        typer.Option(help="A fault to inject, such as 'corrupt,dir=down,type=ROW,every=7,fix=1'; repeat it for more."),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="Of the injected faults.")] = 0,
-    seconds: Annotated[float, typer.Option(min=0, help="Stop by itself after this time; 0: at SIGINT or SIGTERM.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, help="The seed of the injected faults.")] = 0,
+    seconds: Annotated[
+        float, typer.Option(min=0, help="Stop after this many seconds; 0 runs until SIGINT or SIGTERM.")
+    ] = 0,
 ) -> None:
     """Stand between a verifier and a drafter: pass frames, record them, and inject faults by rule."""
     from dspark_proto.capture import CaptureWriter, Middle, RuleError, parse_rule
@@ -121,9 +129,12 @@ def capture(
 
 
 def codec(
-    command: Annotated[str, typer.Argument(help="Testee, e.g. 'python -m dspark_proto.codec_pipe.testee'.")],
+    command: Annotated[
+        str,
+        typer.Argument(help="The command that starts the codec, such as 'python -m dspark_proto.codec_pipe.testee'."),
+    ],
     vectors: Annotated[
-        Path | None, typer.Option(help="Folder of golden vectors; default those that dspark_proto brings along.")
+        Path | None, typer.Option(help="A folder of golden vectors; by default those that dspark_proto brings along.")
     ] = None,
     timeout_ms: Annotated[int, typer.Option(min=1, max=600_000, help="How long to wait for one answer.")] = 5000,
     verbose: Annotated[bool, typer.Option("--verbose", help="Show the cases that passed, too.")] = False,

@@ -31,7 +31,7 @@ def written(value: Value) -> str:
 
 def checked_name(name: str, where: Value) -> str:
     if not NAME.fullmatch(name):
-        raise where.error(f"{name!r} is no name: use up to 40 lower-case letters, digits and inner hyphens")
+        raise where.error(f"{name!r} cannot be a name: use up to 40 lower-case letters, digits and inner hyphens")
     return name
 
 

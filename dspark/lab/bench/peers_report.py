@@ -69,7 +69,7 @@ def as_table(result: Mapping[str, Any]) -> str:
         f"llama-server {result['peer_version']}, {result['peer_threads']} threads; "
         f"models: {', '.join(result['peer_models'])}",
         "",
-        f"{'from sending':>17}{'behind the first':>18}",
+        f"{'from sending':>17}{'after the first':>18}",
         _LINE("tok/s", "ratio", "tok/s", "ratio", "first token, ms", "").rstrip(),
     ]
     for case, arms in result["arms"].items():

@@ -99,7 +99,7 @@ def as_table(result: Mapping[str, Any]) -> str:
         f"depth {result['num_speculative_tokens']}, answers of up to {result['max_tokens']} tokens, through HTTP",
         f"cases that name no set of prompts take '{result['prompt_set']}'; ratios are over '{ALONE}'",
         "",
-        f"{'':24}{'from sending to the end':>31}{'behind the first':>19}{'':17}{'first token':>16}",
+        f"{'':24}{'from sending to the end':>31}{'after the first':>19}{'':17}{'first token':>16}",
         _LINE("", "tok/s", "speedup", "quartiles", "tok/s", "speedup", "tokens per step", "ms", "ratio", ""),
     ]
     for case, arms in result["arms"].items():
@@ -118,7 +118,7 @@ def _row(name: str, figures: Mapping[str, Any]) -> str:
     notes = []
     if versus := figures.get("versus"):
         whole, behind = shown(versus["speedup_median"]), shown(versus["decode_speedup"])
-        notes.append(f"over '{versus['arm']}' {whole}, behind the first {behind}")
+        notes.append(f"over '{versus['arm']}' {whole}, after the first {behind}")
     if figures["ahead_hit_share"] is not None:
         notes.append(f"{figures['ahead_hit_share']:.0%} hits")
     if figures["accepted_prediction_tokens"]:

@@ -165,7 +165,7 @@ def _judge_whole(findings: Findings, verdict: Verdict) -> None:
     """What no single answer shows."""
     if findings.law.broken:
         detail = findings.law.impossible or f"p = {findings.law.p}"
-        verdict.note("wrong_tokens", f"first tokens of the ratio lane do not follow the law: {detail}")
+        verdict.note("wrong_tokens", f"first tokens of the ratio lane do not follow the target distribution: {detail}")
     for row in findings.memory:
         if not row.flat:
             verdict.problems.append(

@@ -111,6 +111,9 @@ def as_text(values: Mapping[str, Any]) -> str:
         sizes = f"{row['first_mib']:>9.1f}{row['last_mib']:>9.1f}"
         lines.append(f"{row['name']:14}{row['pid']:>9}{row['seconds']:>8.0f}{sizes}{slope:>9}")
     law = values["law"]
-    lines += ["", f"law of the ratio lane: {law['samples']} texts, p = {law['p']}; acceptance alarm: {values['alarm']}"]
+    lines += [
+        "",
+        f"distribution of the ratio lane: {law['samples']} texts, p = {law['p']}; acceptance alarm: {values['alarm']}",
+    ]
     lines += [f"PROBLEM {problem}" for problem in values["problems"]]
     return "\n".join([*lines, "all right" if values["ok"] else "NOT all right"])

@@ -1,0 +1,201 @@
+"""Writes docs/reference/commands.md from the declarations of the commands: `make reference`."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from typing import Any, Literal, get_args, get_origin
+
+import typer
+
+from dspark.app import cli, command_line, familiar_words, help_pages
+
+_HEAD = """\
+# Commands and options
+
+This page lists every command of `dspark` with its options. `dspark COMMAND --help` prints the same text.
+`make reference` writes the page from the declarations in `dspark/app/`, so make changes there.
+
+An option that several commands take is explained once, under [shared options](#shared-options). Each command lists
+which of those it takes. The names after "Also" are mostly those of vLLM, SGLang and llama.cpp, and they work in files
+too. In a `--config` file, a key is an option's name without the leading dashes. Some settings come from
+[environment variables](#environment-variables)."""
+VARIABLES = {
+    "DSPARK_API_KEY": "`dspark chat` sends this API key if no option names one.",
+    "DSPARK_NATIVE": "`0` turns off all compiled code, so that Python and torch do its work.",
+    "OMP_NUM_THREADS": "It sets the number of threads if `--threads` is not given.",
+    "CUDA_VISIBLE_DEVICES": "It limits the GPUs that dspark sees and that the launcher shares out.",
+    "HF_HOME, HF_HUB_CACHE": "They say where models from the Hugging Face hub are kept.",
+    "HF_TOKEN, HF_TOKEN_PATH": "They give the token for private and gated models, or a file that holds it.",
+    "HF_HUB_OFFLINE": "`1` uses the cached models and downloads nothing.",
+    "HF_HUB_DISABLE_PROGRESS_BARS": "`1` hides the progress bar of a download.",
+    "XDG_STATE_HOME": "The launcher keeps state and logs in `dspark` under this folder, by default `~/.local/state`.",
+    "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT, LOCAL_RANK, LOCAL_WORLD_SIZE": (
+        "torchrun sets them. They take the place of the options for tensor parallelism."
+    ),
+    "GLOO_SOCKET_IFNAME": "It names the network interface of the gloo backend.",
+    "UCX_TLS": "It chooses UCX's transports for `ucx://` links.",
+}
+_OTHERS = "Other shared options"
+_VALUES = {int: "N", float: "X", Path: "PATH"}
+_CODE = re.compile(r"`[^`]*`|(?<!\w)'([^']+)'(?!\w)|(?<![\w-])(--[a-z][a-z0-9-]*)")
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """An option or an argument. Commands share it if all but its default and its heading are the same."""
+
+    flag: str
+    spelling: str
+    meaning: str
+    default: str = field(compare=False)
+    heading: str = field(compare=False)
+
+
+def page(root: Any) -> str:
+    """root: the command line, as typer has built it."""
+    topics = {
+        topic: {path: command for name in names for path, command in _leaves(root.commands[name], f"dspark {name}")}
+        for topic, names in help_pages.TOPICS.items()
+    }
+    entries = {path: list(_entries(command)) for commands in topics.values() for path, command in commands.items()}
+    shared = _shared(entries.values())
+    index = [(topic, ", ".join(_link(path[7:], path) for path in commands)) for topic, commands in topics.items()]
+    parts = [_HEAD, _table(("topic", "commands"), index)]
+    for topic, commands in topics.items():
+        parts.append(f"## {topic}")
+        for path, command in commands.items():
+            parts += _section(path, command, entries[path], shared)
+    parts.append("## Shared options")
+    for heading, members in _by_heading(shared.values()).items():
+        parts += [f"### {heading}", _options(members)]
+    variables = [(", ".join(f"`{name}`" for name in names.split(", ")), text) for names, text in VARIABLES.items()]
+    return "\n\n".join([*parts, "## Environment variables", _table(("variable", "meaning"), variables)]) + "\n"
+
+
+def _leaves(command: Any, path: str) -> Iterator[tuple[str, Any]]:
+    if not hasattr(command, "commands"):
+        yield path, command
+    for name, child in getattr(command, "commands", {}).items():
+        yield from _leaves(child, f"{path} {name}")
+
+
+def _entries(command: Any) -> Iterator[Entry]:
+    offered, declared = command_line.options_of(command), inspect.signature(command.callback, eval_str=True).parameters
+    for one in command.params:
+        if one.hidden:
+            continue
+        if one.param_type_name == "argument":
+            yield Entry(one.name.upper(), f"`{one.name.upper()}`", _marked(one.help), _default(one), "")
+            continue
+        flag, *own_names = one.opts
+        kind, option = get_args(declared[one.name].annotation)
+        meaning = _marked(one.help) + _bounds(option.min, option.max)
+        if others := [*own_names, *familiar_words.other_names(flag, offered)]:
+            meaning += f" Also {', '.join(f'`{other}`' for other in others)}."
+        if one.envvar:
+            meaning += f" The variable `{one.envvar}` sets it too."
+        value = "" if one.is_flag else f" {option.metavar or _value(kind)}"
+        spelling = ", ".join(f"`{name}`" for name in (flag + value, *one.secondary_opts))
+        yield Entry(flag, spelling, meaning, _default(one), one.rich_help_panel or "")
+
+
+def _value(kind: Any) -> str:
+    if get_origin(kind) is Literal:
+        return "|".join(get_args(kind))
+    if inner := get_args(kind):  # an optional value, or a list
+        return _value(inner[0])
+    return "|".join(map(_plain, kind)) if issubclass(kind, Enum) else _VALUES.get(kind, "TEXT")
+
+
+def _bounds(low: float | None, high: float | None) -> str:
+    """Only where there is an upper one: the lower ones alone say little more than that a count is positive."""
+    if high is None:
+        return ""
+    return f" It is at most {high:,g}." if low is None else f" The range is {low:,g} to {high:,g}."
+
+
+def _default(one: Any) -> str:
+    if one.required:
+        return "required"
+    if isinstance(one.show_default, str):
+        return _marked(one.show_default)
+    if isinstance(one.default, bool):
+        return f"`{(one.opts if one.default else one.secondary_opts)[0]}`" if one.secondary_opts else ""
+    return "" if one.default in (None, "") else f"`{_plain(one.default)}`"
+
+
+def _plain(value: object) -> str:
+    return str(value.value if isinstance(value, Enum) else value).removesuffix(".0")
+
+
+def _marked(text: str) -> str:
+    """A help text with its flags and quoted values as code."""
+    return _CODE.sub(lambda found: f"`{found[1] or found[2]}`" if found[1] or found[2] else found[0], text)
+
+
+def _shared(commands: Iterable[Sequence[Entry]]) -> dict[Entry, Entry]:
+    """Options of several commands, each with its most usual default. Of one flag, only the most usual meaning."""
+    uses: dict[Entry, list[Entry]] = defaultdict(list)
+    for entries in commands:
+        for entry in entries:
+            uses[entry].append(entry)
+    shared = {}
+    for entry, alike in uses.items():
+        usual = max((other for other in uses if other.flag == entry.flag), key=lambda other: len(uses[other]))
+        if len(alike) > 1 and entry == usual and entry.flag.startswith("-"):
+            default = Counter(one.default for one in alike).most_common(1)[0][0]
+            shared[entry] = Entry(entry.flag, entry.spelling, entry.meaning, default, entry.heading or _OTHERS)
+    return shared
+
+
+def _by_heading(entries: Iterable[Entry]) -> dict[str, list[Entry]]:
+    found: dict[str, list[Entry]] = defaultdict(list)
+    for entry in sorted(entries, key=lambda entry: entry.heading == _OTHERS):
+        found[entry.heading].append(entry)
+    return found
+
+
+def _section(path: str, command: Any, entries: Sequence[Entry], shared: Mapping[Entry, Entry]) -> list[str]:
+    arguments = [one for one in entries if not one.flag.startswith("-")]
+    usage = [path, *(one.flag if one.default == "required" else f"[{one.flag}]" for one in arguments)]
+    parts = [f"### {path}", _marked(inspect.cleandoc(command.help))]
+    if arguments:
+        parts.append(f"Usage: `{' '.join(usage)}{' [OPTIONS]' * (len(entries) > len(arguments))}`")
+    if own := [*arguments, *(one for one in entries if one not in shared and one not in arguments)]:
+        parts.append(_options(own))
+    defaults = {one: one.default for one in entries}
+    lines = []
+    for heading, members in _by_heading(shared[one] for one in entries if one in shared).items():
+        names = [f"`{one.flag}`{_other_default(defaults[one], one.default)}" for one in members]
+        lines.append(f"- {_link(heading, heading)}: {', '.join(names)}")
+    return [*parts, "It takes these shared options:", "\n".join(lines)] if lines else parts
+
+
+def _other_default(here: str, usual: str) -> str:
+    if here == usual:
+        return ""
+    return " (required)" if here == "required" else f" (default {here or 'none'})"
+
+
+def _link(text: str, heading: str) -> str:
+    return f"[{text}](#{heading.lower().replace(' ', '-')})"
+
+
+def _options(entries: Iterable[Entry]) -> str:
+    return _table(("option", "default", "meaning"), [(one.spelling, one.default, one.meaning) for one in entries])
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    first, *lines = ("| " + " | ".join(cell.replace("|", r"\|") for cell in row) + " |" for row in (head, *rows))
+    return "\n".join([first, "|---" * len(head) + "|", *lines])
+
+
+if __name__ == "__main__":
+    Path(sys.argv[1]).write_text(page(typer.main.get_command(cli.app)), "utf-8")

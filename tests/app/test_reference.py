@@ -1,0 +1,39 @@
+"""The reference of commands is what their declarations say."""
+
+import re
+from pathlib import Path
+
+import typer
+
+from dspark.app import cli, reference
+from tests.app.offered import walk
+
+ROOT = Path(__file__).parents[2]
+COMMANDS = typer.main.get_command(cli.app)
+PAGE = reference.page(COMMANDS)
+
+
+def test_the_page_is_up_to_date():
+    assert (ROOT / "docs/reference/commands.md").read_text("utf-8") == PAGE, "run `make reference`"
+
+
+def test_every_command_names_each_of_its_options_and_no_hidden_one():
+    for path, command in walk(COMMANDS):
+        if not hasattr(command, "commands"):
+            section = PAGE.split(f"### dspark {' '.join(path)}\n")[1].split("\n#")[0]
+            for option in command.params:
+                if option.param_type_name == "option":
+                    assert bool(re.search(rf"`{option.opts[0]}[ `]", section)) != option.hidden, (path, option.name)
+
+
+def test_a_shared_option_stands_once_with_its_aliases_and_each_command_s_default():
+    (row,) = [line for line in PAGE.splitlines() if "`--max-num-seqs`" in line and "both sides" not in line]
+    assert row.startswith("| `--slots N` | `8` |")
+    assert "`--slots` (default `16`)" in PAGE.split("### dspark worker\n")[1].split("\n#")[0]
+
+
+def test_every_variable_of_ours_is_listed():
+    between_our_processes = {"DSPARK_FIRST_GPU", "DSPARK_RANK", "DSPARK_VLLM_METRICS"}
+    sources = [file for folder in ("dspark", "proto", "spark", "workers") for file in (ROOT / folder).rglob("*.py")]
+    read = {name for file in sources for name in re.findall(r'"(DSPARK_[A-Z_]+)"', file.read_text("utf-8"))}
+    assert read - between_our_processes == {name for name in reference.VARIABLES if name.startswith("DSPARK_")}
