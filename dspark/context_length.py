@@ -17,12 +17,9 @@ from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.source import TargetSource
 from dspark.models.packed import native_support
-from dspark_proto.limits import DEPTH_MAX
 
 LEAST = 2048
 """Memory never makes the default shorter than this."""
-_BEYOND = 2 * (DEPTH_MAX + 1)
-"""Positions that drafts may take beyond a context."""
 _WEIGHT_BYTES = {"fp32": 4.0, "bf16": 2.0, "int8": 1.1, "int4": 0.6}
 
 
@@ -62,9 +59,7 @@ def of_target(
 ) -> Context:
     """memory: bytes for the whole model and its cache, on all ranks together. beside: draft models that share them."""
     config = source.config
-    context = _packed_context(config, dtype)
-    dtype = dtype if context or not dtype.startswith("packed") else "fp32"
-    context = context or Context(config.max_context, config.max_context)
+    context, dtype = Context(config.max_context, config.max_context), _dtype_in_use(config, dtype)
     if kv_cache_tokens and kv_cache_tokens < context.tokens:
         context = Context(kv_cache_tokens, context.own, "which is what --kv-cache-tokens holds")
     if width := _WEIGHT_BYTES.get(quantization) or _WEIGHT_BYTES.get(dtype):
@@ -83,8 +78,7 @@ def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -
         return Context(min(loading.length, spec.max_context), spec.max_context)
     context, dtype, sizes = Context(spec.max_context, spec.max_context), loading.dtype, kind.sizes(spec.location)
     if isinstance(sizes, DecoderConfig):
-        context = (packed := _packed_context(sizes, dtype)) or context
-        dtype = dtype if packed or not dtype.startswith("packed") else "fp32"
+        dtype = _dtype_in_use(sizes, dtype)
     if spec.tail is not None:  # it keeps a window, and only its table of rotations grows with the context
         return _within(context, memory / 100, 1, 8 * sizes.head_dim)
     assert isinstance(sizes, DecoderConfig | DrafterConfig)  # every other network keeps a window
@@ -117,15 +111,8 @@ def memory_limits(own: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys
     return limits
 
 
-def _packed_context(config: DecoderConfig, dtype: str) -> Context | None:
-    """The longest that the compiled pass computes; None where the model runs on torch anyway."""
-    own = config.max_context
-    if not dtype.startswith("packed") or native_support.obstacle(config, min(own, LEAST + _BEYOND)):
-        return None
-    if native_support.obstacle(config, own) is None:
-        return Context(own, own)
-    bound = "within its sliding window: with a longer --max-context it runs on torch, more slowly"
-    return Context(min(filter(None, config.windows)) - _BEYOND, own, bound)
+def _dtype_in_use(config: DecoderConfig, dtype: str) -> str:
+    return "fp32" if dtype.startswith("packed") and native_support.obstacle(config) else dtype
 
 
 def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Context:

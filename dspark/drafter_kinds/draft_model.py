@@ -132,7 +132,7 @@ def _room(source: TargetSource, loading: Loading) -> int:
 def _model(source: TargetSource, loading: Loading) -> Model:
     """This rank's part. Packed, floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
     room = _room(source, loading)
-    packs = loading.dtype in (PACKED, PACKED16) and native_support.obstacle(source.config, room) is None
+    packs = loading.dtype in (PACKED, PACKED16) and native_support.obstacle(source.config) is None
     in_bytes = packs and all(quantize.in_floats(tensor) for _, tensor in source.stored())
     return load_for_serving(
         source,

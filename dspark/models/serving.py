@@ -66,7 +66,7 @@ def load_for_serving(
     """
     packed = dtype in (PACKED, PACKED16)
     needs_packed = check_options(device, dtype, quantization, kv_cache_dtype)
-    obstacle = native_support.obstacle(source.config, max_positions) if packed else None
+    obstacle = native_support.obstacle(source.config) if packed else None
     if packed and obstacle is None:
         stored = source.stored()
         if quantization != quantize.NONE:
@@ -77,7 +77,7 @@ def load_for_serving(
             max_positions=max_positions,
             narrow=dtype == PACKED,
             threads=threads,
-            kv_in_bytes=kv_cache_dtype == "int8",
+            kv_bytes=1 if kv_cache_dtype == "int8" else 2,
             share=share,
         )
         source.close()

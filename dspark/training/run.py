@@ -289,7 +289,7 @@ def _say_estimate(
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
     blocks, in_turns = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS, options.rounds > 1
     if options.device == "cpu":
-        on_torch = obstacle(source.config, MAX_POSITIONS) is not None
+        on_torch = obstacle(source.config) is not None
         left = estimate(
             source.config,
             config,
@@ -345,7 +345,7 @@ def parse_taps(text: str, layers: int) -> tuple[int, ...]:
 def _writing_model(source: TargetSource, options: TrainOptions) -> PackedTarget | TargetModel:
     if options.device != "cpu":
         return load_target(source, device=options.device, dtype=torch.bfloat16, max_positions=MAX_POSITIONS)
-    if obstacle(source.config, MAX_POSITIONS) is not None:
+    if obstacle(source.config) is not None:
         return load_target(source, device="cpu", dtype=torch.float32, max_positions=MAX_POSITIONS)
     stored = dict(quantize.quantized(source.stored(), options.quantization))
     return PackedTarget(source.config, stored, max_positions=MAX_POSITIONS)

@@ -52,11 +52,8 @@ def test_the_line_says_what_bounds_it():
 
 
 @compiled
-def test_the_default_does_not_push_a_windowed_model_off_the_compiled_pass():
-    mistral = replace(LLAMA_8B, windows=(4096,) * 32)
-    context = chosen(1000, mistral, device="cpu", dtype="packed")
-    assert (4000 < context.tokens < 4096 - 32, "sliding window" in str(context)) == (True, True)
-    assert chosen(1000, mistral).tokens == 131072
+def test_a_window_does_not_shorten_the_default():
+    assert chosen(1000, replace(LLAMA_8B, windows=(4096,) * 32), device="cpu", dtype="packed").tokens == 131072
 
 
 def test_a_containers_limit_counts(monkeypatch):

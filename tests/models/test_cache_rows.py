@@ -29,11 +29,11 @@ def check_copy(model, count):
     return cache, wanted
 
 
-@pytest.mark.parametrize("in_bytes", [False, True])
+@pytest.mark.parametrize("kv_bytes", [1, 2, 4])
 @pytest.mark.parametrize("instructions", step_library.usable_instructions() if step_library.library() else [])
-def test_packed_rows_are_copied_and_freed(source, instructions, in_bytes):
+def test_packed_rows_are_copied_and_freed(source, instructions, kv_bytes):
     stored = dict(source.stored())
-    model = PackedTarget(source.config, stored, instructions=instructions, kv_in_bytes=in_bytes, threads=1)
+    model = PackedTarget(source.config, stored, instructions=instructions, kv_bytes=kv_bytes, threads=1)
     for count in (1, 16, 77):
         cache, wanted = check_copy(model, count)
         assert not np.array_equal(model.forward(cache, [Segment(2, count, [7, 8])]).logits, wanted)

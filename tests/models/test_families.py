@@ -1,6 +1,7 @@
 """Every family against transformers, on tiny random checkpoints that transformers writes. `-s` prints the errors."""
 
 import json
+from dataclasses import asdict, make_dataclass
 from typing import NamedTuple
 
 import numpy as np
@@ -9,7 +10,7 @@ import torch
 import transformers
 
 from dspark.lab.proof.tiny_pair import hf_config
-from dspark.models.config import ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families import FAMILIES, from_hf
 from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats
@@ -36,7 +37,6 @@ class Case(NamedTuple):
     family: str
     fields: dict
     gguf: dict | None = None
-    packed: bool = True
 
 
 CASES = {
@@ -46,25 +46,22 @@ CASES = {
         "Llama", {"rope_scaling": YARN | {"beta_fast": 8.0, "truncate": False, "mscale": 2.0, "mscale_all_dim": 0.5}}
     ),
     "mistral": Case("Mistral", {"sliding_window": 48}),
-    "mistral-window": Case("Mistral", {"sliding_window": 9}, packed=False),
+    "mistral-window": Case("Mistral", {"sliding_window": 9}),
     "qwen2": Case("Qwen2", {"sliding_window": 9, "max_window_layers": 2}, {}),
-    "qwen2-window": Case(
-        "Qwen2", {"use_sliding_window": True, "sliding_window": 9, "max_window_layers": 2}, packed=False
-    ),
+    "qwen2-window": Case("Qwen2", {"use_sliding_window": True, "sliding_window": 9, "max_window_layers": 2}),
     "qwen3-yarn": Case(
         "Qwen3",
         {"rope_scaling": YARN},
         {"rope.scaling.type": "yarn", "rope.scaling.factor": 4.0, "rope.scaling.original_context_length": 128},
     ),
-    "smollm3": Case("SmolLM3", {}, {}, packed=False),
+    "smollm3": Case("SmolLM3", {}, {}),
     "gemma3": Case(
         "Gemma3",
         GEMMA | {"query_pre_attn_scalar": 32},
         {"attention.sliding_window": 9, "rope.freq_base": 1e6, "rope.scaling.factor": 4.0},
-        packed=False,
     ),
-    "gemma3-other": Case("Gemma3", GEMMA | {"sliding_window_pattern": 2, "rope_local_base_freq": 50.0}, packed=False),
-    "phi3-window": Case("Phi3", {"sliding_window": 9}, {"attention.sliding_window": 9}, packed=False),
+    "gemma3-other": Case("Gemma3", GEMMA | {"sliding_window_pattern": 2, "rope_local_base_freq": 50.0}),
+    "phi3-window": Case("Phi3", {"sliding_window": 9}, {"attention.sliding_window": 9}),
     "phi3-longrope": Case(
         "Phi3",
         {"hidden_size": 128, "rope_scaling": LONGROPE, **ORIGINAL},
@@ -115,11 +112,10 @@ def error(logits, reference):
 
 
 @pytest.mark.parametrize("dtype", ["fp32", pytest.param("packed16", marks=needs_native)])
-def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, caplog):
+def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype):
     for source in sources:
         model, used = load_for_serving(source, device="cpu", dtype=dtype, max_positions=48)
-        assert used == (dtype if case.packed else "fp32")
-        assert ("runs on torch" in caplog.text) == (used != dtype)
+        assert used == dtype
         cache, logits = model.new_cache(2, 48), []
         for start, end in ((0, 8), (8, 9), (9, 10), (10, 41), (41, 42), (42, 48)):
             logits.append(torch.as_tensor(model.forward(cache, [Segment(1, start, TOKENS[start:end])]).logits).clone())
@@ -156,11 +152,12 @@ def test_every_family_has_a_case():
 
 
 @needs_native
-def test_the_native_pass_refuses_the_first_position_past_a_window():
-    config = from_hf(published_config(CASES["mistral"]))
-    assert obstacle(config, 48) is None
-    with pytest.raises(ModelConfigError, match="sliding window"):
-        PackedTarget(config, {}, max_positions=49)
+def test_the_native_pass_refuses_a_field_that_it_does_not_know():
+    newer = make_dataclass("Newer", [("soft_cap", float, 0.0)], bases=(DecoderConfig,), frozen=True)
+    sizes = asdict(from_hf(published_config(CASES["mistral"])))
+    assert obstacle(newer(**sizes)) is None
+    with pytest.raises(ModelConfigError, match="does not compute its soft_cap"):
+        PackedTarget(newer(**sizes, soft_cap=30.0), {})
 
 
 def test_longrope_ends_where_its_angles_would_change():

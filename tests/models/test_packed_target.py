@@ -169,13 +169,13 @@ def test_a_child_process_has_a_team_of_its_own(source: TargetSource) -> None:
         torch.set_num_threads(before)
 
 
-@pytest.mark.parametrize("kv_in_bytes", [False, True])
+@pytest.mark.parametrize("kv_bytes", [1, 2])
 @pytest.mark.parametrize("kind", ["F16", "BF16", "Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1"])
-def test_a_block_among_sixteen_has_the_bits_of_its_rows_alone(source, kind, kv_in_bytes) -> None:
+def test_a_block_among_sixteen_has_the_bits_of_its_rows_alone(source, kind, kv_bytes) -> None:
     wanted = int(GGMLQuantizationType[kind])
     stored = {name: replace(t, packed_kind=wanted) if len(t.shape) == 2 else t for name, t in source.stored()}
     for instructions in step_library.usable_instructions():
-        model = PackedTarget(source.config, stored, instructions=instructions, kv_in_bytes=kv_in_bytes)
+        model = PackedTarget(source.config, stored, instructions=instructions, kv_bytes=kv_bytes)
         cache = model.new_cache(17, 64)
         alone = [model.forward(cache, [Segment(16, i, TOKENS[i : i + 1])]).logits.tobytes() for i in range(48)]
         model.forward(cache, [Segment(slot, 0, TOKENS[: 24 + slot]) for slot in range(16)], logit_rows=())

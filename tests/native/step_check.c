@@ -59,17 +59,36 @@ static void run(int code, const network *n, const key_values *c, int start, int 
 static int same_in_pieces(int code, const format *f, int narrow, float *logits)
 {
     static float ones[WIDTH], cosine[LENGTH * HEAD], sine[LENGTH * HEAD], scales[4 * LENGTH], pieces[ROWS * VOCABULARY];
-    static uint16_t keys[2 * LENGTH * HEAD], values[2 * LENGTH * HEAD];
+    static float keys[2 * LENGTH * HEAD], values[2 * LENGTH * HEAD];
     for (int i = 0; i < LENGTH * HEAD; i++)
         ones[i % WIDTH] = 1, cosine[i] = cosf(i / 2), sine[i] = sinf(i / 2) * (i % 2 ? 1 : -1);
     srand(1);
-    layer one = {.input_norm = ones, .post_norm = ones};
-    matrix *const all[] = {&one.k, &one.v, &one.q, &one.out, &one.gate, &one.up, &one.down};
+    layer llama = {.input_norm = ones, .post_norm = ones, .cosine = cosine, .sine = sine};
+    matrix *const all[] = {&llama.k, &llama.v, &llama.q, &llama.out, &llama.gate, &llama.up, &llama.down};
     for (int i = 0; i < 7; i++)
         *all[i] = random_matrix(code, f, narrow, i < 2 ? 2 * HEAD : WIDTH);
     const matrix tied = random_matrix(code, f, narrow, VOCABULARY);
-    const network n = {&one, ones, cosine, sine, tied, tied, 1, WIDTH, 4, 2, HEAD, WIDTH, VOCABULARY, LENGTH, 0, 1e-5};
-    const key_values c = {(char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH};
+    /* Weights in floats get every departure from a Llama; those in F32 also keys and values in floats. */
+    const int departs = f->weights == 1, number_bytes = narrow ? 1 : f->bytes == 4 ? 4 : 2;
+    layer gemma = llama;
+    gemma.attention_output_norm = gemma.mlp_output_norm = ones, gemma.window = 3;
+    const network n = {departs ? &gemma : &llama,
+                       ones,
+                       tied,
+                       tied,
+                       1,
+                       WIDTH,
+                       4,
+                       2,
+                       HEAD,
+                       WIDTH,
+                       VOCABULARY,
+                       LENGTH,
+                       .gelu = departs,
+                       .epsilon = 1e-5,
+                       .embedding_scale = 1 + departs,
+                       .query_scale = 1 + departs};
+    const key_values c = {(char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH, number_bytes};
     run(code, &n, &c, 0, ROWS, logits);
     for (int start = 0, rows = 1; start < ROWS; start += rows++)
         run(code, &n, &c, start, rows, pieces);

@@ -5,33 +5,20 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
-import torch
 
 from dspark.lab.proof.tiny_pair import hf_config
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
-from dspark.models.files.stored_tensor import from_floats
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
-from dspark.models.shapes import target_shapes
 from dspark.models.shares import Share, check_ranks
+from tests.models.random_sources import source_of
 from tests.parallel.threads import groups_of, needs_native, on_all, own_library
 
 TINY = from_hf(hf_config(hidden_size=128, head_dim=32))
 NINE = replace(TINY, heads=9, kv_heads=3, intermediate_size=160, vocab_size=301, layers=2)
 QWEN = replace(NINE, qkv_bias=True, qk_norm=True, tied_embeddings=True)
 GEMMA = replace(NINE, output_norms=True, gelu=True, embedding_scale=8.0, windows=(4, 0))
-
-
-def source_of(config):
-    rng = np.random.default_rng(0)
-    values = {n: 0.1 * rng.standard_normal(s, np.float32) + ("norm" in n) for n, s in target_shapes(config).items()}
-    return SimpleNamespace(
-        config=config,
-        stored=lambda: [(name, from_floats(value)) for name, value in values.items()],
-        weights=lambda: [(name, torch.from_numpy(value)) for name, value in values.items()],
-        close=lambda: None,
-    )
 
 
 def logits_of(model):
@@ -50,6 +37,7 @@ def logits_of(model):
         pytest.param(NINE, 2, "shm", "packed", "int4", 0, marks=needs_native),
         pytest.param(QWEN, 4, "tcp", "packed16", "none", 0, marks=needs_native),
         pytest.param(QWEN, 3, "gloo", "packed", "int8", 0, marks=needs_native),
+        pytest.param(GEMMA, 3, "shm", "packed", "int4", 0, marks=needs_native),
     ],
 )
 def test_shares_give_the_logits_of_the_whole(tmp_path, config, size, backend, dtype, quantization, within):

@@ -77,7 +77,7 @@ class Demands:
         config = open_target(target).config
         context_length.check(self.context, config)
         check_ranks(config, self.ranks)
-        if self.packed_for and (obstacle := native_support.obstacle(config, self.context or context_length.LEAST)):
+        if self.packed_for and (obstacle := native_support.obstacle(config)):
             raise UserError(f"{self.packed_for}: this target cannot run from packed weights, because {obstacle}")
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:

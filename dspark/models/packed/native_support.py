@@ -25,24 +25,26 @@ _IMPLEMENTED = frozenset(
         "tied_embeddings",
         "rope_theta",
         "rope_scaling",
+        "unrotated_layers",
         "qk_norm",
         "qkv_bias",
+        "windows",
+        "window_rope_theta",
+        "query_scale",
+        "embedding_scale",
+        "output_norms",
+        "gelu",
         "bos_id",
         "eos_ids",
     }
 )
 
 
-def obstacle(config: DecoderConfig, max_positions: int | None) -> str | None:
+def obstacle(config: DecoderConfig) -> str | None:
     """Why this target cannot run from packed weights; None where it can."""
     if not packed_network.is_supported(config):
         return "the native pass needs the compiled library and sizes that are multiples of 32"
     used = {field.name for field in fields(config) if getattr(config, field.name) != field.default}
-    if lacking := sorted(used - _IMPLEMENTED - {"windows"}):
+    if lacking := sorted(used - _IMPLEMENTED):
         return f"the native pass does not compute its {', '.join(lacking)}"
-    # A window that holds every position changes nothing.
-    positions = min(config.max_context, max_positions or config.max_context)
-    window = min(filter(None, config.windows), default=positions)
-    if window < positions:
-        return f"the native pass has no sliding window (--max-context plus the depth would have to be under {window})"
     return None

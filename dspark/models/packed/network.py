@@ -1,7 +1,7 @@
 """A decoder whose weights stay packed, and the native passes over it: what a target and a drafter have in common.
 
 The weights keep the codes and scales of their file (see `dspark/native/step/panels.h`), activations are integers within
-blocks of 32, keys and values are halves or bytes. A row's bits depend on its request alone.
+blocks of 32, keys and values are floats, halves or bytes. A row's bits depend on its request alone.
 """
 
 from __future__ import annotations
@@ -68,6 +68,18 @@ class Names:
 
 
 @dataclass(frozen=True, slots=True)
+class Arithmetic:
+    """Where a network departs from a Llama, beyond what its tensors show. `DecoderConfig` explains the fields."""
+
+    windows: tuple[int, ...] = ()
+    window_rope_theta: float | None = None
+    unrotated_layers: tuple[int, ...] = ()
+    query_scale: float = 1.0
+    embedding_scale: float = 1.0
+    gelu: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class PassResult(ForwardResult):
     """hidden: what the head read, [rows asked for, d]."""
 
@@ -83,18 +95,18 @@ def is_supported(config: Sizes) -> bool:
 class PackedCache:
     """Keys and values of every slot, allocated once. Memory is taken as positions are written.
 
-    They are halves, or with `in_bytes` 8-bit codes with a scale for each position and head.
+    number_bytes: 4 for floats, 2 for halves, 1 for codes with a scale for each position and head.
     """
 
-    def __init__(self, config: Sizes, slots: int, length: int, *, in_bytes: bool = False) -> None:
-        self.slots, self.length = slots, padded(length)
+    def __init__(self, config: Sizes, slots: int, length: int, *, number_bytes: int = 2) -> None:
+        self.slots, self.length, in_bytes = slots, padded(length), number_bytes == 1
         heads = config.layers * slots * config.kv_heads * self.length
-        size = heads * config.head_dim * (1 if in_bytes else 2)
+        size = heads * config.head_dim * number_bytes
         self._memory = anonymous_memory(2 * size + (8 * heads if in_bytes else 0))
         keys = address_of(self._memory)
         scales = keys + 2 * size if in_bytes else None
-        self.description = step_library.KeyValues(keys, keys + size, scales, slots, self.length)
-        self._head_dim, self._item = config.head_dim, np.uint8 if in_bytes else np.uint16
+        self.description = step_library.KeyValues(keys, keys + size, scales, slots, self.length, number_bytes)
+        self._head_dim, self._item = config.head_dim, f"u{number_bytes}"
         self._parts = [part.reshape(slots, -1) for part in np.split(np.frombuffer(self._memory, "B"), [size, 2 * size])]
 
     def copy_rows(self, source: int, slot: int, count: int, columns: int) -> None:
@@ -135,6 +147,7 @@ class PackedNetwork:
         positions: int,
         vocabulary: int,
         rope_scaling: RopeScaling | None = None,
+        arithmetic: Arithmetic | None = None,
         whole_block: bool = False,
         narrow: frozenset[str] = frozenset(),
         instructions: str | None = None,
@@ -153,7 +166,7 @@ class PackedNetwork:
             self._kept.append(bounds)
             fields = (*ranks.native_gather(), bounds.ctypes.data, ranks.rank, ranks.size, share.embedded is not None)
             self._work.group = ctypes.pointer(step_library.RankGroup(*fields))
-        self._network = self._describe(names, vocabulary, whole_block)
+        self._network = self._describe(names, vocabulary, arithmetic or Arithmetic(), whole_block)
 
     def forget_file(self) -> None:
         """All weights are packed: nothing of the file is needed any more."""
@@ -241,46 +254,60 @@ class PackedNetwork:
         while needed := run(self.panels.code, self._network, cache.description, work, tapped, self.threads):
             self._scratch.lend(work, needed)
 
-    def _describe(self, names: Names, vocabulary: int, whole_block: bool) -> step_library.Network:
+    def _describe(
+        self, names: Names, vocabulary: int, arithmetic: Arithmetic, whole_block: bool
+    ) -> step_library.Network:
         c = self.config
         layers = (step_library.Layer * c.layers)()
+        self._kept.append(layers)
+        angles = window_angles = self._rotations(c.rope_theta, self._rope_scaling)
+        if arithmetic.window_rope_theta and arithmetic.windows:
+            window_angles = self._rotations(arithmetic.window_rope_theta, None)
         for index, layer in enumerate(layers):
-            prefix = f"{names.layers}{index}."
-            layer.input_norm = self.vector(f"{prefix}input_layernorm.weight")
-            layer.post_norm = self.vector(f"{prefix}post_attention_layernorm.weight")
-            if f"{prefix}self_attn.q_norm.weight" in self._stored:
-                layer.q_norm = self.vector(f"{prefix}self_attn.q_norm.weight", paired=True)
-                layer.k_norm = self.vector(f"{prefix}self_attn.k_norm.weight", paired=True)
-            for field, name in _PROJECTIONS.items():
-                heads = {"q": c.heads, "k": c.kv_heads}.get(field, 0)
-                setattr(layer, field, self.panels.matrix(f"{prefix}{name}.weight", heads, field in self._narrow))
-                if f"{prefix}{name}.bias" in self._stored:
-                    getattr(layer, field).bias = self.vector(f"{prefix}{name}.bias", paired=bool(heads))
+            self._pack_layer(layer, f"{names.layers}{index}.")
+            layer.window = arithmetic.windows[index] if arithmetic.windows else 0
+            if index not in arithmetic.unrotated_layers:
+                layer.cosine, layer.sine = window_angles if layer.window else angles
         head = self.panels.matrix(names.head, narrow="head" in self._narrow)
-        embedding = head if names.head == names.embedding else self.panels.matrix(names.embedding)
-        cosine, sine = _rotations(*rotary.tables(c.head_dim, c.rope_theta, self.positions, self._rope_scaling))
-        self._kept += [layers, cosine, sine]
         return step_library.Network(
-            layers,
-            self.vector(names.norm),
-            cosine.ctypes.data,
-            sine.ctypes.data,
-            embedding,
-            head,
-            c.layers,
-            c.hidden_size,
-            c.heads,
-            c.kv_heads,
-            c.head_dim,
-            c.intermediate_size,
-            vocabulary,
-            self.positions,
-            whole_block,
-            c.rms_eps,
+            layers=layers,
+            norm=self.vector(names.norm),
+            embedding=head if names.head == names.embedding else self.panels.matrix(names.embedding),
+            head=head,
+            layer_count=c.layers,
+            hidden=c.hidden_size,
+            heads=c.heads,
+            kv_heads=c.kv_heads,
+            head_dim=c.head_dim,
+            intermediate=c.intermediate_size,
+            vocabulary=vocabulary,
+            positions=self.positions,
+            whole_block=whole_block,
+            gelu=arithmetic.gelu,
+            epsilon=c.rms_eps,
+            embedding_scale=arithmetic.embedding_scale,
+            query_scale=arithmetic.query_scale,
         )
 
+    def _pack_layer(self, layer: step_library.Layer, prefix: str) -> None:
+        layer.input_norm = self.vector(f"{prefix}input_layernorm.weight")
+        layer.post_norm = self.vector(f"{prefix}post_attention_layernorm.weight")
+        if f"{prefix}self_attn.q_norm.weight" in self._stored:
+            layer.q_norm = self.vector(f"{prefix}self_attn.q_norm.weight", paired=True)
+            layer.k_norm = self.vector(f"{prefix}self_attn.k_norm.weight", paired=True)
+        if f"{prefix}attention_output_norm.weight" in self._stored:
+            layer.attention_output_norm = self.vector(f"{prefix}attention_output_norm.weight")
+            layer.mlp_output_norm = self.vector(f"{prefix}mlp_output_norm.weight")
+        for field, name in _PROJECTIONS.items():
+            heads = {"q": self.config.heads, "k": self.config.kv_heads}.get(field, 0)
+            setattr(layer, field, self.panels.matrix(f"{prefix}{name}.weight", heads, field in self._narrow))
+            if f"{prefix}{name}.bias" in self._stored:
+                getattr(layer, field).bias = self.vector(f"{prefix}{name}.bias", paired=bool(heads))
 
-def _rotations(cosine: np.ndarray, sine: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """cos and sin [positions, head_dim] for neighbours that are rotated together; the first one's sine is negative."""
-    cosine, sine = cosine.astype(np.float32), sine.astype(np.float32)
-    return np.repeat(cosine, 2, axis=1), np.stack([-sine, sine], axis=2).reshape(len(sine), -1)
+    def _rotations(self, theta: float, scaling: RopeScaling | None) -> tuple[int, int]:
+        """Addresses of a layer's `cosine` and `sine` (step.h), which stay alive as long as this."""
+        tables = rotary.tables(self.config.head_dim, theta, self.positions, scaling)
+        cosine, sine = (table.astype(np.float32) for table in tables)
+        cosine, sine = np.repeat(cosine, 2, axis=1), np.stack([-sine, sine], axis=2)
+        self._kept += [cosine, sine]
+        return cosine.ctypes.data, sine.ctypes.data

@@ -12,7 +12,7 @@ from functools import cache
 
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 5
+INTERFACE = 6
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
@@ -31,14 +31,16 @@ class Matrix(ctypes.Structure):
 class Layer(ctypes.Structure):
     _fields_ = [
         *((name, _POINTER) for name in ("input_norm", "post_norm", "q_norm", "k_norm")),
+        *((name, _POINTER) for name in ("attention_output_norm", "mlp_output_norm", "cosine", "sine")),
         *((name, Matrix) for name in ("q", "k", "v", "out", "gate", "up", "down")),
+        ("window", _LONG),
     ]
 
 
 class Network(ctypes.Structure):
     _fields_ = [
         ("layers", ctypes.POINTER(Layer)),
-        *((name, _POINTER) for name in ("norm", "cosine", "sine")),
+        ("norm", _POINTER),
         ("embedding", Matrix),
         ("head", Matrix),
         *(
@@ -53,14 +55,18 @@ class Network(ctypes.Structure):
                 "vocabulary",
                 "positions",
                 "whole_block",
+                "gelu",
             )
         ),
-        ("epsilon", ctypes.c_double),
+        *((name, ctypes.c_double) for name in ("epsilon", "embedding_scale", "query_scale")),
     ]
 
 
 class KeyValues(ctypes.Structure):
-    _fields_ = [("keys", _POINTER), ("values", _POINTER), ("scales", _POINTER), ("slots", _LONG), ("length", _LONG)]
+    _fields_ = [
+        *((name, _POINTER) for name in ("keys", "values", "scales")),
+        *((name, _LONG) for name in ("slots", "length", "number_bytes")),
+    ]
 
 
 class RankGroup(ctypes.Structure):
@@ -95,11 +101,16 @@ class Tapped(ctypes.Structure):
     _fields_ = [("taps_to_hidden", Matrix), ("norm", _POINTER), ("taps", _POINTER)]
 
 
+class Crew(ctypes.Structure):
+    _fields_ = [("openmp", _POINTER), ("threads", _LONG)]
+
+
 class Product(ctypes.Structure):
     _fields_ = [
         ("weight", Matrix),
         *((name, _POINTER) for name in ("x", "base", "y", "scratch")),
         *((name, _LONG) for name in ("scratch_bytes", "rows")),
+        ("crew", ctypes.POINTER(Crew)),
     ]
 
 
@@ -129,10 +140,6 @@ class Routed(ctypes.Structure):
         *((name, _POINTER) for name in ("x", "weights", "chosen", "y", "scratch")),
         *((name, _LONG) for name in ("scratch_bytes", "rows", "k")),
     ]
-
-
-class Crew(ctypes.Structure):
-    _fields_ = [("openmp", _POINTER), ("threads", _LONG)]
 
 
 _SIGNATURES: Signatures = {

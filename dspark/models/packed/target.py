@@ -1,17 +1,18 @@
 """A target whose weights stay packed: one native call is a whole pass, from token ids to logits and taps.
 
-It takes the place of `torch_target.TorchTarget` on CPUs, and needs no torch. Text with and without
-speculation, alone and in a batch, is the same: see `packed_network`.
+It takes the place of `TorchTarget` on CPUs, and needs no torch. Text with and without
+speculation, alone and in a batch, is the same: see `network.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import fields
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.packed.native_support import obstacle
-from dspark.models.packed.network import Names, PackedCache, PackedNetwork, PassResult
+from dspark.models.packed.network import Arithmetic, Names, PackedCache, PackedNetwork, PassResult
 from dspark.models.packed.step_library import PANEL_COLUMNS
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
@@ -27,7 +28,7 @@ class PackedTarget:
 
     stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
     activations of 8 bits where that is quicker, which moves logits by some 3 percent (else by 0.1).
-    threads: of a pass; by default `step_library.threads()`. kv_in_bytes: keys and values of 8 bits.
+    threads: of a pass; by default `step_library.threads()`. kv_bytes: `number_bytes` of its `PackedCache`.
     share: the part that this rank keeps and computes; `config` and the logits are then those of the part.
     """
 
@@ -42,15 +43,15 @@ class PackedTarget:
         instructions: str | None = None,
         narrow: bool = True,
         threads: int | None = None,
-        kv_in_bytes: bool = False,
+        kv_bytes: int = 2,
         share: Share | None = None,
     ) -> None:
-        if reason := obstacle(config, max_positions):
+        if reason := obstacle(config):
             raise ModelConfigError(reason)
         check_target(config, stored)
         if share is not None:
             config, stored = share.sizes(config), share.packed(stored)
-        self.config, self._kv_in_bytes = config, kv_in_bytes
+        self.config, self._kv_bytes = config, kv_bytes
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
         self._network = PackedNetwork(
@@ -60,6 +61,7 @@ class PackedTarget:
             positions=min(config.max_context, max_positions or config.max_context),
             vocabulary=config.vocab_size,
             rope_scaling=config.rope_scaling,
+            arithmetic=Arithmetic(**{field.name: getattr(config, field.name) for field in fields(Arithmetic)}),
             narrow=_NARROW if narrow else frozenset(),
             instructions=instructions,
             threads=threads,
@@ -68,7 +70,7 @@ class PackedTarget:
         self._network.forget_file()
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
-        return PackedCache(self.config, slots, length, in_bytes=self._kv_in_bytes)
+        return PackedCache(self.config, slots, length, number_bytes=self._kv_bytes)
 
     def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
         cache.copy_rows(source, slot, count, PANEL_COLUMNS[self._network.panels.code])

@@ -6,58 +6,78 @@
  */
 #include "products.h"
 
+typedef struct {
+    int64_t begin, end;
+} range;
+
 /* What is kept of one kv head of one slot in one layer. */
 typedef struct {
     char *keys, *values;
-    float *key_scales, *value_scales; /* [length] each; NULL for halves */
+    float *key_scales, *value_scales; /* [length] each; NULL unless they are bytes */
     int64_t length, head_dim;
     int format;
 } kept_head;
 
-INLINE kept_head head_at(const network *n, const key_values *c, int64_t l, int64_t slot, int64_t kv)
+INLINE kept_head head_at(const network *net, const key_values *cache, int64_t layer, int64_t slot, int64_t kv)
 {
-    const int format = c->scales ? FORMAT_BYTES : FORMAT_F16;
-    const int64_t first = ((slot * n->layer_count + l) * n->kv_heads + kv) * c->length;
-    const int64_t offset = first * n->head_dim * float_bytes(format);
-    float *scales_at = c->scales ? c->scales + 2 * first : NULL;
-    return (kept_head){c->keys + offset, c->values + offset, scales_at, scales_at ? scales_at + c->length : NULL,
-                       c->length,        n->head_dim,        format};
+    static const int formats[] = {[1] = FORMAT_BYTES, [2] = FORMAT_F16, [4] = FORMAT_F32};
+    const int64_t first = ((slot * net->layer_count + layer) * net->kv_heads + kv) * cache->length;
+    const int64_t offset = first * net->head_dim * cache->number_bytes;
+    float *scales_at = cache->scales ? cache->scales + 2 * first : NULL;
+    return (kept_head){
+        .keys = cache->keys + offset,
+        .values = cache->values + offset,
+        .key_scales = scales_at,
+        .value_scales = scales_at ? scales_at + cache->length : NULL,
+        .length = cache->length,
+        .head_dim = net->head_dim,
+        .format = formats[cache->number_bytes],
+    };
 }
 
-/* `count` numbers as they are kept: halves, or bytes with the position's scale. */
-INLINE void compress(const float *x, int64_t count, float *scales_at, int64_t position, char *to)
+/* `count` numbers as they are kept: floats, halves, or bytes with the position's scale. */
+INLINE void compress(int format, const float *x, int64_t count, float *scales_at, int64_t position, char *to)
 {
-    if (!scales_at) {
+    if (format == FORMAT_F32) {
+        memcpy(to, x, (size_t)count * 4);
+    } else if (format == FORMAT_F16) {
         for (int64_t i = 0; i < count; i += LANES)
             to_half(to + 2 * i, load(x + i));
-        return;
+    } else {
+        const float top = magnitude(x, count), inverse = top > TINY ? 127 / top : 0;
+        scales_at[position] = top / 127;
+        for (int64_t i = 0; i < count; i += LANES)
+            to_bytes(to + i, nearest(load(x + i) * inverse));
     }
-    const float top = magnitude(x, count), inverse = top > TINY ? 127 / top : 0;
-    scales_at[position] = top / 127;
-    for (int64_t i = 0; i < count; i += LANES)
-        to_bytes(to + i, nearest(load(x + i) * inverse));
+}
+
+/* `count` numbers of that many bytes into one column of a panel. */
+INLINE void into_column(const size_t bytes, const char *from, int64_t count, char *to)
+{
+    for (int64_t i = 0; i < count; i++)
+        memcpy(to + bytes * i * COLUMNS, from + bytes * i, bytes);
 }
 
 /* Keep dimensions `first` to `first + count` of a key; in 8 bits that must be all of them. */
 static void keep_key(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
-    char small[2 * LARGEST_HEAD];
+    char small[4 * LARGEST_HEAD];
     const int64_t at = (position / COLUMNS * k->head_dim + first) * COLUMNS + position % COLUMNS;
     char *to = k->keys + at * float_bytes(k->format);
-    compress(x, count, k->key_scales, position, small);
-    if (k->key_scales)
-        for (int64_t i = 0; i < count; i++)
-            to[i * COLUMNS] = small[i];
+    compress(k->format, x, count, k->key_scales, position, small);
+    if (k->format == FORMAT_F32)
+        into_column(4, small, count, to);
+    else if (k->format == FORMAT_F16)
+        into_column(2, small, count, to);
     else
-        for (int64_t i = 0; i < count; i++)
-            memcpy(to + 2 * i * COLUMNS, small + 2 * i, 2);
+        into_column(1, small, count, to);
 }
 
 static void keep_value(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
-    char small[2 * LARGEST_HEAD];
+    char small[4 * LARGEST_HEAD];
     const int bytes = float_bytes(k->format);
-    compress(x, count, k->value_scales, position, small);
+    compress(k->format, x, count, k->value_scales, position, small);
     for (int64_t i = 0; i < count; i += COLUMNS)
         memcpy(k->values + ((first + i) * k->length + position * COLUMNS) * bytes, small + i * bytes,
                (size_t)(COLUMNS * bytes));
@@ -66,12 +86,14 @@ static void keep_value(const kept_head *k, int64_t position, int64_t first, cons
 /* Scores this far below the best get no weight: their products would be subnormal numbers, which are slow. */
 #define NEGLIGIBLE -60.0f
 
-/* Scores of the first `seen` positions become weights, the rest up to `count` zeros. Returns 1 / their sum. */
-static float soften(float *w, int64_t seen, int64_t count, const float *value_scales)
+/* Scores of the positions `seen` become weights, the others up to `count` zeros. Returns 1 / their sum. */
+static float soften(float *w, range seen, int64_t count, const float *value_scales)
 {
-    const int64_t vectors_end = up(seen, LANES);
+    const int64_t vectors_end = up(seen.end, LANES);
     floats most = all(-INFINITY), total = {0};
-    store(w + seen, most);
+    for (int64_t i = 0; i < seen.begin; i++)
+        w[i] = -INFINITY;
+    store(w + seen.end, most);
     for (int64_t i = 0; i < vectors_end; i += LANES)
         most = larger(most, load(w + i));
     const float top = largest_of(most);
@@ -87,27 +109,31 @@ static float soften(float *w, int64_t seen, int64_t count, const float *value_sc
     return 1 / sum_of(total);
 }
 
-/* Attention of up to TILE rows of queries [rows, head_dim]; row r sees seen[r] positions, the last row the most. Later
- * rows' positions add exact zeros to earlier ones. */
-static void attend_rows(const kept_head *k, const float *queries, int rows, const int64_t *seen, float *weights,
+/* Attention of up to TILE rows of queries [rows, head_dim]. Row r sees the positions seen[r], which neither begin nor
+ * end before those of the row before. What only other rows see adds exact zeros, and because scores are counted from
+ * the start of a panel, a position has the same lane in every tile: so a row's bits do not depend on the others. */
+static void attend_rows(const kept_head *k, const float *queries, int rows, const range *seen, float *weights,
                         float out[][LARGEST_HEAD])
 {
     float_kernel *const times = float_kernels[k->format];
-    const int64_t count = seen[rows - 1], stride = stride_of(up(count, COLUMNS)), bytes = float_bytes(k->format);
+    const int64_t first = seen[0].begin, base = first - first % COLUMNS, count = seen[rows - 1].end - base;
+    const int64_t stride = stride_of(up(count, COLUMNS)), bytes = float_bytes(k->format);
+    const char *keys = k->keys + base * k->head_dim * bytes, *values = k->values + first * COLUMNS * bytes;
     float share[TILE];
     tile_sums y;
     for (int64_t i = 0; i < count; i += COLUMNS) {
-        times(rows, k->keys + i * k->head_dim * bytes, queries, k->head_dim, k->head_dim, y);
+        times(rows, keys + i * k->head_dim * bytes, queries, k->head_dim, k->head_dim, y);
         for (int r = 0; r < rows; r++)
             BOTH
                 store(weights + r * stride + i + h * LANES,
-                      k->key_scales ? y[r][h] * load(k->key_scales + i + h * LANES) : y[r][h]);
+                      k->key_scales ? y[r][h] * load(k->key_scales + base + i + h * LANES) : y[r][h]);
     }
-    fetch(k->values, AHEAD / 4);
+    fetch(values, AHEAD / 4);
     for (int r = 0; r < rows; r++)
-        share[r] = soften(weights + r * stride, seen[r], count, k->value_scales);
+        share[r] = soften(weights + r * stride, (range){seen[r].begin - base, seen[r].end - base}, count,
+                          k->value_scales ? k->value_scales + base : NULL);
     for (int64_t d = 0; d < k->head_dim; d += COLUMNS) {
-        times(rows, k->values + d * k->length * bytes, weights, stride, count, y);
+        times(rows, values + d * k->length * bytes, weights + first - base, stride, base + count - first, y);
         for (int r = 0; r < rows; r++)
             BOTH
                 store(out[r] + d + h * LANES, y[r][h] * share[r]);

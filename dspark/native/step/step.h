@@ -50,25 +50,31 @@ typedef struct {
 typedef struct {
     const float *input_norm, *post_norm;
     const float *q_norm, *k_norm; /* NULL without norms of the heads */
+    /* NULL where the outputs of attention and MLP are added as they are */
+    const float *attention_output_norm, *mlp_output_norm;
+    /* [positions, head_dim]; neighbours are a pair, the sine of the first is negative. NULL without rotation */
+    const float *cosine, *sine;
     matrix q, k, v, out, gate, up, down;
+    int64_t window; /* positions that a query sees, its own included; 0 for all */
 } layer;
 
 typedef struct {
     const layer *layers;
     const float *norm;
-    const float *cosine, *sine; /* [positions, head_dim]; neighbours are a pair, the sine of the first is negative */
     matrix embedding, head;
     int64_t layer_count, hidden, heads, kv_heads, head_dim, intermediate, vocabulary, positions;
     int64_t whole_block; /* 1: a request's new rows see each other in both directions, as a drafter's block does */
-    double epsilon;
+    int64_t gelu;        /* 1: the gate's activation is GELU in its tanh form, not SiLU */
+    double epsilon, embedding_scale;
+    double query_scale; /* besides 1 / sqrt(head_dim) */
 } network;
 
 /* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are
- * halves, or bytes where there are scales [slot, layer, kv_head, 2, length]. */
+ * floats, halves or bytes, as `number_bytes` says; bytes have scales [slot, layer, kv_head, 2, length]. */
 typedef struct {
     char *keys, *values;
     float *scales;
-    int64_t slots, length;
+    int64_t slots, length, number_bytes;
 } key_values;
 
 /* New tokens of one request: `count` rows from `first_row` on, at positions start, start + 1 ... of `slot`. */
@@ -108,6 +114,13 @@ typedef struct {
     const uint16_t *taps; /* [rows, inputs of taps_to_hidden] in bf16 */
 } tapped;
 
+/* Threads for work between torch's operators. `openmp` is GOMP_parallel of torch's library, because two teams on the
+ * same cores starve each other; with NULL the process's own team works. */
+typedef struct {
+    void (*openmp)(void (*work)(void *), void *context, unsigned threads, unsigned flags);
+    int64_t threads;
+} crew;
+
 /* y [rows, outputs rounded up to BLOCK] = x [rows, inputs] @ weight^T, plus `base` of y's shape unless it is NULL. */
 typedef struct {
     matrix weight;
@@ -115,6 +128,7 @@ typedef struct {
     float *y;
     void *scratch;
     int64_t scratch_bytes, rows;
+    const crew *crew; /* NULL unless torch's threads are at work too */
 } product;
 
 /* A matrix as its file has it: an output's codes are `stride` bytes after those of the one before. FP8 has a scale for
@@ -150,13 +164,6 @@ typedef struct {
     void *scratch;
     int64_t scratch_bytes, rows, k;
 } routed;
-
-/* Threads for work between torch's operators. `openmp` is GOMP_parallel of torch's library, because two teams on the
- * same cores starve each other; with NULL the process's own team works. */
-typedef struct {
-    void (*openmp)(void (*work)(void *), void *context, unsigned threads, unsigned flags);
-    int64_t threads;
-} crew;
 
 /* Calls `work(context)` in up to that many threads, which divide the job among themselves. */
 void dspark_crew_run(const crew *c, void (*work)(void *), void *context);

@@ -1,0 +1,292 @@
+/* The arithmetic of a decoder, stage by stage. In a stage every member of the team computes its share of the columns or
+ * rows, and reads only what earlier stages wrote.
+ *
+ * `BOTH` (simd.h) is a loop of `h` over the two vectors of a panel, so y[r][h] holds LANES outputs of a tile's row r.
+ */
+#include "member.h"
+
+static void norm_rows(const member *me, range rows, float *plain, const activations *out)
+{
+    const int64_t width = me->net->hidden;
+    for (int64_t r = rows.begin; r < rows.end; r++) {
+        float *line = plain ? plain + r * width : me->line;
+        rms_norm(me->x + (me->norm.chosen ? me->norm.chosen[r] : r) * width, me->norm.weight, width,
+                 (float)me->net->epsilon, line);
+        activate(out, r, 0, line, width);
+    }
+}
+
+static void normalise_many(const member *me)
+{
+    const activations out = wanted(&me->normed, me->norm.readers);
+    norm_rows(me, share_of(me, me->norm.count, TILE), me->norm.plain, &out);
+}
+
+/* The stage's normed rows. A few are normed by each member for itself, which is quicker than a stage more. */
+static activations normed_rows(const member *me)
+{
+    if (me->norm.count > TILE)
+        return me->normed;
+    const activations out = wanted(&me->few_normed, me->norm.readers);
+    norm_rows(me, (range){0, me->norm.count}, me->number ? NULL : me->norm.plain, &out);
+    return out;
+}
+
+/* `count` numbers of a head times `scale`, rotated if the layer does that. `angle`: the first one's place in the
+ * layer's tables. Pairs are neighbours. */
+static void rotate(const layer *at, int64_t angle, const float *x, int64_t count, float scale, float *out)
+{
+    if (!at->cosine) {
+        for (int64_t i = 0; i < count; i += LANES)
+            store(out + i, load(x + i) * scale);
+        return;
+    }
+    const float *cosine = at->cosine + angle, *sine = at->sine + angle;
+    for (int64_t i = 0; i < count; i += LANES)
+        store(out + i, fused(load(x + i), load(cosine + i), neighbours(load(x + i)) * load(sine + i)) * scale);
+}
+
+/* One of the three matrices whose outputs `project` counts through, and the number that its first output has there. */
+typedef struct {
+    const matrix *weight;
+    const float *head_norm;
+    int64_t first;
+} projection;
+
+/* Queries, keys and values; context rows have no queries. */
+static void project(const member *me)
+{
+    const network *net = me->net;
+    const layer *at = net->layers + me->layer;
+    const int64_t hd = net->head_dim, group = net->heads / net->kv_heads, all_rows = me->pass->rows;
+    const projection queries = {&at->q, at->q_norm, 0};
+    const projection keys = {&at->k, at->k_norm, me->tapped ? 0 : at->q.outputs};
+    const projection values = {&at->v, NULL, keys.first + at->k.outputs};
+    const int64_t unit = at->q_norm || me->cache->scales ? hd : COLUMNS; /* norms and scales need whole heads */
+    const float query_scale = (float)net->query_scale / sqrtf((float)hd);
+    const activations normed = normed_rows(me);
+    EACH_TILE(column, row, rows, values.first + at->v.outputs, unit, all_rows, net->hidden) {
+        const projection *which = &queries;
+        if (column >= values.first)
+            which = &values;
+        else if (column >= keys.first)
+            which = &keys;
+        const int64_t output = column - which->first, head = output / hd, dim = output % hd;
+        const int64_t first_query = head / group * all_rows * group + head % group;
+        _Alignas(64) float parts[TILE][LARGEST_HEAD];
+        for (int64_t i = 0; i < unit; i += COLUMNS) {
+            tile_sums y;
+            panel_product(which->weight, output + i, &normed, row, (int)rows, y);
+            for (int r = 0; r < rows; r++)
+                BOTH
+                    store(parts[r] + i + h * LANES, y[r][h]);
+        }
+        for (int r = 0; r < rows; r++) {
+            const place to = me->places[row + r];
+            const int64_t angle = to.position * hd + dim;
+            if (which->head_norm)
+                rms_norm(parts[r], which->head_norm, hd, (float)net->epsilon, parts[r]);
+            if (which == &queries) {
+                float *query = me->query + (first_query + (row + r) * group) * hd;
+                rotate(at, angle, parts[r], unit, query_scale, query + dim);
+                continue;
+            }
+            const kept_head kept = head_at(net, me->cache, me->layer, to.slot, head);
+            if (which == &keys) {
+                rotate(at, angle, parts[r], unit, 1, parts[r]);
+                keep_key(&kept, to.position, dim, parts[r], unit);
+            } else {
+                keep_value(&kept, to.position, dim, parts[r], unit);
+            }
+        }
+    }
+}
+
+/* Some query rows of a segment and a kv head, ordered by position, then by head within the group. */
+static void attend(const member *me, const segment *s, int64_t kv, range queries)
+{
+    const network *net = me->net;
+    const int64_t hd = net->head_dim, window = net->layers[me->layer].window;
+    const int group = (int)(net->heads / net->kv_heads);
+    const activations attended = WANTED(&me->attended, &net->layers[me->layer].out);
+    const kept_head kept = head_at(net, me->cache, me->layer, s->slot, kv);
+    const float *first = me->query + (kv * me->pass->rows + s->first_row) * group * hd;
+    for (int q = (int)queries.begin, rows; q < queries.end; q += rows) {
+        const int left = (int)queries.end - q;
+        range seen[TILE];
+        _Alignas(64) float out[TILE][LARGEST_HEAD];
+        rows = left / ((left + TILE - 1) / TILE); /* even tiles: a last one of one row would take as long as four */
+        for (int r = 0; r < rows; r++) {
+            const int64_t end = s->start + (net->whole_block ? s->count : (q + r) / group + 1);
+            seen[r] = (range){window && end > window ? end - window : 0, end};
+        }
+        attend_rows(&kept, first + q * hd, rows, seen, me->weights, out);
+        for (int r = 0; r < rows; r++)
+            hand_on(me, &attended, s->first_row + (q + r) / group, (kv * group + (q + r) % group) * hd, out[r], hd);
+    }
+}
+
+/* Long segments are dealt out in turns, because their rows grow longer. Many short ones are dealt by kv heads, so that
+ * keys and values are read once; few are cut evenly. */
+static void attend_all(const member *me)
+{
+    const network *net = me->net;
+    const int64_t group = net->heads / net->kv_heads, piece = group * TILE;
+    const int many = me->pass->segment_count * net->kv_heads >= 3 * me->members;
+    int dealt = 0;
+    for (const segment *s = me->pass->segments; s < me->pass->segments + me->pass->segment_count; s++) {
+        const int64_t of_head = group * s->count;
+        const range mine = share_of(me, net->kv_heads * of_head, 1);
+        for (int64_t kv = 0; kv < net->kv_heads; kv++)
+            if (many || s->count > 2 * TILE * me->members) {
+                for (int64_t q = 0; q < of_head; q += piece)
+                    if (dealt++ % me->members == me->number)
+                        attend(me, s, kv, (range){q, least(of_head, q + piece)});
+            } else {
+                const int64_t before = kv * of_head;
+                attend(me, s, kv, (range){mine.begin - least(mine.begin, before), least(of_head, mine.end - before)});
+            }
+    }
+    fetch_share(me, &net->layers[me->layer].out, COLUMNS);
+}
+
+INLINE floats silu(floats x) { return x / (exponential(-x) + 1.0f); }
+
+/* The tanh form, by (1 + tanh u) / 2 = 1 / (1 + exp -2u). Far below zero it is zero, not a slow subnormal number. */
+INLINE floats gelu(floats x)
+{
+    const floats twice_u = x * fused(x * x, all(0.044715f), all(1.0f)) * 1.59576912f; /* 2 sqrt(2 / pi) */
+    return (floats)((ints)x & ~(twice_u < NEGLIGIBLE)) / (exponential(-twice_u) + 1.0f);
+}
+
+/* The activated gate times up for this member's blocks, which are then ready for the next product. */
+static void expand(const member *me)
+{
+    const layer *at = me->net->layers + me->layer;
+    const activations normed = normed_rows(me);
+    const activations between = WANTED(&me->between, &at->down);
+    const int64_t by_gelu = me->net->gelu;
+    EACH_TILE(column, row, rows, me->net->intermediate, BLOCK, me->pass->rows, me->net->hidden) {
+        _Alignas(64) float block[TILE][BLOCK];
+        for (int i = 0; i < BLOCK; i += COLUMNS) {
+            tile_sums gate, value;
+            panel_product(&at->gate, column + i, &normed, row, (int)rows, gate);
+            panel_product(&at->up, column + i, &normed, row, (int)rows, value);
+            for (int r = 0; r < rows; r++)
+                BOTH
+                    store(block[r] + i + h * LANES, (by_gelu ? gelu(gate[r][h]) : silu(gate[r][h])) * value[r][h]);
+        }
+        for (int r = 0; r < rows; r++)
+            hand_on(me, &between, row + r, column, block[r], BLOCK);
+    }
+    fetch_share(me, &at->down, COLUMNS);
+}
+
+/* The residual stream behind a tapped layer, rounded to bf16. */
+static void tap(const member *me)
+{
+    const int64_t width = me->net->hidden;
+    const range rows = share_of(me, me->pass->rows, 1);
+    for (int64_t row = rows.begin; row < rows.end; row++)
+        for (int64_t i = 0; i < width; i += LANES) {
+            const ints bits = (ints)load(me->x + row * width + i), nan = (bits & 0x7fffffff) > 0x7f800000;
+            const ints rounded = (bits & ~nan) + 0x7fff + ((bits >> 16) & 1);
+            to_shorts(me->pass->taps + (row * me->pass->tap_count + me->tap) * width + i,
+                      (rounded | ((bits | 0x400000) & nan)) >> 16);
+        }
+}
+
+/* x += a @ m^T. In a group `take_parts` adds, and where the product is normed first, `add_normed`. */
+static void add_product(const member *me, const matrix *m, const activations *a)
+{
+    if (me->pass->group)
+        multiply(me, m, a, me->pass->rows, NULL, part_of(me, me->pass->group->rank, 0));
+    else if (me->output_norm)
+        multiply(me, m, a, me->pass->rows, NULL, me->unnormed);
+    else
+        multiply(me, m, a, me->pass->rows, me->x, me->x);
+}
+
+INLINE void add_to(float *x, const float *part, int64_t count)
+{
+    for (int64_t i = 0; i < count; i += LANES)
+        store(x + i, load(x + i) + load(part + i));
+}
+
+/* Put the parts of all ranks where a whole network has its values. */
+static void take_parts(const member *me)
+{
+    const layer *at = me->net->layers + me->layer;
+    const activations to = me->cut == HEADS ? WANTED(&me->attended, &at->out) : WANTED(&me->between, &at->down);
+    const range rows = share_of(me, me->pass->rows, TILE);
+    for (int64_t row = rows.begin; row < rows.end; row++)
+        for (int64_t rank = 0; rank < me->pass->group->size; rank++) {
+            const range columns = columns_of(me->pass->group, me->cut, rank);
+            const int64_t count = columns.end - columns.begin, in_stream = row * me->net->hidden + columns.begin;
+            if (me->cut != STREAM)
+                activate(&to, row, columns.begin, part_of(me, rank, row), count);
+            else if (me->output_norm)
+                __builtin_memcpy(me->unnormed + in_stream, part_of(me, rank, row), (size_t)count * 4);
+            else
+                add_to(me->x + in_stream, part_of(me, rank, row), count);
+        }
+}
+
+static void add_normed(const member *me)
+{
+    const int64_t width = me->net->hidden;
+    const range rows = share_of(me, me->pass->rows, 1);
+    for (int64_t row = rows.begin; row < rows.end; row++) {
+        rms_norm(me->unnormed + row * width, me->output_norm, width, (float)me->net->epsilon, me->line);
+        add_to(me->x + row * width, me->line, width);
+    }
+}
+
+static void add_attended(const member *me)
+{
+    const layer *at = me->net->layers + me->layer;
+    add_product(me, &at->out, &me->attended);
+    fetch_share(me, &at->gate, BLOCK);
+}
+
+static void add_expanded(const member *me) { add_product(me, &me->net->layers[me->layer].down, &me->between); }
+
+static void predict(const member *me)
+{
+    const activations normed = normed_rows(me);
+    multiply(me, &me->net->head, &normed, me->pass->logit_count, NULL, me->pass->logits);
+}
+
+static void embed(const member *me)
+{
+    const int64_t width = me->net->hidden;
+    const range rows = share_of(me, me->pass->rows, 1);
+    for (int64_t row = rows.begin; row < rows.end; row++) {
+        float *x = me->x + row * width;
+        if (me->pass->tokens[row] < 0)
+            __builtin_memset(x, 0, (size_t)width * 4);
+        else
+            read_column(&me->net->embedding, me->pass->tokens[row], x);
+        for (int64_t i = 0; i < width; i += LANES)
+            store(x + i, load(x + i) * (float)me->net->embedding_scale);
+    }
+}
+
+static void read_taps(const member *me)
+{
+    const matrix *m = &me->tapped->taps_to_hidden;
+    const activations taps = WANTED(&me->between, m);
+    const range rows = share_of(me, me->pass->rows, 1);
+    for (int64_t row = rows.begin; row < rows.end; row++)
+        for (int64_t first = 0; first < m->inputs; first += BLOCK) {
+            _Alignas(64) float block[BLOCK];
+            for (int i = 0; i < BLOCK; i += LANES)
+                store(block + i, (floats)(widened(me->tapped->taps + row * m->inputs + first + i) << 16));
+            activate(&taps, row, first, block, BLOCK);
+        }
+}
+
+static void mix_taps(const member *me)
+{
+    multiply(me, &me->tapped->taps_to_hidden, &me->between, me->pass->rows, NULL, me->x);
+}

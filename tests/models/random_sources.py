@@ -1,0 +1,20 @@
+"""Targets of random weights that have no files."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+
+from dspark.models.files.stored_tensor import from_floats
+from dspark.models.shapes import target_shapes
+
+
+def source_of(config):
+    rng = np.random.default_rng(0)
+    values = {n: 0.1 * rng.standard_normal(s, np.float32) + ("norm" in n) for n, s in target_shapes(config).items()}
+    return SimpleNamespace(
+        config=config,
+        stored=lambda: [(name, from_floats(value)) for name, value in values.items()],
+        weights=lambda: [(name, torch.from_numpy(value)) for name, value in values.items()],
+        close=lambda: None,
+    )
