@@ -73,7 +73,7 @@ class Answers:
 def run(
     build: Callable[[str], Spark], worker: str, options: OverlapOptions, log: Callable[[str], None]
 ) -> dict[str, object]:
-    """Measure; returns the result object (see docs/reference/benchmarks.md for the keys).
+    """Measure; returns the result object (see docs/reference/benchmark-methods.md for the keys).
 
     Args:
         build: makes a Spark rank, not started, whose worker is at the address that it is given.

@@ -167,7 +167,7 @@ def program_path(name: str) -> str:
     if found is None:
         raise UserError(
             f"--llama-server {name}: no program there that can be run: give the path of llama.cpp's llama-server, "
-            "built for this processor (docs/reference/benchmarks.md says how)"
+            "built for this processor (docs/reference/benchmark-methods.md says how)"
         )
     return found
 

@@ -106,7 +106,7 @@ class PeersOptions:
 
 
 def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmarks.md for the keys)."""
+    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
     program = program_path(options.llama_server)
 
     def peer(model: Path, mode: str = "") -> LlamaServer:

@@ -63,7 +63,7 @@ class Kernel:
 def run(
     rounds: int, vocabularies: Sequence[int] = VOCABULARIES, supports: Sequence[int] = SUPPORTS
 ) -> dict[str, object]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmarks.md for the keys)."""
+    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
     _settle_allocator()
     chosen = native.choice()
     result: dict[str, object] = {

@@ -56,7 +56,7 @@ class BenchOptions:
 
 
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmarks.md for the keys)."""
+    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
     arguments = [*options.arguments, *options.local_arguments]
     local = DsparkServer("dspark serve", options.target, options.speculative, options.room, arguments)
     arms = [Arm(ALONE, local, TARGET_ONLY), Arm(SPECULATIVE, local), Arm("with prediction", local, predicts=True)]

@@ -224,7 +224,7 @@ def run(
     trace: bool = False,
     log: Callable[[str], None] = lambda text: None,
 ) -> dict[str, object]:
-    """Run the benchmark; returns the result object (see docs/reference/benchmarks.md for the keys).
+    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys).
 
     `turns` is for one-request cases; cases with more bytes take fewer, but at least eight. With `trace`, the memory
     that the verifier's side of a round takes is measured too, in rounds of its own.
