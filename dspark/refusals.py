@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import PurePath
 
 from dspark_proto import Compatibility, ErrorCode
+from dspark_proto.limits import TEXT_BYTES_MAX
 from dspark_proto.negotiation import DRAFTER_NEEDS_2_1, REMARK, REMARK_AFTER, VERIFIER_NEEDS_2_1, Mismatch
 
 PROBE_VOCABULARY = 1
@@ -30,7 +31,7 @@ _DEFAULT_TARGETS = {
     "eb8b8eec5eb31c264cf417bac821b2d2a81de32f4689b00de204ef31f0d48b8b": "embedded (SmolLM2-135M-Instruct)",
     "e905a1ee9ef0ddaf67c3520f005b2e19ed40653eea7dc25f08b85ad70172c642": "HuggingFaceTB/SmolLM2-360M-Instruct",
 }
-"""By their identity. `worker` and `serve` begin with different ones, so these two meet most often."""
+"""By their identity, for verifiers that send no `introduction`. `worker` and `serve` begin with different ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +54,30 @@ def remark(ours: Compatibility, theirs: Compatibility, names: ModelNames) -> str
     return _OTHER_TARGET + _DEFAULT_TARGETS.get(ours.target_identity, names.target)
 
 
-def explain_to_worker(code: ErrorCode, found: Mismatch, names: ModelNames, said: str, theirs: str) -> str:
-    """said: its `remark`. theirs: the identity of the verifier's target, whose name the wire does not carry."""
+def introduction(ours: Compatibility, here: str, names: ModelNames) -> Compatibility | None:
+    """What a verifier offers once after a worker has remarked, in `here`, that its target is another.
+
+    HELLO has no field for a name, so the name takes the place of the drafter's identity. The worker refuses that HELLO
+    too, and can then say which two targets have met.
+    """
+    if not (names.target and here.partition(REMARK)[2].startswith(_OTHER_TARGET)):
+        return None
+    name = "".join(letter if " " <= letter <= "~" else "?" for letter in names.target)
+    return replace(ours, draft_identity=(_OTHER_TARGET + name)[:TEXT_BYTES_MAX])
+
+
+def introduced(theirs: Compatibility) -> str:
+    """The name of the verifier's target in an `introduction`; empty for any other HELLO."""
+    return theirs.draft_identity.removeprefix(_OTHER_TARGET) if theirs.draft_identity.startswith(_OTHER_TARGET) else ""
+
+
+def explain_to_worker(code: ErrorCode, found: Mismatch, names: ModelNames, said: str, theirs: str, name: str) -> str:
+    """said: its `remark`. theirs: the identity of the verifier's target. name: what that is called, if it is known."""
     if not said.startswith(_OTHER_TARGET):
         return explain(code, found.field, found.local, found.peer, names, same_target=bool(said))
-    name = _DEFAULT_TARGETS.get(theirs) or f"another (digest {theirs[:_SHOWN]}; its log names it)"
+    if name == names.target:
+        return f"{_other_target(name, names)} ({code.counter})"
+    name = _DEFAULT_TARGETS.get(theirs) or name or f"another (digest {theirs[:_SHOWN]}; its log names it)"
     ours = said.removeprefix(_OTHER_TARGET)
     return f"its target is {name}, and this worker's is {ours}: give both the same --target ({code.counter})"
 

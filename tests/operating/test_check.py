@@ -185,3 +185,23 @@ def test_the_alarm_follows_the_certificates_file(own_keys, monkeypatch):
     assert certificates.first_end(files)[0] == datetime(2091, 1, 1, tzinfo=UTC)
     assert certificates.warning(datetime.now(UTC) + timedelta(days=29), "it")
     assert not certificates.warning(datetime.now(UTC) + timedelta(days=31), "it")
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
+@pytest.mark.parametrize(
+    ("name", "said"),
+    [("org/Größer" + "x" * 99, "its target is org/Gr??er"), ("Smol", "both call their target Smol, but the files")],
+)
+def test_a_worker_learns_the_name_of_any_verifier_s_target(parts, keys, caplog, scheme, name, said):
+    secret, other = Security(keys.curve / "worker"), replace(parts.compatibility, **OTHER_PAIR)
+    with serving(parts, scheme, secret, ModelNames("Smol", "run/v1")) as address:
+        parameters = replace(parts.parameters(authentication=secret.authentication(address)), compatibility=other)
+        link = DraftLink(address, parameters, 1000, open_client(address, secret), names=ModelNames(name, "run/v2"))
+
+        def told():
+            link.pump()
+            return [r for r in caplog.records if r.name.startswith("dspark_workers") and said in r.getMessage()]
+
+        with closing(link):
+            wait_until(lambda: len(told()) > 1)  # also at the verifier's next attempt
+            assert "give both the same" in link.last_error

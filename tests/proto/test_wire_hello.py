@@ -325,3 +325,11 @@ def test_hello_is_one_frame_below_four_kilobytes() -> None:
     frame = VerifierConnection(parameters(100)).hello(0)
     assert len(frame) <= 4096
     assert isinstance(decode_frame(frame).message, Hello)
+
+
+def test_a_hello_with_another_compatibility_is_refused_and_the_next_one_is_our_own() -> None:
+    pair = joined()
+    other = replace(pair.verifier.parameters.compatibility, draft_identity="a name")
+    (event,) = pair.up(pair.verifier.hello(0, compatibility=other))
+    assert (event.code, event.mismatch.peer) == (ErrorCode.INCOMPATIBLE, "a name")
+    assert hello(pair).code is None

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from dspark import logs
-from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain_to_worker, remark
+from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain_to_worker, introduced, remark
 from dspark_proto import ErrorCode, RemoteProtocolError
 from dspark_proto.hello import Hello
 from dspark_proto.negotiation import Mismatch, compatibility_of
@@ -19,6 +19,8 @@ from dspark_workers.peers import Peer
 logger = logging.getLogger(__name__)
 # The conformance harness is refused hundreds of times, and sets up no log.
 logger.addHandler(logging.NullHandler())
+
+MOST_NAMES = 64
 
 
 @dataclass(slots=True)
@@ -44,6 +46,7 @@ class VerifierLog:
         self.names = ModelNames()
         self.origin: Callable[[PeerFrame], str] = lambda arrival: "local"
         self._counters = counters
+        self._targets: dict[str, str] = {}  # what refused verifiers call their targets, by identity
 
     def follow(self, server: ServerTransport) -> None:
         """Learn hosts and refused keys from the transport, if it is one on a network."""
@@ -59,7 +62,7 @@ class VerifierLog:
 
         `dspark check` learns the identities from refusals, which are no trouble.
         """
-        found, said, theirs = mismatch or Mismatch("", "", ""), "", ""
+        found, said, theirs, name = mismatch or Mismatch("", "", ""), "", "", ""
         peer.is_probe |= (found.field, found.peer) == ("vocab_size", str(PROBE_VOCABULARY))
         # These two come after authentication: a stranger learns no name.
         if hello is not None and code in (ErrorCode.INCOMPATIBLE, ErrorCode.BAD_VERSION) and self.names.target:
@@ -70,8 +73,15 @@ class VerifierLog:
                     remark(peer.connection.parameters.compatibility, offered, self.names),
                     offered.target_identity,
                 )
-        self._counters.refusals[code.counter] += not peer.is_probe
-        reason = explain_to_worker(code, found, self.names, said, theirs)
+                name = introduced(offered)
+        if name:
+            if self._targets.get(theirs) == name:
+                return said
+            if len(self._targets) >= MOST_NAMES:
+                self._targets.clear()
+            self._targets[theirs] = name
+        self._counters.refusals[code.counter] += not (peer.is_probe or name)
+        reason = explain_to_worker(code, found, self.names, said, theirs, self._targets.get(theirs, ""))
         _say(logging.WARNING, peer, "refused", code.counter, f"was refused: {reason}")
         return said
 

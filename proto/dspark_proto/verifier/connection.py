@@ -21,7 +21,7 @@ from ..events import (
     VerifierEvent,
 )
 from ..frame import encode_frame
-from ..hello import Accept, Challenge, Reject
+from ..hello import Accept, Challenge, Compatibility, Reject
 from ..limits import (
     SLOT_NONE,
     U64_MAX,
@@ -122,14 +122,18 @@ class VerifierConnection:
 
     # What the owner asks for
 
-    def hello(self, now_ns: int, version: WireVersion | None = None) -> memoryview:
+    def hello(
+        self, now_ns: int, version: WireVersion | None = None, compatibility: Compatibility | None = None
+    ) -> memoryview:
         """Ask for a connection; also after LOST. Every slot is free afterwards, without further events.
 
         ``version``: one of the parameters' versions, the first by default. Nothing is tried by itself: after
         ``Rejected`` with BAD_VERSION it is the caller who may name another. With a secret, the connection answers
         the worker's CHALLENGE by itself (see ``frames_to_send``).
+
+        ``compatibility``: offered in place of the parameters' own. Such a HELLO always ends in ``Rejected``.
         """
-        frame = self._handshake.start(now_ns, version)
+        frame = self._handshake.start(now_ns, version, compatibility)
         self._slots.retire(ErrorCode.HELLO_REQUIRED)
         self._liveness.heard(now_ns)
         return frame

@@ -6,6 +6,7 @@ HELLO's nonce. Spec: SPEC.md, sections "HELLO, ACCEPT, REJECT, CHALLENGE" and "A
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from ..connection_state import ConnectionState
@@ -16,7 +17,7 @@ from ..events import (
     VerifierEvent,
 )
 from ..frame import encode_frame
-from ..hello import Accept, Challenge, Hello, Reject
+from ..hello import Accept, Challenge, Compatibility, Hello, Reject
 from ..limits import (
     HANDSHAKE_DEADLINE_MS,
     NANOSECONDS_PER_MS,
@@ -49,9 +50,10 @@ class Handshake:
         self.drafter_nonce = b""
         self.deadline_ns = 0
 
-    def start(self, now_ns: int, version: WireVersion | None) -> memoryview:
+    def start(self, now_ns: int, version: WireVersion | None, compatibility: Compatibility | None = None) -> memoryview:
         """The frame of a new HELLO; answers to earlier ones are stale from now on."""
-        parameters = self._shared.parameters
+        own = self._shared.parameters
+        parameters = own if compatibility is None else replace(own, compatibility=compatibility)
         version = version or parameters.versions[0]
         known = version in parameters.versions
         require(known, ErrorCode.BAD_VERSION, "HELLO.wire_versions", "not one of the parameters' versions")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dspark.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain
+from dspark.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction
 from dspark_proto import (
     ErrorCode,
     Rejected,
@@ -40,7 +40,7 @@ class Handshake:
         self.answered = True  # whether the worker has answered a round since its ACCEPT
         self._version = 0
         self._hellos_unanswered = self._fruitless = self._quarantines = self._silent_hellos = 0
-        self._was_up = self._has_left = self._last_sent = False
+        self._was_up = self._has_left = self._last_sent = self._introducing = False
 
     @property
     def state(self) -> WorkerState:
@@ -57,6 +57,7 @@ class Handshake:
         sent = self._channel.client.send([self._channel.connection.hello(now, version)])
         self.next_hello_ns = now + pause_ns(self._hellos_unanswered, RETRY_MAX_S)
         self._hellos_unanswered += sent
+        self._introducing = False
         self._note_trouble(sent)
 
     def _note_trouble(self, sent: bool) -> None:
@@ -77,6 +78,8 @@ class Handshake:
 
     def rejected(self, event: Rejected) -> None:
         """No connection. Only a refused version, and a configuration that allows another one, is a reason to go on."""
+        if self._introducing:
+            return
         reason = explain(event.code, event.field, event.local, event.peer, self._names)
         self._channel.last_error = f"the worker refused: {reason}"
         self._silent_hellos = 0
@@ -84,8 +87,17 @@ class Handshake:
         if event.code is ErrorCode.BAD_VERSION and following < len(self._channel.connection.parameters.versions):
             self._version, self.next_hello_ns = following, 0
         else:
+            self._introduce(event)
             self._version = 0
             self._channel.journal.refused(event.code.counter, reason)
+
+    def _introduce(self, event: Rejected) -> None:
+        """Tell a worker that has another target what ours is called, for its log."""
+        connection = self._channel.connection
+        if offer := introduction(connection.parameters.compatibility, event.local, self._names):
+            version = connection.parameters.versions[self._version]
+            self._introducing = True
+            self._channel.client.send([connection.hello(self._channel.now_ns(), version, offer)])
 
     def accepted(self) -> bool:
         """Bring the channel up; False, and it stays down, when the worker process is in quarantine."""
