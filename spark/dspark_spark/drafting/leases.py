@@ -18,6 +18,8 @@ from dspark_proto import EMPTY_DIGEST, Lane, ProposalReady
 from dspark_proto.native import maker
 
 LOSS_PAUSE_S, LOSS_PAUSE_MAX_S = 0.2, 2.0
+LONG_CONTEXT, PAUSE_ROWS, MOST_PAUSES = 512, 128, 16
+"""From this length on, a lost slot gets a pause for every so many rows that its worker has to take in again."""
 NS = 1_000_000_000
 
 WorkerState = Literal["connecting", "up", "late", "draining", "quarantined"]
@@ -90,9 +92,15 @@ class DraftLease:
         if self.lost_ns is None:
             self.lost_ns = now if self.asked_ns is None else self.asked_ns
 
+    @property
+    def is_too_long(self) -> bool:
+        """Whether it gets no drafts, probably for its length: the worker's context is shorter, or takes it too long."""
+        return self.losses > 0 and self.known - self.start >= LONG_CONTEXT
+
     def pause_ns(self) -> int:
         """How long to leave the slot alone: nothing after one loss, then doubling."""
-        return int(NS * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2 ** min(16, max(0, self.losses - 1)) - 1)))
+        pauses = min((self.known - self.start) / PAUSE_ROWS, MOST_PAUSES) if self.is_too_long else 1
+        return int(NS * pauses * min(LOSS_PAUSE_MAX_S, LOSS_PAUSE_S * (2 ** min(16, max(0, self.losses - 1)) - 1)))
 
 
 @dataclass(frozen=True, slots=True)

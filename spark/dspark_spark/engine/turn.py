@@ -71,12 +71,14 @@ class Turn:
     def times(self, laps: Mapping[str, float]) -> TurnTimes:
         """What the planner learns from it."""
         copies = [outcome for outcome in self.outcomes if outcome.proposal and outcome.proposal.copied]
+        # What the attempts for one such request cost says nothing about drafting for the others.
+        telling = self.asked and not any(s.lease and s.lease.is_too_long for s, _ in self.batch.decoding)
         return TurnTimes(
             self.batch.decode_rows(),
             len(self.batch.decoding) + sum(outcome.accepted for outcome in self.outcomes),
             laps["verify"],
             laps["sample"],
-            sum(laps.get(name, 0.0) for name in DRAFTING_LAPS) if self.asked else None,
+            sum(laps.get(name, 0.0) for name in DRAFTING_LAPS) if telling else None,
             prefill=bool(self.batch.prefilling),
             depth=self.drafted,
             copied_rows=sum(width(outcome.proposal) - 1 for outcome in copies),

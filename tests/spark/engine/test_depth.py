@@ -13,6 +13,7 @@ import pytest
 
 from dspark.models.segments import Segment
 from dspark_proto import Lane
+from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.pacing.depth import (
     KEEP,
     LANE_WEIGHT,
@@ -482,3 +483,29 @@ def test_a_server_that_is_never_idle_makes_the_pass_that_is_due(parts, monkeypat
     assert ended.wait(120)
     rig.engine.stop()
     assert 1 in running
+
+
+def test_a_request_that_outgrows_the_worker_s_context_does_not_make_drafting_rest(parts, monkeypatch) -> None:
+    monkeypatch.setattr("dspark_spark.drafting.leases.LONG_CONTEXT", 32)
+    monkeypatch.setattr("dspark_spark.drafting.leases.LOSS_PAUSE_S", 0.0)
+    timed = DepthPlanner.timed
+
+    def with_times(self, turn):
+        """A round that fails has cost the worker the whole context again."""
+        draft_s = None if turn.draft_s is None else 0.0 if turn.depth else 0.05
+        timed(self, replace(turn, verify_s=0.01, sample_s=0.0, draft_s=draft_s))
+
+    monkeypatch.setattr(DepthPlanner, "timed", with_times)
+    settings = plain_settings(4, 256, adaptive_depth=True)
+    rig = build_rig(parts, worker=parts.worker(length=48), settings=settings, pass_seconds=flat)
+    rig.answer(range(30), max_tokens=80)
+    assert rig.labelled("proposal_discards_total")["draft_failed"] > 4
+    assert rig.answer(PROMPT, max_tokens=20).last.stats.accepted > 0
+
+
+def test_a_long_context_is_sent_again_more_rarely() -> None:
+    def pause_s(rows, losses):
+        return DraftLease(0, 1, 0, Lane.GREEDY, 1, 0.0, None, [], known=rows, losses=losses).pause_ns() / 1e9
+
+    assert [pause_s(rows, 9) for rows in (100, 1024, 10**6)] == [2, 16, 32]
+    assert pause_s(10**6, 1) == 0
