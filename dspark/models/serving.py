@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from dspark.models.config import ModelConfigError
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import TargetSource
+from dspark.models.files.zeroed import first_zeroed
 from dspark.models.outline import TargetOutline
 from dspark.models.packed import drafter as packed_drafter
 from dspark.models.packed import native_support, quantize
@@ -66,6 +67,8 @@ def load_for_serving(
     """
     packed = dtype in (PACKED, PACKED16)
     needs_packed = check_options(device, dtype, quantization, kv_cache_dtype)
+    if zeroed := first_zeroed(source.stored()):
+        raise ModelConfigError(f"{source.name} is damaged, its {zeroed} is all zeros: copy or download it again")
     obstacle = native_support.obstacle(source.config) if packed else None
     if packed and obstacle is None:
         stored = source.stored()

@@ -16,6 +16,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files import download
 from dspark.models.files.source import open_target
 from dspark.models.outline import open_outline
+from dspark.models.serving import load_for_serving
 from tests.models.test_hub import Hub, hub  # noqa: F401
 
 WEIGHTS = "model.safetensors"
@@ -160,3 +161,29 @@ def test_a_process_that_waited_for_the_lock_takes_what_the_other_brought(served,
         monkeypatch.setattr(Path, "symlink_to", refuse)
     assert (download.fetch(listed, [WEIGHTS]) / WEIGHTS).read_bytes() == served.weights
     assert served.starts == [0]
+
+
+def test_a_chat_template_that_was_edited_in_the_cache_is_never_lost(served, capsys):
+    served.files["chat_template.jinja"] = original = b"{% for m in messages %}{{ m.content }}{% endfor %}"
+    file = open_target("org/Tiny").path / "chat_template.jinja"
+
+    def template_after(edit):
+        file.write_bytes(edit)
+        os.utime(file, (1, 1))
+        return open_target("org/Tiny").tokenizer().template_source.encode(), capsys.readouterr().err
+
+    used, said = template_after(b"Mine: " + original)
+    assert (used, "was edited in the cache" in said) == (b"Mine: " + original, True)
+    for broken in (original[:-5], bytes(len(original)), b""):
+        used, said = template_after(broken)
+        assert used == original
+        assert Path(said.partition("is kept as ")[2].splitlines()[0]).read_bytes() == broken
+
+
+@pytest.mark.parametrize("dtype", ["packed", "fp32"])
+def test_zeroed_weights_of_ones_own_are_not_served(packed_pair, tmp_path, dtype):
+    folder = shutil.copytree(packed_pair.target, tmp_path / "mine")
+    data = (folder / WEIGHTS).read_bytes()
+    (folder / WEIGHTS).write_bytes(DAMAGES["zeroed"](data))
+    with pytest.raises(ModelConfigError, match=r"mine is damaged, its \S+ is all zeros"):
+        load_for_serving(open_target(str(folder)), device="cpu", dtype=dtype)

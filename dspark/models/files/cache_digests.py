@@ -6,9 +6,12 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import sys
 from contextlib import suppress
 from pathlib import Path
+
+from dspark.models.config import ModelConfigError
 
 _DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _NOTES, _DAMAGED = "dspark-checked", "damaged"
@@ -60,17 +63,33 @@ def is_damaged(file: Path) -> bool:
         return False
     if size > _LARGE:
         print(f"checking the digest of {file.name}, once ({size / 1e6:,.0f} MB)", file=sys.stderr, flush=True)
-    is_whole = matches(blob, blob.name) or (noted != _DAMAGED and _is_edited(file))
+    is_whole = matches(blob, blob.name)
+    if not is_whole and noted != _DAMAGED and (is_whole := _is_edited(file)):
+        print(f"{file} was edited in the cache, and is used as it is", file=sys.stderr, flush=True)
     remember(blob, is_whole)
     return not is_whole
 
 
 def _is_edited(file: Path) -> bool:
-    """People change a config.json where it lies, as for a longer context. JSON that is cut or zeroed does not parse."""
+    """People change a config.json or a chat template where it lies. One that is cut or zeroed does not parse."""
+    from dspark.models.text.chat_template import ChatTemplate
+
     try:
+        if file.suffix == ".jinja":
+            text = file.read_text("utf-8")
+            ChatTemplate(text, {})
+            return bool(text) and "\0" not in text
         return file.suffix == ".json" and isinstance(json.loads(file.read_bytes()), dict)
-    except (ValueError, RecursionError):
+    except (ValueError, RecursionError, ModelConfigError):
         return False
+
+
+def set_aside(file: Path) -> Path | None:
+    """A copy of a text file that is about to be fetched again: it may be an edit with a slip in it."""
+    if file.suffix in (".json", ".jinja") and (blob := blob_of(file)):
+        with suppress(OSError):  # it is missing, or the cache is full or read-only
+            return Path(shutil.copyfile(blob, _note(blob).with_name(file.name)))
+    return None
 
 
 def remember(blob: Path, is_whole: bool) -> None:

@@ -75,6 +75,8 @@ def mend(repository: str, snapshot: Path, names: Sequence[str]) -> None:
     if not (damaged := [name for name in names if cache_digests.is_damaged(snapshot / name)]):
         return
     print(f"damaged in the cache: {', '.join(damaged)} of {repository}; fetching again", file=sys.stderr, flush=True)
+    for copy in filter(None, (cache_digests.set_aside(snapshot / name) for name in damaged)):
+        print(f"in case it was edited, the old file is kept as {copy}", file=sys.stderr, flush=True)
     try:
         download.fetch(download.listing(repository, snapshot.name), damaged)
     except Exception as error:  # as in `explained`
