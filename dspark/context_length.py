@@ -56,8 +56,13 @@ def of_target(
     kv_cache_dtype: str = "auto",
     kv_cache_tokens: int | None = None,
     beside: Sequence[DecoderConfig] = (),
+    tap_bytes: int = 0,
+    host_memory: float | None = None,
 ) -> Context:
-    """memory: bytes for the whole model and its cache, on all ranks together. beside: draft models that share them."""
+    """memory: bytes for the whole model and its cache, on all ranks together. beside: draft models that share them.
+
+    tap_bytes: what a token's taps take of that memory, or of `host_memory` where the model is on a GPU.
+    """
     config = source.config
     context, dtype = Context(config.max_context, config.max_context), _dtype_in_use(config, dtype)
     if kv_cache_tokens and kv_cache_tokens < context.tokens:
@@ -69,6 +74,10 @@ def of_target(
     token_bytes = _token_bytes(config, dtype) // (2 if kv_cache_dtype == "int8" else 1)
     weights += sum(_WEIGHT_BYTES.get(dtype, 2) * _parameters(model) for model in beside)
     token_bytes += sum(_token_bytes(model, dtype) for model in beside)
+    if host_memory is None:
+        token_bytes += tap_bytes
+    elif tap_bytes:
+        context = _within(context, host_memory / 2, slots, tap_bytes)
     return _within(context, (memory - weights) * _share(device, dtype), slots, token_bytes)
 
 
@@ -126,7 +135,7 @@ def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Co
 
 
 def _share(device: str, dtype: str) -> float:
-    """Of the memory beside the weights; the rest is for activations, taps, a drafter and other programs.
+    """Of the memory beside the weights; the rest is for activations, a drafter and other programs.
 
     The compiled pass takes its cache as requests grow. Torch takes all of it at once, from a host that has other uses.
     """

@@ -104,10 +104,10 @@ def check_device(device: str) -> None:
         raise UserError(f"--device {device}: {reason}: use --device cpu, or a torch build that has it") from None
 
 
-def with_context(machine: Machine, place: Place | None = None, speculative: str = "{}", workers: int = 0) -> Machine:
+def with_context(machine: Machine, place: Place | None = None, speculative: str = "", workers: int = 0) -> Machine:
     """A prepared machine with its context chosen, if nobody has. Says what it is; raises UserError for a wrong one.
 
-    workers: how many will run the drafter of `speculative` on the same device, with the same context.
+    speculative: empty without a drafter. workers: how many will run it on the same device, with the same context.
     """
     from dspark import context_length
     from dspark.models.files.source import open_target
@@ -118,6 +118,9 @@ def with_context(machine: Machine, place: Place | None = None, speculative: str 
     if not machine.max_context:
         check_device(machine.device)
         memories = place.memories(machine.device) if place else 1
+        models, tap_bytes = _drafter_memory(machine.target, speculative, workers)
+        tap_bytes *= 1 + machine.enable_prefix_caching  # as many again are kept of requests that have ended
+        on_cpu = machine.device == "cpu"
         context = context_length.of_target(
             source,
             context_length.free_memory(machine.device) * memories,
@@ -127,25 +130,29 @@ def with_context(machine: Machine, place: Place | None = None, speculative: str 
             quantization=machine.quantization,
             kv_cache_dtype=machine.kv_cache_dtype,
             kv_cache_tokens=machine.kv_cache_tokens,
-            # A worker is not split: the one rank beside it must have room for all of it.
-            beside=_draft_model(machine.target, speculative) * workers * memories if workers else [],
+            # Workers and taps are not split: the one rank beside them must have room for all of them.
+            beside=models * memories,
+            tap_bytes=tap_bytes * memories if on_cpu else tap_bytes,
+            host_memory=None if on_cpu else context_length.free_memory("cpu"),
         )
     say(str(context))
     return replace(machine, max_context=context.tokens)
 
 
-def _draft_model(target: str, speculative: str) -> list[DecoderConfig]:
-    """Its config, if a whole model drafts: a token may take nearly as much of its cache as of the target's."""
+def _drafter_memory(target: str, speculative: str, workers: int) -> tuple[list[DecoderConfig], int]:
+    """Each worker's draft model, whose cache may be nearly as large as the target's; the bytes of a token's taps."""
     from dspark.drafter_kinds.register import kind_of
     from dspark.models.config import DecoderConfig
     from dspark.speculative import NoDrafterError
 
     try:
-        resolved = resolve_drafter(target, speculative)
+        resolved = resolve_drafter(target, speculative) if speculative else None
     except NoDrafterError:
-        return []
-    sizes = resolved and kind_of(str(resolved.directory)).sizes(resolved.directory)
-    return [sizes] if isinstance(sizes, DecoderConfig) else []
+        resolved = None
+    if resolved is None or resolved.config.tap_width or not workers:
+        return [], 2 * resolved.config.tap_width if resolved else 0
+    sizes = kind_of(str(resolved.directory)).sizes(resolved.directory)
+    return [sizes] * workers if isinstance(sizes, DecoderConfig) else [], 0
 
 
 def mention_gpu(machine: Machine) -> None:
@@ -178,13 +185,18 @@ def typed_defaults(override: str) -> dict[str, object]:
     return typed
 
 
-def sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
-    """What requests get that leave sampling parameters out, said in one line. Raises UserError for a wrong value."""
+def read_sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
+    """What requests get that leave sampling parameters out. Raises UserError for a wrong file or value."""
     from dspark.models.files.generation_config import generation_config as recommended
     from dspark_spark.http import defaults
 
     typed, config = typed_defaults(override), recommended(generation_config, target)
-    chosen = defaults.read_defaults({**config, **typed}, f"--generation-config {generation_config}")
+    return defaults.read_defaults({**config, **typed}, f"--generation-config {generation_config}")
+
+
+def sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
+    """`read_sampling_defaults`, said in one line."""
+    chosen = read_sampling_defaults(target, generation_config, override)
     changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())
     say(f"requests that name no sampling parameters get: {changed or 'the defaults of the API'}")
     return chosen
@@ -278,7 +290,7 @@ def check_key_sets(link: Link) -> None:
 def link_security(link: Link) -> Security:
     """What protects the link: a shared secret, CURVE (secret key, peers' public keys), TLS (CA, certificate, key).
 
-    Raises UserError for a set that is incomplete, and for a secret or a CURVE key that cannot be used.
+    Raises UserError for a set that is incomplete, and for a file that cannot be used.
     """
     from dspark_proto.transports import CurveFiles, Security, TlsFiles
     from dspark_proto.transports.security import read_secret
@@ -293,11 +305,28 @@ def link_security(link: Link) -> Security:
 
         _readable("--curve-secret-key", read_secret_key, secret_key)
         _readable("--curve-clients" if link.curve_clients else "--curve-server-key", read_public_keys, peers)
+        if not link.curve_clients and (count := len(read_public_keys(peers))) > 1:
+            raise UserError(f"--curve-server-key {peers}: holds {count} keys: give the worker's public key alone")
+    tls = TlsFiles(ca, certificate, key) if ca and certificate and key else None
+    if tls:
+        _check_tls(tls)
     return Security(
         psk_file=secret,
         curve=CurveFiles(secret_key, peers) if secret_key and peers else None,
-        tls=TlsFiles(ca, certificate, key) if ca and certificate and key else None,
+        tls=tls,
     )
+
+
+def _check_tls(files: TlsFiles) -> None:
+    from dspark_proto.transports import TransportError
+    from dspark_proto.transports.tls import client_context
+
+    try:
+        client_context(files)
+    except TransportError as error:
+        options = {f"{files.key}:": "--tls-key", f"{files.ca}:": "--tls-ca"}
+        option = next((flag for start, flag in options.items() if str(error).startswith(start)), "--tls-certificate")
+        raise UserError(f"{option} {error}") from None
 
 
 def _readable(option: str, read: Callable[[Path], object], path: Path) -> None:
@@ -350,7 +379,7 @@ def load_spark(machine: Machine, decoding: Decoding, link: Link | None = None, *
     others: further fields of `SparkSettings`, such as `worker` or `workers_file`.
     """
     check_device(machine.device)
-    machine = machine if machine.max_context else with_context(machine)
+    machine = machine if machine.max_context else with_context(machine, speculative=decoding.speculative)
     from dspark import speculative
     from dspark_spark.build import SparkSettings, build
     from dspark_spark.engine.engine import EngineSettings

@@ -123,3 +123,20 @@ def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, monke
     roles.with_context(machine, two_gpus, speculative, workers=3)
     roles.with_context(machine, two_gpus, '{"method": "ngram"}', workers=3)
     assert seen == [[open_target(str(sibling_pair.drafter)).config] * 6, []]
+
+
+def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, monkeypatch):
+    assert [chosen(80, device="cpu", tap_bytes=size).tokens for size in (0, 80 << 10)] == [16384, 8192]
+    assert [chosen(80, tap_bytes=80 << 10, host_memory=gib * GIB).tokens for gib in (64, 8)] == [32768, 4096]
+    seen = []
+
+    def of_target(*_, tap_bytes, **__):
+        seen.append(tap_bytes)
+        return context_length.Context(64, 64)
+
+    monkeypatch.setattr(context_length, "of_target", of_target)
+    for caching in (False, True):
+        roles.with_context(Machine(str(tiny_pair.target), enable_prefix_caching=caching), None, tiny_pair.speculative())
+    config = json.loads((tiny_pair.drafter / "config.json").read_text())
+    token = 2 * config["hidden_size"] * len(config["target_layer_ids"])
+    assert seen == [token, 2 * token]

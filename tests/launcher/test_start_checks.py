@@ -10,6 +10,7 @@ from dspark.app.cli import app
 from dspark.app.launcher import inspection
 from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
+from tests.link_keys import make_keys
 
 
 @pytest.fixture
@@ -52,7 +53,7 @@ def test_the_drafter_that_ships_bounds_the_depth_too(tmp_path):
 
 def test_check_says_what_it_could_not_look_at_and_downloads_nothing(checked, monkeypatch):
     monkeypatch.setattr("dspark.models.files.hub._download", lambda *_: pytest.fail("a download"))
-    assert "models that are not here: nobody/nothing" in checked("target: nobody/nothing").output
+    assert "files that are not here: nobody/nothing" in checked("target: nobody/nothing").output
     assert checked().output.count("\n") == 1
 
 
@@ -79,3 +80,50 @@ def test_a_host_takes_the_questions_of_earlier_and_later_launchers(packed_pair):
     facts = inspection.inspect({"old": wanted, "new": wanted | {"demands": demands}}, "", False)["services"]
     assert "error" not in json.dumps(facts["old"])
     assert "at most 8192" in facts["new"]["options"]["error"]
+
+
+@pytest.fixture
+def files(tmp_path):
+    """Beside the cluster file, whose folder is the roles' working directory."""
+    make_keys(tmp_path).tls_of("worker")
+    (tmp_path / "hot").mkdir()
+    (tmp_path / "hot/generation_config.json").write_text('{"temperature": 99}')
+    (tmp_path / "two.pub").write_text(2 * (tmp_path / "curve/worker.pub").read_text())
+    (tmp_path / "empty").touch(0o600)
+
+
+CURVE = "curve_secret_key: curve/spark, curve_server_key: curve/worker.pub, curve_clients: curve/allowed"
+TLS = "tls_ca: tls/ca.pem, tls_certificate: tls/spark.pem, tls_key: tls/spark.key"
+
+
+@pytest.mark.parametrize(
+    ("group", "secrets", "said"),
+    [
+        ("generation_config: nowhere", "", "5: groups.main.generation_config: .*a folder that has"),
+        ("generation_config: hot", "", "5: groups.main.generation_config: .*temperature 99"),
+        ("", CURVE.replace("curve/worker.pub", "two.pub"), "10: secrets.curve_server_key: .*2 keys"),
+        ("", CURVE.replace("curve/allowed", "tls/ca.pem"), "10: secrets.curve_clients: .*no CURVE key"),
+        ("", CURVE.replace("curve/spark", "two.pub"), "10: secrets.curve_secret_key: "),
+        ("", TLS.replace("tls/ca.pem", "two.pub"), "10: secrets.tls_ca: .*no CA certificate"),
+        ("", TLS.replace("spark.key", "worker.key"), "10: secrets.tls_certificate: .*no certificate with its key"),
+        ("", "api_key_file: empty", "10: secrets.api_key_file: "),
+        ("", "secret_file: hunter2hunter2hunter2", "10: secrets.secret_file: no such file [^2]*$"),
+    ],
+)
+def test_check_reads_the_files_of_this_machine_as_the_roles_will(checked, files, group, secrets, said):
+    with pytest.raises(UserError, match=f"line {said}"):
+        checked(group, top=f"secrets: {{{secrets}}}")
+
+
+def test_good_files_pass_and_those_of_other_hosts_are_left_to_preflight(checked, files):
+    for secrets in (CURVE, TLS):
+        assert checked(top=f"secrets: {{{secrets}}}").output.count("\n") == 1
+    result = checked("generation_config: nowhere", top="backend: slurm\nsecrets: {secret_file: nothing}")
+    assert "secret_file, generation_config" in result.output
+
+
+def test_preflight_reads_the_files_on_the_host(checked, files):
+    secrets = CURVE.replace("curve/allowed", "tls/ca.pem")
+    output = checked("generation_config: hot", top=f"secrets: {{{secrets}}}", mode="--preflight").output
+    assert "main: --generation-config hot: temperature 99" in output
+    assert "pool: --curve-clients tls/ca.pem" in output

@@ -31,7 +31,8 @@ def launch(
     context: typer.Context,
     file: Annotated[Path, Argument(help="The cluster file, YAML or JSON.")],
     check: Annotated[
-        bool, Option("--check", help="Only validate the file, also against the models here; no host is contacted.")
+        bool,
+        Option("--check", help="Only validate the file, also against the models and files here; no host is contacted."),
     ] = False,
     preflight: Annotated[
         bool, Option("--preflight", help="Only check the hosts: their software, models, keys, memory and ports.")
@@ -74,7 +75,7 @@ def launch(
         for _, warning in start_checks.open_contexts(cluster):
             typer.echo(f"warning: {warning}")
         if unchecked:
-            typer.echo(f"--preflight checks the options against models that are not here: {', '.join(unchecked)}")
+            typer.echo(f"--preflight checks the models and files that are not here: {', '.join(unchecked)}")
     elif dry_run:
         typer.echo(printed(cluster), nl=False)
     elif systemd:

@@ -139,8 +139,8 @@ def spark(
     machine = roles.prepare(place.share_of(machine))
     roles.mention_gpu(machine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    machine = roles.with_context(machine, place)
     decoding = _with_drafter(machine, decoding, bool(worker or workers_file))
+    machine = roles.with_context(machine, place, decoding.speculative)
     sources = {"worker": worker, "workers_file": workers_file, "copy": copy}
     load = partial(roles.load_spark, machine, decoding, link, security=security, **sources)
     run = partial(roles.serve_endpoint, defaults=defaults, tls=security.tls)

@@ -25,7 +25,7 @@ from dspark.app import cores
 from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
-from dspark.app.launcher.start_checks import Demands
+from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
 from dspark.context_length import memory_limits
 from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds import deepseek_v4, draft_model
@@ -73,7 +73,16 @@ def _service(wanted: Facts, salt: str) -> Facts:
     # Earlier launchers make no demands.
     if "demands" in wanted and not any("error" in one for one in (target, *drafters.values())):
         facts["options"] = _tried(_options, wanted, [one["directory"] for one in drafters.values()])
+    if "error" not in facts.get("options", {}) and not any("error" in one for one in (target, *keys.values())):
+        facts["options"] = _tried(_files, wanted)
     return facts
+
+
+def _files(wanted: Facts) -> Facts:
+    check_key_files(wanted["keys"])
+    if generation := wanted.get("generation"):
+        check_generation_config(generation["config"], wanted["target"], Path(), generation["override"])
+    return {}
 
 
 def _options(wanted: Facts, drafters: list[str]) -> Facts:
@@ -205,8 +214,7 @@ def _checkpoint(name: str, whole: bool) -> Facts:
 def _key(flag: str, name: str, salt: str, kind: str) -> Facts:
     path = Path(name).expanduser()
     if not path.is_file():
-        # Without the name: somebody may have written the secret itself in its place.
-        raise UserError("no such file on this host: give the path of a file, never the secret itself")
+        raise UserError(NO_SUCH_FILE)
     if flag == "--secret-file":
         # 16 bits tell two secrets apart, and are too few to confirm a guess.
         return {"digest": hashlib.sha256(salt.encode() + read_secret(path)).hexdigest()[:4]}

@@ -12,7 +12,7 @@ from dataclasses import asdict
 from typing import Any
 
 from dspark.app.launcher import gpus, room
-from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
+from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Replica, Service
 from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.room import FAIL, OK, WARN
@@ -116,7 +116,9 @@ class Preflight:
     def _questions(self, service: Service, host: str) -> dict[str, object]:
         leads = any(ranks[0] == host for ranks in service.placements)
         keys = [flag for flag in (KEY_FILES if leads else ["--secret-file"]) if flag in service.options]
+        config, override = service.option("--generation-config"), service.option("--override-generation-config")
         return {
+            "generation": {"config": config or "auto", "override": override} if leads and service.kind == SPARK else {},
             "kind": service.kind,
             "ranks": len(service.placements[0]),
             "target": self._cluster.target(service, host),

@@ -5,15 +5,19 @@ Every error begins with the flag at fault, by which the cluster file's reader fi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
+from dspark.api_keys import read_api_keys
 from dspark.app import roles
-from dspark.app.launcher.cluster import SPARK, VLLM, WORKER, Cluster, Service
+from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
 from dspark.app.settings import Link
 from dspark.errors import UserError
+
+NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
+"""Without the name: somebody may have written the secret itself in its place."""
 
 
 def check_options(service: Service) -> None:
@@ -44,6 +48,30 @@ def _needs_packed(service: Service) -> str | None:
     if dtype == "auto" and not service.on_gpu:
         dtype = serving.PACKED
     return serving.check_options(service.option("--device") or "cpu", dtype, quantization, kv_cache_dtype)
+
+
+def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
+    """Read them as the role will. names: by flag, relative to `directory`. Raises UserError."""
+    paths = {flag: directory / Path(name).expanduser() for flag, name in names.items()}
+    for flag, path in paths.items():
+        if not path.is_file():
+            raise UserError(f"{flag}: {NO_SUCH_FILE}")
+    if api_keys := paths.pop("--api-key-file", None):
+        read_api_keys(api_keys, "--api-key-file")
+    files: dict[str, Any] = {flag[2:].replace("-", "_"): path for flag, path in paths.items()}
+    roles.link_security(Link(**files))
+
+
+def check_generation_config(choice: str, target: str | None, directory: Path, override: str | None) -> None:
+    """target: None where it is not on this machine. Raises UserError."""
+    from dspark.models.files.generation_config import AUTO, NOTHING, generation_config
+
+    if choice not in (AUTO, NOTHING):
+        choice = str(directory / Path(choice).expanduser())
+    elif target in (None, "embedded"):
+        return
+    if generation_config(choice, target or ""):  # else the endpoint's models need not be imported
+        roles.read_sampling_defaults(target or "", choice, override or "{}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +128,7 @@ class Demands:
 
 
 def check_here(cluster: Cluster, service: Service) -> list[str]:
-    """Check a service against the models that this machine has too; returns the names of the others.
+    """Check a service against the models and files that this machine has too; returns the names of the others.
 
     Nothing is downloaded. Raises UserError.
     """
@@ -111,8 +139,10 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
     host, demands = service.placements[0][0], Demands.of(service)
     name = cluster.target(service, host)
-    if (target := _here(cluster, host, name)) is None:
-        return [name]
+    target = _here(cluster, host, name)
+    files = _check_files(cluster, service, target)
+    if target is None:
+        return [name, *files]
     demands.check_target(target)
     names = cluster.drafters(service)
     if cluster.chooses_drafter(service):
@@ -122,7 +152,21 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
         names = [sibling.name] if sibling else []
     found = {name: _here(cluster, host, name) for name in names}
     demands.check_drafters(target, [where for where in found.values() if where])
-    return [name for name, where in found.items() if where is None]
+    return [*(name for name, where in found.items() if where is None), *files]
+
+
+def _check_files(cluster: Cluster, service: Service, target: str | None) -> list[str]:
+    """Returns the keys of those that lie on other machines."""
+    keys = {flag: name for flag in KEY_FILES if (name := service.option(flag))}
+    choice = service.option("--generation-config") or "auto"
+    if cluster.backend != "local":
+        flags = [*keys, *["--generation-config"] * (choice not in ("auto", "vllm"))]
+        return [flag[2:].replace("-", "_") for flag in flags]
+    directory = Path(cluster.hosts[service.placements[0][0]].directory).expanduser()
+    check_key_files(keys, directory)
+    if service.kind == SPARK:
+        check_generation_config(choice, target, directory, service.option("--override-generation-config"))
+    return []
 
 
 def _here(cluster: Cluster, host: str, name: str) -> str | None:

@@ -1,0 +1,21 @@
+"""A server says at its start when it cannot chat."""
+
+import shutil
+
+import pytest
+
+from dspark.app import roles
+from dspark.app.settings import Decoding, Http, Machine
+from dspark_spark.http.defaults import SamplingDefaults
+
+
+@pytest.mark.parametrize("has_template", [True, False])
+def test_a_model_without_a_chat_template_is_warned_of(tiny_pair, tmp_path, monkeypatch, capsys, has_template):
+    folder = shutil.copytree(tiny_pair.target, tmp_path / "mine")
+    if not has_template:
+        (folder / "tokenizer_config.json").unlink()
+    monkeypatch.setattr(roles, "_listen", lambda *_: None)
+    machine = Machine(str(folder), dtype="fp32", threads=1, slots=1, max_context=32)
+    spark = roles.load_spark(machine, Decoding('{"num_speculative_tokens": 0}'), worker=None)
+    roles.serve_endpoint(spark, roles.Endpoint(Http(), []), SamplingDefaults())
+    assert ("has no chat template, so only /v1/completions works" in capsys.readouterr().out) != has_template
