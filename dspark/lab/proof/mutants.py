@@ -29,6 +29,8 @@ from dspark.lab.proof.worker_steps import (
     zero_counts_pass,
 )
 
+_SAME = "same distribution"
+
 
 @dataclass(frozen=True)
 class Mutant:
@@ -68,7 +70,7 @@ _RATIO: dict[str, tuple[str, bool, bool]] = {
     "correction on the support of q only": ("the residual forgets tokens that q cannot draft", True, True),
     "correction from q": ("after a rejection the drafter's row is sampled", True, True),
     "correction from absolute difference": ("|p - q| instead of (p - q)+", True, True),
-    "correction from p without x": ("the correction of one-entry rows behind the acceptance p/q", True, True),
+    "correction from p without x": ("the correction of one-entry rows after the acceptance p/q", True, True),
     "correction row off by one": ("the residual of the next position's target row", True, False),
     "correction reuses the acceptance coin": ("one number decides the rejection and the correction", True, True),
     "correction reuses the proposal number": ("the correction knows the number that drew x", True, False),
@@ -243,10 +245,10 @@ def _sources() -> list[Mutant]:
 
 
 def _equivalents() -> list[Mutant]:
-    found = [_mutant("ratio", name, "same law", None, step) for name, step in zoo.EQUIVALENTS.items()]
-    found += [_mutant("block", name, "same law", None, step) for name, step in block_steps.BLOCK_EQUIVALENTS.items()]
-    found += [_mutant("match", name, "same law", None, step) for name, step in lanes.MATCH_EQUIVALENTS.items()]
-    found += [_mutant("sharded", name, "same law", None, step) for name, step in shard_steps.SHARD_EQUIVALENTS.items()]
+    found = [_mutant("ratio", name, _SAME, None, step) for name, step in zoo.EQUIVALENTS.items()]
+    found += [_mutant("block", name, _SAME, None, step) for name, step in block_steps.BLOCK_EQUIVALENTS.items()]
+    found += [_mutant("match", name, _SAME, None, step) for name, step in lanes.MATCH_EQUIVALENTS.items()]
+    found += [_mutant("sharded", name, _SAME, None, step) for name, step in shard_steps.SHARD_EQUIVALENTS.items()]
     found.append(
         _mutant(
             "memory",
@@ -256,9 +258,9 @@ def _equivalents() -> list[Mutant]:
             Memory(same_numbers=True, stale_rule=False),
         )
     )
-    found.append(_mutant("memory", "fresh keys at a fixed depth", "same law", None, Memory(stale_rule=False)))
+    found.append(_mutant("memory", "fresh keys at a fixed depth", _SAME, None, Memory(stale_rule=False)))
     found.append(
-        _mutant("drawn", "draw in order of probability", "other tokens, same law", None, in_order_of_probability)
+        _mutant("drawn", "draw in order of probability", f"other tokens, {_SAME}", None, in_order_of_probability)
     )
     found.append(_mutant("chain", "fillers are verified", "their rows are true", None, source_laws.fillers_as_drafts))
     return found

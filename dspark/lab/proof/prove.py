@@ -28,10 +28,10 @@ from dspark.lab.proof.verdicts import MutantResult, Proof, TierResult, judge
 
 Log = Callable[[str], None]
 TITLES = {
-    "0": "exact joint laws",
+    "0": "exact joint distributions",
     "1": "implementation equals oracle",
-    "2": "law of the real path",
-    "3": "law of the real path under faults",
+    "2": "served texts",
+    "3": "served texts under faults",
 }
 
 

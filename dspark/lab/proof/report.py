@@ -62,7 +62,7 @@ def _verdict(proof: Proof) -> str:
 
 
 def _tables(proof: Proof) -> list[Table]:
-    yes_no = {True: "yes", False: "no", None: "no law"}
+    yes_no = {True: "yes", False: "no", None: "does not apply"}
     tiers: Rows = [
         (t.tier, t.title, str(t.passed + t.failed), str(t.cases), str(t.failed), f"{t.seconds:.1f}")
         for t in proof.tiers
@@ -116,19 +116,23 @@ def _test_rows(proof: Proof) -> Rows:
 
 
 def _intro(proof: Proof) -> list[str]:
+    command = f"dspark prove{' --quick' if proof.mode == 'quick' else ''} --seed {proof.seed}"
     served = (
-        f"Tiers 2 and 3 served a tiny pair of random weights with {proof.configuration}. Depths were planned on "
-        "fixed step times, and the long texts of the token-by-token rule in Tier 2 were drafted at a fixed depth. "
-        "Tests of the other sources of drafts carry their names."
+        f"Tiers 2 and 3 served a tiny pair of random weights, using {proof.configuration}. The engine planned depths "
+        "on fixed step times, and drafted the long texts of the token-by-token rule at a fixed depth. A test of "
+        "another source of drafts has that source in its name."
     )
     return [
+        f"This report says whether speculation leaves the target's distribution unchanged. `{command}` wrote it, with "
+        f"`dspark {proof.version}`, in {proof.seconds:.0f} s.",
         f"**{_verdict(proof)}.**",
-        f"`dspark {proof.version}`, `dspark prove{' --quick' if proof.mode == 'quick' else ''} --seed {proof.seed}`, "
-        f"{proof.seconds:.0f} s. Tiers 0 and 1 compare fractions and integers with `==`; the tests of Tiers 2 and 3 "
-        f"were fixed before the run and are judged together, by Holm's rule, at {ALPHA:g}.",
+        "Tiers 0 and 1 compare fractions and integers exactly. Tiers 2 and 3 are statistical tests, which were chosen "
+        f"before the run. They are judged together by Holm's rule at {ALPHA:g}, so a test passes if its p-value is "
+        "above its threshold. The facts confirm that the run had something to test, such as rejected drafts. "
+        "Outside the column of p-values, p is the target distribution, and q the draft distribution.",
         *([served] if proof.configuration else []),
-        "A mutant is the sampler with one deliberate mistake: a suite that does not catch all of them proves nothing. "
-        "Equivalents are other code with the same law, and must not be caught.",
+        "A mutant is the sampler with one deliberate mistake, and the run must catch every one. An equivalent is other "
+        "code with the same distribution, and the run must flag none.",
     ]
 
 

@@ -63,7 +63,7 @@ def sharded_law(toy: Toy, bounds: tuple[int, ...], depth: int, length: int, rank
 
     laws = LocalGroup(len(bounds) - 1).run(work)
     if any(law != laws[0] for law in laws):
-        raise RuntimeError("the ranks found different laws")
+        raise RuntimeError("the ranks found different distributions")
     return laws[0]
 
 

@@ -95,7 +95,7 @@ def _lane_claim(lane: str, toy: Toy, depth: int, length: int) -> LawClaim:
         step: Step = getattr(subject, lane)
         return joint_law(toy, depth, length, step, subject.drawn)
 
-    name = f"{lane}, {toy.name}, depth {depth}: joint law of {length} tokens"
+    name = f"{lane}, {toy.name}, depth {depth}: joint distribution of {length} tokens"
     return LawClaim(name, parts(lane, "drawn"), seen, _target(toy, length))
 
 
@@ -131,7 +131,7 @@ def _rounds() -> Iterator[Claim]:
     """Not only the tokens: how many one round appends, jointly with them."""
     for toy in TOYS:
         for prefix in ((), (0,), (1, 2)):
-            name = f"{toy.name}, behind {list(prefix)}: one round of depth 2"
+            name = f"{toy.name}, after {list(prefix)}: one round of depth 2"
             wanted = (oracle.round_law, oracle.match_round_law)
             for lane, law in zip(("ratio", "match"), wanted, strict=True):
                 yield LawClaim(
@@ -143,7 +143,9 @@ def _rounds() -> Iterator[Claim]:
     yield FactClaim("first draft is accepted with sum min(p, q) and sum p q", parts("ratio", "match"), _acceptance, 4)
     yield FactClaim("block: drafts accepted as its definition says", parts("block"), _block_acceptance, 4)
     yield FactClaim("block: no fewer drafts accepted than token by token", frozenset(), _block_gain, 6)
-    yield FactClaim("serving constants: joint law of two tokens within 12 / 2**64", parts("ratio"), _serving_constants)
+    yield FactClaim(
+        "serving constants: joint distribution of two tokens within 12 / 2**64", parts("ratio"), _serving_constants
+    )
 
 
 def _one_round(lane: str, toy: Toy, prefix: Prefix, subject: Subject) -> SequenceLaw:
@@ -203,7 +205,7 @@ def _edited(length: int, depths: tuple[int, ...] = (0, 1, 2, 3)) -> Iterator[Law
     for toy in EDITED_TOYS:
         for depth in depths:
             yield LawClaim(
-                f"processors, {toy.name}, depth {depth}: joint law of {length} tokens",
+                f"processors, {toy.name}, depth {depth}: joint distribution of {length} tokens",
                 parts("edited"),
                 partial(_edited_law, toy, depth, length),
                 _target(toy, length),
@@ -229,7 +231,7 @@ def _shards(*, few: bool = False) -> Iterator[LawClaim]:
         cases.append(("two shards", DENSE, (0, 2, 4), 2, 2))
     for name, toy, bounds, depth, length in cases:
         yield LawClaim(
-            f"{name} {list(bounds)}, {toy.name}, depth {depth}: joint law of {length} tokens",
+            f"{name} {list(bounds)}, {toy.name}, depth {depth}: joint distribution of {length} tokens",
             parts("sharded"),
             partial(_sharded_law, toy, bounds, depth, length),
             _target(toy, length),
@@ -258,41 +260,41 @@ def _admission() -> Iterator[Claim]:
     for toy in toys:
         for head_name, head in _HEADS.items():
             yield LawClaim(
-                f"early stop, {toy.name}, {head_name}: joint law of 3 tokens",
+                f"early stop, {toy.name}, {head_name}: joint distribution of 3 tokens",
                 parts("admission"),
                 partial(_admitted_law, toy, head),
                 _target(toy, 3),
             )
             for rule_name, rule in _RULES.items():
                 yield LawClaim(
-                    f"{rule_name}, {toy.name}, {head_name}: joint law of 3 tokens",
+                    f"{rule_name}, {toy.name}, {head_name}: joint distribution of 3 tokens",
                     frozenset(),
                     partial(_stopped_law, toy, head, rule),
                     _target(toy, 3),
                 )
     for head_name, head in _HEADS.items():
         yield LawClaim(
-            f"early stop of a block, {head_name}: joint law of 3 tokens",
+            f"early stop of a block, {head_name}: joint distribution of 3 tokens",
             parts("admission", "block"),
             partial(_admitted_block, replace(PLAIN, grid=TINY), head),
             _target(replace(PLAIN, grid=TINY), 3),
         )
     yield LawClaim(
-        "DSpark appendix A: joint law of 2 tokens",
+        "DSpark appendix A: joint distribution of 2 tokens",
         parts("admission"),
         lambda subject: admitted_law(APPENDIX_A, 2, 2, subject.admission, appendix_a_head),
         _target(APPENDIX_A, 2),
     )
     for head_name, head in {**_HEADS, "saturated head": saturated}.items():
         yield LawClaim(
-            f"two requests share a budget, {head_name}: joint law of 2 tokens each",
+            f"two requests share a budget, {head_name}: joint distribution of 2 tokens each",
             parts("shared"),
             partial(_pair_law, head),
             partial(independent_law, 2),
             heads=(0, 2),
         )
     yield LawClaim(
-        "rounds that remember discarded drafts: joint law of 3 tokens",
+        "rounds that remember discarded drafts: joint distribution of 3 tokens",
         parts("memory"),
         lambda subject: remembering_law(APPENDIX_A, subject.memory, 3),
         _target(APPENDIX_A, 3),
@@ -331,7 +333,9 @@ def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[LawClaim]:
         for slices in (4,) if few else (4, 20):
             laws[f"a reply prepared in up to {slices} passes", "ahead", 3] = partial(_ahead, toy, lane, slices)
         for (name, part, length), law in laws.items():
-            yield LawClaim(f"{lane}, {name}: joint law of {length} tokens", parts(part), law, _target(toy, length))
+            yield LawClaim(
+                f"{lane}, {name}: joint distribution of {length} tokens", parts(part), law, _target(toy, length)
+            )
 
 
 def _chain(toy: Toy, lane: str, cut: bool, subject: Subject) -> SequenceLaw:

@@ -114,7 +114,7 @@ class Proof:
         for tier in self.tiers:
             yield from (f"tier {tier.tier}: {failure}" for failure in tier.failures)
         yield from (f"survivor: {name} is not caught by any claim" for name in self.survivors)
-        yield from (f"equivalent: {name} has the same law and was flagged" for name in self.flagged)
+        yield from (f"equivalent: {name} has the same distribution and was flagged" for name in self.flagged)
         yield from (f"mutant: {name} does not show in the first token as the zoo says" for name in self.misdescribed)
 
     def as_object(self) -> dict[str, object]:
