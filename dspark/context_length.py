@@ -78,7 +78,8 @@ def of_target(
         token_bytes += tap_bytes
     elif tap_bytes:
         context = _within(context, host_memory / 2, slots, tap_bytes)
-    return _within(context, (memory - weights) * _share(device, dtype), slots, token_bytes)
+    share = _share(device, native_support.computes(config, device, dtype))
+    return _within(context, (memory - weights) * share, slots, token_bytes)
 
 
 def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -> Context:
@@ -86,13 +87,14 @@ def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -
     if loading.length:
         return Context(min(loading.length, spec.max_context), spec.max_context)
     context, dtype, sizes = Context(spec.max_context, spec.max_context), loading.dtype, kind.sizes(spec.location)
+    compiled = dtype.startswith("packed")
     if isinstance(sizes, DecoderConfig):
-        dtype = _dtype_in_use(sizes, dtype)
+        dtype, compiled = _dtype_in_use(sizes, dtype), native_support.computes(sizes, loading.device, dtype)
     if spec.tail is not None:  # it keeps a window, and only its table of rotations grows with the context
         return _within(context, memory / 100, 1, 8 * sizes.head_dim)
     assert isinstance(sizes, DecoderConfig | DrafterConfig)  # every other network keeps a window
     weights = _WEIGHT_BYTES.get(dtype, 2) * _parameters(sizes)
-    budget = (memory - weights) * _share(loading.device, dtype)
+    budget = (memory - weights) * _share(loading.device, compiled)
     if loading.device != "cpu":  # a further slot takes the padding of its rounds
         budget *= loading.slots / (loading.slots + 1)
     return _within(context, budget, loading.slots, _token_bytes(sizes, dtype))
@@ -134,12 +136,12 @@ def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Co
     return Context(tokens, context.own, bound)
 
 
-def _share(device: str, dtype: str) -> float:
+def _share(device: str, compiled: bool) -> float:
     """Of the memory beside the weights; the rest is for activations, a drafter and other programs.
 
     The compiled pass takes its cache as requests grow. Torch takes all of it at once, from a host that has other uses.
     """
-    return 0.25 if device == "cpu" and not dtype.startswith("packed") else 0.5
+    return 0.25 if device == "cpu" and not compiled else 0.5
 
 
 def _token_bytes(sizes: DecoderConfig | DrafterConfig, dtype: str) -> int:

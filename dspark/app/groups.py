@@ -53,9 +53,9 @@ def _process(
         "--device": machine.device.partition(":")[0],
         "--dtype": machine.dtype,
     }
-    if machine.dtype.startswith("packed"):
+    if machine.device == "cpu" and machine.dtype != "bf16":
         common["the compiled library"] = "none" if step_library.library() is None else "one"
-    else:
+    if not machine.dtype.startswith("packed"):
         common["torch's version"] = metadata.version("torch")
     return RankProcess(place, command, machine.device, common | facts, secret)
 

@@ -1,4 +1,4 @@
-"""Load models for serving: packed, in native passes, where that can be, else on torch.
+"""Load models for serving: in native passes where that can be, else on torch.
 
 torch is imported only where it computes: it takes seconds and 200 MB of every process.
 """
@@ -69,22 +69,20 @@ def load_for_serving(
     needs_packed = check_options(device, dtype, quantization, kv_cache_dtype)
     if zeroed := first_zeroed(source.stored()):
         raise ModelConfigError(f"{source.name} is damaged, its {zeroed} is all zeros: copy or download it again")
-    obstacle = native_support.obstacle(source.config) if packed else None
-    if packed and obstacle is None:
-        stored = source.stored()
-        if quantization != quantize.NONE:
-            stored = quantize.quantized(stored, quantization)
+    if native_support.computes(source.config, device, dtype) and (packed or share is None or share.in_blocks):
+        stored = quantize.quantized(source.stored(), quantization) if packed else quantize.expanded(source.stored())
         target = PackedTarget(
             source.config,
             dict(stored),
             max_positions=max_positions,
             narrow=dtype == PACKED,
             threads=threads,
-            kv_bytes=1 if kv_cache_dtype == "int8" else 2,
+            kv_bytes=(1 if kv_cache_dtype == "int8" else 2) if packed else 4,
             share=share,
         )
         source.close()
         return target, dtype
+    obstacle = native_support.obstacle(source.config)
     if needs_packed:
         raise ModelConfigError(
             f"{needs_packed}: this target cannot run from packed weights, because {obstacle}: leave the option out"

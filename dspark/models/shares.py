@@ -121,9 +121,14 @@ class Share:
             return replace(own, draft_vocab_size=len(self.predicted))
         return replace(own, vocab_size=len(self.predicted))
 
+    @property
+    def in_blocks(self) -> bool:
+        """Whether every rank has whole blocks of every matrix, which the compiled pass needs."""
+        return not any(bound % BLOCK for bounds in self.bounds for bound in bounds)
+
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
         """This rank's outputs of every tensor. Raises ModelConfigError where it gets no whole blocks."""
-        if any(bound % BLOCK for bounds in self.bounds for bound in bounds):
+        if not self.in_blocks:
             raise ModelConfigError(
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from dspark import context_length
 from dspark.models.files.source import TargetSource, open_target
-from dspark.models.on_torch import decode_library
+from dspark.models.packed import step_library
 from dspark.models.packed.weights import best_instructions
 from dspark.models.segments import Target
-from dspark.models.serving import PACKED, PACKED16, load_for_serving
+from dspark.models.serving import load_for_serving
 from dspark.models.shares import Share
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.parallel.group import RankGroup
@@ -145,9 +145,8 @@ def _load(settings: SparkSettings, source: TargetSource, length: int, share: Sha
 
 def _kernels(dtype: str, device: str) -> str:
     """What computes the target: another set of instructions can differ in the last bit."""
-    if dtype in (PACKED, PACKED16):
-        return best_instructions()
-    return "native" if device == "cpu" and decode_library.library() is not None else "torch"
+    compiled = device == "cpu" and dtype != "bf16" and step_library.library() is not None
+    return best_instructions() if compiled else "torch"
 
 
 def _drafts(

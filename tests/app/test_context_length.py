@@ -56,6 +56,12 @@ def test_a_window_does_not_shorten_the_default():
     assert chosen(1000, replace(LLAMA_8B, windows=(4096,) * 32), device="cpu", dtype="packed").tokens == 131072
 
 
+@compiled
+def test_fp32_has_more_room_in_the_compiled_pass_than_on_torch():
+    configs = LLAMA_8B, replace(LLAMA_8B, intermediate_size=14337)
+    assert [chosen(80, config, device="cpu", dtype="fp32").tokens for config in configs] == [8192, 4096]
+
+
 def test_a_containers_limit_counts(monkeypatch):
     monkeypatch.setattr(context_length, "memory_limits", lambda: [12345])
     assert context_length.free_memory("cpu") == 12345

@@ -5,6 +5,7 @@ import pytest
 import torch
 
 from dspark.models.coded import Experts, bf16_linear, decode_fp8, experts_on_torch, fp8_linear, on_cpu
+from dspark.models.on_torch import crew
 from dspark.models.packed.step_library import usable_instructions
 from tests.models import coded_cases as cases
 from tests.models.coded_cases import LIMIT, distance, normal
@@ -58,7 +59,7 @@ def test_experts_refuse_other_shapes():
 def threads(request, monkeypatch):
     """Sets the number of threads, in torch's team or in the one for a torch without OpenMP."""
     if request.param == "own":
-        monkeypatch.setattr(on_cpu, "_openmp", lambda: None)
+        monkeypatch.setattr(crew, "_openmp", lambda: None)
     yield torch.set_num_threads
     torch.set_num_threads(1)
 
@@ -103,4 +104,4 @@ def test_real_sizes_take_the_compiled_products_on_torchs_threads():
     assert isinstance(fp8_linear(*cases.fp8(8, 1024), "cpu", torch.float32), on_cpu.Product)
     assert isinstance(bf16_linear(np.zeros((8, 256), np.uint16), "cpu", torch.float32), on_cpu.Product)
     assert on_cpu.takes_experts(4096, 2048)
-    assert bool(on_cpu._openmp()) == torch.backends.openmp.is_available()
+    assert bool(crew._openmp()) == torch.backends.openmp.is_available()

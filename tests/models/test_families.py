@@ -111,16 +111,21 @@ def error(logits, reference):
     return float((logits - wanted).abs().max() / wanted.abs().max())
 
 
-@pytest.mark.parametrize("dtype", ["fp32", pytest.param("packed16", marks=needs_native)])
-def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype):
+@pytest.mark.parametrize(
+    ("dtype", "compiled"),
+    [("fp32", False), *(pytest.param(dtype, True, marks=needs_native) for dtype in ("fp32", "packed16"))],
+)
+def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, compiled, monkeypatch):
+    if not compiled:
+        monkeypatch.setattr(step_library, "library", lambda: None)
     for source in sources:
         model, used = load_for_serving(source, device="cpu", dtype=dtype, max_positions=48)
-        assert used == dtype
+        assert (used, isinstance(model, PackedTarget)) == (dtype, compiled)
         cache, logits = model.new_cache(2, 48), []
         for start, end in ((0, 8), (8, 9), (9, 10), (10, 41), (41, 42), (42, 48)):
             logits.append(torch.as_tensor(model.forward(cache, [Segment(1, start, TOKENS[start:end])]).logits).clone())
         difference = error(torch.cat(logits), reference)
-        print(f"\n{case.family} {type(source).__name__} {used} {difference:.1e}")
+        print(f"\n{case.family} {type(source).__name__} {type(model).__name__} {used} {difference:.1e}")
         assert difference < (2e-5 if used == "fp32" else 1e-2)
 
 

@@ -11,9 +11,9 @@ import torch
 from torch.nn import functional as F
 
 from dspark.models.on_torch import fp32_products
-from dspark.models.on_torch.decode_library import library
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.fp32_products import PanelWeight
+from dspark.models.packed import step_library
 from dspark.models.segments import Segment
 from tests.models.conftest import Pair
 
@@ -88,7 +88,7 @@ def test_not_a_number_stays_in_its_row() -> None:
 @needs_native
 def test_large_weights_are_aligned_to_huge_pages() -> None:
     product = PanelWeight(sample(1024, 1024))
-    assert product._memory.data_ptr() % (1 << 21) == 0
+    assert product._matrix.panels % (1 << 21) == 0
 
 
 @needs_native
@@ -106,12 +106,8 @@ def test_verify_rows_are_the_rows_of_single_steps(llama: Pair) -> None:
 
 
 def test_without_the_library_it_says_no(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(fp32_products, "library", lambda: None)
-    fp32_products.works.cache_clear()
-    try:
-        assert fp32_products.works() is False
-    finally:
-        fp32_products.works.cache_clear()
+    monkeypatch.setattr(step_library, "library", lambda: None)
+    assert fp32_products.works() is False
 
 
 @pytest.mark.skipif(
@@ -120,5 +116,4 @@ def test_without_the_library_it_says_no(monkeypatch: pytest.MonkeyPatch) -> None
 )
 def test_where_a_compiler_is_the_library_is_there() -> None:
     """Otherwise every test of the native kernels would be skipped without a sign."""
-    assert library() is not None
     assert fp32_products.works()

@@ -124,10 +124,11 @@ def test_the_embedded_target_keeps_its_answers(embedded: GgufSource) -> None:
     exact = load_target(embedded, device="cpu", dtype=torch.float32, max_positions=64)
     ids = embedded.tokenizer().encode("The capital of France is Paris. It lies on the river Seine, and it is known for")
     wanted = exact.forward(exact.new_cache(1, 64), [Segment(0, 0, ids)]).logits.log_softmax(-1)
-    for dtype, most in ((PACKED16, 1e-4), (PACKED, 2e-2)):
+    for dtype, most in (("fp32", 1e-6), (PACKED16, 1e-4), (PACKED, 2e-2)):
         model, used = load_for_serving(embedded, device="cpu", dtype=dtype, max_positions=64)
         found = torch.from_numpy(model.forward(model.new_cache(1, 64), [Segment(0, 0, ids)]).logits).log_softmax(-1)
-        assert used == dtype
+        assert (used, isinstance(model, PackedTarget)) == (dtype, True)
+        assert dtype != "fp32" or torch.allclose(found, wanted, rtol=0, atol=2e-4)
         assert float((wanted.exp() * (wanted - found)).sum(-1).mean()) < most
 
 

@@ -73,8 +73,7 @@ def test_a_library_that_fits_is_used(tmp_path: Path) -> None:
 def test_the_build_is_optional_and_gives_the_same_results_on_every_cpu() -> None:
     module = extension()
     assert module["optional"] is True
-    decode = {"products.c", "attention.c"}
-    assert {source.name for source in package_sources()} == {path.name for path in NATIVE.glob("*.c")} - decode
+    assert {source.name for source in package_sources()} == {path.name for path in NATIVE.glob("*.c")}
     flags = module["extra-compile-args"]
     assert isinstance(flags, list)
     assert "-ffp-contract=off" in flags

@@ -30,10 +30,11 @@ def logits_of(model):
 @pytest.mark.parametrize(
     ("config", "size", "backend", "dtype", "quantization", "within"),
     [
-        (NINE, 2, "auto", "fp32", "none", 1e-4),
-        (QWEN, 3, "gloo", "fp32", "none", 1e-4),
+        (replace(NINE, head_dim=16), 2, "auto", "fp32", "none", 1e-4),
+        (replace(QWEN, head_dim=16), 3, "gloo", "fp32", "none", 1e-4),
         (GEMMA, 5, "tcp", "fp32", "none", 1e-4),
         (NINE, 2, "auto", "bf16", "none", 0.15),
+        pytest.param(GEMMA, 2, "tcp", "fp32", "none", 0, marks=needs_native),
         pytest.param(NINE, 2, "shm", "packed", "int4", 0, marks=needs_native),
         pytest.param(QWEN, 4, "tcp", "packed16", "none", 0, marks=needs_native),
         pytest.param(QWEN, 3, "gloo", "packed", "int8", 0, marks=needs_native),

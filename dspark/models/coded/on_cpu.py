@@ -5,16 +5,15 @@ They compute in fp32, on torch's threads, and a row has the same bits in any bat
 
 from __future__ import annotations
 
-import ctypes
 import mmap
 from collections.abc import Sequence
-from functools import cache
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from dspark.models.coded.formats import Expert
+from dspark.models.on_torch.crew import torchs_crew
 from dspark.models.packed import step_library
 from dspark.models.packed.weights import best_instructions
 
@@ -55,7 +54,7 @@ class Product(_Kernel):
         product = step_library.StoredProduct(
             self._matrix, self._outputs, self._inputs, floats.data_ptr(), y.data_ptr(), x.numel() // self._inputs
         )
-        self._native.dspark_step_stored_product(self._code, product, _crew())
+        self._native.dspark_step_stored_product(self._code, product, torchs_crew())
         return y.to(x.dtype)
 
 
@@ -76,7 +75,7 @@ class ExpertSum(_Kernel):
         addresses = [tensor.data_ptr() for tensor in (*given, y)]
         while True:
             asked = step_library.Routed(*addresses, self._scratch.data_ptr(), len(self._scratch), *chosen.shape)
-            if not (needed := self._native.dspark_step_experts(self._code, self._experts, asked, _crew())):
+            if not (needed := self._native.dspark_step_experts(self._code, self._experts, asked, torchs_crew())):
                 return y
             self._scratch = torch.empty(needed, dtype=torch.uint8)
 
@@ -85,16 +84,3 @@ def _described(codes: np.ndarray, scales: np.ndarray | None) -> step_library.Sto
     if scales is None:
         return step_library.StoredMatrix(codes.ctypes.data, None, codes.strides[0], 0)
     return step_library.StoredMatrix(codes.ctypes.data, scales.ctypes.data, codes.strides[0], scales.strides[0])
-
-
-def _crew() -> step_library.Crew:
-    return step_library.Crew(_openmp(), torch.get_num_threads())
-
-
-@cache
-def _openmp() -> int | None:
-    """The address of the function that starts torch's threads; GNU's, LLVM's and Intel's OpenMP all have it."""
-    try:
-        return ctypes.cast(ctypes.CDLL(torch._C.__file__).GOMP_parallel, ctypes.c_void_p).value
-    except (OSError, AttributeError):
-        return None

@@ -24,7 +24,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
-from dspark.models.on_torch import decode_attention
 from dspark.models.on_torch.batched_attention import MASK_ALIGNMENT, BatchedAttention, Block, blocks_of
 from dspark.models.on_torch.kv_cache import KVCache as KVCache
 from dspark.models.on_torch.linear import Linear
@@ -33,6 +32,9 @@ from dspark.models.on_torch.rotation import RopeTable, rotate
 from dspark.models.on_torch.staging import Staging
 from dspark.models.segments import Segment
 from dspark.models.shares import Share
+
+STEPWISE_ROWS = 33
+"""The anchor and the most drafts that a round can have. On a CPU in fp32, up to so many rows attend one by one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,52 +57,65 @@ class Attention(Protocol):
 
 
 class RaggedAttention:
-    """Attention of segments of different lengths over their own slots."""
+    """Attention of segments of different lengths over their own slots.
+
+    A row that attends by itself makes the same call in a verify block as in a step of its own, and gets the same bits.
+    Those of torch's products also depend on how their inputs are aligned, so queries are copied out of the batch.
+    """
 
     def __init__(self, cache: KVCache, segments: Sequence[Segment]) -> None:
         self._cache = cache
         self._segments = segments
-        self._plans = {window: [self._plan(segment, window) for segment in segments] for window in set(cache.windows)}
+        self._masks = {window: [self._mask(segment, window) for segment in segments] for window in set(cache.windows)}
 
-    def _plan(self, segment: Segment, window: int) -> tuple[bool, Tensor | None]:
-        """Whether the native kernel attends; else the mask of `_attend`, or None where every row sees everything."""
+    def _mask(self, segment: Segment, window: int) -> Tensor | None:
+        """What `_attend_together` adds to the scores; None where the rows attend one by one."""
         n, cache = len(segment.tokens), self._cache
         slides = 0 < window < segment.start + n
-        native = not slides and decode_attention.fits(n, cache.keys[0, 0], cache.values[0, 0])
-        if native or (n == 1 and not slides):
-            return native, None
+        may_verify = segment.start > 0 and n <= STEPWISE_ROWS
+        in_fp32_on_cpu = cache.keys.device.type == "cpu" and cache.keys.dtype is torch.float32
+        if (in_fp32_on_cpu and may_verify) or (n == 1 and not slides):
+            return None
         end, device = segment.start + n, cache.keys.device
         padding = 0 if device.type == "cpu" else -end % MASK_ALIGNMENT
         mask = torch.ones(n, end + padding, dtype=torch.bool, device=device).tril(segment.start)
         mask = mask.triu(segment.start - window + 1) if slides else mask
         added = torch.zeros_like(mask, dtype=cache.keys.dtype).masked_fill_(~mask, -torch.inf)
-        return False, added.repeat(cache.heads // cache.keys.shape[2], 1)[:, :end]
+        return added.repeat(cache.heads // cache.keys.shape[2], 1)[:, :end]
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        outputs, row = [], 0
-        for segment, (native, mask) in zip(self._segments, self._plans[self._cache.windows[layer]], strict=True):
-            n = len(segment.tokens)
-            rows = slice(row, row + n)
-            keys, values = self._cache.keys[layer, segment.slot], self._cache.values[layer, segment.slot]
-            if native:
-                outputs.append(decode_attention.attend(q[rows], k[rows], v[rows], keys, values, segment.start))
+        outputs, row, window = [], 0, self._cache.windows[layer]
+        # Query heads of one kv head become rows: one product per kv head instead of repeated keys.
+        q, k, v = q.unflatten(1, (k.shape[1], -1)), k.transpose(0, 1), v.transpose(0, 1)
+        for segment, mask in zip(self._segments, self._masks[window], strict=True):
+            n, slot = len(segment.tokens), slice(segment.slot, segment.slot + 1)
+            rows, end = slice(row, row + n), segment.start + n
+            keys, values = self._cache.keys[layer, slot, :, :end], self._cache.values[layer, slot, :, :end]
+            keys[0, :, segment.start :], values[0, :, segment.start :] = k[:, rows], v[:, rows]
+            if mask is None:
+                outputs += _attend_one_by_one(q[rows], keys, values, window)
             else:
-                outputs.append(self._attend(keys, values, segment, mask, q[rows], k[rows], v[rows]))
+                outputs.append(_attend_together(q[rows], keys, values, mask))
             row += n
-        return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
+        return (outputs[0] if len(outputs) == 1 else torch.cat(outputs)).flatten(1)
 
-    def _attend(
-        self, keys: Tensor, values: Tensor, segment: Segment, mask: Tensor | None, q: Tensor, k: Tensor, v: Tensor
-    ) -> Tensor:
-        n, end = len(segment.tokens), segment.start + len(segment.tokens)
-        keys[:, segment.start : end] = k.transpose(0, 1)
-        values[:, segment.start : end] = v.transpose(0, 1)
-        kv_heads, head_dim = keys.shape[0], keys.shape[2]
-        groups = q.shape[1] // kv_heads
-        # Query heads of one kv head become extra rows: one product per kv head instead of repeated keys.
-        q = q.reshape(n, kv_heads, groups, head_dim).permute(1, 2, 0, 3).reshape(1, kv_heads, groups * n, head_dim)
-        out = F.scaled_dot_product_attention(q, keys[None, :, :end], values[None, :, :end], attn_mask=mask)
-        return out.reshape(kv_heads, groups, n, head_dim).permute(2, 0, 1, 3).reshape(n, -1)
+
+def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int) -> list[Tensor]:
+    """q [rows, kv_heads, group, hd] belongs to the last positions of keys and values [1, kv_heads, positions, hd]."""
+    outputs = []
+    for end, query in enumerate(q.split(1), keys.shape[2] - len(q) + 1):
+        count = min(window or end, end)
+        seen = keys.narrow(2, end - count, count), values.narrow(2, end - count, count)
+        outputs.append(F.scaled_dot_product_attention(query.clone() if query.device.type == "cpu" else query, *seen))
+    return outputs
+
+
+def _attend_together(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor) -> Tensor:
+    """Shapes as in `_attend_one_by_one`; the result has that of q."""
+    rows, kv_heads, group, head_dim = q.shape
+    q = q.permute(1, 2, 0, 3).contiguous().view(1, kv_heads, group * rows, head_dim)
+    out = F.scaled_dot_product_attention(q, keys, values, attn_mask=mask)
+    return out.reshape(kv_heads, group, rows, head_dim).permute(2, 0, 1, 3)
 
 
 class _BlockwiseAttention:

@@ -1,82 +1,62 @@
-"""Weights in panels: FP32 products of a few rows that run at memory speed and do not depend on the batch.
+"""The compiled pass's product, for networks on torch in fp32: a few rows take little longer than one.
 
-The native product (`dspark/native/products.c`) reads every weight once per step, and sums each output over k in one
-order whatever the number of rows: a request's row is the same bits alone, beside others, and as part of a verify block.
-That makes speculation on and off comparable token by token, not only in law.
-
-Without the compiled library `works()` is False.
+It reads every weight once, and sums each output in one order whatever the number of rows: a request's row is the same
+bits alone, beside others, and as part of a verify block.
 """
 
 from __future__ import annotations
 
 import ctypes
-import math
-from functools import cache
+import threading
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from dspark.models.on_torch.decode_library import library
+from dspark.models.files.stored_tensor import from_floats
+from dspark.models.on_torch.crew import torchs_crew
+from dspark.models.packed import step_library
+from dspark.models.packed.weights import Buffer, Panels
 
-_HUGE_PAGE = 1 << 21
-_MADV_HUGEPAGE = 14
-_FLOAT_BYTES = 4
+_FEW_PRODUCTS = 1 << 16
+"""Fewer multiplications than this are not worth waking other threads."""
 
 
-@cache
+class _OfThread(threading.local):
+    def __init__(self) -> None:
+        self.scratch = Buffer(np.uint8)
+
+
+_own = _OfThread()
+
+
 def works() -> bool:
-    """True when the native product is there and agrees with torch's."""
-    if library() is None:
-        return False
-    weight = torch.linspace(-1, 1, 37 * 48).reshape(37, 48)
-    rows = torch.linspace(-2, 2, 7 * 48).reshape(7, 48)
-    return bool(torch.allclose(PanelWeight(weight)(rows), rows @ weight.T, atol=1e-4))
+    """Whether this machine has the compiled library."""
+    return step_library.library() is not None
 
 
 class PanelWeight:
     """``y = x @ weight.T`` for FP32 CPU tensors, x [..., in]; owns a copy of weight [out, in] in panels."""
 
     def __init__(self, weight: Tensor) -> None:
-        native = library()
-        assert native is not None
         assert weight.dtype is torch.float32
-        assert weight.device.type == "cpu"
-        self._native = native
         self.out_features, self.in_features = weight.shape
-        self._memory = _huge_pages(native.dspark_packed_size(self.out_features, self.in_features))
-        weight = weight.contiguous()
-        native.dspark_pack(weight.data_ptr(), self._memory.data_ptr(), self.out_features, self.in_features)
+        self._panels = Panels({"weight": from_floats(np.ascontiguousarray(weight.detach().numpy()))})
+        self._matrix = self._panels.matrix("weight")
+        self._panels.forget_file()
 
     def __call__(self, x: Tensor) -> Tensor:
         if x.dtype is not torch.float32 or x.shape[-1] != self.in_features:
             raise ValueError(f"x is {x.dtype} {list(x.shape)}, wanted float32 [..., {self.in_features}]")
-        x = x.contiguous()
-        y = torch.empty((*x.shape[:-1], self.out_features))
-        rows = math.prod(x.shape[:-1])
-        if rows:
-            # Fresh memory each time: a row or six of floats, which malloc hands back from its cache.
-            scratch = torch.empty_like(x)
-            self._native.dspark_product(
-                self._memory.data_ptr(),
-                x.data_ptr(),
-                scratch.data_ptr(),
-                y.data_ptr(),
-                rows,
-                self.in_features,
-                self.out_features,
-                torch.get_num_threads(),
-            )
-        return y
-
-
-def _huge_pages(count: int) -> Tensor:
-    """`count` floats, aligned to huge pages when they fill some, which the kernel is then asked for."""
-    if count * _FLOAT_BYTES < _HUGE_PAGE:
-        return torch.empty(count)
-    memory = torch.empty(count + _HUGE_PAGE // _FLOAT_BYTES)
-    skip = -memory.data_ptr() % _HUGE_PAGE // _FLOAT_BYTES
-    aligned = memory[skip : skip + count]
-    if hasattr(libc := ctypes.CDLL(None), "madvise"):
-        address, size = ctypes.c_void_p(aligned.data_ptr()), ctypes.c_size_t(count * _FLOAT_BYTES)
-        libc.madvise(address, size, _MADV_HUGEPAGE)  # advice: a refusal changes nothing
-    return aligned
+        x, rows, width = x.contiguous(), x.numel() // self.in_features, step_library.padded(self.out_features)
+        y = x.new_empty((*x.shape[:-1], width))
+        crew = torchs_crew()
+        if x.numel() * width <= _FEW_PRODUCTS:
+            crew.threads = 1
+        work = step_library.Product(
+            self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, crew=ctypes.pointer(crew)
+        )
+        _own.scratch.lend(work, len(_own.scratch.array))
+        while needed := self._panels.native.dspark_step_product(self._panels.code, work, crew.threads):
+            _own.scratch.lend(work, needed)
+        return y if width == self.out_features else y[..., : self.out_features].contiguous()

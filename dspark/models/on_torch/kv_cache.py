@@ -16,7 +16,9 @@ class KVCache:
     def __init__(
         self, config: DecoderConfig, slots: int, length: int, device: torch.device, dtype: torch.dtype
     ) -> None:
-        shape = (config.layers, slots, config.kv_heads, length, config.head_dim)
+        # The last bit of a CPU's attention depends on alignment, so there every slot begins at a cache line.
+        padding = -length % 8 if device.type == "cpu" else 0
+        shape = (config.layers, slots, config.kv_heads, length + padding, config.head_dim)
         self.keys = torch.zeros(shape, device=device, dtype=dtype)
         self.values = torch.zeros(shape, device=device, dtype=dtype)
         self.slots, self.length, self.heads = slots, length, config.heads

@@ -42,6 +42,14 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
         yield name, replace(tensor, packed_kind=int(kind))
 
 
+def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, StoredTensor]]:
+    """The same tensors, the quantised ones marked to become fp32. Weights in floats of any width meet activations in
+    fp32, and widen without loss, so they stay.
+    """
+    for name, tensor in stored:
+        yield name, tensor if in_floats(tensor) else replace(tensor, packed_kind=int(Kind.F32))
+
+
 def in_floats(tensor: StoredTensor) -> bool:
     """Whether it can be quantised."""
     return tensor.kind in _FLOATS

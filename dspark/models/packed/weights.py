@@ -81,7 +81,7 @@ class Panels:
             size += matrix_bytes + -matrix_bytes % _LINE
         self.size = size
         self.memory = anonymous_memory(size + _HUGE_PAGE)
-        if hasattr(mmap, "MADV_HUGEPAGE"):
+        if size >= _HUGE_PAGE and hasattr(mmap, "MADV_HUGEPAGE"):
             with suppress(OSError):  # a kernel without them
                 self.memory.madvise(mmap.MADV_HUGEPAGE)
         self.base = address_of(self.memory)

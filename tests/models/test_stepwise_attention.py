@@ -1,4 +1,4 @@
-"""The native attention: torch's values, the same bits for a row whatever its company, and nothing beyond its rows."""
+"""Attention on torch in fp32: the same bits for a row whatever its company, and nothing beyond its rows."""
 
 from __future__ import annotations
 
@@ -6,19 +6,14 @@ import pytest
 import torch
 from torch import Tensor
 
-from dspark.lab.proof.tiny_pair import hf_config
-from dspark.models.families import from_hf
-from dspark.models.on_torch import decode_attention
-from dspark.models.on_torch.decode_attention import MOST_ROWS, attend, fits
-from dspark.models.on_torch.decode_library import library
-from dspark.models.on_torch.decoder import KVCache, RaggedAttention
+from dspark.models.config import DecoderConfig
+from dspark.models.on_torch.decoder import STEPWISE_ROWS, KVCache, RaggedAttention
 from dspark.models.segments import Segment
+from dspark_proto.limits import DEPTH_MAX
 
-pytestmark = pytest.mark.skipif(library() is None, reason="the native library was not compiled")
-
-LENGTH = 80
-# (heads, kv heads, head dim): the embedded target's, one column group and a rest, a single lane group, wide heads.
-HEADS = [(9, 3, 64), (4, 2, 72), (2, 1, 8), (3, 3, 16), (2, 1, 136)]
+LENGTH = 81
+# (heads, kv heads, head dim): the embedded target's, and sizes that the compiled pass does not take.
+HEADS = [(9, 3, 64), (4, 2, 72), (2, 1, 8), (3, 3, 16), (2, 1, 136), (3, 1, 10), (3, 3, 10)]
 
 
 def sample(*shape: int, seed: int = 0, scale: float = 1.0) -> Tensor:
@@ -27,6 +22,17 @@ def sample(*shape: int, seed: int = 0, scale: float = 1.0) -> Tensor:
 
 def caches(kv_heads: int, dim: int, seed: int = 7) -> tuple[Tensor, Tensor]:
     return sample(kv_heads, LENGTH, dim, seed=seed), sample(kv_heads, LENGTH, dim, seed=seed + 1)
+
+
+def attend(q, k, v, keys, values, start, window=0, slot=0):
+    """Through a slot that holds `keys` and `values`, which get what is written there."""
+    config = DecoderConfig(1, 1, 1, q.shape[1], k.shape[1], k.shape[2], 1, 1e-5, LENGTH, True, windows=(window,))
+    cache = KVCache(config, slot + 1, LENGTH, torch.device("cpu"), torch.float32)
+    held = cache.keys[0, slot, :, :LENGTH], cache.values[0, slot, :, :LENGTH]
+    held[0][:], held[1][:] = keys, values
+    out = RaggedAttention(cache, [Segment(slot, start, [0] * len(q))])(0, q, k, v)
+    keys[:], values[:] = held
+    return out
 
 
 def plain(q: Tensor, k: Tensor, v: Tensor, keys: Tensor, values: Tensor, start: int) -> Tensor:
@@ -45,7 +51,9 @@ def plain(q: Tensor, k: Tensor, v: Tensor, keys: Tensor, values: Tensor, start: 
 
 
 @pytest.mark.parametrize("shape", HEADS)
-@pytest.mark.parametrize(("rows", "start"), [(1, 0), (1, 41), (6, 0), (6, 37), (MOST_ROWS, 3), (5, LENGTH - 5)])
+@pytest.mark.parametrize(
+    ("rows", "start"), [(1, 0), (1, 41), (6, 0), (6, 37), (STEPWISE_ROWS, 3), (40, 3), (5, LENGTH - 5)]
+)
 def test_equals_the_definition(shape: tuple[int, int, int], rows: int, start: int) -> None:
     heads, kv_heads, dim = shape
     q, k, v = (sample(rows, n, dim, seed=i) for i, n in enumerate((heads, kv_heads, kv_heads)))
@@ -63,23 +71,18 @@ def test_sharp_and_flat_scores(scale: float) -> None:
     torch.testing.assert_close(attend(q, k, v, keys, values, 50), wanted, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.parametrize("window", [0, 25])
 @pytest.mark.parametrize("shape", HEADS)
-def test_a_row_does_not_depend_on_its_company(shape: tuple[int, int, int]) -> None:
+def test_a_row_does_not_depend_on_its_company(shape: tuple[int, int, int], window: int) -> None:
     heads, kv_heads, dim = shape
-    q, k, v = (sample(11, n, dim, seed=i) for i, n in enumerate((heads, kv_heads, kv_heads)))
+    q, k, v = (sample(DEPTH_MAX + 1, n, dim, seed=i) for i, n in enumerate((heads, kv_heads, kv_heads)))
     keys, values = caches(kv_heads, dim)
-    together = attend(q, k, v, keys.clone(), values.clone(), 20)
-    threads = torch.get_num_threads()
-    try:
-        for count in (1, threads):
-            torch.set_num_threads(count)
-            stepwise_keys, stepwise_values = keys.clone(), values.clone()
-            for first, last in [(0, 1), (1, 3), (3, 9), (9, 11)]:
-                run = slice(first, last)
-                out = attend(q[run], k[run], v[run], stepwise_keys, stepwise_values, 20 + first)
-                assert torch.equal(out, together[run])
-    finally:
-        torch.set_num_threads(threads)
+    together = attend(q, k, v, keys.clone(), values.clone(), 20, window)
+    for slot, (first, last) in enumerate([(0, 1), (1, 3), (3, 9), (9, 11)]):
+        run = slice(first, last)
+        assert torch.equal(
+            attend(q[run].clone(), k[run], v[run], keys, values, 20 + first, window, slot), together[run]
+        )
 
 
 def test_only_its_own_positions_are_written_and_read() -> None:
@@ -112,32 +115,3 @@ def test_views_of_one_product_are_taken_as_they_are() -> None:
     keys, values = caches(2, 16)
     wanted = attend(q.clone(), k.clone(), v.clone(), keys.clone(), values.clone(), 9)
     assert torch.equal(attend(q, k, v, keys.clone(), values.clone(), 9), wanted)
-    crossed = q.transpose(1, 2).contiguous().transpose(1, 2)
-    assert torch.equal(attend(crossed, k, v, keys, values, 9), wanted)
-
-
-def test_what_does_not_fit() -> None:
-    keys, values = caches(2, 16)
-    assert fits(1, keys, values)
-    assert fits(MOST_ROWS, keys, values)
-    assert not fits(MOST_ROWS + 1, keys, values)
-    assert not fits(1, keys.bfloat16(), values)
-    assert not fits(1, keys[:, ::2], values)
-    assert not fits(1, *caches(2, 12))
-    q, k = sample(2, 4, 16), sample(2, 2, 16)
-    with pytest.raises(AssertionError, match="do not fit"):
-        attend(q, k, k, keys, values, LENGTH - 1)
-
-
-def test_torchs_kernel_agrees(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The two paths of the target's attention are one function."""
-    config = from_hf(hf_config())
-    rows = sample(4, config.heads + 2 * config.kv_heads, config.head_dim)
-    q, k, v = torch.split(rows, [config.heads, config.kv_heads, config.kv_heads], dim=1)
-    outputs = []
-    for native in (True, False):
-        monkeypatch.setattr(decode_attention, "fits", lambda *a, native=native: native)
-        cache = KVCache(config, 2, 32, torch.device("cpu"), torch.float32)
-        cache.keys[:], cache.values[:] = sample(*cache.keys.shape, seed=3), sample(*cache.values.shape, seed=4)
-        outputs.append(RaggedAttention(cache, [Segment(1, 9, [1, 2, 3, 4])])(0, q, k, v))
-    torch.testing.assert_close(outputs[0], outputs[1], rtol=1e-4, atol=1e-5)
