@@ -36,13 +36,14 @@ from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
 from dspark.models.shapes import EMBED, target_shapes
 from dspark.speculative import shipped_drafter
-from dspark.training import losses, portable, transfer, vocabulary
+from dspark.training import portable, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
 from dspark.training.dataset import Corpus
 from dspark.training.estimate import Estimate, duration, estimate, operations_per_second
 from dspark.training.export import write_checkpoint
 from dspark.training.gpu_estimate import REMEDY, GpuJob, measured_speed
 from dspark.training.instructions import ModelWritten
+from dspark.training.model_card import model_card, origin
 from dspark.training.near_copies import NearCopies
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
@@ -221,7 +222,7 @@ class _Run:
 
     def _trainer(self, corpus: Corpus, steps: int) -> Trainer:
         options = self._options
-        self.say(f"starting from {_origin(options)}")
+        self.say(f"starting from {origin(options)}")
         weights, draft_ids = _starting_point(options, self._source, self._config, corpus, self._initial)
         self.say(f"draft vocabulary {len(draft_ids)} covers {corpus.coverage(draft_ids):.2%} of the answer tokens")
         settings = TrainSettings(steps=steps, learning_rate=options.learning_rate, seed=options.seed)
@@ -261,7 +262,7 @@ class _Run:
             trainer.config,
             trainer.average,
             trainer.draft_ids,
-            model_card(options, self._source, trainer, self._scripts),
+            model_card(options, self._source.name, trainer, self._scripts),
             own_embedding=initial is not None and (options.initial_target is not None or EMBED in initial.tensors),
             compact=options.compact,
         )
@@ -446,48 +447,6 @@ def drafter_config(
         confidence_head=True,
         confidence_with_markov=True,
     )
-
-
-def _origin(options: TrainOptions) -> str:
-    if options.initial_target is not None:
-        return f"the drafter of the target {options.initial_target}, fitted to the new taps"
-    return "the target's last layers" if options.initial is None else "an earlier checkpoint of this drafter"
-
-
-def model_card(options: TrainOptions, source: TargetSource, trainer: Trainer, scripts: Scripts) -> str:
-    """The checkpoint's README: what it is for, what it saw, what it reached."""
-    progress = trainer.corpus.progress
-    temperatures = ", ".join(f"{t:g} ({w:.0%})" for t, w in trainer.corpus.answer_temperatures())
-    hours = (
-        f"{progress.cpu_seconds / 3600:.2f} core-hours of writing, {trainer.state.cpu_seconds / 3600:.2f} of training"
-    )
-    last = trainer.state.log[-1] if trainer.state.log else {}
-    blocks = trainer.state.step * trainer.settings.sequences * trainer.settings.anchors
-    facts = {k: last.get(k) for k in ("accept_t1", "tokens_per_step_t1", "accept_t0", "tokens_per_step_t0")}
-    return f"""---
-license: apache-2.0
-base_model: {source.name}
-tags: [speculative-decoding, dspark]
----
-# DSpark drafter for {source.name}
-
-A {trainer.config.layers}-layer DSpark drafter in the native `Qwen3DSparkModel` layout, trained with `dspark train`.
-It drafts blocks of {trainer.config.block_size} from the taps of layers
-{list(trainer.config.target_layer_ids)}, and has a draft vocabulary of {len(trainer.draft_ids)} tokens (`d2t`).
-
-| | |
-|---|---|
-| data | {progress.answer_tokens:,} answer tokens in {progress.sequences:,} answers, written by the target |
-| instructions | {scripts.origin} |
-| answer temperatures | {temperatures} |
-| training | {trainer.state.step:,} steps, {blocks:,} blocks |
-| compute | {hours}{"" if options.device == "cpu" else ", on the host of a GPU"} |
-| learning rate | {options.learning_rate:g}, warm-up, linear fall at the end; weights averaged |
-| started from | {_origin(options)} |
-| losses | {losses.DESCRIPTION} |
-
-Held out (teacher forcing, conversations that were not trained on): `{json.dumps(facts)}`
-"""
 
 
 class _Ticker:

@@ -120,7 +120,10 @@ def test_the_card_says_what_was_trained(finished: TrainOptions) -> None:
     state = read_state(finished.output / "training")
     assert state["step"] == 4
     assert "4 steps, 1,280 blocks" in card
-    assert str(state["log"][-1]["tokens_per_step_t1"]) in card
+    last = state["log"][-1]
+    assert f"| T = 1 | {last['accept_t1'][0]:.1%} |" in card
+    assert f"| {last['accept_t1'][-1]:.1%} | {last['tokens_per_step_t1']:.2f} |" in card
+    assert str(finished.output.parent) not in card
     assert f"{read_progress(finished.output / 'corpus').answer_tokens:,} answer tokens" in card
 
 

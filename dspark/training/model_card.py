@@ -1,0 +1,128 @@
+"""A checkpoint's README: what the drafter is for, what it saw, what it reached, and the command that made it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dspark.training import losses
+from dspark.training.scripts import Scripts
+from dspark.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from dspark.training.run import TrainOptions
+
+CURVE_POINTS = 8
+_LINE = 110
+_LANES = (("T = 0", "t0"), ("T = 1", "t1"))
+
+
+def model_card(options: TrainOptions, target: str, trainer: Trainer, scripts: Scripts) -> str:
+    """target: its name."""
+    config, log = trainer.config, trainer.state.log
+    parts = [
+        f"---\nlicense: apache-2.0\nbase_model: {target}\ntags: [speculative-decoding, dspark]\n---\n"
+        f"# DSpark drafter for {target}",
+        f"This is a {config.layers}-layer DSpark drafter in the `Qwen3DSparkModel` layout. It drafts up to "
+        f"{config.block_size} tokens a round from the hidden states\nof the target's layers "
+        f"{', '.join(map(str, config.target_layer_ids))} (counted from 0), and can propose "
+        f"{len(trainer.draft_ids):,} different tokens.",
+        *(_held_out(log[-1]) if log else ()),
+        "## Training",
+        _table(("", ""), _facts(options, trainer, scripts)),
+        *(curve(log) if len(log) > 1 else ()),
+        "This command made it. Paths outside the working directory are cut to their last name.",
+        command(options),
+    ]
+    return "\n\n".join(parts) + "\n"
+
+
+def origin(options: TrainOptions) -> str:
+    """Of the first step's weights."""
+    if options.initial_target is not None:
+        return f"the drafter of the target {_public(options.initial_target)}, fitted to the new taps"
+    return "the target's last layers" if options.initial is None else "an earlier checkpoint of this drafter"
+
+
+def _held_out(entry: Mapping[str, Any]) -> list[str]:
+    positions = [f"draft {number}" for number in range(1, len(entry["accept_t0"]) + 1)]
+    rows = [
+        (name, *(f"{rate:.1%}" for rate in entry[f"accept_{lane}"]), f"{entry[f'tokens_per_step_{lane}']:.2f}")
+        for name, lane in _LANES
+    ]
+    answers = f"{entry['held_out']:,} answers" if "held_out" in entry else "answers"
+    return [
+        "## Acceptance",
+        f"The table shows how often each draft is accepted if those before it were, on {answers} that were not trained "
+        "on.",
+        _table(("temperature", *positions, "tokens per step"), rows),
+        "Rounds begin at every position of these answers (teacher forcing). In serving they begin after a rejection, "
+        "where drafting\nis harder, and prompts may differ from these. `dspark bench spec` measures that.",
+    ]
+
+
+def _facts(options: TrainOptions, trainer: Trainer, scripts: Scripts) -> list[tuple[str, str]]:
+    progress, state = trainer.corpus.progress, trainer.state
+    blocks = state.step * trainer.settings.sequences * trainer.settings.anchors
+    hours = f"{progress.cpu_seconds / 3600:.2f} core-hours of writing, {state.cpu_seconds / 3600:.2f} of training"
+    return [
+        ("data", f"{progress.answer_tokens:,} answer tokens in {progress.sequences:,} answers, written by the target"),
+        ("prompts", scripts.origin),
+        ("answer temperatures", ", ".join(f"{t:g} ({w:.0%})" for t, w in trainer.corpus.answer_temperatures())),
+        ("training", f"{state.step:,} steps, {blocks:,} blocks"),
+        ("compute", hours + ", on the host of a GPU" * (options.device != "cpu")),
+        ("learning rate", f"{options.learning_rate:g}, with a warm-up and a linear decay; the weights are averaged"),
+        ("started from", origin(options)),
+        ("losses", losses.DESCRIPTION),
+    ]
+
+
+def curve(log: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Evenly spaced evaluations, with the first and the last. Those of version 0.1.0 know only their step."""
+    chosen = sorted({round(point * (len(log) - 1) / (CURVE_POINTS - 1)) for point in range(CURVE_POINTS)})
+    rows = [
+        (
+            f"{entry['core_hours']:.2f}" if "core_hours" in entry else "",
+            f"{entry['step']:,}",
+            *(f"{entry[f'accept_{lane}'][0]:.1%}" for _, lane in _LANES),
+            *(f"{entry[f'tokens_per_step_{lane}']:.2f}" for _, lane in _LANES),
+        )
+        for entry in (log[index] for index in chosen)
+    ]
+    figures = [f"{figure}, {name}" for figure in ("first draft", "tokens per step") for name, _ in _LANES]
+    return [
+        "These are the held-out figures along the run. Core-hours count both writing and training.",
+        _table(("core-hours", "step", *figures), rows),
+    ]
+
+
+def command(options: TrainOptions) -> str:
+    """As an indented block, with every option that decides the result: a later release may have other defaults."""
+    names = ["target", "device", "quantization", "initial", "initial_target", "renew_vocab", "prompts", "max_prompt"]
+    names += ["tokens", "rows", "greedy_share", "blocks", "rounds", "learning_rate", "seed", "compact"]
+    if options.initial is None and options.initial_target is None:
+        names += ["layers", "block", "rank", "draft_vocab"]
+    if options.initial is None or options.initial_target is not None:
+        names.append("taps")
+    lines = ["    dspark train --output run"]
+    for name in names:
+        value, flag = getattr(options, name), f"--{name.replace('_', '-')}"
+        if value is None or value is False or value == "":
+            continue
+        words = flag if value is True else f"{flag} {shlex.quote(_public(value))}"
+        if len(lines[-1]) + len(words) > _LINE:
+            lines.append(" " * 7)
+        lines[-1] += f" {words}"
+    return " \\\n".join(lines)
+
+
+def _public(value: object) -> str:
+    """A card is published, and a path may name its user."""
+    text = str(value)
+    return Path(text).name if text.startswith(("/", "~", "../")) else text
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))
