@@ -85,13 +85,18 @@ def keep_big_buffers(environment: Mapping[str, str] = os.environ) -> None:
 
 def cpu_flags() -> frozenset[str]:
     """Feature flags of the first CPU as Linux names them; empty where that is not known."""
+    return frozenset(_cpu_info("flags", "Features").split())
+
+
+def cpu_name() -> str:
+    """The make of the first CPU, or else its architecture."""
+    return _cpu_info("model name") or platform.machine()
+
+
+def _cpu_info(*keys: str) -> str:
     info = Path("/proc/cpuinfo")
-    if not info.is_file():
-        return frozenset()
-    for line in info.read_text("utf-8", errors="replace").splitlines():
-        if line.startswith(("flags", "Features")):
-            return frozenset(line.partition(":")[2].split())
-    return frozenset()
+    lines = info.read_text("utf-8", errors="replace").splitlines() if info.is_file() else []
+    return next((line.partition(":")[2].strip() for line in lines if line.startswith(keys)), "")
 
 
 def fast_bf16() -> bool:

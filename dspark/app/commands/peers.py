@@ -1,4 +1,4 @@
-"""`dspark bench peers`: options, defaults and output; the work is done in `peers_benchmark`."""
+"""`dspark bench peers` and `dspark bench plot`: options and output; the work is done in `dspark.lab.bench`."""
 
 from __future__ import annotations
 
@@ -13,28 +13,28 @@ import typer
 from dspark.app.commands.bench import Cases, Prompts, PromptSet
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
 
+_PeerModels = Annotated[
+    list[Path] | None,
+    typer.Option(help="The same model in another GGUF format, for llama.cpp alone; repeat it. The fastest counts."),
+]
+_PeerDraftModel = Annotated[
+    Path | None, typer.Option(help="A draft model's GGUF. llama.cpp is then also tried with it, and with n-grams.")
+]
+_PeerSpec = Annotated[
+    list[str] | None,
+    typer.Option(
+        help="A --spec-type that llama.cpp is also tried with, and its further options, in one string; repeat it for "
+        "more. With a draft model the default is draft-simple, ngram-simple and ngram-mod."
+    ),
+]
+
 
 def peers(
     llama_server: Annotated[str, typer.Option(help="llama.cpp's llama-server, built for this processor.")],
-    model: Annotated[
-        str, typer.Option(help="The model that both servers run: 'embedded', or a .gguf file.")
-    ] = "embedded",
-    peer_model: Annotated[
-        list[Path] | None,
-        typer.Option(
-            help="The same model in another GGUF format, for llama.cpp alone; repeat it for more. The fastest counts."
-        ),
-    ] = None,
-    peer_draft_model: Annotated[
-        Path | None, typer.Option(help="A draft model's GGUF. llama.cpp is then also tried with it, and with n-grams.")
-    ] = None,
-    peer_spec: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="A --spec-type that llama.cpp is also tried with, and its further options, in one string; repeat it "
-            "for more. With a draft model the default is draft-simple, ngram-simple and ngram-mod."
-        ),
-    ] = None,
+    model: Annotated[str, typer.Option(help="The model of both servers: 'embedded', or a .gguf file.")] = "embedded",
+    peer_model: _PeerModels = None,
+    peer_draft_model: _PeerDraftModel = None,
+    peer_spec: _PeerSpec = None,
     speculative: Speculative = DEFAULT_SPECULATIVE,
     turns: Annotated[int, typer.Option(min=1, help="How often each case is measured; the result is the median.")] = 8,
     max_tokens: Annotated[int, typer.Option(min=2, help="The tokens of each answer.")] = 128,
@@ -49,14 +49,17 @@ def peers(
     ] = None,
     peer_args: Annotated[str, typer.Option(help="More options for llama-server, in one string.")] = "",
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve`, in one string.")] = "",
+    plot: Annotated[Path | None, typer.Option(help="Also draw the result into this .svg or .png file.")] = None,
     as_json: Json = False,
 ) -> None:
     """Compare `dspark serve` with llama.cpp's server, on the same model and prompts, through HTTP."""
     from dspark.lab.bench import peers as peers_benchmark
-    from dspark.lab.bench import peers_report
+    from dspark.lab.bench import peers_plot, peers_report
     from dspark.lab.bench.held_out import PROMPT_SETS
     from dspark.lab.bench.peer_servers import Room, physical_cores
 
+    if plot:
+        peers_plot.check_output(plot, "--plot")
     options = peers_benchmark.PeersOptions(
         llama_server,
         model,
@@ -74,8 +77,22 @@ def peers(
     )
     result = peers_benchmark.run(options, lambda text: print(text, file=sys.stderr, flush=True))
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))
+    if plot:
+        peers_plot.draw([peers_plot.Panel.of(result)], plot)
+
+
+def plot(
+    results: Annotated[list[Path], typer.Argument(help="Files with what `dspark bench peers --json` printed.")],
+    output: Annotated[Path, typer.Option(help="The picture, a .svg or .png file.")],
+) -> None:
+    """Draw saved results of `dspark bench peers` into one picture, with a panel for each."""
+    from dspark.lab.bench import peers_plot
+
+    peers_plot.check_output(output, "--output")
+    peers_plot.draw([peers_plot.read(file) for file in results], output)
 
 
 def register(bench: typer.Typer) -> None:
-    """Add the command to `dspark bench`."""
+    """Add the commands to `dspark bench`."""
     bench.command()(peers)
+    bench.command()(plot)

@@ -102,6 +102,10 @@ class DsparkServer(Server):
     def counters(self) -> dict[str, float]:
         return counters_at(self.url)
 
+    def dtype(self) -> str:
+        """What it really computes in: without its compiled pass, it falls back to fp32."""
+        return str(call(self.url, "/version")["engine"]["dtype"])
+
 
 def dspark_child(name: str, words: Sequence[str], target: str, room: Room, ready_prefix: str) -> Child:
     """A role of ours. words: its command and further options."""

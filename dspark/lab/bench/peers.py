@@ -12,9 +12,11 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from dspark import __version__
 from dspark.app import cores
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, named_case
+from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, LlamaServer, Room, physical_cores, program_path
 from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_PREDICTED, result_of
 from dspark.lab.bench.turns import Arm, Turns
@@ -119,13 +121,14 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
         turns = Turns(stack, log)
         for server in (*plain, *drafting):
             turns.start(server)
-        version = plain[0].version()
+        version, dtype = plain[0].version(), ""
         for name, speculative in ((OWN, options.speculative), (OWN_ALONE, NO_DRAFTS)):
             cases = [case for case in options.cases if case.alone == (name == OWN_ALONE)]
             if not cases:
                 continue
             own = DsparkServer(name, options.target, speculative, options.room, options.serve_arguments)
             turns.start(own)
+            dtype = own.dtype()
             prompts = Prompts(own.url, options.prompts, options.max_tokens, ignore_eos=True)
             for case in cases:
                 arms = [Arm(name, own), *(Arm(server.name, server) for server in plain)]
@@ -135,13 +138,14 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
             turns.stop(own)
         for server in (*plain, *drafting):
             turns.stop(server)
-    return {**_facts(options, version), **result_of(turns.record)}
+    return {**_facts(options, version), "dtype": dtype, **result_of(turns.record)}
 
 
 def _facts(options: PeersOptions, version: str) -> dict[str, object]:
     flags = cores.cpu_flags()
     return {
         "target": options.target,
+        "version": __version__,
         "peer_version": version,
         "peer_models": [model.name for model in options.peer_models],
         "peer_threads": options.peer_threads,
@@ -149,6 +153,8 @@ def _facts(options: PeersOptions, version: str) -> dict[str, object]:
         "peer_modes": list(options.peer_modes),
         "speculative_config": options.speculative,
         "serve_arguments": list(options.serve_arguments),
+        "prompt_set": next((name for name, texts in PROMPT_SETS.items() if texts == options.prompts), None),
+        "processor": cores.cpu_name(),
         "instruction_sets": [name for name in INSTRUCTION_SETS if name in flags],
         "cores": len(cores.choose().cores),
         "slots": options.room.slots,

@@ -82,4 +82,6 @@ def as_table(result: Mapping[str, Any]) -> str:
     lines += ["", f"resident memory, ratio {result['ratio_memory']:.2f}:"]
     for name, sizes in result["memory_mib"].items():
         lines.append(f"  {name}: {' + '.join(f'{size:.0f}' for size in sizes)} MiB")
+    if not result.get("dtype", "packed").startswith("packed"):
+        lines.append(f"dspark ran on torch in {result['dtype']}, not from packed weights: see `dspark doctor`")
     return "\n".join([*lines, *remarks(result)])

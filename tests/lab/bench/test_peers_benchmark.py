@@ -16,6 +16,7 @@ from dspark.lab.bench import peers as peers_benchmark
 from dspark.lab.bench import peers_report
 from dspark.lab.bench.peer_servers import LlamaServer, Room, program_path
 from dspark.lab.bench.peers import CASES, PeersOptions, chosen_cases, peer_files, peer_modes
+from dspark.lab.bench.peers_plot import Panel
 from dspark.lab.bench.record import Cores, Record, Turn
 from dspark.lab.bench.streamed_completions import _read
 from dspark.lab.bench.turns import Turns
@@ -82,6 +83,10 @@ def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, ggu
         (line,) = (line for line in table if line.startswith(case))
         assert f"{result[f'ratio_{case}']:.2f}" in line
     assert "starting dspark" in lines
+    panel = Panel.of(result)
+    assert [pair.ratio for pair in panel.pairs.values()] == [result[f"ratio_{case}"] for case in raw]
+    assert "llama.cpp b1-straw" in panel.method
+    assert "ran on torch in fp32" in peers_report.as_table(result | {"dtype": "fp32"})
 
 
 def test_ratios_are_taken_inside_a_turn_and_against_the_fastest_format() -> None:

@@ -1,0 +1,172 @@
+"""The picture of `dspark bench peers`: a panel for each result, and in it a pair of bars for each case.
+
+Prompts are read many times as fast as answers are written, so bars are scaled to the peer's and labelled with their
+rates. The picture has a ground of its own, and so reads the same on a light page and on a dark one.
+"""
+
+from __future__ import annotations
+
+import json
+import textwrap
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+from dspark.errors import UserError
+from dspark.lab.bench.peers import chosen_cases
+from dspark.lab.bench.peers_report import OWN, OWN_ALONE
+from dspark.lab.bench.record import NOTABLE_CORES
+from dspark.lab.bench.report import three_quartiles
+
+FORMATS = (".svg", ".png")
+_OURS, _THEIRS, _INK, _FAINT = "#0969da", "#afb8c1", "#1f2328", "#59636e"
+_WIDTH, _LABELS, _ROW, _TITLE, _HEAD, _LINE = 9.0, 1.75, 0.52, 0.5, 0.5, 0.19
+"""Inches: of the picture, the cases' names, a case, a panel's title, the heading, and a line of the caption."""
+_STYLE = {"font.size": 10, "text.color": _INK, "svg.hashsalt": "dspark"}
+
+
+@dataclass(frozen=True, slots=True)
+class Pair:
+    """ours, theirs: quartiles of tokens a second. peer: how its fastest server differs from a plain one on our file."""
+
+    ours: Sequence[float]
+    theirs: Sequence[float]
+    ratio: float
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
+class Panel:
+    """One result. pairs: by the label of their case. method: machine, versions and settings."""
+
+    model: str
+    pairs: Mapping[str, Pair]
+    method: str
+
+    @classmethod
+    def of(cls, result: Mapping[str, Any]) -> Panel:
+        model = result["peer_models"][0] if result["target"] == "embedded" else Path(result["target"]).name
+        pairs = {}
+        for case, arms in result["raw"].items():
+            own, best = arms.get(OWN) or arms[OWN_ALONE], result[f"peer_{case}"]
+            peer = best.removeprefix("llama-server with ").removeprefix(model).removeprefix(", ")
+            rates = three_quartiles(own["tok_s"]), three_quartiles(arms[best]["tok_s"])
+            pairs[_label(case)] = Pair(*rates, float(result[f"ratio_{case}"]), _without_common_start(peer, model))
+        if not pairs or not all(pair.theirs[1] > 0 for pair in pairs.values()):
+            raise ValueError("it has no rates")
+        return cls(model, pairs, _method(result))
+
+
+def read(file: Path) -> Panel:
+    """Raises UserError."""
+    try:
+        return Panel.of(json.loads(file.read_bytes()))
+    except OSError as error:
+        raise UserError(f"{file}: {error.strerror}") from None
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        raise UserError(f"{file} is not what `dspark bench peers --json` prints ({error!r})") from None
+
+
+def check_output(file: Path, option: str) -> None:
+    """Before anything is measured. Raises UserError."""
+    if file.suffix.lower() not in FORMATS:
+        raise UserError(f"{option} {file}: give a file that ends in {' or '.join(FORMATS)}")
+    if not file.parent.is_dir():
+        raise UserError(f"{option} {file}: there is no folder {file.parent}")
+    if find_spec("matplotlib") is None:
+        raise UserError("the picture needs matplotlib: pip install 'dspark[train]'")
+
+
+def draw(panels: Sequence[Panel], file: Path) -> None:
+    """Two panels stand side by side. Raises UserError."""
+    import matplotlib
+    from matplotlib.figure import Figure
+    from matplotlib.patches import Patch
+
+    cases = list(dict.fromkeys(case for panel in panels for case in panel.pairs))
+    columns, caption = min(2, len(panels)), _caption(panels)
+    width, height = (_WIDTH - _LABELS) / columns, _ROW * len(cases)
+    total = _HEAD + -(-len(panels) // columns) * (_TITLE + height) + _LINE * (len(caption) + 1.5)
+    longest = max(max(pair.ours[2], pair.theirs[2]) / pair.theirs[1] for one in panels for pair in one.pairs.values())
+    with matplotlib.rc_context(_STYLE):
+        figure = Figure(figsize=(_WIDTH, total), facecolor="white")
+        inches = figure.dpi_scale_trans
+        for number, panel in enumerate(panels):
+            row, column = divmod(number, columns)
+            left, bottom = _LABELS + column * width, total - _HEAD - (row + 1) * (_TITLE + height)
+            axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
+            _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
+            axes.set_yticks(range(len(cases)), [""] * len(cases) if column else cases, color=_INK)
+        heading = "Tokens per second, and dspark's speed over llama.cpp's"
+        figure.text(0.2, total - 0.36, heading, size=12.5, weight="bold", transform=inches)
+        sides = [Patch(color=_OURS, label="dspark"), Patch(color=_THEIRS, label="llama.cpp")]
+        figure.legend(handles=sides, loc="upper right", ncols=2, frameon=False, borderaxespad=1.0)
+        figure.text(0.2, 0.15, "\n".join(caption), size=8.5, color=_FAINT, linespacing=1.5, transform=inches)
+        try:
+            figure.savefig(file, dpi=160, metadata={"Date": None})
+        except OSError as error:
+            raise UserError(f"{file}: {error.strerror}") from None
+
+
+def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> None:
+    axes.set_title(textwrap.fill(panel.model, 36), loc="left", size=10.5, weight="bold", parse_math=False)
+    axes.set(xlim=(0, limit), ylim=(len(cases) - 0.5, -0.5), xticks=[])
+    axes.tick_params(length=0, pad=8)
+    axes.spines[["top", "right", "bottom"]].set_visible(False)
+    for case, pair in panel.pairs.items():
+        row = cases.index(case)
+        for y, rates, color, note in (
+            (row - 0.19, pair.ours, _OURS, ""),
+            (row + 0.19, pair.theirs, _THEIRS, pair.peer),
+        ):
+            low, median, high = (rate / pair.theirs[1] for rate in rates)
+            axes.barh(y, median, height=0.35, color=color)
+            axes.errorbar(median, y, xerr=[[median - low], [high - median]], color=_INK, linewidth=0.9, capsize=2)
+            text = f"{rates[1]:,.{0 if rates[1] >= 100 else 1}f}" + (f"  {textwrap.shorten(note, 36)}" if note else "")
+            axes.annotate(text, (high, y), (4, 0), textcoords="offset points", va="center", size=8.5)
+        axes.text(limit, row - 0.19, f"{pair.ratio:.2f}\N{MULTIPLICATION SIGN}", ha="right", va="center", weight="bold")
+
+
+def _label(name: str) -> str:
+    (case,) = chosen_cases([name])
+    if case.prefill:
+        return f"reading a prompt\nof {case.prefill:,} tokens"
+    requests = f"{case.streams} request{'s' * (case.streams > 1)}"
+    how = f"temperature {case.temperature:g}" if case.temperature else "greedy"
+    return f"{requests}{f' ({case.prompt_set})' if case.prompt_set else ''},\n{'no drafts' if case.alone else how}"
+
+
+def _without_common_start(peer: str, model: str) -> str:
+    """Of NAME-Q4_0.gguf beside NAME-Q8_0.gguf, Q4_0 says it all."""
+    return peer.removeprefix(model.rpartition("-")[0] + "-").replace(".gguf", "")
+
+
+def _method(result: Mapping[str, Any]) -> str:
+    """Results of earlier releases lack some keys."""
+    machine = f"{result['cores']} cores of {result.get('processor') or 'one CPU'}"
+    sets = " ".join(result["instruction_sets"]).upper() or "unknown instruction set"
+    own = f"dspark {result.get('version', '')}".rstrip()
+    if not result.get("dtype", "packed").startswith("packed"):
+        own += f" in {result['dtype']}"
+    peer = f"llama.cpp {result['peer_version'].removesuffix('-unknown')}".rstrip()
+    prompts = f", prompts of the set '{result['prompt_set']}'" if result.get("prompt_set") else ""
+    others = result["other_programs_cores"]
+    return (
+        f"{machine} ({sets}); {own}, {peer}; "
+        f"{result['turns']} turns, answers of {result['max_tokens']} tokens{prompts}."
+        + f" Other programs used {others:.1f} cores meanwhile."
+        * (others > NOTABLE_CORES)
+    )
+
+
+def _caption(panels: Sequence[Panel]) -> list[str]:
+    methods = list(dict.fromkeys(panel.method for panel in panels))
+    if len(methods) > 1:
+        methods = [f"{panel.model}: {panel.method}" for panel in panels]
+    reading = (
+        "Bars are medians, scaled to llama.cpp's; whiskers span the middle half of the turns. "
+        "A ratio is the median of those within each turn."
+    )
+    return [line for text in (*methods, reading) for line in textwrap.wrap(text, 130)]
