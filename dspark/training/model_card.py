@@ -5,14 +5,12 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dspark.training import losses
+from dspark.training.options import TrainOptions
 from dspark.training.scripts import Scripts
 from dspark.training.trainer import Trainer
-
-if TYPE_CHECKING:
-    from dspark.training.run import TrainOptions
 
 CURVE_POINTS = 8
 _LINE = 110

@@ -14,8 +14,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -45,6 +43,7 @@ from dspark.training.gpu_estimate import REMEDY, GpuJob, measured_speed
 from dspark.training.instructions import ModelWritten
 from dspark.training.model_card import model_card, origin
 from dspark.training.near_copies import NearCopies
+from dspark.training.options import TrainOptions
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
 from dspark.training.scripts import Scripts
@@ -60,42 +59,6 @@ from dspark.training.trainer import (
 
 REPORT_EVERY_S = 10.0
 MAX_POSITIONS = 4096  # of a conversation with the chat template's own text
-
-
-@dataclass(frozen=True, slots=True)
-class TrainOptions:
-    """What the command line asked for; `taps` is a comma-separated list, empty for the default spread.
-
-    greedy_share: part of the answers written at temperature 0, the others at 1. initial: checkpoint to go on from;
-    its shape, taps and draft vocabulary then hold, whatever the other options say. initial_target: the target of that
-    checkpoint, where it is another one (see `transfer`). renew_vocab: see `vocabulary`. rounds: turns
-    of writing and training. excluded: prompts of which no near copy may be answered.
-    """
-
-    output: Path
-    target: str
-    tokens: int
-    blocks: int
-    layers: int
-    taps: str
-    block: int
-    rank: int
-    draft_vocab: int
-    learning_rate: float
-    rows: int
-    seed: int
-    greedy_share: float = 0.6
-    initial: Path | None = None
-    quantization: str = quantize.NONE
-    initial_target: str | None = None
-    compact: bool = False
-    export: Path | None = None
-    prompts: Path | None = None
-    max_prompt: int = 1024
-    rounds: int = 1
-    renew_vocab: bool = False
-    excluded: tuple[str, ...] = ()
-    device: str = "cpu"
 
 
 def train(options: TrainOptions) -> None:

@@ -20,7 +20,7 @@ def register(app: typer.Typer) -> None:
 
 @dataclass(frozen=True)
 class Training:
-    """For `run.TrainOptions`, which has the same names."""
+    """For `TrainOptions`, which has the same names."""
 
     TITLE: ClassVar[str] = "Training"
 
@@ -100,9 +100,10 @@ def train(
     roles.check_device(training.device)
     from dspark.lab.bench.held_out import PROMPT_SETS
     from dspark.training import run
+    from dspark.training.options import TrainOptions
 
     benchmarks = tuple(prompt for prompts in PROMPT_SETS.values() for prompt in prompts)
-    run.train(binding.fill(run.TrainOptions, training, output=output, excluded=benchmarks))
+    run.train(binding.fill(TrainOptions, training, output=output, excluded=benchmarks))
 
 
 def export(
