@@ -24,7 +24,7 @@ FORMATS = (".svg", ".png")
 _OURS, _THEIRS, _INK, _FAINT = "#0969da", "#afb8c1", "#1f2328", "#59636e"
 _WIDTH, _LABELS, _ROW, _TITLE, _HEAD, _LINE = 9.0, 1.75, 0.52, 0.5, 0.5, 0.19
 """Inches: of the picture, the cases' names, a case, a panel's title, the heading, and a line of the caption."""
-_STYLE = {"font.size": 10, "text.color": _INK, "svg.hashsalt": "dspark"}
+_STYLE: Any = {"font.size": 10, "text.color": _INK, "svg.hashsalt": "dspark"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,7 +152,7 @@ def _method(result: Mapping[str, Any]) -> str:
         own += f" in {result['dtype']}"
     peer = f"llama.cpp {result['peer_version'].removesuffix('-unknown')}".rstrip()
     prompts = f", prompts of the set '{result['prompt_set']}'" if result.get("prompt_set") else ""
-    others = result["other_programs_cores"]
+    others: float = result["other_programs_cores"]
     return (
         f"{machine} ({sets}); {own}, {peer}; "
         f"{result['turns']} turns, answers of {result['max_tokens']} tokens{prompts}."
