@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 import torch
@@ -88,6 +90,22 @@ def test_a_block_has_the_same_bits_in_any_company_and_whatever_lay_there(drafter
     assert np.array_equal(hidden, wanted[1])
 
 
+def test_the_rows_of_a_round_are_taken_in_together_with_the_same_bits(drafter: PackedDrafter, monkeypatch) -> None:
+    at_once, by_rounds = drafter.new_contexts(2, 48), drafter.new_contexts(2, 48)
+    places = [(0, 23, 3), (1, 22, 4)]
+    for slot, end, _ in places:
+        at_once.extend(slot, 0, ROWS[slot : slot + end])
+        by_rounds.extend(slot, 0, ROWS[slot : slot + 20])
+    wanted = [base.copy() for base, _ in at_once.blocks(places, [4, 4])]
+    monkeypatch.setattr(drafter, "extend", Mock(wraps=drafter.extend))
+    by_rounds.extend(0, 20, ROWS[:2])  # of a request that has left the slot
+    for slot, end, _ in places:
+        by_rounds.extend(slot, 20, taps := ROWS[slot + 20 : slot + end].copy())
+        taps[:] = 0  # a frame's memory is used again
+    assert all(map(np.array_equal, (base for base, _ in by_rounds.blocks(places, [4, 4])), wanted))
+    assert [call.args[1] for call in drafter.extend.call_args_list] == [[(0, 20, 2)], [(0, 20, 3), (1, 20, 2)]]
+
+
 def test_the_block_sees_itself_in_both_directions(drafter: PackedDrafter) -> None:
     """The first row of a block must change with a later one: here with the mask token behind the anchor."""
     other = packed(mask_token_id=5)
@@ -111,6 +129,9 @@ def test_what_does_not_fit_the_slot_is_refused(drafter: PackedDrafter) -> None:
     contexts = drafter.new_contexts(1, 16)
     with pytest.raises(ValueError, match="do not fit"):
         contexts.extend(0, 30, ROWS[:20])
+    for slot, first, taps in ((1, 0, ROWS[:2]), (0, 47, ROWS[:2]), (0, -1, ROWS[:2]), (0, 0, ROWS[:2, :32])):
+        with pytest.raises(ValueError, match=r"do not fit|a row of taps"):  # at once, not with everybody's blocks
+            contexts.extend(slot, first, taps)
     with pytest.raises(ValueError, match="do not fit"):
         contexts.blocks([(1, 0, 3)], [4])
     with pytest.raises(ValueError, match="outside the vocabulary"):

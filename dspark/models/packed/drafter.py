@@ -7,7 +7,7 @@ loaded; what is drafted is drawn from the rows that travel, so this moves accept
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import accumulate
 
 import gguf
@@ -82,11 +82,12 @@ class PackedDrafter:
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
         """Room for the keys and values of `slots` requests with contexts of `length` tokens."""
-        return PackedContexts(self, PackedCache(self.config, slots, length + self.config.block_rows))
+        cache = PackedCache(self.config, slots, length + self.config.block_rows)
+        return PackedContexts(self, cache, min(length, self._network.positions))
 
-    def extend(self, cache: PackedCache, slot: int, first: int, taps: np.ndarray) -> None:
-        """Context rows at positions first, first + 1, ...: taps [rows, taps * d] in bf16, as uint16."""
-        self._network.extend(cache, slot, first, taps, self._taps_to_hidden, self._hidden_norm)
+    def extend(self, cache: PackedCache, places: Sequence[tuple[int, int, int]], taps: np.ndarray) -> None:
+        """Context rows at places (slot, first position, count): taps [rows, taps * d] in bf16, as uint16."""
+        self._network.extend(cache, places, taps, self._taps_to_hidden, self._hidden_norm)
 
     def blocks(
         self, cache: PackedCache, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
@@ -123,7 +124,7 @@ class _MarkovHead:
     """base + W2 . W1[previous] in one native call, in memory that stays."""
 
     def __init__(self, network: PackedNetwork) -> None:
-        self._panels = network.panels
+        self._panels, self._threads = network.panels, network.threads
         self._table, weight = self._panels.matrix(_MARKOV_IN), self._panels.matrix(_MARKOV_OUT, narrow=True)
         self._row, self._scratch, out = Buffer(np.float32), Buffer(np.uint8), Buffer(np.float32)
         self._row.take(weight.inputs)
@@ -134,8 +135,9 @@ class _MarkovHead:
         if not 0 <= previous < self._table.outputs:
             raise ValueError("a token id is outside the vocabulary")
         self._logits[:] = base
-        # On this thread alone: waking another takes longer than half the product.
-        while needed := self._panels.native.dspark_step_markov(self._panels.code, self._table, previous, self._work, 1):
+        # The team is still awake from the call before, and each member finds its share of W2 in its own cache.
+        markov, code = self._panels.native.dspark_step_markov, self._panels.code
+        while needed := markov(code, self._table, previous, self._work, self._threads):
             self._scratch.lend(self._work, needed)
         return self._logits
 
@@ -152,22 +154,44 @@ def _confidence_parts(
     return of_hidden, by_token + bias[0]
 
 
-@dataclass(frozen=True, slots=True)
 class PackedContexts:
-    """The drafter with the memory of its contexts."""
+    """The drafter with the memory of its contexts, of `length` positions each.
 
-    drafter: PackedDrafter
-    cache: PackedCache
+    The few rows that a round adds to a context wait for the next blocks: the weights that turn taps into keys and
+    values are then read once for all requests.
+    """
+
+    def __init__(self, drafter: PackedDrafter, cache: PackedCache, length: int) -> None:
+        self._drafter, self._cache, self._length = drafter, cache, length
+        self._few = drafter.config.block_rows + 1
+        self._taps = np.empty((cache.slots * self._few, drafter.config.tap_width), np.uint16)
+        self._waiting: dict[int, tuple[int, int, int]] = {}
+        self._rows = 0
 
     def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
-        """See `PackedDrafter.extend`."""
-        self.drafter.extend(self.cache, slot, first, taps)
+        """Context rows at positions first, first + 1, ... Raises ValueError for those that do not fit."""
+        if slot in self._waiting:
+            self._take_in()
+        count = len(taps)
+        room = self._taps[self._rows : self._rows + min(count, self._few)]
+        inside = 0 <= slot < self._cache.slots and 0 <= first < first + count <= self._length
+        if inside and (taps.shape, taps.dtype) == (room.shape, room.dtype):
+            room[:] = taps
+            self._waiting[slot], self._rows = (slot, first, count), self._rows + count
+        else:  # a prompt; or rows that are refused, which must not fail those of other requests
+            self._drafter.extend(self._cache, [(slot, first, count)], taps)
 
     def blocks(
         self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
     ) -> list[tuple[np.ndarray, np.ndarray]]:
         """See `PackedDrafter.blocks`."""
-        return self.drafter.blocks(self.cache, places, depths)
+        if self._waiting:
+            self._take_in()
+        return self._drafter.blocks(self._cache, places, depths)
+
+    def _take_in(self) -> None:
+        self._drafter.extend(self._cache, list(self._waiting.values()), self._taps[: self._rows])
+        self._waiting, self._rows = {}, 0
 
 
 def _in_bytes(name: str, tensor: StoredTensor) -> StoredTensor:

@@ -207,13 +207,20 @@ class PackedNetwork:
         return PassResult(logits[:, :vocabulary], taps, hidden)
 
     def extend(
-        self, cache: PackedCache, slot: int, first: int, taps: np.ndarray, fc: step_library.Matrix, norm: int
+        self,
+        cache: PackedCache,
+        places: Sequence[tuple[int, int, int]],
+        taps: np.ndarray,
+        fc: step_library.Matrix,
+        norm: int,
     ) -> None:
-        """Keys and values of positions first, first + 1, ... from the target's taps [rows, taps * d], bf16 as uint16.
+        """Keys and values of places (slot, start, count) from the target's taps [rows, taps * d], bf16 as uint16.
 
         fc: taps to hidden rows. norm: address of their norm's weights.
         """
-        self._place(cache, [(slot, first, len(taps))])
+        self._place(cache, places)
+        if len(taps) != self._work.rows:
+            raise ValueError(f"{len(taps)} rows of taps for {self._work.rows} positions")
         if taps.shape[1] * taps.itemsize != 2 * fc.inputs:
             raise ValueError(f"a row of taps has {taps.shape[1]} values of {taps.dtype}, not {fc.inputs} of bf16")
         taps = np.ascontiguousarray(taps)

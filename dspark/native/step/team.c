@@ -2,7 +2,8 @@
  *
  * The cores belong to others too: to the endpoint's thread, to the worker, to clients. So nobody waits for a member
  * that has not begun: the caller takes over every share that is still free when its own is done. A pass has some
- * hundred jobs, far too many to sleep between them, so threads look for a moment before they sleep.
+ * hundred jobs, far too many to sleep between them, so threads look for a moment before they sleep. They also
+ * do so after the last job: a drafter's next call, for the next position of its chain, follows within that moment.
  */
 #define _GNU_SOURCE
 #include <pthread.h>
@@ -30,12 +31,11 @@ typedef struct {
 static pthread_mutex_t caller = PTHREAD_MUTEX_INITIALIZER; /* held from `begin` to `end` */
 static seat seats[MOST_MEMBERS];
 static int started = 1, at_work, callers_core = -1;
-static _Alignas(128) _Atomic int in_session;
 
 /* May return early: a member that wakes to find its share gone should look for the next one, not sleep again. */
 static void await_state(seat *s, int wanted)
 {
-    for (int64_t until = 0, looks = 1; atomic_load_explicit(&in_session, memory_order_relaxed); looks++) {
+    for (int64_t until = 0, looks = 1;; looks++) {
         if (atomic_load_explicit(&s->state, memory_order_acquire) == wanted)
             return;
         if (looks % 64 == 0 && now_ns() > (until = until ? until : now_ns() + PATIENCE_NS))
@@ -126,7 +126,6 @@ void dspark_team_begin(int members)
 {
     pthread_mutex_lock(&caller);
     at_work = recruit(members < 1 ? 1 : members > MOST_MEMBERS ? MOST_MEMBERS : members);
-    atomic_store(&in_session, 1);
 }
 
 void dspark_team_share(void (*work)(void *, int, int), void *context)
@@ -146,11 +145,7 @@ void dspark_team_share(void (*work)(void *, int, int), void *context)
             await_state(s, IDLE);
 }
 
-void dspark_team_end(void)
-{
-    atomic_store(&in_session, 0);
-    pthread_mutex_unlock(&caller);
-}
+void dspark_team_end(void) { pthread_mutex_unlock(&caller); }
 
 void dspark_team_run(void (*work)(void *, int, int), void *context, int members)
 {
