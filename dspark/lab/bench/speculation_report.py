@@ -14,6 +14,8 @@ from dspark.lab.chaos.endpoint_view import Metrics
 
 ALONE, SPECULATIVE = "alone", "speculative"
 DRAFT_COUNTS = ("drafted", "verified", "accepted")
+OVERHEAD = ("send", "link", "validate", "sample")
+"""The stages of a round beside the target's pass and the drafter."""
 _STAGE = re.compile(r'round_stage_seconds_sum\{.*stage="(\w+)"')
 _LINE = "{:24}{:>8}{:>9}{:>14}{:>10}{:>9}{:>17}{:>9}{:>7}  {}".format
 
@@ -28,7 +30,9 @@ def result_of(record: Record, versus: Mapping[str, str]) -> dict[str, Any]:
     for case, figures in arms.items():
         result |= {f"{key}_{case}": value for key, value in figures[SPECULATIVE].items() if value is not None}
         result[f"target_only_tok_s_{case}"] = figures[ALONE]["tok_s"]
-        result[f"target_only_step_ms_{case}"] = figures[ALONE]["round_ms"]["total"]
+        result[f"target_only_step_ms_{case}"] = step_ms = figures[ALONE]["round_ms"]["total"]
+        overhead_ms = sum(figures[SPECULATIVE]["round_ms"].get(stage, 0.0) for stage in OVERHEAD)
+        result[f"round_overhead_{case}"] = round(overhead_ms / step_ms, 3) if step_ms else None
     result |= {key: sum(figures[SPECULATIVE][key] for figures in arms.values()) for key in DRAFT_COUNTS}
     result["round_ms"] = {case: figures[SPECULATIVE]["round_ms"] for case, figures in arms.items()}
     return {**result, "arms": arms, **record.shared_keys()}
@@ -111,6 +115,8 @@ def as_table(result: Mapping[str, Any]) -> str:
         shares = " ".join(f"{share:.2f}" for share in result[f"acceptance_per_position_{case}"])
         lines.append(f"{case}: accepted per drafted position: {shares or 'none'}")
         lines.append(f"{case}: round, ms: " + ", ".join(f"{stage} {ms:.2f}" for stage, ms in stages.items()))
+        if (overhead := result[f"round_overhead_{case}"]) is not None:
+            lines.append(f"{case}: a round beside pass and drafter: {overhead:.1%} of a step of the target alone")
     return "\n".join(line.rstrip() for line in [*lines, *remarks(result)])
 
 

@@ -119,6 +119,16 @@ def test_figures_count_decode_steps_only() -> None:
     assert (result["decode_speedup_t0"], result["ttft_ratio_t0"]) == (3.0, 1.5)
 
 
+def test_the_overhead_of_a_round_is_a_share_of_a_plain_step() -> None:
+    def timed(**stages):
+        sums = {f'round_stage_seconds_sum{{stage="{stage}"}}': seconds for stage, seconds in stages.items()}
+        return [turn(1.5, counts={**sums, 'round_stage_seconds_count{stage="verify"}': 2})]
+
+    rounds = timed(send=1, link=2, drafter=30, validate=3, verify=300, sample=4)
+    result = speculation_report.result_of(Record({"t0": {"alone": timed(verify=200), "speculative": rounds}}), {})
+    assert result["round_overhead_t0"] == 0.05
+
+
 def test_a_greedy_text_that_differs_is_reported() -> None:
     record = Record({"t0": {"alone": [turn(2)], "speculative": [turn(2, "abd")], "cut": [turn(2, "a")]}})
     record.turns["t0"]["same"] = [turn(2)]

@@ -58,3 +58,10 @@ def test_a_request_that_fails_is_counted(monkeypatch):
     found = level.figures()
     assert (found["answered"], found["requests"], found["failures"]) == (1, 2, ["503"])
     assert [found[name]["p50"] for name in ("first_token_ms", "gap_ms", "per_token_ms")] == [100, 200, 100]
+
+
+def test_the_worst_load_is_found_by_all_turns_together_and_a_drift_of_the_machine_is_no_error():
+    turns = {(1, "on"): [1, 2, 4], (1, "off"): [1.5, 3, 6], (4, "on"): [1, 1, 3], (4, "off"): [1, 1, 1]}
+    rows = load.rows_of({key: load.Level(key[0], seconds) for key, seconds in turns.items()})
+    assert [(r["speedup"], r["speedup_error"], r["worst"]) for r in rows[::2]] == [(1.5, 0, False), (0.6, 0.24, True)]
+    assert load.as_table(rows).endswith("4   0.600 ± 0.240  the worst load")
