@@ -89,6 +89,11 @@ class DraftPolicy:
         return self.lane is not Lane.RATIO
 
     @property
+    def certain(self) -> bool:
+        """Whether each row that travels holds its drafted token alone."""
+        return self.ids_only or self.temperature == 0
+
+    @property
     def cold(self) -> bool:
         """The match lane drafts coldly for texts of any temperature."""
         return self.temperature < COLD and self.lane is not Lane.MATCH

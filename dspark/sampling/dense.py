@@ -18,6 +18,8 @@ Source: proto/SPEC.md, "ROW" and "q, p and lanes".
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from dspark.native import kernels
@@ -61,7 +63,7 @@ def _nonzero(counts: Int64s) -> tuple[Int32s, Int64s]:
     return places.astype(np.int32), counts[places]
 
 
-def pack_dense_rows(rows: list[Row], vocab: int, q_out: Float32s) -> None:
+def pack_dense_rows(rows: Sequence[Row], vocab: int, q_out: Float32s) -> None:
     """Write rows into a preallocated wire array float32 [depth, width]; what no row names is written as zero.
 
     Args:

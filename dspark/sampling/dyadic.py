@@ -21,7 +21,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Any, NoReturn
+from dataclasses import dataclass
+from struct import pack
+from typing import Any, NoReturn, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -53,6 +55,7 @@ from dspark.sampling.row import (
 __all__ = [
     "MASS",
     "SEMANTIC_ID",
+    "CertainRows",
     "Float32s",
     "Float64s",
     "Int32s",
@@ -84,6 +87,7 @@ _SIGN_BIT = 0x80000000
 _EXPONENT_BITS = 0x7F800000
 _SMALLEST_NORMAL_BITS = 0x00800000
 _ONE_BITS = 0x3F800000
+_ONE = pack("<I", _ONE_BITS)
 
 
 def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support: int) -> Row:
@@ -180,6 +184,28 @@ def greedy_row(token: int) -> Row:
     return Row(np.array([token], dtype=np.int32), np.array([MASS], dtype=np.int64))
 
 
+@dataclass(frozen=True, slots=True)
+class CertainRows(Sequence[Row]):
+    """The ``greedy_row`` of each token, made when it is read: only the ratio lane reads rows."""
+
+    tokens: Sequence[int]
+
+    def __len__(self) -> int:
+        return len(self.tokens)
+
+    @overload
+    def __getitem__(self, index: int) -> Row: ...
+    @overload
+    def __getitem__(self, index: slice) -> CertainRows: ...
+    def __getitem__(self, index: int | slice) -> Row | CertainRows:
+        return CertainRows(self.tokens[index]) if isinstance(index, slice) else greedy_row(self.tokens[index])
+
+    def on_wire(self) -> tuple[list[int], bytes, bytes]:
+        """Entries, ids and q at a support of 1: the only valid reply with these tokens."""
+        depth = len(self.tokens)
+        return [1] * depth, pack(f"<{depth}i", *self.tokens), _ONE * depth
+
+
 def draw(row: Row, u24: int) -> int:
     """The token of a 24-bit uniform integer: first cumulative count strictly above it, ids ascending."""
     if not 0 <= u24 < MASS:
@@ -192,7 +218,7 @@ def draw(row: Row, u24: int) -> int:
     return int(row.ids[place])
 
 
-def pack_rows(rows: list[Row], support: int, ids_out: Int32s, q_out: Float32s, entries_out: Int32s) -> None:
+def pack_rows(rows: Sequence[Row], support: int, ids_out: Int32s, q_out: Float32s, entries_out: Int32s) -> None:
     """Write rows into preallocated wire arrays; padding is written as zero, so a lease cannot leak old rows.
 
     Args:

@@ -23,7 +23,7 @@ from math import inf, tanh
 from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDrafter, Outlook
 from dspark.models.segments import Logits
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import Row, draw, greedy_row, sparse_row
+from dspark.sampling.dyadic import CertainRows, Row, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
@@ -38,7 +38,7 @@ class Proposal:
     """Drafted tokens (target ids), the row that each was drawn from, and its confidence in units of 2^-24."""
 
     tokens: list[int] = field(default_factory=list)
-    rows: list[Row] = field(default_factory=list)
+    rows: Sequence[Row] = field(default_factory=list)
     confidences: list[int] = field(default_factory=list)
 
 
@@ -55,26 +55,32 @@ class Draft:
     keys: Keys
     deadline_s: float = inf
     most: float = inf
-    proposal: Proposal = field(default_factory=Proposal)
+    proposal: Proposal = field(init=False)
     drawn: int = 0
     survival: float = 1.0
     error: Exception | None = None
+
+    def __post_init__(self) -> None:
+        tokens: list[int] = []
+        self.proposal = Proposal(tokens, CertainRows(tokens) if self.chain.policy.certain else [])
 
     @property
     def grows(self) -> bool:
         return self.error is None and len(self.proposal.tokens) < self.chain.depth
 
-    def add(self, token: int, row: Row, confidence: int) -> None:
+    def add(self, token: int, row: Row | None, confidence: int) -> None:
+        """row: None for one that has this token alone."""
         self.chain.tokens.append(token)
         self.proposal.tokens.append(token)
-        self.proposal.rows.append(row)
+        if isinstance(self.proposal.rows, list):
+            self.proposal.rows.append(row or greedy_row(token))
         self.proposal.confidences.append(confidence)
 
     def word(self, index: int) -> int:
         """The 24 random bits that draw this draft of the chain."""
         return self.keys.draw24(Domain.PROPOSAL, self.anchor_position + 1 + index)
 
-    def take(self, token: int, row: Row, belief: float | None, stop_below: float) -> None:
+    def take(self, token: int, row: Row | None, belief: float | None, stop_below: float) -> None:
         """Add a drawn token, with the belief that its outlook had, and end the chain if it is to end there."""
         confidence = CONFIDENCE_MAX if belief is None else round(CONFIDENCE_MAX * (1 + tanh(belief / 2)) / 2)
         self.add(token, row, confidence)
@@ -85,10 +91,8 @@ class Draft:
 
     def fill(self) -> None:
         """A reply has `depth` rows, also where the chain has ended: any token will do, at a confidence of 0."""
-        token = self.chain.tokens[-1]
-        row = greedy_row(token)
         while self.grows:
-            self.add(token, row, 0)
+            self.add(self.chain.tokens[-1], None, 0)
 
 
 class ChainSampler:
@@ -125,17 +129,20 @@ class ChainSampler:
         if outlook is None:
             draft.fill()
             return
-        policy = draft.chain.policy
-        word = draft.word(len(draft.proposal.tokens)) if policy.temperature else 0
-        row = greedy_row(outlook.token) if outlook.logits is None else self._row(outlook.logits, policy, word)
-        draft.take(draw(row, word), row, outlook.belief, self._drafter.stop_below)
+        policy, row = draft.chain.policy, None
+        if outlook.logits is None:
+            token = outlook.token
+        elif policy.temperature == 0:
+            token = self._ids.item(outlook.logits.argmax())
+        else:
+            row = self._row(outlook.logits, policy)
+            token = draw(row, draft.word(len(draft.proposal.tokens)))
+        draft.take(token, row, outlook.belief, self._drafter.stop_below)
 
-    def _row(self, logits: Logits, policy: DraftPolicy, word: int) -> Row:
-        """The row to send; the drafted token is its draw under `word`."""
-        if policy.temperature == 0:
-            return greedy_row(int(self._ids[int(logits.argmax())]))
+    def _row(self, logits: Logits, policy: DraftPolicy) -> Row:
+        """The row to draw from."""
         if policy.ids_only:
-            return greedy_row(draw(sparse_row(logits, self._ids, policy.temperature, MATCH_SUPPORT), word))
+            return sparse_row(logits, self._ids, policy.temperature, MATCH_SUPPORT)
         if policy.support == SupportPolicy.DENSE:
             return dense_row(logits, self._ids, policy.temperature, self._vocab_size)
         return sparse_row(logits, self._ids, policy.temperature, policy.support)

@@ -22,7 +22,7 @@ from dspark.drafter_kinds.on_device.buffers import rounded_up
 from dspark.models.on_torch.graphs import Graphs, Mode
 from dspark.models.on_torch.staging import Staging, room
 from dspark.sampling import device_rows
-from dspark.sampling.dyadic import MASS, Row, RowError, RowFault, greedy_row
+from dspark.sampling.dyadic import MASS, Row, RowError, RowFault
 from dspark_workers.chain import Draft
 from dspark_workers.report import logger
 
@@ -187,7 +187,7 @@ class DeviceSampler:
             if state == NO_ROW:
                 raise RowError(RowFault.NOT_FINITE, "draft logits hold NaN or +inf, or nothing but -inf")
             if ids_only or state == OUTRIGHT:
-                draft.take(token, greedy_row(token), belief, self._drafter.stop_below)
+                draft.take(token, None, belief, self._drafter.stop_below)
                 continue
             ids, counts = (self._drafter.draft_ids, row) if width == self._vocab_size else (row[:width], row[width:])
             kept = counts.nonzero()

@@ -14,19 +14,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from functools import singledispatchmethod
 
 import numpy as np
 
 from dspark.drafter_kinds.kind import Chain, Drafter, DraftPolicy
 from dspark.sampling.dense import pack_dense_rows
-from dspark.sampling.dyadic import Row, pack_rows
+from dspark.sampling.dyadic import CertainRows, Row, pack_rows
 from dspark.sampling.philox import Keys
 from dspark_proto import (
     NO_COMMIT,
     Buffer,
     ContextArrived,
     DrafterConnection,
+    DrafterEvent,
     DrafterState,
     ErrorCode,
     HelloParameters,
@@ -208,8 +208,10 @@ class Worker:
             confidences=proposal.confidences,
         )
 
-    def _pack(self, rows: list[Row], support: int) -> tuple[list[int], Buffer, Buffer]:
+    def _pack(self, rows: Sequence[Row], support: int) -> tuple[list[int], Buffer, Buffer]:
         """Entries, ids and q of a sparse reply."""
+        if support == 1 and type(rows) is CertainRows:
+            return rows.on_wire()
         depth = len(rows)
         ids = self._ids[: depth * support].reshape(depth, support)
         q = self._q[: depth * support].reshape(depth, support)
@@ -217,7 +219,7 @@ class Worker:
         pack_rows(rows, support, ids, q, entries)
         return entries.tolist(), ids.data.cast("B"), q.data.cast("B")
 
-    def _pack_dense(self, rows: list[Row]) -> tuple[list[int], Buffer, Buffer]:
+    def _pack_dense(self, rows: Sequence[Row]) -> tuple[list[int], Buffer, Buffer]:
         """Entries, ids (none) and q of a dense reply."""
         q = self._q[: len(rows) * self._vocab].reshape(len(rows), self._vocab)
         pack_dense_rows(rows, self._vocab, q)
@@ -225,12 +227,35 @@ class Worker:
 
     # -- events ------------------------------------------------------------------------------------------------
 
-    @singledispatchmethod
-    def _on(self, event: object, peer: Peer, now_ns: int) -> None:
+    def _on(self, event: DrafterEvent, peer: Peer, now_ns: int) -> None:
         """Events that need no action here (commits, peer errors) are counted by the connection itself."""
+        match event:
+            case StepArrived():
+                self._take_steps(peer, event.items)
+            case ContextArrived():
+                peer.connection.context_consumed(event.rows)
+                self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps, event.token_ids)
+                self.idle.pending = True
+            case HelloReceived():
+                self._greet(peer, event, now_ns)
+            case SlotOpened():
+                self._leases.release(peer, event.slot)
+                policy = DraftPolicy(event.draft_temperature_micro / MICRO, int(event.support), event.lane)
+                peer.leases[event.slot] = Lease(policy, event.seed, event.choice)
+                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
+            case SlotReset():
+                self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
+            case SlotCancelled() if event.slot in peer.leases:
+                # The slot stays leased and may be reset; its state is free for others until then.
+                self._leases.vacate(peer.leases[event.slot])
+            case SlotClosed():
+                self._leases.release(peer, event.slot)
+            case PeerSilent():
+                # A verifier that comes back is a new connection with a new name; this one's leases are free again.
+                self.log.lost(peer)
+                self._leases.forget(peer)
 
-    @_on.register
-    def _(self, event: HelloReceived, peer: Peer, now_ns: int) -> None:
+    def _greet(self, peer: Peer, event: HelloReceived, now_ns: int) -> None:
         self._leases.release_all(peer)
         if self._draining:
             self.log.refused(peer, ErrorCode.DRAINING)
@@ -242,50 +267,16 @@ class Worker:
             remark = self.log.refused(peer, event.code, event.mismatch, event.hello)
             self._send(peer, [peer.connection.reject(remark=remark)])
 
-    @_on.register
-    def _(self, event: SlotOpened, peer: Peer, now_ns: int) -> None:
-        self._leases.release(peer, event.slot)
-        policy = DraftPolicy(event.draft_temperature_micro / MICRO, int(event.support), event.lane)
-        peer.leases[event.slot] = Lease(policy, event.seed, event.choice)
-        self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
-
-    @_on.register
-    def _(self, event: SlotReset, peer: Peer, now_ns: int) -> None:
-        self._leases.place(peer, event.slot, event.context_start, event.start_digest, now_ns)
-
-    @_on.register
-    def _(self, event: ContextArrived, peer: Peer, now_ns: int) -> None:
-        peer.connection.context_consumed(event.rows)
-        self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps, event.token_ids)
-        self.idle.pending = True
-
-    @_on.register
-    def _(self, event: StepArrived, peer: Peer, now_ns: int) -> None:
+    def _take_steps(self, peer: Peer, items: Sequence[StepItem]) -> None:
         if not self._pending:
             self._started_ns = time.perf_counter_ns()
-        for item in event.items:
+        for item in items:
             self.idle.stepped(peer.leases.get(item.slot), item)
             held = self._leases.extend(peer, item.slot, item.tap_first, item.tap_rows, item.taps, item.token_ids)
             if held and (item.accepted_count == NO_COMMIT or self._leases.commit(peer, item.slot, item.accepted_count)):
                 self._pending.append((peer, item))
             else:
                 self._refuse(peer, item)
-
-    @_on.register
-    def _(self, event: SlotCancelled, peer: Peer, now_ns: int) -> None:
-        # The slot stays leased and may be reset; its state is free for others until then.
-        if event.slot in peer.leases:
-            self._leases.vacate(peer.leases[event.slot])
-
-    @_on.register
-    def _(self, event: SlotClosed, peer: Peer, now_ns: int) -> None:
-        self._leases.release(peer, event.slot)
-
-    @_on.register
-    def _(self, event: PeerSilent, peer: Peer, now_ns: int) -> None:
-        # A verifier that comes back is a new connection with a new name; this one's leases are free again.
-        self.log.lost(peer)
-        self._leases.forget(peer)
 
 
 def _draft(peer: Peer, item: StepItem, state_slot: int) -> Draft:

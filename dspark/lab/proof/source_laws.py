@@ -202,10 +202,11 @@ def fillers_as_drafts(sampler: ChainSampler, draft: Draft) -> Proposal:
 def fillers_with_another_row(sampler: ChainSampler, draft: Draft) -> Proposal:
     """Fillers are verified as if they had been drawn from two tokens."""
     reply = fillers_as_drafts(sampler, draft)
+    rows = list(reply.rows)
     for place in range(draft.drawn, len(reply.tokens)):
         ids = sorted((reply.tokens[place], (reply.tokens[place] + 1) % 3))
-        reply.rows[place] = Row(np.array(ids, np.int32), np.array([MASS // 2] * 2))
-    return reply
+        rows[place] = Row(np.array(ids, np.int32), np.array([MASS // 2] * 2))
+    return replace(reply, rows=rows)
 
 
 # --- a reply prepared ahead ------------------------------------------------------------------------------------------
@@ -272,7 +273,7 @@ def copies_law(toy: Toy, takes_copy: TakesCopy, step: Step, *, predicted: bool, 
         offer = Copier(CopySettings(), text, len(_PROMPT), prediction).offer(3)
         depth = choice.by_gain({0: offer}, plan).get(0, 0) if offer else 0
         depths.add(depth)
-        copy = choice.proposal(offer, depth or 1, Lane.RATIO) if offer else None
+        copy = choice.proposal(offer, depth or 1) if offer else None
         law: SequenceLaw = defaultdict(Fraction)
         for case, share in proposals(toy, prefix, int(beside)):
             if copy is not None and takes_copy(depth, tuple(copy.tokens), case.tokens):

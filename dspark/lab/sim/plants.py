@@ -167,10 +167,10 @@ def _repeated_step() -> list[Change]:
 def _same_round() -> list[Change]:
     ask = DraftRounds._ask
 
-    def stay(self: DraftRounds, batch: Any, tally: Any) -> Any:
+    def stay(self: DraftRounds, batch: Any, *more: Any) -> Any:
         for sequence, _ in batch.decoding:
             sequence.round -= sequence.last_accepted is None
-        return ask(self, batch, tally)
+        return ask(self, batch, *more)
 
     return [(DraftRounds, "_ask", stay)]
 
@@ -321,7 +321,7 @@ def _unsure_copy() -> list[Change]:
     def halves(token: int) -> Row:
         return Row(np.array(sorted((token, token ^ 1)), np.int32), np.array([MASS // 2] * 2))
 
-    return [(choice, "greedy_row", halves)]
+    return [(choice, "CertainRows", lambda tokens: list(map(halves, tokens)))]
 
 
 def _foreign_prediction() -> list[Change]:
@@ -337,8 +337,8 @@ def _foreign_prediction() -> list[Change]:
 def _free_copy() -> list[Change]:
     ask = DraftRounds._ask
 
-    def stay(self: DraftRounds, batch: Any, tally: Any) -> Any:
-        round_ = ask(self, batch, tally)
+    def stay(self: DraftRounds, batch: Any, *more: Any) -> Any:
+        round_ = ask(self, batch, *more)
         for sequence, copy in batch.decoding:
             sequence.round -= copy is not None and sequence.lease is not None
         return round_

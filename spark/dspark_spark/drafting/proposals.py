@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import numpy as np
 
 from dspark.sampling.audit import AuditPlan, AuditReport, audit_rows
 from dspark.sampling.dense import validate_dense_reply
-from dspark.sampling.dyadic import Float32s, Int32s, Row, RowError, RowFault, validate_reply
+from dspark.sampling.dyadic import CertainRows, Float32s, Int32s, Row, RowError, RowFault, validate_reply
 from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 from dspark_proto.native import maker
@@ -23,13 +24,13 @@ class Proposal:
     """
 
     tokens: list[int]
-    rows: list[Row]
+    rows: Sequence[Row]
     confidences: tuple[float, ...] = ()
     copied: bool = False
 
     def cut(self, depth: int) -> Proposal:
         """Its first `depth` drafts; the others are as if they had never been drawn."""
-        return Proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.copied)
+        return _make_proposal(self.tokens[:depth], self.rows[:depth], self.confidences[:depth], self.copied)
 
 
 _make_proposal = maker(Proposal)
@@ -75,7 +76,8 @@ class RowTable:
 def read_proposal(event: ProposalReady, vocab: int) -> Proposal:
     """Validate a whole reply in one pass. Raises RowError; the staging lease stays the caller's to release."""
     rows = _dense_rows(event, vocab) if event.support == SupportPolicy.DENSE else _sparse_rows(event, vocab)
-    return Proposal(list(event.tokens), rows, tuple(units / CONFIDENCE_MAX for units in event.confidences))
+    confidences = tuple([units / CONFIDENCE_MAX for units in event.confidences])
+    return _make_proposal(list(event.tokens), rows, confidences, False)
 
 
 def read_tokens(event: ProposalReady, vocab: int) -> Proposal:
@@ -92,7 +94,12 @@ def _dense_rows(event: ProposalReady, vocab: int) -> list[Row]:
     return validate_dense_reply(np.array(event.tokens, dtype=np.int32), q, vocab, event.depth)
 
 
-def _sparse_rows(event: ProposalReady, vocab: int) -> list[Row]:
+def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[Row]:
+    """Rows of one entry are compared with the bytes that they must have; `validate_reply` says what is wrong."""
+    if event.support == 1 and 0 <= min(event.tokens) <= max(event.tokens) < vocab:
+        rows = CertainRows(list(event.tokens))
+        if rows.on_wire() == (list(event.entries), bytes(event.ids), bytes(event.q)):
+            return rows
     shape = (event.depth, event.support)
     return validate_reply(
         np.array(event.tokens, dtype=np.int32),

@@ -75,7 +75,7 @@ def judge(sequence: Sequence, logits: Logits, proposal: Proposal, method: Reject
     """
     drafts = proposal.tokens
     if sequence.greedy:
-        best = argmax(logits) if sequence.edits is None else TargetRows(sequence, logits, drafts).best()
+        best = argmax(logits, drafts) if sequence.edits is None else TargetRows(sequence, logits, drafts).best()
         verdict = verify_greedy(best, drafts[: len(best) - 1])
         return verdict.accepted, verdict.token
     rows = TargetRows(sequence, logits, drafts)
@@ -97,10 +97,17 @@ def sample(sequence: Sequence, logits: Logits) -> int:
     return sample_target_only(tickets, len(sequence.tokens), sequence.keys())
 
 
-def argmax(logits: Logits) -> list[int]:
-    """Argmax of every unedited row, lowest id on ties. Raises LogitsError when a row has no finite maximum."""
-    # Row by row: over an axis numpy first copies rows that are padded. It takes a NaN for the maximum.
-    chosen = [int(row.argmax()) for row in logits]
-    if not all(math.isfinite(logits.item(row, token)) for row, token in enumerate(chosen)):
-        raise LogitsError("the target's logits are not finite")
+def argmax(logits: Logits, drafts: Tokens[int] = ()) -> list[int]:
+    """Argmax of each unedited row, lowest id on ties, up to the first that is not the draft after it.
+
+    Raises LogitsError when one of these rows has no finite maximum.
+    """
+    chosen: list[int] = []
+    for index, draft in enumerate([*drafts, None]):
+        token = int(logits[index].argmax())  # numpy takes a NaN for the maximum
+        if not math.isfinite(logits.item(index, token)):
+            raise LogitsError("the target's logits are not finite")
+        chosen.append(token)
+        if token != draft:
+            break
     return chosen

@@ -22,7 +22,10 @@ from dspark_spark.monitoring.tally import Tally
 
 
 class DraftRounds:
-    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client only copies draft."""
+    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client only copies draft.
+
+    resting: whether the planner asked no worker in the last turn, though it could have.
+    """
 
     def __init__(
         self,
@@ -36,19 +39,20 @@ class DraftRounds:
         # A drafter without taps may end a chain early, so its drafts are counted when they come.
         self._counts_late = client is not None and client.taps is None
         self.under_way: list[GroupRound] = []
+        self.resting = False
         self._client, self._link = client, client.link if client else None
         self.deepest, self._groups, self._planner = depth, groups, planner
 
     def start(self, decoding: list[Sequence], tally: Tally) -> list[GroupRound]:
         """Start a round for requests that have none under way; returns the rounds to verify in this turn."""
-        lanes = [s.lane for s in decoding if self._depth_limit(s)]
-        if lanes and self._planner is not None and not self._planner.begin(len(decoding), frozenset(lanes)):
-            lanes = []  # drafting rests: two groups would only read the weights twice
-        groups = self._groups.choose(len(lanes))
+        limits = {s.slot: self._depth_limit(s) for s in decoding}
+        lanes = [s.lane for s in decoding if limits[s.slot]]
+        self.resting = bool(lanes and self._planner and not self._planner.begin(len(decoding), frozenset(lanes)))
+        groups = self._groups.choose(0 if self.resting else len(lanes))  # two would only read the weights twice
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
         for members in next_groups(idle, len(busy), groups):
-            self.under_way.append(self._ask(Batch([(s, None) for s in members], []), tally))
+            self.under_way.append(self._ask(Batch([(s, None) for s in members], []), limits, tally))
         count = 1 if groups == 2 else len(self.under_way)
         due, self.under_way = self.under_way[:count], self.under_way[count:]
         return due
@@ -84,11 +88,14 @@ class DraftRounds:
         if self._planner is not None:
             self._planner.forget(sequence.slot)
 
-    def _ask(self, batch: Batch, tally: Tally) -> GroupRound:
-        """Start the next round of these requests, and ask for drafts of everyone who can use them."""
+    def _ask(self, batch: Batch, limits: dict[int, int], tally: Tally) -> GroupRound:
+        """Start the next round of these requests, and ask for drafts of everyone who can use them.
+
+        limits: by slot, see `_depth_limit`.
+        """
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
-        planned = self._plan(batch)
+        planned = self._plan(batch, limits)
         copies = self._copy(batch, planned)
         batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
         for sequence, copy in batch.decoding:
@@ -97,16 +104,15 @@ class DraftRounds:
                 tally.asked(len(copy.tokens))
                 sequence.counters.drafted += len(copy.tokens)
                 continue
-            depth, reason = self._depth(sequence, planned.get(sequence.slot))
-            if depth and sequence.lease is not None:
+            if (depth := planned[sequence.slot]) and sequence.lease is not None:
                 asks.append(Ask(sequence.lease, depth, sequence.last_accepted, sequence.round))
             else:
-                reasons[sequence.slot] = reason
-        pending = self._client.ask(asks) if self._client else Pending({}, {}, None)
+                reasons[sequence.slot] = self._why_not(sequence, limits[sequence.slot])
+        pending = self._client.ask(asks) if self._client and asks else Pending({}, {}, None)
         tokens = 0.0
         for sequence, _ in batch.decoding:
             depth = pending.asked[sequence.slot].depth if sequence.slot in pending.asked else 0
-            tokens += self._planner.expected_tokens(sequence.slot, sequence.lane, depth) if self._planner else 1
+            tokens += self._planner.expected_tokens(sequence.slot, depth) if self._planner else 1
             if depth:
                 counted = 0 if self._counts_late else depth
                 tally.asked(counted)
@@ -117,25 +123,21 @@ class DraftRounds:
 
     def _copy(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
         """The copies that take the place of a worker's drafts, or of none, by slot."""
-        requests = {s.slot: s for s, _ in batch.decoding}
-        found = ((slot, s.copier and s.copier.offer(s.depth_limit())) for slot, s in requests.items())
-        offers = {slot: offer for slot, offer in found if offer}
+        offers = {s.slot: offer for s, _ in batch.decoding if s.copier and (offer := s.copier.offer(s.depth_limit()))}
         if not offers or self._copies is None:
             return {}
         if self._planner is not None:
-            asks = {slot: (requests[slot].lane, depth) for slot, depth in planned.items() if depth}
-            depths = choice.by_gain(offers, self._planner.without_copies(asks, len(requests)))
+            depths = choice.by_gain(offers, self._planner.without_copies(planned, len(batch.decoding)))
         else:
             least = self._copies.least_survival if self._client is None else choice.BESIDE_FIXED_DEPTH
             depths = {slot: choice.by_chance(offer, least) for slot, offer in offers.items()}
-        return {slot: choice.proposal(offers[slot], n, requests[slot].lane) for slot, n in depths.items() if n}
+        return {slot: choice.proposal(offers[slot], n) for slot, n in depths.items() if n}
 
-    def _plan(self, batch: Batch) -> dict[int, int]:
-        """Depths by slot when they are adaptive, else none: fixed before any draw, from earlier rounds only."""
+    def _plan(self, batch: Batch, limits: dict[int, int]) -> dict[int, int]:
+        """Depths by slot: fixed before any draw, from budgets, link and earlier rounds only."""
         if self._planner is None:
-            return {}
-        limits = {s.slot: (s.lane, self._depth_limit(s)) for s, _ in batch.decoding}
-        return self._planner.plan(limits, batch.decode_rows())
+            return limits
+        return self._planner.plan({s.slot: (s.lane, limits[s.slot]) for s, _ in batch.decoding}, len(batch.decoding))
 
     def _depth_limit(self, sequence: Sequence) -> int:
         """Drafts that drafter, worker and the request's budgets allow."""
@@ -143,15 +145,10 @@ class DraftRounds:
             return 0
         return max(0, min(self.deepest, self._link.depth_limit(sequence.lease), sequence.depth_limit()))
 
-    def _depth(self, sequence: Sequence, planned: int | None) -> tuple[int, str]:
-        """How deep to draft, or 0 and why not. Looks at budgets, plan and link, never at tokens or confidences."""
+    def _why_not(self, sequence: Sequence, limit: int) -> str:
+        """Why a request that takes no copy asks no worker either."""
+        if limit:
+            return "adaptive_depth"
         if sequence.lease is None or self._link is None:
-            return 0, "speculation_off" if sequence.copier is None else "no_copy"
-        if not self._link.up:
-            return 0, "worker_down"
-        depth = self._depth_limit(sequence)
-        if depth == 0:
-            return 0, "budget"
-        if planned is not None and (depth := min(depth, planned)) == 0:
-            return 0, "adaptive_depth"
-        return depth, ""
+            return "speculation_off" if sequence.copier is None else "no_copy"
+        return "budget" if self._link.up else "worker_down"

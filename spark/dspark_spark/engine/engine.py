@@ -54,6 +54,8 @@ from dspark_spark.monitoring.tally import Tally
 
 logger = logging.getLogger(__name__)
 
+RESTING_PUMP_S = 0.05
+"""While drafting rests, the link carries only heartbeats: a look in each turn takes 2 % of a small model's step."""
 NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
 
@@ -88,6 +90,7 @@ class Engine:
     """Owns the target, its KV cache and the draft link. Not thread-safe.
 
     pass_seconds: how long a pass over so many rows takes, for a caller whose clock is not the machine's.
+    pumped: whether this turn has looked at the link.
     """
 
     def __init__(
@@ -132,6 +135,7 @@ class Engine:
         self._prefill = PrefillPlanner(settings.prefill_chunk, model.cut_invariant)
         self._logprobs = LogprobReader(vocab)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
+        self.pumped, self._next_pump_s = False, 0.0
         self._arrived: deque[Event] = deque()
         self._tally, self._output = Tally(), StepOutput()
         self._stages: dict[Stage, Callable[[], Stage]] = {
@@ -182,7 +186,10 @@ class Engine:
             else:
                 self._submit(event)
             self._arrived.popleft()
-        if self.link is not None:
+        now_s = self.stopwatch.now_s()
+        self.pumped = not (self.rounds.resting and self.scheduler.running and now_s < self._next_pump_s)
+        if self.link is not None and self.pumped:
+            self._next_pump_s = now_s + RESTING_PUMP_S
             self.link.pump()
         self.scheduler.admit()
         if self._tally.discards:
@@ -282,7 +289,9 @@ class Engine:
         """Give the turn's counts and times to the caller, and to the choices of groups and depths."""
         turn, batch = self.turn, self.turn.batch
         if turn.asked:
-            self.stopwatch.split("link", "drafter", turn.drafter_s)
+            before_s = self.stopwatch.split("link", "drafter", turn.drafter_s)
+            if not self.rounds.under_way:  # a worker that wakes on this thread's core drafts before the send returns
+                self.stopwatch.split("send", "drafter", before_s)
         laps = self.stopwatch.end()
         usual = turn.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)

@@ -145,7 +145,7 @@ class EngineRunner:
                 self.metrics.record_round(self._records.popleft())
             scheduler = self.core.scheduler
             self.metrics.set_load(len(scheduler.running), len(scheduler.waiting) + len(self._inbox))
-            if self.link is not None:
+            if self.link is not None and self.core.pumped:
                 self._reporter.publish(self.link)
         finally:
             self._deliver()

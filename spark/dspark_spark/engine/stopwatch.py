@@ -32,10 +32,12 @@ class Stopwatch:
             self._laps[self.lap] = self._laps.get(self.lap, 0.0) + now_s - self._now_s
         self.lap, self._now_s = None, now_s
 
-    def split(self, name: str, part: str, seconds: float) -> None:
-        """Move `seconds` of the lap `name`, at most all of it, to a lap `part`."""
-        self._laps[part] = min(seconds, self._laps[name])
-        self._laps[name] -= self._laps[part]
+    def split(self, name: str, part: str, seconds: float) -> float:
+        """Move `seconds` of the lap `name`, at most all of it, to a lap `part`. Returns the seconds that are left."""
+        moved = min(seconds, self._laps[name])
+        self._laps[part] = self._laps.get(part, 0.0) + moved
+        self._laps[name] -= moved
+        return seconds - moved
 
     def end(self) -> dict[str, float]:
         """The laps of this turn."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
@@ -9,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from dspark.sampling import dyadic
 from dspark_proto import ErrorCode, LocalProtocolError, MessageType, SlotState
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
@@ -287,16 +287,16 @@ def test_an_invalid_row_quarantines_the_worker_until_another_process_answers(
     rig: Rig, undisturbed: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Checksums are right, the counts are no distribution: not transport damage, but a worker that is wrong."""
-    honest = dyadic.pack_rows
+    honest = rig.wire.worker._pack
 
-    def lie(rows: Any, support: int, ids: Any, q: Any, entries: Any) -> None:
-        honest(rows, support, ids, q, entries)
-        q[0, 0] *= 0.5
+    def lie(rows: Any, support: int) -> Any:
+        entries, ids, q = honest(rows, support)
+        return entries, ids, struct.pack("<f", 0.5) + bytes(q)[4:]
 
     reader = start(rig)
     hellos = rig.wire.sent.count(MessageType.HELLO)
     with monkeypatch.context() as patch:
-        patch.setattr("dspark_workers.worker.pack_rows", lie)
+        patch.setattr(rig.wire.worker, "_pack", lie)
         rig.turns(4)
     assert not rig.link.up
     assert "quarantined" in (rig.link.last_error or "")

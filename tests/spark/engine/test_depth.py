@@ -17,6 +17,7 @@ from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.pacing.depth import (
     KEEP,
     LANE_WEIGHT,
+    LONGEST_STANDING,
     PRIOR_RATE,
     PRIOR_WEIGHT,
     AcceptanceHistory,
@@ -24,6 +25,7 @@ from dspark_spark.engine.pacing.depth import (
     TurnTimes,
 )
 from dspark_spark.engine.pacing.draft_times import DraftTimes
+from dspark_spark.engine.pacing.rest import DraftAccount
 from dspark_spark.engine.pacing.step_times import StepTimes, _profile_points, forward_timer
 from tests.conftest import TinyPair
 from tests.rig import Parts, Rig, build_rig, load_parts, plain_settings
@@ -167,6 +169,16 @@ def test_depth_follows_the_acceptance_of_past_rounds() -> None:
     assert depths[0] < depths[-1] == DEPTH
 
 
+@pytest.mark.parametrize(
+    ("lane", "in_passes", "asked"), [(Lane.GREEDY, True, 2), (Lane.RATIO, False, 3), (Lane.GREEDY, False, 5)]
+)
+def test_a_block_drafter_is_asked_for_more_than_pays_on_average(lane, in_passes, asked) -> None:
+    made = DepthPlanner(8, 9, lambda rows: 0.010 + 0.002 * rows, in_passes=in_passes)
+    for _ in range(200):
+        made.judged(0, lane, 8, 2)
+    assert made.plan({0: (lane, 8)}, 1) == {0: asked}
+
+
 def test_the_budget_goes_to_the_requests_whose_drafts_survive() -> None:
     def measure(rows: int) -> float:
         return 0.010 + 0.004 * rows
@@ -223,6 +235,31 @@ def test_an_empty_plan_for_many_requests_stands_for_a_while() -> None:
         planned += [turn] * made.begin(16, frozenset({Lane.RATIO}))
         made.plan(dict.fromkeys(range(16), (Lane.RATIO, DEPTH)), 16)
     assert planned == [0, 8, 16]
+
+
+def test_a_plan_stands_for_some_turns_while_the_same_requests_decode(monkeypatch) -> None:
+    made = planner(dear)
+    turns(made, 20)
+    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
+    assert set(turns(made, 5 * LONGEST_STANDING)[0]) == {DEPTH}
+    assert made._depths.call_count == 5
+    assert made.plan({0: (Lane.RATIO, 2)}, 1) == {0: 2}
+    assert made.expected_tokens(0, 2) == pytest.approx(3, abs=0.1)
+    made.forget(0)  # the slot's next request gets a plan of its own
+    made.plan({0: (Lane.RATIO, 2)}, 1)
+    assert made._depths.call_count == 7
+
+
+def test_each_trial_that_fails_leaves_less_at_stake() -> None:
+    account, lengths = DraftAccount(1), []
+    for _ in range(4):
+        lengths.append(0)
+        while not account.resting:
+            account.book(-0.25)
+            lengths[-1] += 1
+        while not account.pass_turn():
+            pass
+    assert lengths == [34, 18, 10, 10]
 
 
 def test_one_stall_does_not_stop_drafting() -> None:
@@ -359,11 +396,34 @@ def test_prompts_are_held_back_while_nothing_is_drafted_and_draft_as_well_later(
     assert held_back.last.stats.accepted == sent_ahead.last.stats.accepted > 0
 
 
+def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypatch) -> None:
+    rig = adaptive(parts, flat, monkeypatch)
+    core, step, now_ns = rig.engine.core, rig.engine.core.step, 0
+
+    def passes_of_11_ms(events, _real_ns):
+        nonlocal now_ns
+        now_ns += 11_000_000 * (core.stopwatch.lap == "verify")
+        return step(events, now_ns)
+
+    core.step = passes_of_11_ms
+    monkeypatch.setattr(rig.link, "pump", Mock(wraps=rig.link.pump))
+    reader = rig.ask(PROMPT, max_tokens=100)
+    rig.turns(4)
+    assert rig.link.pump.call_count == 4
+    core.planner._kind.account._rest_left = 22
+    rig.turns(21)
+    assert rig.link.pump.call_count == 4 + 1 + 4
+    drafted = core.scheduler.sequences()[0].counters.drafted
+    rig.finish(reader)
+    assert reader.last.stats.drafted > drafted
+
+
 def test_depth_falls_with_acceptance_in_the_middle_of_a_request(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
     def measure(rows: int) -> float:
         return 0.010 + 0.003 * rows
 
     rig = adaptive(parts, measure, monkeypatch)
+    monkeypatch.setattr(DepthPlanner, "_with_spares", lambda _self, _lane, paid: paid)
     asked: list[int] = []
     step = rig.link.step
 
@@ -426,7 +486,7 @@ def test_the_time_of_drafting_is_a_line_in_the_depth_that_stalls_do_not_move(bas
     for turn in range(40):
         depth = 1 + turn * 5 % 7
         times.observe(depth, base_s + each_s * depth + (turn % 9 == 0))
-    assert [times.seconds(depth) for depth in (1, 16)] == pytest.approx([base_s + each_s, base_s + 16 * each_s])
+    assert [times.line().seconds(depth) for depth in (1, 16)] == pytest.approx([base_s + each_s, base_s + 16 * each_s])
 
 
 def test_chains_are_shorter_where_each_draft_takes_time() -> None:

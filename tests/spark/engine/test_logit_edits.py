@@ -19,7 +19,7 @@ from dspark.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine import acceptance
-from dspark_spark.engine.acceptance import judge, sample
+from dspark_spark.engine.acceptance import argmax, judge, sample
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.sequence import Sequence, first_edits, sampling_policy
 from dspark_spark.engine.text import TextStream
@@ -227,6 +227,14 @@ def test_a_draft_that_is_not_kept_leaves_no_count() -> None:
 def test_bf16_logits_of_a_greedy_request_are_edited_too() -> None:
     sequence = new_sequence(temperature=0.0, logit_bias={2: 100.0})
     assert sample(sequence, np.zeros((1, VOCAB), np.float32)) == 2
+
+
+def test_a_greedy_request_reads_no_row_after_its_first_rejected_draft() -> None:
+    logits = np.zeros((3, VOCAB), np.float32)
+    logits[2] = np.nan
+    assert argmax(logits, [0, 5]) == [0, 0]
+    with pytest.raises(LogitsError):
+        argmax(logits, [0, 0])
 
 
 def test_a_greedy_request_without_edits_takes_the_plain_argmax(monkeypatch: pytest.MonkeyPatch) -> None:

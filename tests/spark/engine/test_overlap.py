@@ -375,8 +375,8 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     used: list[object] = []
     ask = rig.engine.core.rounds._ask
 
-    def note_ask(batch: Batch, tally: Any) -> GroupRound:
-        round_ = ask(batch, tally)
+    def note_ask(batch: Batch, *more: Any) -> GroupRound:
+        round_ = ask(batch, *more)
         if round_.asked:
             known.append(planner.curve.seconds(3))
         return round_
@@ -439,6 +439,22 @@ def test_a_proposal_that_was_discarded_is_not_counted_twice() -> None:
     (a,) = some(0)
     replies = DraftRound(0, set())  # neither awaited nor ready: the link has counted it
     assert not GroupRound(Batch([(a, None)], []), {0: cast(DraftRequest, "a request")}, {}, replies, 1, None).drop(a)
+
+
+def test_a_worker_that_drafts_before_the_send_returns_is_timed_as_the_drafter(parts: Parts, monkeypatch) -> None:
+    rig = grouped(parts, 1)
+    core, step, now_ns = rig.engine.core, rig.engine.core.step, 0
+    monkeypatch.setattr(rig.wire.worker, "_elapsed_ns", lambda: 3_000_000)
+
+    def only_the_send_takes_time(events, _real_ns):
+        nonlocal now_ns
+        now_ns += 4_000_000 * (core.stopwatch.lap == "send" and core.turn.asked)
+        return step(events, now_ns)
+
+    core.step = only_the_send_takes_time
+    rounds = rig.answer(PROMPT, max_tokens=10).last.stats.rounds
+    totals = core.stopwatch.take()[1]
+    assert (totals["send"], totals["drafter"]) == pytest.approx((0.001 * rounds, 0.003 * rounds))
 
 
 def test_the_engine_measures_its_turns(parts: Parts) -> None:

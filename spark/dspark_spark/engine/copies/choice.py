@@ -10,9 +10,8 @@ from dataclasses import dataclass
 from itertools import accumulate, takewhile
 from operator import mul
 
-from dspark.sampling.dyadic import greedy_row
+from dspark.sampling.dyadic import CertainRows
 from dspark.sampling.stopping_rules import StepCurve
-from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.copies.copier import Offer
 
@@ -67,10 +66,9 @@ def by_chance(offer: Offer, least: float) -> int:
     return sum(1 for _ in _survivals(offer, least))
 
 
-def proposal(offer: Offer, depth: int, lane: Lane) -> Proposal:
-    """Only the ratio lane reads rows."""
+def proposal(offer: Offer, depth: int) -> Proposal:
     tokens = list(offer.tokens[:depth])
-    return Proposal(tokens, [greedy_row(token) for token in tokens] if lane is Lane.RATIO else [], copied=True)
+    return Proposal(tokens, CertainRows(tokens), copied=True)
 
 
 def _survivals(offer: Offer, least: float) -> Iterator[float]:

@@ -20,15 +20,16 @@ Source: DSpark paper 2607.05147, section 5: throughput, with past rounds in plac
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from statistics import median
 
-from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, expected_tokens, survivals
+from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, survivals
 from dspark_proto import Lane
 from dspark_spark.engine.copies.choice import Plan
-from dspark_spark.engine.pacing.draft_times import RECENT, DraftTimes
+from dspark_spark.engine.pacing.draft_times import RECENT, DraftLine, DraftTimes
 from dspark_spark.engine.pacing.rest import DraftAccount
 from dspark_spark.engine.pacing.step_times import StepTimes
 
@@ -44,6 +45,9 @@ TRIAL_KEEP = 0.1
 """What is left of older observations when a trial begins."""
 LONGEST_UNPLANNED = 16
 """Turns for which a plan without drafts stands: planning for many requests takes 3 % of a small model's step."""
+LONGEST_STANDING = 8
+"""Turns for which a plan with drafts stands while the same requests decode: one turn changes the estimates little, and
+the worker waits while a plan is made."""
 
 
 @dataclass
@@ -93,12 +97,36 @@ class TurnTimes:
     copied_tokens: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class Costs:
+    """What the rounds of a load take, as it was known when `passes` was drawn.
+
+    By rows: passes; target: those with sampling; rounds: those with the usual drafting too.
+    """
+
+    passes: StepCurve
+    target: StepCurve
+    rounds: StepCurve
+    drafting: DraftLine
+
+
+@dataclass(slots=True)
+class StandingPlan:
+    """The arguments and the result of a `plan`. tokens: by slot and depth, what a round is expected to commit."""
+
+    limits: Mapping[int, tuple[Lane, int]]
+    rows: int
+    depths: dict[int, int]
+    tokens: dict[int, list[float]]
+    turns: int = 1
+
+
 @dataclass(slots=True)
 class LoadKind:
     """What is known of one kind of load: of about so many requests, in these lanes.
 
     planned: whether its last plan had any drafts. unplanned: turns for which an empty plan still stands.
-    row_times: sampling, per row.
+    row_times: sampling, per row. rounds: how many with drafts have been timed.
     """
 
     account: DraftAccount
@@ -106,6 +134,8 @@ class LoadKind:
     unplanned: int = 0
     draft_times: DraftTimes = field(default_factory=DraftTimes)
     row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
+    rounds: int = 0
+    costs: Costs | None = None
 
 
 class DepthPlanner:
@@ -118,10 +148,11 @@ class DepthPlanner:
         self._in_passes = in_passes
         self._depth, self._most_rows, self._measure = depth, most_rows, measure
         self._times: StepTimes | None = None
-        self._lanes: dict[Lane, AcceptanceHistory] = {}
-        self._requests: dict[int, AcceptanceHistory] = {}
+        self._lanes: dict[Lane, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
+        self._requests: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
         self._kinds: dict[tuple[int, frozenset[Lane]], LoadKind] = {}
         self._kind, self._decoding = LoadKind(DraftAccount(1)), 1
+        self._standing: StandingPlan | None = None
 
     def begin(self, decoding: int, lanes: frozenset[Lane]) -> bool:
         """A turn of so many requests begins, of which some can draft, in these lanes; whether they should."""
@@ -132,7 +163,7 @@ class DepthPlanner:
         account = self._kind.account
         if account.resting and account.pass_turn():
             logger.info("drafting is tried again")
-            for history in (*map(self._lane, lanes), *self._requests.values()):
+            for history in (*(self._lanes[lane] for lane in lanes), *self._requests.values()):
                 history.fade(TRIAL_KEEP)
         self._kind.unplanned = max(0, self._kind.unplanned - 1)
         return not (account.resting or self._kind.unplanned)
@@ -151,54 +182,80 @@ class DepthPlanner:
                 drafts look cheap, and they save none of its time.
         """
         if self._kind.account.resting or self._kind.unplanned or not any(limit for _, limit in limits.values()):
+            self._standing = None
             return dict.fromkeys(limits, 0)
-        self._fade(limits)
-        rates = [self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()]
-        load, drafting = Load(len(limits), rows), self._kind.draft_times
+        last = self._standing
+        # While few rounds have been timed, each of them is news.
+        if (
+            last
+            and last.turns < min(self._kind.rounds, LONGEST_STANDING)
+            and (last.limits, last.rows) == (limits, rows)
+        ):
+            last.turns += 1
+            return last.depths
+        self._fade(limits, last.turns if last else 1)
+        rates = {slot: self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
+        depths = self._depths(limits, list(rates.values()), Load(len(limits), rows))
+        tokens = {slot: list(accumulate(map(float, survivals(r)), initial=1.0)) for slot, r in rates.items()}
+        self._standing = StandingPlan(limits, rows, depths, tokens) if self._kind.planned else None
+        return depths
+
+    def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
+        costs = self._costs
         # A first draft's time counts for no drafts too: else a drafter that was slow once would never be timed again.
-        curve = self._target_curve.plus(drafting.seconds(1), 0.0)
-        budget = best_budget([survivals(r) for r in rates], load, curve, each_position=drafting.each_s)
+        curve = costs.target.plus(costs.drafting.seconds(1), 0.0)
+        budget = best_budget([survivals(r) for r in rates], load, curve, each_position=costs.drafting.each_s)
         self._kind.planned = budget > 0
         if not budget:
             self._kind.unplanned = min(self._decoding // 2, LONGEST_UNPLANNED)
             return dict.fromkeys(limits, 0)
         depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
-        # Greedy drafts cost the worker little, and their confidences tell good rounds from bad ones: so more are asked
-        # for than pay on average, and the early stop spends rows only on those that will hold.
-        cheap = () if self._in_passes else (Lane.GREEDY,)
-        return {slot: min(limit, 2 * paid) if lane in cheap else paid for (slot, (lane, limit)), paid in depths}
+        return {slot: min(limit, self._with_spares(lane, paid)) for (slot, (lane, limit)), paid in depths}
+
+    def _with_spares(self, lane: Lane, paid: int) -> int:
+        """A block's drafts cost the worker little, greedy ones least, and confidences tell good rounds from bad ones.
+
+        So more are asked for than pay on average, and the early stop spends rows only on those that will hold.
+        """
+        if self._in_passes or not paid:
+            return paid
+        return 2 * paid + 1 if lane is Lane.GREEDY else paid + 1
 
     @property
     def curve(self) -> StepCurve:
-        """Times of whole rounds by their rows, as they are known now: drafting, the pass and sampling."""
-        return self._step_times().curve.plus(self._draft_s, median(self._kind.row_times))
+        """Times of whole rounds by their rows: drafting, the pass and sampling."""
+        return self._costs.rounds
 
     @property
-    def _target_curve(self) -> StepCurve:
-        """The same without drafting."""
-        return self._step_times().curve.plus(0.0, median(self._kind.row_times))
+    def _costs(self) -> Costs:
+        """Of the load at hand. They are added up anew whenever the curve of passes is, every few turns."""
+        kind, passes = self._kind, self._step_times().curve
+        if kind.costs is None or kind.costs.passes is not passes:
+            target, drafting = passes.plus(0.0, median(kind.row_times)), kind.draft_times.line()
+            kind.costs = Costs(passes, target, target.plus(drafting.usual_s, 0.0), drafting)
+        return kind.costs
 
-    def without_copies(self, asks: Mapping[int, tuple[Lane, int]], requests: int) -> Plan:
-        """What a round of so many requests is expected to be if these ask a worker, each in its lane and so deep."""
-        curve, kept = self._target_curve, {}
-        for slot, (lane, depth) in asks.items():
-            kept[slot] = depth, self.expected_tokens(slot, lane, depth) - 1
+    def without_copies(self, depths: Mapping[int, int], requests: int) -> Plan:
+        """What a round of so many requests is expected to be if they ask a worker for the planned depths."""
+        costs = self._costs
+        kept = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
         rows, tokens = requests + sum(n for n, _ in kept.values()), requests + sum(more for _, more in kept.values())
-        draft_s = self._kind.draft_times.seconds(max(depth for depth, _ in kept.values())) if kept else 0.0
-        return Plan(curve, rows, tokens, float(curve.seconds(rows)) + draft_s, kept, draft_s)
+        draft_s = costs.drafting.seconds(max(depths.values())) if kept else 0.0
+        return Plan(costs.target, rows, tokens, float(costs.target.seconds(rows)) + draft_s, kept, draft_s)
 
-    def expected_tokens(self, slot: int, lane: Lane, depth: int) -> float:
-        """Tokens that a round of this depth is expected to commit."""
-        return float(expected_tokens(survivals(self._rates(slot, lane)[:depth]))) if depth else 1.0
+    def expected_tokens(self, slot: int, depth: int) -> float:
+        """Tokens that a round is expected to commit. depth: at most that of the last plan."""
+        return self._standing.tokens[slot][depth] if self._standing and depth else 1.0
 
     def judged(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
         """The outcome of a request's round."""
-        for history in (self._lane(lane), self._request(slot)):
+        for history in (self._lanes[lane], self._requests[slot]):
             history.record(verified, accepted)
 
     def forget(self, slot: int) -> None:
         """The slot's request is over."""
         self._requests.pop(slot, None)
+        self._standing = None
 
     def timed(self, turn: TurnTimes) -> None:
         """Learn from the turn's times, and book what its drafts have gained."""
@@ -210,27 +267,23 @@ class DepthPlanner:
             return
         if kind.account.warm and not turn.prefill:
             kind.draft_times.observe(turn.depth, turn.draft_s)
-        alone_s = self._target_s(self._decoding)
-        target_s = self._target_s(turn.rows) if turn.prefill else turn.verify_s + turn.sample_s
-        target_s -= self._target_s(turn.rows) - self._target_s(turn.rows - turn.copied_rows)
+            kind.rounds += 1
+        seconds = self._costs.target.seconds
+        alone_s = float(seconds(self._decoding))
+        target_s = seconds(turn.rows) if turn.prefill else turn.verify_s + turn.sample_s
+        if turn.copied_rows:
+            target_s -= seconds(turn.rows) - seconds(turn.rows - turn.copied_rows)
         kind.account.book((turn.tokens - turn.copied_tokens) / self._decoding - (turn.draft_s + target_s) / alone_s)
         if kind.account.resting:
+            draft_s = kind.draft_times.line().usual_s
             logger.info(
                 "drafting rests for %d request(s), the target is quicker alone: its step takes %.1f ms, a round with "
                 "one draft each %.1f, of which drafting %.1f, and too few drafts are accepted to make up for that",
                 self._decoding,
                 1e3 * alone_s,
-                1e3 * self.curve.seconds(2 * self._decoding),
-                1e3 * self._draft_s,
+                1e3 * (seconds(2 * self._decoding) + draft_s),
+                1e3 * draft_s,
             )
-
-    def _target_s(self, rows: int) -> float:
-        return float(self._step_times().curve.seconds(rows)) + rows * median(self._kind.row_times)
-
-    @property
-    def _draft_s(self) -> float:
-        """What drafting costs a turn; nothing as long as nobody knows."""
-        return self._kind.draft_times.usual_s
 
     def warm_up(self) -> None:
         """Profile steps before the first request comes, in the thread that runs the model."""
@@ -250,19 +303,13 @@ class DepthPlanner:
             self._times = StepTimes(self._most_rows, self._measure)
         return self._times
 
-    def _fade(self, limits: Mapping[int, tuple[Lane, int]]) -> None:
-        """These requests and their lanes forget a little; a lane that nobody uses remembers."""
+    def _fade(self, limits: Mapping[int, tuple[Lane, int]], turns: int) -> None:
+        """These requests and their lanes forget a little for each turn; a lane that nobody uses remembers."""
         for lane in {lane for lane, _ in limits.values()}:
-            self._lane(lane).fade()
+            self._lanes[lane].fade(KEEP**turns)
         for slot in limits:
-            self._request(slot).fade()
+            self._requests[slot].fade(KEEP**turns)
 
     def _rates(self, slot: int, lane: Lane) -> list[float]:
-        usual = self._lane(lane).rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
-        return self._request(slot).rates(usual, LANE_WEIGHT)
-
-    def _lane(self, lane: Lane) -> AcceptanceHistory:
-        return self._lanes.setdefault(lane, AcceptanceHistory(self._depth))
-
-    def _request(self, slot: int) -> AcceptanceHistory:
-        return self._requests.setdefault(slot, AcceptanceHistory(self._depth))
+        usual = self._lanes[lane].rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
+        return self._requests[slot].rates(usual, LANE_WEIGHT)

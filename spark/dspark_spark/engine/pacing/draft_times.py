@@ -9,34 +9,44 @@ from __future__ import annotations
 from collections import deque
 from itertools import combinations
 from statistics import median
+from typing import NamedTuple
 
 RECENT = 5
 """Measurements that count for the height of the line."""
-FOR_SLOPE, REFITTED_AFTER = 16, 4
-"""Measurements that count for its slope, and how many come between two fits."""
+FOR_SLOPE, FEWEST_SLOPES = 16, 4
+"""Measurements that count for its slope, and the fewest pairs of different depths that give one."""
+
+
+class DraftLine(NamedTuple):
+    """each_s: what one more draft adds. usual_s: of recent rounds. Drafting costs nothing as long as nobody knows."""
+
+    base_s: float = 0.0
+    each_s: float = 0.0
+    usual_s: float = 0.0
+
+    def seconds(self, depth: float) -> float:
+        return self.base_s + self.each_s * depth
 
 
 class DraftTimes:
-    """each_s: what one more draft adds. usual_s: of recent rounds. Drafting costs nothing as long as nobody knows."""
+    """The last measurements. They are fitted when somebody asks, which is less often than once a round."""
 
     def __init__(self) -> None:
-        self.each_s = self.usual_s = self._base_s = 0.0
         self._seen: deque[tuple[int, float]] = deque(maxlen=FOR_SLOPE)
-        self._count = 0
-
-    def seconds(self, depth: float) -> float:
-        return self._base_s + self.each_s * depth
+        self._line, self._fitted = DraftLine(), True
 
     def observe(self, depth: int, seconds: float) -> None:
         """depth: of the round's deepest chain, as it was drafted and not as it was asked for."""
         self._seen.append((depth, seconds))
-        self._count += 1
-        if self._count % REFITTED_AFTER == 0:
+        self._fitted = False
+
+    def line(self) -> DraftLine:
+        if not self._fitted:
             slopes = [(s - t) / (m - n) for (m, s), (n, t) in combinations(self._seen, 2) if m != n]
-            if len(slopes) >= REFITTED_AFTER:
-                self.each_s = max(0.0, median(slopes))
-        recent = list(self._seen)[-RECENT:]
-        self.usual_s = median(s for _, s in recent)
-        # A slope from slower times would leave less than nothing for the rest.
-        self.each_s = min(self.each_s, median(s / max(1, n) for n, s in recent))
-        self._base_s = max(0.0, median(s - self.each_s * n for n, s in recent))
+            each_s = max(0.0, median(slopes)) if len(slopes) >= FEWEST_SLOPES else self._line.each_s
+            recent = list(self._seen)[-RECENT:]
+            # A slope from slower times would leave less than nothing for the rest.
+            each_s = min(each_s, median([s / max(1, n) for n, s in recent]))
+            base_s = max(0.0, median([s - each_s * n for n, s in recent]))
+            self._line, self._fitted = DraftLine(base_s, each_s, median([s for _, s in recent])), True
+        return self._line

@@ -2,7 +2,8 @@
 
 The unit is the time of one step without drafts. A trial begins with a stake; every round adds the time that the target
 alone would have needed for its tokens, and takes off the time that it took. When the balance is used up, drafting
-rests, twice as long each time. So a drafter that gains nothing costs a few steps per rest, whatever the reason.
+rests, twice as long each time, and the next trial gets half the stake. So a drafter that gains nothing costs a few
+steps per rest, whatever the reason.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 STAKE = 8.0
 """For one request; the luck of several evens out, so they share it. Enough that a drafter which gains a fifth outlives
 a run of bad luck nine times in ten."""
+LEAST_SHARE = 0.25
+"""Of a stake, what a trial gets after others have failed: enough for a drafter that has come to gain much."""
 MOST_STAKES = 4
 """Gains are saved up to this many stakes: that much is lost before a change for the worse is noticed."""
 STALL, PARDON_EVERY = 2.0, 256
@@ -52,4 +55,4 @@ class DraftAccount:
         elif self._balance < 0:
             self._rest_left = min(max(self._next_rest, round(-self._balance * REST_PER_DEBT)), LONGEST_REST)
             self._next_rest = min(2 * self._next_rest, LONGEST_REST)
-            self._balance, self.warm = self._stake, False
+            self._balance, self.warm = self._stake * max(LEAST_SHARE, FIRST_REST / self._next_rest), False
