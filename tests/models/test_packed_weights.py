@@ -19,7 +19,6 @@ FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
 # Formats that the library can write itself; blocks of the others are made of random codes.
 WRITTEN = (Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q5_0, Kind.Q5_1)
 SCALED_TWICE = {Kind.Q4_K: (144, (0, 2)), Kind.Q5_K: (176, (0, 2)), Kind.Q6_K: (210, (208,))}
-NARROW = (Kind.Q4_0, Kind.Q4_1, Kind.Q5_0, Kind.Q5_1, Kind.Q4_K, Kind.Q5_K)
 
 
 def stored(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
@@ -56,18 +55,48 @@ def test_products_are_those_of_the_stored_values(kind: Kind, instructions: str) 
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
-@pytest.mark.parametrize("kind", NARROW, ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", [*WRITTEN, *SCALED_TWICE], ids=lambda kind: kind.name)
 def test_narrow_activations_cost_a_percent(kind: Kind, instructions: str) -> None:
     tensor, values = stored(kind)
     panels = Panels({"w": tensor}, instructions)
     x = activations()
     found = panels.product(panels.matrix("w", narrow=True), x)
-    assert 1e-4 < relative_error(found, x @ values.T) < 0.01
+    assert 1e-4 < relative_error(found, x @ values.T) < (0.012 if kind == Kind.Q8_0 else 0.01)
+
+
+def extremes(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
+    """Outputs whose codes are all one byte, among them the lowest and the highest, and outputs of mixed extremes."""
+    tensor, _ = stored(kind)
+    codes = {Kind.Q8_0: slice(2, 34), Kind.Q4_0: slice(2, 18), Kind.Q5_1: slice(4, 24), Kind.Q6_K: slice(0, 192)}[kind]
+    blocks = tensor.data.reshape(OUTPUTS, -1, gguf.GGML_QUANT_SIZES[kind][1])[..., codes]
+    ends = np.array([0x00, 0xFF, 0x7F, 0x80], np.uint8)
+    blocks[:] = np.random.default_rng(2).choice(ends, blocks.shape)
+    blocks[:4] = ends[:, None, None]
+    return tensor, gguf.dequantize(tensor.data, kind).reshape(OUTPUTS, INPUTS)
+
+
+@pytest.mark.parametrize("instructions", step_library.usable_instructions())
+@pytest.mark.parametrize("kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q5_1, Kind.Q6_K], ids=lambda kind: kind.name)
+def test_no_weights_and_activations_overflow_a_sum_of_bytes(kind: Kind, instructions: str) -> None:
+    """The identity tells what the activations were rounded to; beyond that rounding, products must be exact."""
+    tensor, values = extremes(kind)
+    eye_kind = Kind.Q8_0 if kind == Kind.Q8_0 else Kind.Q4_0
+    eye = gguf.quantize(np.eye(INPUTS, dtype=np.float32) * (127 if kind == Kind.Q8_0 else 8), eye_kind)
+    panels = Panels({"w": tensor, "eye": StoredTensor(int(eye_kind), eye, (INPUTS, INPUTS))}, instructions)
+    rng, place = np.random.default_rng(3), np.arange(INPUTS) % 32
+    level = np.array([place < count for count in range(1, 33)], np.float32)
+    x = np.concatenate([level, -level, *(level * rng.uniform(low, 1, level.shape) for low in (0.9, 0.5, 0, -1))])
+    rounded = panels.product(panels.matrix("eye", narrow=True), x) / gguf.dequantize(eye, eye_kind)[0, 0]
+    assert np.abs(rounded - x).max() < 0.02
+    found = panels.product(panels.matrix("w", narrow=True), x)
+    assert (
+        np.abs(found - rounded @ values.T) <= 1e-4 * np.abs(rounded).sum(1)[:, None] * np.abs(values).max(1) + 1e-3
+    ).all()
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 @pytest.mark.parametrize("narrow", [False, True])
-@pytest.mark.parametrize("kind", [Kind.BF16, Kind.Q8_0, Kind.Q4_1, Kind.Q5_1, Kind.Q4_K, Kind.Q6_K])
+@pytest.mark.parametrize("kind", [Kind.BF16, Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q5_1, Kind.Q4_K, Kind.Q6_K])
 def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instructions: str) -> None:
     panels = Panels({"w": stored(kind)[0]}, instructions)
     weight, x = panels.matrix("w", narrow=narrow), activations()
@@ -78,8 +107,9 @@ def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instru
             assert part.tobytes() == together[first : first + count].tobytes()
 
 
-def test_a_value_that_is_no_number_reaches_every_output_of_its_row_alone() -> None:
-    panels = Panels({"w": stored(Kind.Q4_1)[0]})
+@pytest.mark.parametrize("kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q4_1])
+def test_a_value_that_is_no_number_reaches_every_output_of_its_row_alone(kind: Kind) -> None:
+    panels = Panels({"w": stored(kind)[0]})
     for bad in (np.nan, np.inf, -np.inf):
         x = activations()
         x[2, 5] = bad

@@ -9,25 +9,32 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import fields
 
+import gguf
+
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.network import Arithmetic, Names, PackedCache, PackedNetwork, PassResult
 from dspark.models.packed.step_library import PANEL_COLUMNS
+from dspark.models.packed.weights import packed_kind
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.models.shares import Share
 
-_NARROW = frozenset({"out", "gate", "up", "down", "head"})
-"""Products whose activations may have 8 bits. Those of queries, keys and values are a seventh of the work and cause
-half of what the logits lose by it: they keep 16."""
+_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down"})
+
+
+def _narrow_products(head: StoredTensor) -> frozenset[str]:
+    """Those whose activations have 8 bits. The head's cause a third of what that costs the logits, which matters
+    only beside weights that are as fine as Q8_0."""
+    return _PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _PROJECTIONS | {"head"}
 
 
 class PackedTarget:
     """A loaded target. Not thread-safe: the engine thread owns it. Results are valid until the next pass.
 
     stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
-    activations of 8 bits where that is quicker, which moves logits by some 3 percent (else by 0.1).
+    activations of 8 bits beside quantised weights, which moves logits by some 3 percent (else by 0.1).
     threads: of a pass; by default `step_library.threads()`. kv_bytes: `number_bytes` of its `PackedCache`.
     share: the part that this rank keeps and computes; `config` and the logits are then those of the part.
     """
@@ -62,7 +69,7 @@ class PackedTarget:
             vocabulary=config.vocab_size,
             rope_scaling=config.rope_scaling,
             arithmetic=Arithmetic(**{field.name: getattr(config, field.name) for field in fields(Arithmetic)}),
-            narrow=_NARROW if narrow else frozenset(),
+            narrow=_narrow_products(stored[head]) if narrow else frozenset(),
             instructions=instructions,
             threads=threads,
             share=share,

@@ -74,9 +74,9 @@ class Panels:
         for name, tensor in stored.items():
             if len(tensor.shape) != 2:
                 continue
-            if not native.dspark_step_matrix_bytes(_packed_kind(tensor), *tensor.shape):
+            if not native.dspark_step_matrix_bytes(packed_kind(tensor), *tensor.shape):
                 tensor = self._stored[name] = _to_be_expanded(name, tensor)
-            matrix_bytes = native.dspark_step_matrix_bytes(_packed_kind(tensor), *tensor.shape)
+            matrix_bytes = native.dspark_step_matrix_bytes(packed_kind(tensor), *tensor.shape)
             self._offsets[name] = size
             size += matrix_bytes + -matrix_bytes % _LINE
         self.size = size
@@ -95,7 +95,7 @@ class Panels:
         """Pack one matrix. heads: rotary heads, whose rows are put in pairs when they are not. narrow: see `step.h`."""
         tensor = self._stored[name]
         rows, inputs = tensor.shape
-        kind = _packed_kind(tensor)
+        kind = packed_kind(tensor)
         data = tensor.data if kind == tensor.kind else rows_in(tensor, kind)
         if heads and not tensor.paired:
             data = data.reshape(heads, 2, rows // heads // 2, -1).transpose(0, 2, 1, 3).reshape(rows, -1)
@@ -129,7 +129,7 @@ def _warn_once(kind: str) -> None:
     logger.warning("%s matrices expand to 4 bytes a weight: a Q4_K or Q8_0 file needs less time and memory", kind)
 
 
-def _packed_kind(tensor: StoredTensor) -> int:
+def packed_kind(tensor: StoredTensor) -> int:
     return tensor.kind if tensor.packed_kind is None else tensor.packed_kind
 
 
@@ -142,12 +142,13 @@ def best_instructions() -> str:
 
 
 def _known_products(instructions: str) -> np.ndarray:
-    """Some products in each kind of arithmetic. The activations are whole bytes, so narrow products equal wide ones."""
+    """Some products in each kind of arithmetic. The activations are small whole numbers beside one of 127, which every
+    form holds exactly, so narrow products equal wide ones."""
     values = np.sin(np.arange(32 * 64, dtype=np.float32)).reshape(32, 64)
-    x = np.arange(5 * 64).reshape(5, 64) * 37 % 255 - 127
-    x[:, ::32] = 127
+    x = np.arange(5 * 64).reshape(5, 64) * 37 % 31 - 15
+    x[:, ::32], x[:, 1::32] = 127, -1
     products = []
-    for kind in (gguf.GGMLQuantizationType[name] for name in ("Q4_1", "Q8_0", "BF16")):
+    for kind in (gguf.GGMLQuantizationType[name] for name in ("Q4_0", "Q8_0", "BF16")):
         tensor = StoredTensor(int(kind), gguf.quantize(values, kind).view(np.uint8), values.shape)
         panels = Panels({"known": tensor}, instructions)
         products += [panels.product(panels.matrix("known", narrow=narrow), x) for narrow in (False, True)]

@@ -88,7 +88,6 @@ static void unpack(int stored, const uint8_t *row, int64_t b, unpacked *u)
     case STORED_Q4_0:
         row += b * 18;
         u->scale = half_at(row);
-        u->minimum = negative_times(u->scale, 3);
         nibbles(row + 2, u->codes);
         return;
     case STORED_Q4_1:
@@ -173,6 +172,7 @@ static int64_t format_of(int stored)
     case STORED_Q8_0:
         return FORMAT_Q8;
     case STORED_Q4_0:
+        return FORMAT_Q40;
     case STORED_Q4_1:
         return FORMAT_Q4;
     case STORED_Q5_0:
@@ -250,7 +250,7 @@ EXPORT void dspark_step_pack(int instructions, matrix *m, int stored, const uint
 {
     const step_code *code = step_codes[instructions];
     m->format = format_of(stored);
-    m->narrow = m->narrow && code->narrow_formats >> m->format & 1;
+    m->narrow = m->narrow && !is_float(m->format);
     m->column_bytes = column_bytes(m->format, m->inputs);
     dspark_team_run(pack_work, &(packing){m, rows, row_bytes, stored, code->columns}, threads);
 }

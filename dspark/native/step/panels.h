@@ -19,7 +19,9 @@
 #define SUPER 256
 
 INLINE int is_float(int64_t F) { return F <= FORMAT_BF16; }
-INLINE int has_minimum(int64_t F) { return F != FORMAT_Q8 && F != FORMAT_Q6K; }
+INLINE int has_minimum(int64_t F) { return F != FORMAT_Q8 && F != FORMAT_Q40 && F != FORMAT_Q6K; }
+/* The code of a zero, where there is no minimum. */
+INLINE int centre(int64_t F) { return F == FORMAT_Q40 ? 8 : F == FORMAT_Q6K ? 32 : 0; }
 INLINE int low_bits(int64_t F) { return F == FORMAT_Q8 ? 8 : 4; }
 INLINE int high_bits(int64_t F) { return F == FORMAT_Q5 || F == FORMAT_Q5K ? 1 : F == FORMAT_Q6K ? 2 : 0; }
 INLINE int scale_bytes(int64_t F) { return F == FORMAT_Q4 || F == FORMAT_Q5 ? 4 : 2; }

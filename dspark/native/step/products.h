@@ -17,34 +17,47 @@ INLINE void fetch(const char *from, const int bytes)
         __builtin_prefetch(from + i);
 }
 
-/* The bits of group g in a plane of words that has B bits of each code. */
-INLINE ints plane(const int N, const int B, const char *words, unsigned g)
+/* The bits of group g in a plane of words that has B bits of each code, moved to bit `to`. */
+INLINE ints plane(const int N, const int B, const char *words, unsigned g, const unsigned to)
 {
-    const unsigned in_word = (N ? 8 : 16) / B;
+    const unsigned in_word = (N ? 8 : 16) / B, from = g % in_word * B;
     const shorts word = (shorts)load(words + g / in_word * 4 * COLUMNS);
     if (B == 8)
         return (ints)(N ? word : (shorts)((signed_shorts)(g % 2 ? word : word << 8) >> 8));
-    return (ints)(word >> (g % in_word * B)) & ((1 << B) - 1) * (N ? 0x01010101 : 0x00010001);
+    const int32_t mask = ((1 << B) - 1) * (N ? 0x01010101 : 0x00010001);
+    if (!N) /* g is no constant there */
+        return ((ints)(word >> from) & mask) << to;
+    return (ints)(from > to ? word >> (from - to) : word << (to - from)) & mask << to;
 }
-
-/* Where an instruction wants weights without a sign, 8-bit codes are raised by 128 and get a minimum for it. */
-#ifdef UNSIGNED_WEIGHTS
-#define RAISED(F, N) ((F) == FORMAT_Q8 && (N))
-#else
-#define RAISED(F, N) 0
-#endif
 
 /* Codes of group g of a block, for the columns of vector h. */
 INLINE ints decode(const int F, const int N, const char *block, unsigned g, int h)
 {
     const char *low = block + scale_bytes(F) * COLUMNS + h * 4 * LANES;
-    ints codes = plane(N, low_bits(F), low, g);
-    if (high_bits(F))
-        codes |= plane(N, high_bits(F), low + 16 * COLUMNS, g) << 4;
-    return F == FORMAT_Q6K ? (ints)((shorts)codes - 32) : codes;
+    const ints codes = plane(N, low_bits(F), low, g, 0);
+    return high_bits(F) ? codes | plane(N, high_bits(F), low + 16 * COLUMNS, g, 4) : codes;
 }
 
-/* weight = scale * code + minimum. Q6_K has a scale for each `half` of a block. */
+/* Whether weights that have a sign are multiplied without it, raised. Their sums then begin at the rows' `start`. */
+#ifdef UNSIGNED_WEIGHTS
+#define RAISED(F, N) ((N) && ((F) == FORMAT_Q8 || (F) == FORMAT_Q6K))
+#else
+#define RAISED(F, N) 0
+#endif
+
+/* Those codes as the instructions multiply them. */
+INLINE ints operand(const int F, const int N, const char *block, unsigned g, int h)
+{
+    const ints codes = decode(F, N, block, g, h);
+    const int32_t signs = (int32_t)0x80808080;
+    if (RAISED(F, N))
+        return F == FORMAT_Q8 ? codes ^ signs : codes;
+    if (F != FORMAT_Q6K)
+        return codes;
+    return N ? (ints)((shorts)codes + 0x0101 * (128 - 32)) ^ signs : (ints)((shorts)codes - 32);
+}
+
+/* weight = scale * (code - centre) + minimum. Q6_K has a scale for each `half` of a block. */
 INLINE void scales(const int F, const char *super, const char *block, int half, int h, floats *scale, floats *minimum)
 {
     const char *halves_at = (super_bytes(F) ? super : block) + 2 * h * LANES;
@@ -64,20 +77,21 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
 {
     const unsigned groups = 8 / group_size(N);
     int done = 0;
-    fetch(block + AHEAD + eighth * block_bytes(F) * COLUMNS / 4, block_bytes(F) * COLUMNS / 4);
+    const int lines = (block_bytes(F) * COLUMNS + 63) / 64, each = (lines + 3) / 4;
+    fetch(block + AHEAD + eighth * each * 64, 64 * (N ? (int)least(each, lines - (int)eighth * each) : each));
 #ifdef BYTE_MATRICES
     UNROLLED for (; done < N * (R - 1); done += 2) {
         const char *upper = a->codes + done * BLOCK + 8 * eighth;
         BOTH
-            add_byte_matrix(&t[done][h], &t[done + 1][h], decode(F, N, block, 2 * eighth, h),
-                            decode(F, N, block, 2 * eighth + 1, h), upper, upper + BLOCK);
+            add_byte_matrix(&t[done][h], &t[done + 1][h], operand(F, N, block, 2 * eighth, h),
+                            operand(F, N, block, 2 * eighth + 1, h), upper, upper + BLOCK);
     }
 #endif
     UNROLLED for (unsigned i = 0; i < groups; i++) {
         const unsigned g = groups * eighth + i;
         ints w[2];
         BOTH
-            w[h] = decode(F, N, block, g, h) ^ (RAISED(F, N) ? (int32_t)0x80808080 : 0);
+            w[h] = operand(F, N, block, g, h);
         EACH_ROW
             if (r >= done) {
                 const ints x = repeated(a->codes + r * row_of_codes(N) + 4 * (size_t)g);
@@ -90,60 +104,90 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
 }
 
 /* Into how many runs of integer sums a block falls. Where products of bytes collect in 16 bits, a block of 4-bit
- * weights stays below 2^15, and half a block of 5-bit weights does. */
+ * weights stays below 2^15, and half a block of the others does. */
 #ifdef SHORT_SUMS
-#define RUNS(F, N) ((F) == FORMAT_Q6K || ((N) && high_bits(F)) ? 2 : 1)
+#define RUNS(F, N) ((F) == FORMAT_Q6K || ((N) && low_bits(F) + high_bits(F) > 4) ? 2 : 1)
 #else
 #define RUNS(F, N) ((F) == FORMAT_Q6K ? 2 : 1)
 #endif
+
+/* t = the integer sums of one run of a block. */
+INLINE void sum_run(const int R, const int F, const int N, const char *block, const coded *a, unsigned run, ints t[][2])
+{
+    const unsigned eighths = 4 / RUNS(F, N);
+    EACH_ROW {
+        ints start = RAISED(F, N) ? repeated(a->start[run] + r) : (ints){0};
+        if (RAISED(F, N) && RUNS(F, N) == 1)
+            start += repeated(a->start[1] + r);
+        BOTH
+            t[r][h] = start;
+    }
+    if (N) {
+        UNROLLED for (unsigned i = 0; i < eighths; i++)
+            add_eight(R, F, N, block, a, run * eighths + i, t);
+    } else { /* twice the code: unrolled it would fill the processor's cache of instructions */
+        _Pragma("GCC unroll 1") for (unsigned i = 0; i < eighths; i++)
+            add_eight(R, F, N, block, a, run * eighths + i, t);
+    }
+#ifdef BYTE_MATRICES
+    EACH_ROW
+        if (N && r % 2)
+            BOTH
+                finish_byte_matrix(&t[r - 1][h], &t[r][h]);
+#endif
+    EACH_ROW
+        BOTH
+            t[r][h] = N ? finish_bytes(t[r][h]) : t[r][h];
+}
+
+/* y += the integer sums t of a block, or of a `half` of Q6_K's, times the scales of both sides. */
+INLINE void add_scaled(const int R, const int F, const char *super, const char *block, const coded *a, int half,
+                       ints t[][2], tile_sums y)
+{
+    floats scale[2], minimum[2];
+    BOTH
+        scales(F, super, block, half, h, scale + h, minimum + h);
+    EACH_ROW {
+        const floats row_scale = all(a->scale[r]), row_sum = all(F == FORMAT_Q40 ? a->centring[r] : a->sum[r]);
+        BOTH {
+            const floats sum = as_floats(t[r][h]);
+            if (F == FORMAT_Q40)
+                y[r][h] = fused(fused(sum, row_scale, row_sum), scale[h], y[r][h]);
+            else if (has_minimum(F))
+                y[r][h] = fused(minimum[h], row_sum, fused(sum, scale[h] * row_scale, y[r][h]));
+            else
+                y[r][h] = fused(sum, scale[h] * row_scale, y[r][h]);
+        }
+        __asm__("" ::: "memory");
+    }
+}
 
 /* The sums of a block are in registers, those of the whole row in y: both together would not fit. */
 INLINE void coded_rows(const int R, const int F, const int N, const char *panel, const char *rows, int64_t blocks,
                        tile_sums y)
 {
     const char *super = panel;
-    const unsigned runs = RUNS(F, N), eighths = 4 / runs;
     EACH_ROW
         BOTH
             y[r][h] = (floats){0};
     for (int64_t b = 0; b < blocks; b++, rows += coded_bytes(N), panel += block_bytes(F) * COLUMNS) {
         const coded *a = (const coded *)rows;
+        ints t[TILE][2], second[TILE][2];
         if (super_bytes(F) && b % 8 == 0) {
             super = panel;
             panel += super_bytes(F) * COLUMNS;
         }
-        UNROLLED for (unsigned run = 0; run < runs; run++) {
-            ints t[TILE][2];
-            floats scale[2], minimum[2];
+        sum_run(R, F, N, panel, a, 0, t);
+        if (F == FORMAT_Q6K) {
+            add_scaled(R, F, super, panel, a, 0, t, y);
+            sum_run(R, F, N, panel, a, 1, t);
+        } else if (RUNS(F, N) == 2) {
+            sum_run(R, F, N, panel, a, 1, second);
             EACH_ROW
                 BOTH
-                    t[r][h] = (ints){0};
-            if (N) {
-                UNROLLED for (unsigned i = 0; i < eighths; i++)
-                    add_eight(R, F, N, panel, a, run * eighths + i, t);
-            } else { /* twice the code: unrolled it would fill the processor's cache of instructions */
-                _Pragma("GCC unroll 1") for (unsigned i = 0; i < eighths; i++)
-                    add_eight(R, F, N, panel, a, run * eighths + i, t);
-            }
-#ifdef BYTE_MATRICES
-            EACH_ROW
-                if (N && r % 2)
-                    BOTH
-                        finish_byte_matrix(&t[r - 1][h], &t[r][h]);
-#endif
-            BOTH {
-                scales(F, super, panel, run, h, scale + h, minimum + h);
-                if (RAISED(F, N))
-                    minimum[h] = scale[h] * -128.0f;
-                EACH_ROW {
-                    floats sum = fused(as_floats(N ? finish_bytes(t[r][h]) : t[r][h]), scale[h] * a->scale[r], y[r][h]);
-                    if ((has_minimum(F) || RAISED(F, N)) && run == 0)
-                        sum = fused(minimum[h], all(a->sum[r]), sum);
-                    y[r][h] = sum;
-                    __asm__("" ::: "memory");
-                }
-            }
+                    t[r][h] += second[r][h];
         }
+        add_scaled(R, F, super, panel, a, 1, t, y);
     }
 }
 
@@ -211,13 +255,8 @@ INLINE void float_rows(const int R, const int F, const char *panel, const float 
 typedef void coded_kernel(int rows, const char *panel, const char *a, int64_t blocks, tile_sums y);
 typedef void float_kernel(int rows, const char *panel, const float *x, int64_t stride, int64_t inputs, tile_sums y);
 
-#ifdef BYTE_DOTS
-#define NARROW_Q8(X) X(Q8, 1)
-#else
-#define NARROW_Q8(X) /* two such products overflow 16 bits, and every way around that is as slow as wide ones */
-#endif
-#define CODED_KERNELS(X)                                                                                               \
-    X(Q8, 0) X(Q4, 0) X(Q5, 0) X(Q4K, 0) X(Q5K, 0) X(Q6K, 0) X(Q4, 1) X(Q5, 1) X(Q4K, 1) X(Q5K, 1) NARROW_Q8(X)
+#define IN_FORMATS(X, N) X(Q8, N) X(Q40, N) X(Q4, N) X(Q5, N) X(Q4K, N) X(Q5K, N) X(Q6K, N)
+#define CODED_KERNELS(X) IN_FORMATS(X, 0) IN_FORMATS(X, 1)
 #define FLOAT_KERNELS(X) X(F32) X(F16) X(BF16) X(BYTES)
 
 #define DEFINE_CODED(F, N)                                                                                             \
@@ -232,13 +271,11 @@ typedef void float_kernel(int rows, const char *panel, const float *x, int64_t s
     }
 #define LIST_CODED(F, N) [FORMAT_##F][N] = times_##F##_##N,
 #define LIST_FLOAT(F) [FORMAT_##F] = times_##F,
-#define NARROW_BIT(F, N) | N << FORMAT_##F
 
 CODED_KERNELS(DEFINE_CODED)
 FLOAT_KERNELS(DEFINE_FLOAT)
 static coded_kernel *const coded_kernels[FORMATS][2] = {CODED_KERNELS(LIST_CODED)};
 static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT)};
-enum { NARROW_FORMATS = 0 CODED_KERNELS(NARROW_BIT) };
 
 /* The panel that begins with output `column`. */
 INLINE const char *panel_at(const matrix *m, int64_t column)
@@ -250,12 +287,12 @@ INLINE const char *panel_at(const matrix *m, int64_t column)
 static void panel_product(const matrix *m, int64_t column, const activations *a, int64_t row, int rows, tile_sums y)
 {
     const int64_t blocks = m->inputs / BLOCK, stride = stride_of(m->inputs);
-    const int narrow = (int)m->narrow;
+    const int narrow = (int)m->narrow, form = form_of(m->format, narrow);
     if (is_float(m->format))
         float_kernels[m->format](rows, panel_at(m, column), a->values + row * stride, stride, m->inputs, y);
     else
         coded_kernels[m->format][narrow](rows, panel_at(m, column),
-                                         a->codes[narrow] + row / TILE * blocks * coded_bytes(narrow), blocks, y);
+                                         a->codes[form] + row / TILE * blocks * coded_bytes(narrow), blocks, y);
     if (m->bias)
         for (int r = 0; r < rows; r++)
             BOTH
@@ -282,9 +319,10 @@ static void read_column(const matrix *m, int64_t column, float *out)
             floats scale, minimum;
             const int32_t codes = decode(F, N, panel, g, h)[lane];
             scales(F, super, panel, g * group_size(N) / 16, h, &scale, &minimum);
-            for (int i = 0; i < group_size(N); i++)
-                *out++ =
-                    (float)(N ? (int8_t)(codes >> 8 * i) : (int16_t)(codes >> 16 * i)) * scale[lane] + minimum[lane];
+            for (int i = 0; i < group_size(N); i++) {
+                const int code = N ? (int8_t)(codes >> 8 * i) : (int16_t)(codes >> 16 * i);
+                *out++ = (float)(code - centre(F)) * scale[lane] + minimum[lane];
+            }
         }
     }
 }

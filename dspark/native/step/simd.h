@@ -5,7 +5,8 @@
  *
  *   add_pairs(total, w, x)  adds to each lane the two products of its 16-bit halves
  *   add_bytes(total, w, x)  the same for its four bytes; `finish_bytes` ends a run of them. With SHORT_SUMS
- *                           they collect in 16 bits until then; only with BYTE_DOTS may a weight have all 8 bits
+ *                           they collect until then in the lane's 16-bit halves, two bytes in each, where a sum may
+ *                           wrap around but the two products together must fit. With UNSIGNED_WEIGHTS w has no sign
  *   look_up(table, places)  for each byte of `places` that byte of the table's same 16; 0 for the place 128
  *   first_longs(a, b)       of each 16 bytes, the first 8 of a and of b; `second_longs` has the others
  *   KEEP(v)                 holds a sum in its register: left alone the compiler reorders a block and spills

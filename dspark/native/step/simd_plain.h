@@ -78,6 +78,7 @@ INLINE void to_half(void *to, floats v)
     to_shorts(to, h | sign >> 16);
 }
 
+#define UNSIGNED_WEIGHTS
 #define SHORT_SUMS
 INLINE ints add_pairs(ints total, ints w, ints x)
 {
@@ -86,6 +87,6 @@ INLINE ints add_pairs(ints total, ints w, ints x)
 INLINE ints add_bytes(ints total, ints w, ints x)
 {
     const signed_shorts a = (signed_shorts)w, b = (signed_shorts)x;
-    return (ints)((signed_shorts)total + (a & 255) * (b << 8 >> 8) + (a >> 8) * (b >> 8));
+    return (ints)((shorts)total + (shorts)((a & 255) * (b << 8 >> 8)) + ((shorts)a >> 8) * (shorts)(b >> 8));
 }
 INLINE ints finish_bytes(ints total) { return (total << 16 >> 16) + (total >> 16); }

@@ -68,8 +68,8 @@ INLINE void to_half(void *to, floats v)
     memcpy(to, &h, sizeof h);
 }
 
-#ifdef BYTE_DOTS
 #define UNSIGNED_WEIGHTS
+#ifdef BYTE_DOTS
 INLINE ints add_pairs(ints total, ints w, ints x) { return (ints)X86(dpwssd_epi32)((whole)total, (whole)w, (whole)x); }
 INLINE ints add_bytes(ints total, ints w, ints x) { return (ints)X86(dpbusd_epi32)((whole)total, (whole)w, (whole)x); }
 INLINE ints finish_bytes(ints total) { return total; }

@@ -31,7 +31,8 @@ enum format {
     FORMAT_F16,
     FORMAT_BF16,
     FORMAT_Q8,  /* 8-bit codes, a scale per block: GGUF's Q8_0 */
-    FORMAT_Q4,  /* 4-bit codes, scale and minimum: Q4_0, Q4_1 */
+    FORMAT_Q40, /* 4-bit codes around 8, a scale per block: Q4_0 */
+    FORMAT_Q4,  /* 4-bit codes, scale and minimum: Q4_1 */
     FORMAT_Q5,  /* 5-bit codes, scale and minimum: Q5_0, Q5_1 */
     FORMAT_Q4K, /* 4-bit codes, scales and minima that are themselves scaled over 256 inputs: Q4_K */
     FORMAT_Q5K, /* the same with 5-bit codes: Q5_K */
@@ -184,8 +185,7 @@ typedef struct {
     void (*read_column)(const matrix *, int64_t column, float *out);
     void (*multiply_stored)(const stored_product *, const crew *);
     size_t (*sum_experts)(const experts *, const routed *, const crew *);
-    int columns;        /* of a panel */
-    int narrow_formats; /* a bit for each format that can be narrow */
+    int columns; /* of a panel */
 } step_code;
 
 /* By the numbers of step_library.INSTRUCTIONS. */
