@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-USUAL_SLOTS = 8
-"""Requests of a verifier or a worker without `--slots`."""
+VERIFIER_SLOTS, WORKER_SLOTS = 8, 16
+"""Requests of a verifier and of a worker without `--slots`."""
 ENOUGH = 0.95
 """Workers suffice when they give this share of what one worker for each session would."""
 MOST_WORKERS_OF_A_GROUP = 64
@@ -37,7 +37,7 @@ class Setup:
     sessions: int = 1
     groups: int = 1
     workers: int = 1
-    worker_slots: int = 16
+    worker_slots: int = WORKER_SLOTS
     draft_depth_ms: float = 0.0
 
     @property

@@ -17,7 +17,7 @@ from typer import Option
 
 from dspark import logs
 from dspark.app import options
-from dspark.capacity import USUAL_SLOTS
+from dspark.capacity import VERIFIER_SLOTS
 from dspark.errors import UserError
 
 
@@ -40,7 +40,7 @@ class Machine:
     device: options.Device = "cpu"
     dtype: options.Dtype = "auto"
     threads: options.Threads = None
-    slots: Annotated[int, Option(min=1, max=256, help="How many requests decode at once.")] = USUAL_SLOTS
+    slots: Annotated[int, Option(min=1, max=256, help="How many requests decode at once.")] = VERIFIER_SLOTS
     max_context: options.ServedContext = 0
     quantization: options.Quantization = "none"
     kv_cache_dtype: options.KvCacheDtype = "auto"

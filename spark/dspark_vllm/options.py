@@ -11,7 +11,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from dspark.capacity import USUAL_SLOTS
+from dspark.capacity import WORKER_SLOTS
 from dspark.errors import UserError
 from dspark_proto.limits import DEADLINE_MS_MAX
 from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
@@ -52,7 +52,7 @@ class Options(BaseModel):
     @property
     def slots(self) -> int:
         """Of all workers. A workers file is not read: every node must come to the same number."""
-        return self.worker_slots or USUAL_SLOTS * max(1, len(self.workers))
+        return self.worker_slots or WORKER_SLOTS * max(1, len(self.workers))
 
     @property
     def security(self) -> Security:

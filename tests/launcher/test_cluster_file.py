@@ -211,3 +211,8 @@ def test_an_address_is_never_loopback_and_never_a_guess(cluster):
 def test_a_plugin_gets_only_options_that_its_release_takes(release, slots):
     made = commands(read(EXAMPLES / "two-sparks.yaml"), release=release)
     assert speculative(made["main.rank0"])["speculator_options"].get("worker_slots") == slots
+
+
+def test_a_plugin_counts_on_the_slots_that_a_worker_has_by_default(cluster):
+    made = commands(cluster("groups: {g: {engine: vllm}}\nworkers: {p: {}}"))
+    assert speculative(made["g"])["speculator_options"]["worker_slots"] == parsed(made["p-0"])["slots"]

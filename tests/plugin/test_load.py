@@ -49,9 +49,9 @@ def started(runner, names, depth=None, **params):
 @pytest.mark.parametrize(
     ("options", "batches", "largest"),
     [
-        ({"workers": WORKERS[:1]}, 1, 8),
-        ({"workers": WORKERS}, 1, 16),
-        ({"workers_file": "unread"}, 1, 8),
+        ({"workers": WORKERS[:1]}, 1, 16),
+        ({"workers": WORKERS}, 1, 32),
+        ({"workers_file": "unread"}, 1, 16),
         ({"workers": WORKERS, "worker_slots": 64}, 4, 16),
         ({"workers": WORKERS, "worker_slots": 1}, 2, 1),
     ],

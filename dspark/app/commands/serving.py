@@ -11,6 +11,7 @@ import typer
 
 from dspark.app import binding, cores, default_pair, groups, options, placement, roles
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, Shorthands, WorkerHttp
+from dspark.capacity import WORKER_SLOTS
 
 if TYPE_CHECKING:
     from dspark_spark.build import Spark
@@ -23,7 +24,7 @@ def register(app: typer.Typer) -> None:
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}))
     app.command()(binding.command(spark, without=["curve_clients"]))
     verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY, *Ranks.SPARK_ONLY]
-    app.command()(binding.command(worker, defaults={"slots": 16}, without=verifier_only))
+    app.command()(binding.command(worker, defaults={"slots": WORKER_SLOTS}, without=verifier_only))
 
 
 def _is_given(context: typer.Context, parameter: str) -> bool:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
-from dspark.capacity import USUAL_SLOTS
+from dspark.capacity import WORKER_SLOTS
 from dspark.errors import UserError
 from dspark_proto.transports.endpoint import Address
 
@@ -154,7 +154,7 @@ class Layout:
         services, share = self.cluster.services, 0.0
         for pool in (services[name] for name in group.pools):
             users = sum(len(one.placements) for one in services.values() if pool.name in one.pools)
-            share += len(pool.placements) * int(pool.option("--slots") or USUAL_SLOTS) / users
+            share += len(pool.placements) * int(pool.option("--slots") or WORKER_SLOTS) / users
         return math.ceil(share)
 
     def _vllm(self, replica: Replica, site: Site, options: dict[str, tuple[str, ...]]) -> list[str]:
