@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dspark.native import kernels
-from dspark.sampling.dyadic import MASS, CertainRows, Float32s, Int32s, Row, draw
+from dspark.sampling.dyadic import MASS, Float32s, Int32s, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
 # 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws avoids the audited ones.
@@ -76,6 +76,10 @@ class AuditPlan:
         self._place = (self._place + _GOLDEN_STEP) % _CIRCLE
         return chosen
 
+    def wants_of(self, rows: int) -> int:
+        """How many of the next rows are audited, where all of them are known to pass."""
+        return rows if self._threshold == _CIRCLE else sum([self.wants_next() for _ in range(rows)])
+
 
 def audit_draw(row: Row, token: int, position: int, keys: Keys) -> DrawAudit:
     """Repeat one draw.
@@ -101,8 +105,6 @@ def audit_rows(
     passed = 0
     # Asked for all rows first: where the plan stands afterwards is a matter of depth, not of what was found.
     wanted = [plan.wants_next() for _ in tokens]
-    if type(rows) is CertainRows and rows.tokens == tokens:
-        return AuditReport(sum(wanted))
     if any(wanted) and any(len(row) > 1 for row in rows):
         inputs = keys.inputs(Domain.PROPOSAL, anchor_position + 1)
         if kernels.repeat_draws([row.ids for row in rows], [row.counts for row in rows], inputs) == list(tokens):

@@ -6,7 +6,7 @@ import secrets
 from dataclasses import dataclass, field
 
 from dspark.sampling.audit import AuditPlan, all_sound
-from dspark.sampling.dyadic import RowError
+from dspark.sampling.dyadic import CertainRows, RowError
 from dspark.sampling.philox import Domain
 from dspark_proto import ProposalReady
 from dspark_spark.drafting.leases import DraftRequest, DraftSource
@@ -73,9 +73,7 @@ class ReplyReader:
         answers.tables = tables
         if sound:
             drafts = sum([len(proposal.tokens) for proposal in answers.proposals.values()])
-            answers.audits_passed = (
-                drafts if self._audits_all else sum(self._audits.wants_next() for _ in range(drafts))
-            )
+            answers.audits_passed = self._audits.wants_of(drafts)
         return answers
 
     def _holds(self, table: RowTable, asked: dict[int, DraftRequest], ready: dict[int, ProposalReady]) -> bool:
@@ -89,6 +87,9 @@ class ReplyReader:
 
     def _passes_audit(self, request: DraftRequest, proposal: Proposal, answers: Answers) -> bool:
         """Whether the audited tokens are the draws of their rows."""
+        if type(proposal.rows) is CertainRows:  # they were compared with the tokens, and every number draws those
+            answers.audits_passed += self._audits.wants_of(len(proposal.tokens))
+            return True
         report = audit_proposal(proposal, request.anchor_position, self._link.proposal_keys(request), self._audits)
         answers.audits_passed += report.passed
         if report.failure is not None:

@@ -105,6 +105,9 @@ class SpeculationStats:
     predicted: tuple[int, int] = (0, 0)
 
 
+NO_STATS = SpeculationStats()
+
+
 @dataclass(frozen=True, slots=True)
 class Delta:
     """New text and the tokens behind it.
@@ -126,7 +129,7 @@ class Delta:
     stop_reason: str | int | None = None
     error: str | None = None
     refused: bool = False
-    stats: SpeculationStats = field(default_factory=SpeculationStats)
+    stats: SpeculationStats = NO_STATS
     logprobs: tuple[TokenLogprob, ...] = ()
     prompt_logprobs: tuple[TokenLogprob, ...] = ()
     cached_tokens: int = 0

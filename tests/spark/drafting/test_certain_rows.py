@@ -5,9 +5,8 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from dspark.sampling.audit import AuditPlan, audit_rows
+from dspark.sampling.audit import AuditPlan
 from dspark.sampling.dyadic import MASS, CertainRows, RowError, greedy_row, pack_rows
-from dspark.sampling.philox import Keys
 from dspark_spark.drafting.proposals import read_proposal
 
 VOCAB, TOKENS = 300, [7, 0, 299]
@@ -45,9 +44,8 @@ def test_every_fault_is_named(change, code):
         read_proposal(reply(**change), VOCAB)
 
 
-def test_the_audit_counts_them_and_finds_another_token():
-    def audit(tokens):
-        return audit_rows(CertainRows(TOKENS), tokens, 10, Keys(1, 0, 1), AuditPlan(1.0))
-
-    assert (audit(TOKENS).passed, audit(TOKENS).failure) == (3, None)
-    assert audit([7, 1, 299]).failure.position == 12
+@pytest.mark.parametrize("rate", [0.0, 0.3, 1.0])
+def test_they_count_as_audited_as_often_as_other_rows(rate):
+    together, one_by_one = AuditPlan(rate, 5), AuditPlan(rate, 5)
+    counts = [together.wants_of(rows) for rows in range(9)]
+    assert counts == [sum(one_by_one.wants_next() for _ in range(rows)) for rows in range(9)]
