@@ -108,21 +108,26 @@ class Metrics:
             self._prefix_queries.inc(record.prefix_queries)
             self._prefix_hits.inc(record.prefix_hits)
             self._preemptions.inc(record.preemptions)
-        self._drafts.inc(record.drafts)
-        self._drafted_tokens.inc(record.drafted_tokens)
-        self._verified_tokens.inc(record.verified_tokens)
-        self._accepted_tokens.inc(sum(record.accepted_per_position))
+        for counter, count in (
+            (self._drafts, record.drafts),
+            (self._drafted_tokens, record.drafted_tokens),
+            (self._verified_drafts, record.verified_drafts),
+            (self._verified_tokens, record.verified_tokens),
+            (self._accepted_tokens, sum(record.accepted_per_position)),
+            (self._residual_identity_failures, record.residual_identity_failures),
+            (self._audits_passed, record.audits_passed),
+            (self._audits_failed, record.audits_failed),
+        ):
+            if count:  # adding nothing takes as long as adding something
+                counter.inc(count)
         for position, count in enumerate(record.accepted_per_position):
             self._accepted_per_position.labels(str(position)).inc(count)
         for reason, count in record.discards.items():
             self._discards.labels(reason).inc(count)
         for reason, count in record.target_only.items():
             self._target_only_steps.labels(reason).inc(count)
-        self._residual_identity_failures.inc(record.residual_identity_failures)
-        self.record_audits(record.audits_passed, record.audits_failed)
         self.record_stages(record.stage_seconds)
         first_accepted = record.accepted_per_position[0] if record.accepted_per_position else 0
-        self._verified_drafts.inc(record.verified_drafts)
         copies = record.copies
         if copies.proposals:
             self._copied_tokens.inc(copies.tokens)
@@ -168,11 +173,6 @@ class Metrics:
     def record_respeculation(self, seconds: float) -> None:
         """A request whose worker was lost has its next proposal, so long after."""
         self._respeculate.observe(seconds)
-
-    def record_audits(self, passed: int, failed: int) -> None:
-        """Drafted tokens whose draw was repeated from their row and key."""
-        self._audits_passed.inc(passed)
-        self._audits_failed.inc(failed)
 
     def record_worker_reconnect(self) -> None:
         """The link to the worker was lost and is back."""

@@ -229,11 +229,12 @@ def test_turns_with_a_prompt_are_booked_without_its_time() -> None:
     assert turns(planner(dear), 30, prefill_s=1.0, draft_s=0.2)[0][-1] == 0
 
 
-def test_an_empty_plan_for_many_requests_stands_for_a_while() -> None:
+@pytest.mark.parametrize("requests", [1, 4, 16])
+def test_an_empty_plan_stands_for_a_while(requests) -> None:
     made, planned = planner(steep, 16), []
     for turn in range(20):
-        planned += [turn] * made.begin(16, frozenset({Lane.RATIO}))
-        made.plan(dict.fromkeys(range(16), (Lane.RATIO, DEPTH)), 16)
+        planned += [turn] * made.begin(requests, frozenset({Lane.RATIO}))
+        made.plan(dict.fromkeys(range(requests), (Lane.RATIO, DEPTH)), requests)
     assert planned == [0, 8, 16]
 
 

@@ -43,11 +43,9 @@ LANE_WEIGHT = 8.0
 """How many observations of a request its lane's rate is worth."""
 TRIAL_KEEP = 0.1
 """What is left of older observations when a trial begins."""
-LONGEST_UNPLANNED = 16
-"""Turns for which a plan without drafts stands: planning for many requests takes 3 % of a small model's step."""
 LONGEST_STANDING = 8
-"""Turns for which a plan with drafts stands while the same requests decode: one turn changes the estimates little, and
-the worker waits while a plan is made."""
+"""Turns for which a plan stands: one turn changes the estimates little, and planning takes 3 % of a small model's step.
+A plan with drafts stands only while the same requests decode."""
 
 
 @dataclass
@@ -184,13 +182,8 @@ class DepthPlanner:
         if self._kind.account.resting or self._kind.unplanned or not any(limit for _, limit in limits.values()):
             self._standing = None
             return dict.fromkeys(limits, 0)
-        last = self._standing
-        # While few rounds have been timed, each of them is news.
-        if (
-            last
-            and last.turns < min(self._kind.rounds, LONGEST_STANDING)
-            and (last.limits, last.rows) == (limits, rows)
-        ):
+        last, longest = self._standing, min(self._kind.rounds, LONGEST_STANDING)  # each of the first rounds is news
+        if last and last.turns < longest and (last.limits, last.rows) == (limits, rows):
             last.turns += 1
             return last.depths
         self._fade(limits, last.turns if last else 1)
@@ -207,7 +200,7 @@ class DepthPlanner:
         budget = best_budget([survivals(r) for r in rates], load, curve, each_position=costs.drafting.each_s)
         self._kind.planned = budget > 0
         if not budget:
-            self._kind.unplanned = min(self._decoding // 2, LONGEST_UNPLANNED)
+            self._kind.unplanned = LONGEST_STANDING
             return dict.fromkeys(limits, 0)
         depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
         return {slot: min(limit, self._with_spares(lane, paid)) for (slot, (lane, limit)), paid in depths}
