@@ -86,7 +86,7 @@ class RaggedAttention:
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         outputs, row, window = [], 0, self._cache.windows[layer]
         # Query heads of one kv head become rows: one product per kv head instead of repeated keys.
-        q, k, v = q.unflatten(1, (k.shape[1], -1)), k.transpose(0, 1), v.transpose(0, 1)
+        q, k, v = torch.unflatten(q, 1, (k.shape[1], -1)), k.transpose(0, 1), v.transpose(0, 1)
         for segment, mask in zip(self._segments, self._masks[window], strict=True):
             n, slot = len(segment.tokens), slice(segment.slot, segment.slot + 1)
             rows, end = slice(row, row + n), segment.start + n
@@ -103,7 +103,7 @@ class RaggedAttention:
 def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int) -> list[Tensor]:
     """q [rows, kv_heads, group, hd] belongs to the last positions of keys and values [1, kv_heads, positions, hd]."""
     outputs = []
-    for end, query in enumerate(q.split(1), keys.shape[2] - len(q) + 1):
+    for end, query in enumerate(torch.split(q, 1), keys.shape[2] - len(q) + 1):
         count = min(window or end, end)
         seen = keys.narrow(2, end - count, count), values.narrow(2, end - count, count)
         outputs.append(F.scaled_dot_product_attention(query.clone() if query.device.type == "cpu" else query, *seen))
