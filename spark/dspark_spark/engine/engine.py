@@ -295,6 +295,8 @@ class Engine:
         laps = self.stopwatch.end()
         usual = turn.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
+        if self.planner is not None and usual and len(batch.decoding) > 1:
+            waited_s = max(0.0, waited_s - self.planner.halving_s(batch.decode_rows()))
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
         if self.planner is not None and turn.outcomes and batch.decoding:
             self.planner.timed(turn.times(laps))

@@ -457,6 +457,24 @@ def test_a_worker_that_drafts_before_the_send_returns_is_timed_as_the_drafter(pa
     assert (totals["send"], totals["drafter"]) == pytest.approx((0.001 * rounds, 0.003 * rounds))
 
 
+@pytest.mark.parametrize(("wait_ms", "tried"), [(8, False), (30, True)])
+def test_two_groups_are_tried_only_where_the_wait_is_longer_than_a_second_pass(parts, monkeypatch, wait_ms, tried):
+    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010)
+    monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
+    rig = grouped(parts, None, settings={"adaptive_depth": True})
+    core, step, now_ns, under_way = rig.engine.core, rig.engine.core.step, 0, []
+
+    def on_this_clock(events, _real_ns):
+        nonlocal now_ns
+        now_ns += 1_000_000 * {"verify": 10, "link": wait_ms}.get(core.stopwatch.lap, 0)
+        under_way.extend(core.rounds.under_way)
+        return step(events, now_ns)
+
+    core.step = on_this_clock
+    rig.finish(*[rig.ask(PROMPT[i:], max_tokens=60) for i in range(2)])
+    assert bool(under_way) == tried
+
+
 def test_the_engine_measures_its_turns(parts: Parts) -> None:
     """The rig's worker answers inside `step`, so nothing is waited for, and the choice stays with one group."""
     rig = grouped(parts, None)

@@ -236,6 +236,11 @@ class DepthPlanner:
         draft_s = costs.drafting.seconds(max(depths.values())) if kept else 0.0
         return Plan(costs.target, rows, tokens, float(costs.target.seconds(rows)) + draft_s, kept, draft_s)
 
+    def halving_s(self, rows: int) -> float:
+        """How much longer so many rows take in two passes than in one."""
+        seconds = self._step_times().curve.seconds
+        return max(0.0, float(seconds(rows // 2) + seconds(rows - rows // 2) - seconds(rows)))
+
     def expected_tokens(self, slot: int, depth: int) -> float:
         """Tokens that a round is expected to commit. depth: at most that of the last plan."""
         return self._standing.tokens[slot][depth] if self._standing and depth else 1.0

@@ -11,7 +11,8 @@ How. Time per expected token of whole cycles is recorded in the arrangement in u
 for a few cycles, and each is compared with the usual time *at the same number of requests*, because that number changes
 all the time. A trial that is slower in each of its first cycles ends at once; the pause to the next one then doubles.
 Two groups are taken up only when they are better by MARGIN, and given up when one is better at all; they are not even
-tried while the wait is a smaller share of the cycle than MARGIN, because the wait is all that they could save.
+tried while the wait is a smaller share of the cycle than MARGIN, because the wait is all that they could save. Where V
+is known, as with adaptive depths, only the part of the wait counts that exceeds 2 V(n/2) - V(n).
 Requests are few or many: each power of two has its own choice. A single request, or requests that cannot draft, are one
 group always.
 
@@ -117,7 +118,7 @@ class GroupChoice:
         return groups
 
     def turned(self, requests: int, tokens: float, waited_s: float, *, usual: bool) -> None:
-        """The turn is over: requests verified, tokens expected of them, seconds waited for drafts.
+        """The turn is over: requests verified, tokens expected of them, seconds of waiting that groups might save.
 
         usual: it had no prefill, and all drafts that were asked for came.
         """
