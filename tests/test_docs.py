@@ -1,6 +1,7 @@
 """Every command in a ```sh block of the documents is run here, on the tiny pair and on free ports.
 
-A new command without a runner fails `test_every_documented_command_has_a_runner`.
+A new command without a runner fails `test_every_documented_command_has_a_runner`. The commands of the guide to two
+machines build on each other, so `tests/e2e/test_two_machines.py` runs them in their order.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import pytest
 
 from tests.conftest import RunningEndpoint, TinyPair, worker_arguments
 from tests.e2e.test_secure_links import child
+from tests.e2e.test_two_machines import PAGE as TWO_MACHINES
 from tests.stand_in_peer import stand_in
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -28,7 +30,8 @@ DSPARK = [sys.executable, "-m", "dspark.cli"]
 
 
 def documented() -> list[str]:
-    blocks = [b for d in DOCUMENTS for b in re.findall(r"```sh\n(.*?)```", d.read_text("utf-8"), re.S)]
+    pages = [page for page in DOCUMENTS if page != TWO_MACHINES]
+    blocks = [b for d in pages for b in re.findall(r"```sh\n(.*?)```", d.read_text("utf-8"), re.S)]
     return sorted({line.strip() for block in blocks for line in block.splitlines() if line.strip()})
 
 
@@ -89,6 +92,7 @@ def run_chat(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) ->
     command = replaced(line, url=endpoint.url, prompt="hello", max_tokens=12)
     result = subprocess.run(command, capture_output=True, text=True, timeout=120, check=True, cwd=ROOT)
     assert "draft tokens accepted" in result.stdout
+    assert ("The text is the same." in " ".join(result.stdout.split())) == ("--compare" in line)
 
 
 def run_doctor(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
