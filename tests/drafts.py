@@ -63,6 +63,19 @@ def tamper(monkeypatch, worker, change):
     monkeypatch.setattr(worker._chains, "sample", sample)
 
 
+def lie(monkeypatch, worker):
+    """From now on this worker's counts are no distribution; its checksums are right."""
+    honest = worker._pack
+
+    def pack(rows, support):
+        entries, ids, q = honest(rows, support)
+        q = np.frombuffer(q, "<f4").copy()
+        q[0] *= 0.5
+        return entries, ids, q.tobytes()
+
+    monkeypatch.setattr(worker, "_pack", pack)
+
+
 def known_text(worker, draft):
     """What a worker's block drafter takes for the text of this draft's request."""
     return list(worker._chains._drafter._histories[draft.chain.slot]._tokens)

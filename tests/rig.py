@@ -255,6 +255,17 @@ class Rig:
         self.engine.submit(request, reader.deltas.append)
         return reader
 
+    def laps_take(self, **milliseconds: int) -> None:
+        """Put the engine on a clock that moves only in the laps of these names."""
+        core, step, now_ns = self.engine.core, self.engine.core.step, 0
+
+        def on_this_clock(events, _real_ns):
+            nonlocal now_ns
+            now_ns += 1_000_000 * milliseconds.get(core.stopwatch.lap, 0)
+            return step(events, now_ns)
+
+        core.step = on_this_clock
+
     def turns(self, count: int) -> None:
         for _ in range(count):
             self.engine.turn()

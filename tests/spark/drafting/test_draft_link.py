@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
@@ -14,6 +13,7 @@ from dspark_proto import ErrorCode, LocalProtocolError, MessageType, SlotState
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.link import handshake
+from tests.drafts import lie
 from tests.rig import CLOCK, Parts, Reader, Rig, build_rig, plain_settings, type_of
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
@@ -287,16 +287,10 @@ def test_an_invalid_row_quarantines_the_worker_until_another_process_answers(
     rig: Rig, undisturbed: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Checksums are right, the counts are no distribution: not transport damage, but a worker that is wrong."""
-    honest = rig.wire.worker._pack
-
-    def lie(rows: Any, support: int) -> Any:
-        entries, ids, q = honest(rows, support)
-        return entries, ids, struct.pack("<f", 0.5) + bytes(q)[4:]
-
     reader = start(rig)
     hellos = rig.wire.sent.count(MessageType.HELLO)
     with monkeypatch.context() as patch:
-        patch.setattr(rig.wire.worker, "_pack", lie)
+        lie(patch, rig.wire.worker)
         rig.turns(4)
     assert not rig.link.up
     assert "quarantined" in (rig.link.last_error or "")

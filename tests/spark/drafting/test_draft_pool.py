@@ -12,6 +12,7 @@ from dspark_proto import MessageType
 from dspark_spark.drafting import pool_members
 from dspark_spark.drafting.draft_pool import SEED_ROWS
 from dspark_spark.drafting.leases import DraftRequest
+from tests.drafts import lie
 from tests.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
 from tests.rig import CLOCK, LENGTH, Parts, Wire, build_pool_rig, build_rig, plain_settings, type_of
 
@@ -410,18 +411,6 @@ def test_a_drain_between_step_and_reply_lets_the_round_finish(parts: Parts, undi
     assert seen == [(["draining"], [1], 1), (["draining"], [1], 1), (["draining"], [0], 1)]
     check_text(rig, readers, undisturbed)
     assert rig.labelled("proposal_discards_total") == {}
-
-
-def lie(monkeypatch: pytest.MonkeyPatch, liar: Any) -> None:
-    """This worker's counts are no distribution; its checksums are right."""
-    honest = liar._pack
-
-    def pack(rows: Any, support: int) -> Any:
-        packed = honest(rows, support)
-        liar._q[0] *= 0.5
-        return packed
-
-    monkeypatch.setattr(liar, "_pack", pack)
 
 
 def test_a_liar_is_quarantined_and_its_requests_go_on_elsewhere(

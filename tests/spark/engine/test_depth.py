@@ -399,14 +399,8 @@ def test_prompts_are_held_back_while_nothing_is_drafted_and_draft_as_well_later(
 
 def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypatch) -> None:
     rig = adaptive(parts, flat, monkeypatch)
-    core, step, now_ns = rig.engine.core, rig.engine.core.step, 0
-
-    def passes_of_11_ms(events, _real_ns):
-        nonlocal now_ns
-        now_ns += 11_000_000 * (core.stopwatch.lap == "verify")
-        return step(events, now_ns)
-
-    core.step = passes_of_11_ms
+    core = rig.engine.core
+    rig.laps_take(verify=11)
     monkeypatch.setattr(rig.link, "pump", Mock(wraps=rig.link.pump))
     reader = rig.ask(PROMPT, max_tokens=100)
     rig.turns(4)

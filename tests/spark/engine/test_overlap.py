@@ -443,18 +443,12 @@ def test_a_proposal_that_was_discarded_is_not_counted_twice() -> None:
 
 def test_a_worker_that_drafts_before_the_send_returns_is_timed_as_the_drafter(parts: Parts, monkeypatch) -> None:
     rig = grouped(parts, 1)
-    core, step, now_ns = rig.engine.core, rig.engine.core.step, 0
     monkeypatch.setattr(rig.wire.worker, "_elapsed_ns", lambda: 3_000_000)
-
-    def only_the_send_takes_time(events, _real_ns):
-        nonlocal now_ns
-        now_ns += 4_000_000 * (core.stopwatch.lap == "send" and core.turn.asked)
-        return step(events, now_ns)
-
-    core.step = only_the_send_takes_time
+    rig.laps_take(send=4)
     rounds = rig.answer(PROMPT, max_tokens=10).last.stats.rounds
-    totals = core.stopwatch.take()[1]
-    assert (totals["send"], totals["drafter"]) == pytest.approx((0.001 * rounds, 0.003 * rounds))
+    turns, totals = rig.engine.stopwatch.take()
+    assert rounds > 0
+    assert (totals["send"], totals["drafter"]) == pytest.approx((0.004 * turns - 0.003 * rounds, 0.003 * rounds))
 
 
 @pytest.mark.parametrize(("wait_ms", "tried"), [(8, False), (30, True)])
@@ -462,15 +456,9 @@ def test_two_groups_are_tried_only_where_the_wait_is_longer_than_a_second_pass(p
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010)
     monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
     rig = grouped(parts, None, settings={"adaptive_depth": True})
-    core, step, now_ns, under_way = rig.engine.core, rig.engine.core.step, 0, []
-
-    def on_this_clock(events, _real_ns):
-        nonlocal now_ns
-        now_ns += 1_000_000 * {"verify": 10, "link": wait_ms}.get(core.stopwatch.lap, 0)
-        under_way.extend(core.rounds.under_way)
-        return step(events, now_ns)
-
-    core.step = on_this_clock
+    rig.laps_take(verify=10, link=wait_ms)
+    under_way = []
+    rig.engine.on_delivered.append(lambda: under_way.extend(rig.engine.core.rounds.under_way))
     rig.finish(*[rig.ask(PROMPT[i:], max_tokens=60) for i in range(2)])
     assert bool(under_way) == tried
 
@@ -478,14 +466,7 @@ def test_two_groups_are_tried_only_where_the_wait_is_longer_than_a_second_pass(p
 def test_the_engine_measures_its_turns(parts: Parts) -> None:
     """The rig's worker answers inside `step`, so nothing is waited for, and the choice stays with one group."""
     rig = grouped(parts, None)
-    core, step, now_ns = rig.engine.core, rig.engine.core.step, 0
-
-    def only_the_pass_takes_time(events, _real_ns):
-        nonlocal now_ns
-        now_ns += 1_000_000 * (core.stopwatch.lap == "verify")
-        return step(events, now_ns)
-
-    core.step = only_the_pass_takes_time
+    rig.laps_take(verify=1)
     readers = [rig.ask(PROMPT[i:], max_tokens=60) for i in range(4)]
     rig.finish(*readers)
     (trials,) = [t for n, t in rig.engine.groups._trials.items() if n == 3]
