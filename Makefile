@@ -24,7 +24,7 @@ SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 setup: $(READY)
 
 $(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(C_SOURCES)
-	PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)" $(if $(filter $(READY),$@),dev,train)
+	@PYTHON="$(PYTHON)" deploy/setup.sh "$(VENV)" $(if $(filter $(READY),$@),dev,train)
 	@touch $@
 
 # Packages whose tests are skipped without them: ucxx (70 MB), and the DFlash authors' model, which judges ours. Both go
@@ -36,7 +36,7 @@ optional: setup
 	$(PIP) --no-deps 'dflash==0.1.0'
 
 serve: $(SERVABLE)
-	$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) $(if $(TARGET),--target $(TARGET)) --speculative-config '$(SPECULATIVE)'
+	@$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) $(if $(TARGET),--target $(TARGET)) --speculative-config '$(SPECULATIVE)'
 
 chat: $(SERVABLE)
 	$(BIN)/dspark chat --url http://127.0.0.1:$(PORT)

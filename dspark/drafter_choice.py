@@ -17,7 +17,7 @@ from dspark.models.outline import open_outline
 from dspark.siblings import sibling_of
 from dspark.speculative import SHIPPED, SUFFIX, NoDrafterError, SpeculativeConfig, model_mark
 
-_OTHERWISE = """--speculative-config '{"model": "ORG/NAME"}' (or '{"num_speculative_tokens": 0}' for none)"""
+_OTHERWISE = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
 
 
 class NoSiblingError(NoDrafterError):

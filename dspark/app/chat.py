@@ -14,6 +14,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
 
@@ -29,6 +30,8 @@ Begin with // to send a line that begins with a slash."""
 _COMMAND = re.compile(r"/([a-z?]+)(?:\s+(.*))?", re.IGNORECASE)
 _EVEN = 1.05
 """Times that differ by less than this factor count as equal."""
+_MARGIN = 6
+"""Columns kept free for the rest of a word, which may come with the next token."""
 
 Messages = list[dict[str, str]]
 
@@ -56,6 +59,17 @@ class Answer:
     is_cut: bool = False
     is_stopped: bool = False
     speculation: dict[str, Any] = field(default_factory=dict)
+    column: int = 0
+
+    def wrapped(self, piece: str, width: int) -> str:
+        """The next piece of text with line ends between its words, where a terminal would cut one. Code stays whole."""
+        words = re.split(r"(?=[ \n])", piece)
+        is_code = (self.text + piece).count("```") % 2
+        for index, word in enumerate(words):
+            if word.startswith(" ") and not is_code and self.column + cell_len(word) > width - _MARGIN:
+                words[index] = word = f"\n{word[1:]}"
+            self.column = cell_len(word[1:]) if word.startswith("\n") else self.column + cell_len(word)
+        return "".join(words)
 
     def summary(self) -> str:
         speed = f"{self.tokens} tokens in {self.seconds:.1f} s, {self.tokens / max(self.seconds, 1e-6):.1f} tokens/s"
@@ -175,7 +189,8 @@ class Conversation:
             style = DRAFT_STYLE if sum(flags) * 2 >= len(flags) and any(flags) else TARGET_STYLE
             if thought := choice["delta"].get("reasoning"):
                 self.console.print(Text(thought, style="dim"), end="", soft_wrap=True)
-            self.console.print(Text(piece, style=style), end="", soft_wrap=True)
+            shown = answer.wrapped(piece, self.console.width) if self.console.is_terminal else piece
+            self.console.print(Text(shown, style=style), end="", soft_wrap=True)
             answer.text += piece
             answer.is_cut |= choice.get("finish_reason") == "length"
 

@@ -48,6 +48,20 @@ def test_accepted_text_is_green_and_the_conversation_is_kept(tiny_endpoint: Runn
     assert len(conversation.messages) == 4
 
 
+@pytest.mark.parametrize("is_terminal", [True, False])
+def test_a_terminal_gets_line_ends_between_words_but_not_in_code(monkeypatch, is_terminal):
+    prose, code = "The sky is blue because of Rayleigh scattering.", "\n```\nx = a + b + c + d + e + f\n```"
+    pieces = re.findall(r"\s?\S{1,4}", prose + code)
+    events = ({"choices": [{"delta": {"content": piece}}]} for piece in pieces)
+    monkeypatch.setattr(Client, "stream", lambda self, fields: events)
+    console = Console(file=io.StringIO(), force_terminal=is_terminal, color_system=None, width=24)
+    conversation = Conversation(options("http://127.0.0.1:1"), console)
+    conversation.ask("why?")
+    lines = "The sky is blue\nbecause of Rayleigh\nscattering." if is_terminal else prose
+    assert console.file.getvalue().startswith(lines + code)
+    assert conversation.messages[1]["content"] == prose + code
+
+
 def test_the_lines_under_an_answer() -> None:
     assert Answer("", 30, 2.0).summary() == "30 tokens in 2.0 s, 15.0 tokens/s, no drafts"
     drafted = Answer("", 30, 2.0, is_cut=True, speculation={"verified": 20, "accepted": 9, "mean_tokens_per_step": 2.5})

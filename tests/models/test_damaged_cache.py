@@ -68,6 +68,18 @@ def test_a_mirror_that_tells_no_digests_is_left_to_the_client(hub, monkeypatch):
     assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == hub.files[WEIGHTS]
 
 
+@pytest.mark.parametrize("size", [0, 5])
+def test_the_bar_counts_bytes_only_where_the_hub_tells_sizes(served, monkeypatch, capsys, size):
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(download, "_bring", lambda *_: None)
+    listed = download.Listing("org/Tiny", "commit", {WEIGHTS: download.HubFile(WEIGHTS, size, "")})
+    download.fetch(listed, [WEIGHTS])
+    shown = capsys.readouterr().err
+    assert ("bytes" in shown, "0:00:" in shown) == (bool(size), not size)
+
+
 def test_wrong_bytes_never_enter_the_cache(served):
     served.weights = bytes(len(served.weights))
     with pytest.raises(ModelConfigError, match="wrong digest"):

@@ -110,7 +110,7 @@ def test_a_sibling_comes_next_and_one_line_says_so(tiny_pair, tmp_path, monkeypa
     with_sibling(monkeypatch, write_target(tmp_path / "small", 3))
     config, (line,) = chosen(tiny_pair.target, '{"num_speculative_tokens": 3}')
     assert (config.model, config.num_speculative_tokens) == (str(tmp_path / "small"), 3)
-    assert all(part in line for part in (config.model, "1,234 MB", "--speculative-config"))
+    assert all(part in line for part in (config.model, "1,234 MB", "--drafter ORG/NAME"))
     assert drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter") == config.model
 
 

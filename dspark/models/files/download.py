@@ -96,11 +96,11 @@ def fetch(listed: Listing, names: Sequence[str]) -> Path:
     if total - begun > (free := shutil.disk_usage(blobs).free):
         raise OSError(errno.ENOSPC, f"{(total - begun) / 1e6:,.0f} MB are needed and {free / 1e6:,.0f} MB are free")
     console = Console(stderr=True)
-    columns = (progress.BarColumn(None), progress.DownloadColumn(), progress.TransferSpeedColumn())
-    bar = progress.Progress(
-        *columns, progress.TimeRemainingColumn(), console=console, transient=True, disable=not console.is_terminal
-    )
-    task, done = bar.add_task("", total=total, completed=begun), 0
+    counts = (progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
+    # A mirror may tell no sizes. Then the bar only pulses.
+    columns = (progress.BarColumn(None), *(counts if total else [progress.TimeElapsedColumn()]))
+    bar = progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    task, done = bar.add_task("", total=total or None, completed=begun), 0
     try:
         with bar:
             for file in files:
