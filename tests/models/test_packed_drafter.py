@@ -23,8 +23,8 @@ CONFIG = drafter_config(TARGET, markov_rank=32)
 WEIGHTS = drafter_weights(CONFIG) | {EMBED: target_weights(TARGET)["model.embed_tokens.weight"]}
 TAPS = torch.randn(40, CONFIG.tap_width, generator=torch.Generator().manual_seed(2)).to(torch.bfloat16)
 ROWS = TAPS.view(torch.int16).numpy().view(np.uint16)
-CODED = 0.04
-"""Root mean square of what 8-bit codes may move logits by, relative to their spread."""
+CODED = 0.06
+"""Root mean square of what weights and activations of 8 bits may move logits by, relative to their spread."""
 
 
 def packed(weights: dict[str, torch.Tensor] = WEIGHTS, **changes: object) -> PackedDrafter:
