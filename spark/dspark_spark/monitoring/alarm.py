@@ -153,7 +153,7 @@ class DegradedPool:
         """The pool as it is now; call it also while nothing changes."""
         up = sum(worker.state in ("up", "late") for worker in workers)
         if self._any_up and not up:
-            logger.error("all workers are gone: requests go on without drafts", extra=logs.event("all_gone"))
+            logger.error("all workers are gone: requests go on without their drafts", extra=logs.event("all_gone"))
             self._any_up = False
         elif up and not self._any_up:
             if self._any_up is not None:

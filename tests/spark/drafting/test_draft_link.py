@@ -518,6 +518,16 @@ def test_more_requests_than_one_step_frame_holds(parts: Parts) -> None:
     rig.check_idle()
 
 
+def test_a_worker_that_has_left_for_good_is_not_shown_as_draining(rig: Rig) -> None:
+    start(rig)
+    rig.wire.worker.drain(60_000)
+    rig.turns(2)
+    assert [worker.state for worker in rig.link.workers] == ["draining"]
+    rig.link._handshake.next_hello_ns = 0  # its deadline has passed
+    rig.turns(1)
+    assert [worker.state for worker in rig.link.workers] == ["connecting"]
+
+
 def test_a_draining_worker_gets_its_slots_back_and_its_successor_is_found(rig: Rig, undisturbed: list[int]) -> None:
     reader = start(rig)
     rig.wire.worker.drain(60_000)

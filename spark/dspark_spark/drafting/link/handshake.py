@@ -57,7 +57,7 @@ class Handshake:
         sent = self._channel.client.send([self._channel.connection.hello(now, version)])
         self.next_hello_ns = now + pause_ns(self._hellos_unanswered, RETRY_MAX_S)
         self._hellos_unanswered += sent
-        self._introducing = False
+        self._introducing = self._has_left = False
         self._note_trouble(sent)
 
     def _note_trouble(self, sent: bool) -> None:
