@@ -12,6 +12,7 @@ import shlex
 import shutil
 import socket
 import sys
+import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -63,7 +64,15 @@ def open_endpoint(http: Http) -> Endpoint:
 
 def say(*lines: str) -> None:
     """Lines of progress, at once and in one write: the log's thread may share the pipe."""
-    print("".join(logs.printable(line) + "\n" for line in lines), end="", flush=True)
+    print("".join(_fitted(line) + "\n" for line in lines), end="", flush=True)
+
+
+def _fitted(line: str) -> str:
+    """A terminal would break a long line inside a word. Programs, which read a pipe or JSON, get it whole."""
+    printable, width = logs.printable(line), shutil.get_terminal_size().columns
+    if printable != line or len(line) <= width or "\n" in line or not sys.stdout.isatty():
+        return printable
+    return textwrap.fill(line, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
 
 
 def prepare_machine(
