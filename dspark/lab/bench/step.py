@@ -1,4 +1,4 @@
-"""`dspark bench step`: passes of a packed target by their rows, beside a plain reading of its weights, in turns."""
+"""`dspark bench step`: passes of a packed target by their rows, beside the machine's two limits, in turns."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dspark.models.segments import Segment, Target
 
 ROWS = (1, 2, 4, 6)
 STREAMS = 16
-READING = "reading the weights"
+READING, MULTIPLYING = "reading the weights", "multiplying 6 rows"
 
 
 def run(model: Target, context: int, turns: int) -> dict[str, object]:
@@ -29,6 +29,7 @@ def run(model: Target, context: int, turns: int) -> dict[str, object]:
         forward([Segment(slot, 0, [token % model.config.vocab_size for token in range(context)])], logit_rows=())
     cases: dict[str, Callable[[], object]] = {
         READING: model.read_weights,
+        MULTIPLYING: partial(model.only_multiply, 6),
         **{f"{rows} row(s)": partial(forward, [Segment(0, context, range(rows))]) for rows in ROWS},
         f"{STREAMS} requests": partial(forward, [Segment(slot, context, (slot,)) for slot in range(STREAMS)]),
     }
@@ -39,6 +40,8 @@ def run(model: Target, context: int, turns: int) -> dict[str, object]:
         "weights_mb": round(model.read_weights() / 1e6, 1),
         **{f"ms, {name}": round(median(turn[name] for turn in timed), 2) for name in cases},
         "ratio_step_to_reading": round(median(turn["1 row(s)"] / turn[READING] for turn in timed), 3),
+        "ratio_6_rows_to_1": round(median(turn["6 row(s)"] / turn["1 row(s)"] for turn in timed), 3),
+        "ratio_6_rows_to_multiplying": round(median(turn["6 row(s)"] / turn[MULTIPLYING] for turn in timed), 3),
     }
 
 
@@ -49,4 +52,4 @@ def _milliseconds(work: Callable[[], object]) -> float:
 
 
 def shown(result: dict[str, object], *, as_json: bool) -> str:
-    return json.dumps(result, indent=1) if as_json else "\n".join(f"{key:26}{value}" for key, value in result.items())
+    return json.dumps(result, indent=1) if as_json else "\n".join(f"{key:29}{value}" for key, value in result.items())

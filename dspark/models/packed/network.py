@@ -234,6 +234,14 @@ class PackedNetwork:
         self.panels.native.dspark_step_read(self.panels.base, size, self.threads)
         return size
 
+    def only_multiply(self, rows: int) -> int:
+        """Do as many products of bytes as a pass of so many rows does, and read nothing; returns how many."""
+        c = self.config
+        layer = 2 * (c.heads + c.kv_heads) * c.head_dim + 3 * c.intermediate_size
+        count: int = rows * c.hidden_size * (c.layers * layer + self._network.head.outputs)
+        self.panels.native.dspark_step_only_multiply(self.panels.code, count, self.threads)
+        return count
+
     def vector(self, name: str, paired: bool = False) -> int:
         """Address of a vector in fp32, which stays alive as long as this. paired: of rotary heads."""
         tensor = self._stored[name]

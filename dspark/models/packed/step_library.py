@@ -12,7 +12,7 @@ from functools import cache
 
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 6
+INTERFACE = 7
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
@@ -155,6 +155,7 @@ _SIGNATURES: Signatures = {
     "dspark_exchange_bytes": ((_LONG,), _LONG),
     "dspark_exchange_sum": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
+    "dspark_step_only_multiply": ((_INT, _LONG, _INT), None),
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, ctypes.POINTER(Product), _INT), _SIZE),
 }

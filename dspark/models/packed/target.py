@@ -89,6 +89,10 @@ class PackedTarget:
         """See `PackedNetwork.read_weights`."""
         return self._network.read_weights()
 
+    def only_multiply(self, rows: int) -> int:
+        """See `PackedNetwork.only_multiply`."""
+        return self._network.only_multiply(rows)
+
     def forward(
         self,
         cache: PackedCache,

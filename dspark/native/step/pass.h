@@ -165,4 +165,4 @@ static size_t run_product(const product *p, int threads)
     return 0;
 }
 
-const step_code CODE = {run_pass, run_product, read_column, run_stored_product, run_experts, COLUMNS};
+const step_code CODE = {run_pass, run_product, read_column, run_stored_product, run_experts, only_multiply, COLUMNS};

@@ -17,6 +17,18 @@ INLINE void fetch(const char *from, const int bytes)
         __builtin_prefetch(from + i);
 }
 
+/* Instructions that do nothing, for a loop with too little work between its fetches. AMD's Zen 3 reads memory a sixth
+ * faster with about 25 instructions for each line than with 8; it seems to drop fetches that come too closely. */
+INLINE void pace(const int R, const int F, const int N)
+{
+#if defined(STEP_X86) && LANES == 8
+    const int pauses = !N ? 0 : F == FORMAT_Q8 ? 3 - R : F == FORMAT_Q40 ? 2 - R : 0;
+    UNROLLED for (int i = 0; i < pauses; i++)
+        __asm__ volatile(".rept 8; nop; .endr");
+#endif
+    (void)R, (void)F, (void)N;
+}
+
 /* The bits of group g in a plane of words that has B bits of each code, moved to bit `to`. */
 INLINE ints plane(const int N, const int B, const char *words, unsigned g, const unsigned to)
 {
@@ -78,7 +90,11 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
     const unsigned groups = 8 / group_size(N);
     int done = 0;
     const int lines = (block_bytes(F) * COLUMNS + 63) / 64, each = (lines + 3) / 4;
-    fetch(block + AHEAD + eighth * each * 64, 64 * (N ? (int)least(each, lines - (int)eighth * each) : each));
+    UNROLLED for (int i = 0; i < each; i++)
+        if (!N || (int)eighth * each + i < lines) {
+            fetch(block + AHEAD + (eighth * each + i) * 64, 64);
+            pace(R, F, N);
+        }
 #ifdef BYTE_MATRICES
     UNROLLED for (; done < N * (R - 1); done += 2) {
         const char *upper = a->codes + done * BLOCK + 8 * eighth;
@@ -276,6 +292,27 @@ CODED_KERNELS(DEFINE_CODED)
 FLOAT_KERNELS(DEFINE_FLOAT)
 static coded_kernel *const coded_kernels[FORMATS][2] = {CODED_KERNELS(LIST_CODED)};
 static float_kernel *const float_kernels[] = {FLOAT_KERNELS(LIST_FLOAT)};
+
+/* A member's share of `*count` products of bytes, in registers and with nothing else: what no product here can beat. */
+static void only_multiply(void *count, int number, int members)
+{
+    const int R = TILE;
+    volatile ints unknown = (ints){0} + number; /* or the compiler would know the result */
+    ints sums[TILE][2] = {{{0}}};
+    const ints w = unknown;
+    for (int64_t left = *(int64_t *)count / members; left > 0; left -= TILE * COLUMNS * 4) {
+        ints x = unknown;
+        EACH_ROW
+            BOTH {
+                KEEP(x);
+                sums[r][h] = add_bytes(sums[r][h], w, x);
+                KEEP(sums[r][h]);
+            }
+    }
+    EACH_ROW
+        BOTH
+            unknown = sums[r][h];
+}
 
 /* The panel that begins with output `column`. */
 INLINE const char *panel_at(const matrix *m, int64_t column)

@@ -185,6 +185,7 @@ typedef struct {
     void (*read_column)(const matrix *, int64_t column, float *out);
     void (*multiply_stored)(const stored_product *, const crew *);
     size_t (*sum_experts)(const experts *, const routed *, const crew *);
+    void (*only_multiply)(void *count, int number, int members);
     int columns; /* of a panel */
 } step_code;
 
