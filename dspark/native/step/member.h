@@ -1,12 +1,22 @@
 /* A member of the team that computes a pass: its view of the scratch memory, and its share of columns and rows. */
+#include <stdatomic.h>
+
 #include "attention.h"
 
 /* Activations that are kept close to the core while weights pass by. */
 #define CHUNK_BYTES (192 << 10)
+/* For up to so many rows a pass waits for memory, and gains nothing from members that help each other. */
+#define FEW_ROWS 2
 
 typedef struct {
     int64_t slot, position;
 } place;
+
+/* How many pieces of a member's share somebody has begun in this stage. */
+typedef struct {
+    _Alignas(64) _Atomic int64_t taken;
+    char apart[56];
+} claim;
 
 typedef struct member member;
 typedef void stage(const member *);
@@ -39,6 +49,7 @@ struct member {
     float *query;    /* [kv_heads, rows, heads of a group, head_dim] */
     float *parts;    /* [ranks, part_floats], each [rows, that rank's columns] */
     place *places;
+    claim *claims; /* of each member; NULL where each keeps to its share */
     activations normed, attended, between;
     char *own_memory; /* of all members, `own_bytes` each */
     size_t own_bytes;
@@ -94,6 +105,7 @@ static size_t lay_out(member *me, int members)
     const network *net = me->net;
     const pass *p = me->pass;
     arena a = {.base = p->scratch};
+    me->members = members;
     me->x = take(&a, p->rows * net->hidden * 4);
     if (net->layers->attention_output_norm)
         me->unnormed = take(&a, p->rows * net->hidden * 4);
@@ -105,28 +117,58 @@ static size_t lay_out(member *me, int members)
     if (p->group) /* room for any cut, and for whole rows of the embedding */
         me->parts = take(&a, p->group->size * p->rows *
                                  (net->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
+    if (members > 1 && p->rows > FEW_ROWS)
+        me->claims = take(&a, members * (int64_t)sizeof(claim));
     me->own_bytes = lay_out_own(me, NULL);
     me->own_memory = take(&a, members * (int64_t)me->own_bytes);
     return a.used;
 }
 
-/* This member's part of `count` things, in whole units. */
-INLINE range share_of(const member *me, int64_t count, int64_t unit)
+/* A member's part of `count` things, in whole units. */
+INLINE range nth_share(int number, int members, int64_t count, int64_t unit)
 {
     const int64_t units = up(count, unit) / unit;
-    return (range){units * me->number / me->members * unit,
-                   least(count, units * (me->number + 1) / me->members * unit)};
+    return (range){units * number / members * unit, least(count, units * (number + 1) / members * unit)};
+}
+
+INLINE range share_of(const member *me, int64_t count, int64_t unit)
+{
+    return nth_share(me->number, me->members, count, unit);
 }
 
 INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs) + 1, TILE); }
 
+/* A member's way through a product, piece by piece: `unit` outputs for a chunk of rows. It begins with its own share.
+ * Where arithmetic is the limit, one core may be a third slower than the next, so it then helps with the next share. */
+typedef struct {
+    int64_t outputs, unit, all_rows, chunk;
+    int owner, helping;
+    int64_t taken; /* without `claims` */
+    int64_t column, first_row, end_row;
+} walk;
+
+static int next_piece(const member *me, walk *w)
+{
+    for (;; w->helping = 1, w->owner = (w->owner + 1) % me->members) {
+        const range share = nth_share(w->owner, me->members, w->outputs, w->unit);
+        const int64_t units = up(share.end - share.begin, w->unit) / w->unit;
+        const int64_t piece = me->claims ? atomic_fetch_add(&me->claims[w->owner].taken, 1) : w->taken++;
+        if (units > 0 && (w->first_row = piece / units * w->chunk) < w->all_rows) {
+            w->column = share.begin + piece % units * w->unit;
+            w->end_row = least(w->all_rows, w->first_row + w->chunk);
+            return 1;
+        }
+        if (w->helping || !me->claims)
+            return 0;
+    }
+}
+
 /* Runs its body for this member's outputs, `unit` at a time, and every tile of rows. It declares the three variables
- * that are named first: the first output, the tile's first row, and the number of its rows. */
-#define EACH_TILE(column, row, rows, outputs, unit, all_rows, inputs)                                                  \
-    const range mine = share_of(me, outputs, unit);                                                                    \
-    for (int64_t first = 0, chunk = chunk_rows(inputs); first < (all_rows); first += chunk)                            \
-        for (int64_t column = mine.begin; column < mine.end; column += (unit))                                         \
-            for (int64_t row = first, rows; (rows = least(TILE, least(all_rows, first + chunk) - row)) > 0; row += TILE)
+ * that are named first: the first output, the tile's first row, and the number of its rows. Once for each stage. */
+#define EACH_TILE(column_, row, rows, outputs, unit, all_rows, inputs)                                                 \
+    for (walk at_ = {outputs, unit, all_rows, chunk_rows(inputs), .owner = me->number}; next_piece(me, &at_);)         \
+        for (int64_t column_ = at_.column, row = at_.first_row, rows; (rows = least(TILE, at_.end_row - row)) > 0;     \
+             row += TILE)
 
 /* Memory would be idle between stages: the first weights of the next product travel meanwhile. */
 INLINE void fetch_share(const member *me, const matrix *next, int64_t unit)

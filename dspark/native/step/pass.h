@@ -21,6 +21,8 @@ static void do_share(void *team, int number, int members)
 static void run(member *team, stage *work)
 {
     team->work = work;
+    for (int i = 0; team->claims && i < team->members; i++)
+        atomic_store_explicit(&team->claims[i].taken, 0, memory_order_relaxed);
     dspark_team_share(do_share, team);
 }
 
