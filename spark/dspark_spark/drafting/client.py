@@ -66,6 +66,7 @@ class DraftClient:
         self.contexts = self.taps or TokenContexts(window)
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=store is None)
         self.last_session = 0
+        self._put_aside: dict[int, list[Taps]] = {}
 
     def begin(
         self,
@@ -99,9 +100,19 @@ class DraftClient:
         taps: one array with the layers side by side, or one array for each layer. A drafter without taps needs none: it
         gets all tokens but the last.
         """
+        self._take_up(lease)
         self.contexts.extend(lease, *taps)
         if send and self.contexts.is_needed(lease):
             self.link.feed(lease)
+
+    def put_aside(self, lease: DraftLease, taps: Taps) -> None:
+        """`context` for a step after which no ask is expected. It copies twice, and still costs a small model less:
+        the store's code runs once for several steps."""
+        self._put_aside.setdefault(lease.slot, []).append(taps.copy())
+
+    def _take_up(self, lease: DraftLease) -> None:
+        if parts := self._put_aside.pop(lease.slot, None):
+            self.contexts.extend(lease, np.concatenate(parts))
 
     def ask(self, asks: Iterable[Ask]) -> Pending:
         """Send one round. Each lease must have the taps of all its tokens but the last, if the drafter reads any."""
@@ -109,6 +120,7 @@ class DraftClient:
         reasons: dict[int, str] = {}
         leases: list[DraftLease] = []
         for lease, depth, accepted, round_ in asks:
+            self._take_up(lease)
             if self.taps is None:
                 self.contexts.extend(lease)
             if refusal := self.link.refusal(lease, leases):
@@ -133,5 +145,6 @@ class DraftClient:
 
     def end(self, lease: DraftLease) -> None:
         """The request has ended or is preempted. Its taps stay cached as far as there is room."""
+        self._take_up(lease)
         self.link.release(lease)
         self.contexts.end(lease)

@@ -50,6 +50,11 @@ class DraftContexts:
         if sequence.lease is not None:
             self.client.context(sequence.lease, taps, send=send)
 
+    def put_aside(self, sequence: Sequence, taps: Taps) -> None:
+        """`extend`, more cheaply, while drafting rests."""
+        if sequence.lease is not None:
+            self.client.put_aside(sequence.lease, taps)
+
     def announce(self, sequence: Sequence) -> None:
         """Send the prompt before the target begins with it, where the drafter needs none of the target's work."""
         if sequence.lease is not None and self.client.taps is None:

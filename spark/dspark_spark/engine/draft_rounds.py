@@ -20,11 +20,19 @@ from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.tally import Tally
 
+PLAIN_TURNS = 5
+"""Turns that put their bookkeeping off, after one in which drafting rested and no copy paid either. Its code has left
+the processor's caches each time, so it takes 5 % of a small model's step."""
+DEAR_ROW = 0.3
+"""Where a further row costs more than this share of a token's time, only long matches pay, which outlast those turns:
+they then look for no copies."""
+
 
 class DraftRounds:
     """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client only copies draft.
 
-    resting: whether the planner asked no worker in the last turn, though it could have.
+    resting: whether the planner asked no worker in the last turn, though it could have. plain: whether that was one
+    of the `PLAIN_TURNS`.
     """
 
     def __init__(
@@ -39,7 +47,8 @@ class DraftRounds:
         # A drafter without taps may end a chain early, so its drafts are counted when they come.
         self._counts_late = client is not None and client.taps is None
         self.under_way: list[GroupRound] = []
-        self.resting = False
+        self.resting = self.plain = self._dear = False
+        self._plain_turns = 0
         self._client, self._link = client, client.link if client else None
         self.deepest, self._groups, self._planner = depth, groups, planner
 
@@ -48,6 +57,10 @@ class DraftRounds:
         limits = {s.slot: self._depth_limit(s) for s in decoding}
         lanes = [s.lane for s in decoding if limits[s.slot]]
         self.resting = bool(lanes and self._planner and not self._planner.begin(len(decoding), frozenset(lanes)))
+        self.plain = self.resting and self._plain_turns > 0
+        self._plain_turns = self._plain_turns - 1 if self.plain else PLAIN_TURNS * self.resting
+        if self._planner is not None and self.resting and not self.plain:
+            self._dear = self._planner.row_share(len(decoding)) > DEAR_ROW
         groups = self._groups.choose(0 if self.resting else len(lanes))  # two would only read the weights twice
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
@@ -96,7 +109,9 @@ class DraftRounds:
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
         planned = self._plan(batch, limits)
-        copies = self._copy(batch, planned)
+        copies = {} if self.plain and self._dear else self._copy(batch, planned)
+        if copies:
+            self.plain, self._plain_turns = False, 0
         batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
         for sequence, copy in batch.decoding:
             sequence.round += 1

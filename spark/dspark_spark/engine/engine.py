@@ -298,7 +298,7 @@ class Engine:
         if self.planner is not None and usual and len(batch.decoding) > 1:
             waited_s = max(0.0, waited_s - self.planner.halving_s(batch.decode_rows()))
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
-        if self.planner is not None and turn.outcomes and batch.decoding:
+        if self.planner is not None and turn.outcomes and batch.decoding and not self.rounds.plain:
             self.planner.timed(turn.times(laps))
         self._report(laps)
         return Stage.ADMIT
@@ -355,7 +355,8 @@ class Engine:
             self._finish(sequence, delta)
             return
         if self.contexts is not None and outcome.taps is not None:
-            self.contexts.extend(sequence, outcome.taps[: accepted + 1])
+            keep = self.contexts.put_aside if self.rounds.plain else self.contexts.extend
+            keep(sequence, outcome.taps[: accepted + 1])
         sequence.last_accepted = accepted if proposal and not proposal.copied else None
         sequence.computed = computed
         self._output.deltas.append((self.scheduler.running[sequence.request.request_id][1], delta))

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from dspark.models.segments import Segment
 from dspark.sampling.stopping_rules import StepCurve
 from dspark.speculative import CopySettings
 from dspark_spark.engine.copies import copier as copiers
 from dspark_spark.engine.copies.choice import Plan, by_gain
 from dspark_spark.engine.copies.copier import Copier, Offer, Prediction
 from dspark_spark.engine.copies.matches import Substrings
+from dspark_spark.engine.draft_rounds import PLAIN_TURNS
 from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import CopyCounts, Metrics, RoundRecord
 from tests.rig import LENGTH, Rig, build_rig, plain_settings
@@ -230,3 +234,55 @@ def test_accepted_copies_do_not_hide_a_drafter_that_is_never_right():
     for _ in range(70):
         metrics.record_round(RoundRecord(verified_drafts=2, accepted_per_position=(1,), copies=CopyCounts(1, 1, 1, 1)))
     assert "zero_acceptance" in metrics.alarms.raised
+
+
+def resting(packed, monkeypatch, row_s=0.0):
+    """A rig with adaptive depth, a switch for its worker's drafts, and a count of the looks for copies."""
+    drafts, looks = Mock(return_value=False), []
+    begin, offer = DepthPlanner.begin, Copier.offer
+
+    def begin_or_rest(self, decoding, lanes):
+        begin(self, decoding, lanes)
+        self._kind.unplanned = int(not drafts())
+        return drafts()
+
+    monkeypatch.setattr(DepthPlanner, "begin", begin_or_rest)
+    monkeypatch.setattr(DepthPlanner, "timed", lambda _self, _turn: None)  # this machine's times decide nothing
+    monkeypatch.setattr(Copier, "offer", lambda self, limit: looks.append(1) or offer(self, limit))
+    settings = plain_settings(4, LENGTH, 32, adaptive_depth=True)
+    copies = replace(CopySettings(), own_text=False)
+    return (
+        build_rig(packed, settings=settings, copies=copies, pass_seconds=lambda rows: 0.01 + row_s * (rows - 1)),
+        drafts,
+        looks,
+    )
+
+
+@pytest.mark.parametrize(("row_s", "wanted_looks"), [(0.001, 60), (0.004, 10)])
+def test_a_rest_looks_for_copies_rarely_where_rows_are_dear(packed, monkeypatch, row_s, wanted_looks):
+    rig, _, looks = resting(packed, monkeypatch, row_s)
+    alone = rig.answer(PROMPT, speculate=False, max_tokens=61)
+    unused = next(token for token in range(100, 200) if token not in alone.ids)
+    assert rig.answer(PROMPT, max_tokens=61, prediction=(unused,)).ids == alone.ids
+    assert len(looks) == pytest.approx(wanted_looks, abs=2)
+    reader = rig.answer(PROMPT, max_tokens=61, prediction=tuple(alone.ids))
+    assert reader.ids == alone.ids
+    assert reader.last.stats.target_only_steps <= PLAIN_TURNS + 1
+
+
+@pytest.mark.parametrize("rest", range(2, 2 * PLAIN_TURNS + 4))
+def test_a_rest_of_any_length_loses_no_taps(packed, monkeypatch, rest):
+    rig, drafts, _ = resting(packed, monkeypatch)
+    rig.ask(PROMPT, max_tokens=rest + 1)  # ends with taps put aside, which the next request in its slot must not get
+    rig.turns(rest + 2)
+    rig.ask(PROMPT[::-1], max_tokens=60)
+    rig.turns(rest)
+    drafts.return_value = True
+    rig.turns(1)
+    (sequence,) = rig.engine.core.scheduler.sequences()
+    model, known = packed.model, sequence.tokens[:-1]
+    layers = rig.engine.core.drafter.config.target_layer_ids
+    wanted = model.forward(model.new_cache(1, LENGTH), [Segment(0, 0, known)], tap_layers=layers).taps
+    assert sequence.counters.drafted > 0
+    assert rig.labelled("proposal_discards_total") == {}
+    assert bytes(sequence.lease.raw_taps(0)) == wanted.tobytes()

@@ -230,12 +230,12 @@ def test_turns_with_a_prompt_are_booked_without_its_time() -> None:
 
 
 @pytest.mark.parametrize("requests", [1, 4, 16])
-def test_an_empty_plan_stands_for_a_while(requests) -> None:
+def test_an_empty_plan_stands_ever_longer(requests) -> None:
     made, planned = planner(steep, 16), []
-    for turn in range(20):
+    for turn in range(200):
         planned += [turn] * made.begin(requests, frozenset({Lane.RATIO}))
         made.plan(dict.fromkeys(range(requests), (Lane.RATIO, DEPTH)), requests)
-    assert planned == [0, 8, 16]
+    assert planned == [0, 8, 24, 56, 120, 184]
 
 
 def test_a_plan_stands_for_some_turns_while_the_same_requests_decode(monkeypatch) -> None:

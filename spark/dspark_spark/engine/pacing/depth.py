@@ -46,6 +46,8 @@ TRIAL_KEEP = 0.1
 LONGEST_STANDING = 8
 """Turns for which a plan stands: one turn changes the estimates little, and planning takes 3 % of a small model's step.
 A plan with drafts stands only while the same requests decode."""
+LONGEST_EMPTY = 64
+"""A plan without drafts stands twice as long as the one before it, if that had none either, up to so many turns."""
 
 
 @dataclass
@@ -124,12 +126,14 @@ class LoadKind:
     """What is known of one kind of load: of about so many requests, in these lanes.
 
     planned: whether its last plan had any drafts. unplanned: turns for which an empty plan still stands.
-    row_times: sampling, per row. rounds: how many with drafts have been timed.
+    next_unplanned: the same of the next empty plan. row_times: sampling, per row. rounds: how many with drafts have
+    been timed.
     """
 
     account: DraftAccount
     planned: bool = True
     unplanned: int = 0
+    next_unplanned: int = LONGEST_STANDING
     draft_times: DraftTimes = field(default_factory=DraftTimes)
     row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
     rounds: int = 0
@@ -198,10 +202,12 @@ class DepthPlanner:
         # A first draft's time counts for no drafts too: else a drafter that was slow once would never be timed again.
         curve = costs.target.plus(costs.drafting.seconds(1), 0.0)
         budget = best_budget([survivals(r) for r in rates], load, curve, each_position=costs.drafting.each_s)
-        self._kind.planned = budget > 0
+        kind = self._kind
+        kind.planned = budget > 0
         if not budget:
-            self._kind.unplanned = LONGEST_STANDING
+            kind.unplanned, kind.next_unplanned = kind.next_unplanned, min(2 * kind.next_unplanned, LONGEST_EMPTY)
             return dict.fromkeys(limits, 0)
+        kind.next_unplanned = LONGEST_STANDING
         depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
         return {slot: min(limit, self._with_spares(lane, paid)) for (slot, (lane, limit)), paid in depths}
 
@@ -235,6 +241,11 @@ class DepthPlanner:
         rows, tokens = requests + sum(n for n, _ in kept.values()), requests + sum(more for _, more in kept.values())
         draft_s = costs.drafting.seconds(max(depths.values())) if kept else 0.0
         return Plan(costs.target, rows, tokens, float(costs.target.seconds(rows)) + draft_s, kept, draft_s)
+
+    def row_share(self, requests: int) -> float:
+        """What a further row costs a step of so many requests, over the time of one of its tokens."""
+        seconds = self._costs.target.seconds
+        return requests * (float(seconds(requests + 1)) / float(seconds(requests)) - 1)
 
     def halving_s(self, rows: int) -> float:
         """How much longer so many rows take in two passes than in one."""
