@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import __version__, certificates, device_health, logs
+from dspark import __version__, certificates, device_health, garbage, logs
 from dspark.api_keys import check_api_key, read_api_keys
 from dspark.app import binding, cores, interrupts, local_worker, ports
 from dspark.app.options import DEFAULT_URL
@@ -442,7 +442,7 @@ def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults,
         if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
             why = spark.engine.link.last_error or "no worker is listed"
             say(f"the drafter worker does not answer yet (target-only until it does): {why}")
-        with certificates.watched(tls, spark.metrics.alarms):
+        with certificates.watched(tls, spark.metrics.alarms), garbage.only_new_objects():
             _listen(app, endpoint, name, bridge.is_alive)
     finally:
         with interrupts.ignored():

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from dspark import certificates, context_length, device_health, logs
+from dspark import certificates, context_length, device_health, garbage, logs
 from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
 from dspark.drafter_kinds.register import kind_of
@@ -177,7 +177,9 @@ def serve(settings: WorkerSettings, on_ready: Callable[[str], None]) -> None:
         certificates.watched(settings.security.tls, health.alarms),
         device_health.blamed(settings.device),
     ):
-        _run(build(settings), settings, health, on_ready)
+        worker = build(settings)
+        with garbage.only_new_objects():
+            _run(worker, settings, health, on_ready)
 
 
 def _run(worker: Worker, settings: WorkerSettings, health: Health, on_ready: Callable[[str], None]) -> None:
