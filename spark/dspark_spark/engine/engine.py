@@ -299,7 +299,8 @@ class Engine:
             waited_s = max(0.0, waited_s - self.planner.halving_s(batch.decode_rows()))
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
         if self.planner is not None and turn.outcomes and batch.decoding and not self.rounds.plain:
-            self.planner.timed(turn.times(laps))
+            refused = self.link is not None and "draft_failed" in self.link.discards
+            self.planner.timed(turn.times(laps, refused=refused))
         self._report(laps)
         return Stage.ADMIT
 

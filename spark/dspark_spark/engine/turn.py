@@ -68,11 +68,12 @@ class Turn:
         """Its rounds that still wait for a worker."""
         return [round_.replies for round_ in self.due if round_.replies is not None and round_.replies.waiting]
 
-    def times(self, laps: Mapping[str, float]) -> TurnTimes:
-        """What the planner learns from it."""
+    def times(self, laps: Mapping[str, float], *, refused: bool) -> TurnTimes:
+        """What the planner learns from it. refused: a worker has said that it cannot draft for some request."""
         copies = [outcome for outcome in self.outcomes if outcome.proposal and outcome.proposal.copied]
-        # What the attempts for one such request cost says nothing about drafting for the others.
-        telling = self.asked and not any(s.lease and s.lease.is_too_long for s, _ in self.batch.decoding)
+        # What the attempts for one such request cost says nothing about drafting for the others. Late rounds do.
+        too_long = refused and any(s.lease and s.lease.is_too_long for s, _ in self.batch.decoding)
+        telling = self.asked and not too_long
         return TurnTimes(
             self.batch.decode_rows(),
             len(self.batch.decoding) + sum(outcome.accepted for outcome in self.outcomes),

@@ -28,7 +28,7 @@ from dspark_spark.engine.pacing.draft_times import DraftTimes
 from dspark_spark.engine.pacing.rest import DraftAccount
 from dspark_spark.engine.pacing.step_times import StepTimes, _profile_points, forward_timer
 from tests.conftest import TinyPair
-from tests.rig import Parts, Rig, build_rig, load_parts, plain_settings
+from tests.rig import CLOCK, Parts, Rig, build_rig, load_parts, plain_settings, type_of
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 DEPTH = 4
@@ -564,3 +564,19 @@ def test_a_long_context_is_sent_again_more_rarely() -> None:
 
     assert [pause_s(rows, 9) for rows in (100, 1024, 10**6)] == [2, 16, 32]
     assert pause_s(10**6, 1) == 0
+
+
+def test_a_worker_that_is_always_late_makes_drafting_rest_for_long_prompts_too(parts, monkeypatch) -> None:
+    monkeypatch.setattr("dspark_spark.drafting.leases.LONG_CONTEXT", 32)
+    timed = DepthPlanner.timed
+
+    def with_times(self, turn):
+        CLOCK.advance(0.01)
+        timed(self, replace(turn, verify_s=0.01, sample_s=0.0, draft_s=turn.draft_s and 0.2))
+
+    monkeypatch.setattr(DepthPlanner, "timed", with_times)
+    rig = build_rig(parts, deadline_ms=200, settings=plain_settings(4, 256, adaptive_depth=True), pass_seconds=flat)
+    rig.wire.down = lambda frame: [] if type_of(frame).name in ("ROW", "COMPLETION") else [frame]
+    for _ in range(8):
+        rig.answer(range(3, 43), max_tokens=20)
+    assert 0 < sum(rig.labelled("proposal_discards_total").values()) <= 4
