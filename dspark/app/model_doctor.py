@@ -11,7 +11,7 @@ from dspark.models.files import cache_digests, hub, safetensors_file
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.files.source import EMBEDDED
 from dspark.models.files.weight_files import gguf_files, listed_weights
-from dspark.models.files.zeroed import first_zeroed
+from dspark.models.files.zeroed import zeroed
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config
 
 
@@ -71,11 +71,12 @@ def _problem(file: Path) -> str | None:
     try:
         if file.suffix == ".safetensors":
             tensors = safetensors_file.raw(file).items()
-            empty = [name for name, one in tensors if len(one.shape) > 1 and one.data.size and not one.data.any()]
+            # Some families keep their norms as differences from one, which may be zeros.
+            empty = zeroed((name, one.data) for name, one in tensors if len(one.shape) > 1 and one.data.size)
             return f"{empty[0]} is all zeros" if empty else None
         if file.suffix == ".gguf" and gguf_files(file.name)[0] == file.name:
-            zeroed = first_zeroed(GgufFile(file).stored())
-            return zeroed and f"{zeroed} is all zeros"
+            empty = zeroed((name, one.data) for name, one in GgufFile(file).stored())
+            return f"{empty[0]} is all zeros" if empty else None
         if file.name == "tokenizer.json":
             stored_tokenizer(file.parent)
         elif file.name in hub.DESCRIPTIONS and file.suffix == ".json":

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 from dspark.models.config import ModelConfigError
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import TargetSource
-from dspark.models.files.zeroed import first_zeroed
+from dspark.models.files.zeroed import zeroed
 from dspark.models.outline import TargetOutline
 from dspark.models.packed import drafter as packed_drafter
 from dspark.models.packed import native_support, quantize
 from dspark.models.packed.drafter import PackedDrafter
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Target
-from dspark.models.shapes import check_drafter
+from dspark.models.shapes import check_drafter, target_shapes
 from dspark.models.shares import Share
 
 if TYPE_CHECKING:
@@ -67,8 +67,7 @@ def load_for_serving(
     """
     packed = dtype in (PACKED, PACKED16)
     needs_packed = check_options(device, dtype, quantization, kv_cache_dtype)
-    if zeroed := first_zeroed(source.stored()):
-        raise ModelConfigError(f"{source.name} is damaged, its {zeroed} is all zeros: copy or download it again")
+    _check_for_zeros(source)
     if native_support.computes(source.config, device, dtype) and (packed or share is None or share.in_blocks):
         stored = quantize.quantized(source.stored(), quantization) if packed else quantize.expanded(source.stored())
         target = PackedTarget(
@@ -127,3 +126,13 @@ def load_drafter(
         config = share.sizes(config)
     weights = load_tensors(stored, device, DTYPES[dtype], share)
     return DrafterNetwork(config, weights, max_positions=max_positions, share=share)
+
+
+def _check_for_zeros(source: TargetSource) -> None:
+    """No model answers without embedding, last norm or head. Within a layer, zeros may be its maker's intent."""
+    read = target_shapes(source.config)
+    names = zeroed((name, tensor.data) for name, tensor in source.stored() if name in read)
+    if vital := [name for name in names if not name.startswith("model.layers.")]:
+        raise ModelConfigError(f"{source.name} is damaged, its {vital[0]} is all zeros: copy or download it again")
+    if names:
+        logger.warning("%s may be damaged, its %s is all zeros: copy or download it again", source.name, names[0])

@@ -74,11 +74,14 @@ def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str
             shape = gguf.quant_shape_from_byte_shape(entry["shape"], _CODED[code])
             yield matrix, StoredTensor(int(_CODED[code]), _bytes(data, entry, file).reshape(shape[0], -1), shape)
             continue
-        if entry["dtype"] not in _KINDS:
+        kind, values = entry["dtype"], _bytes(data, entry, file)
+        if kind == "F64":
+            kind, values = "F32", values.view(np.float64).astype(np.float32).view(np.uint8)
+        if kind not in _KINDS:
             raise ModelConfigError(f"{file}: {name} is stored as {entry['dtype']}: convert the weights to bf16")
         shape = tuple(entry["shape"])
         rows = shape[0] if shape else 1
-        yield name, StoredTensor(int(_KINDS[entry["dtype"]]), _bytes(data, entry, file).reshape(rows, -1), shape)
+        yield name, StoredTensor(int(_KINDS[kind]), values.reshape(rows, -1), shape)
 
 
 def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from dspark.models.files.stored_tensor import StoredTensor
+import numpy as np
 
-_MAY_BE_ZERO = ("o_proj.weight", "down_proj.weight", ".bias")
-"""Merged and deepened models switch a layer off by the first two."""
+_MAY_BE_ZERO = ("o_proj.weight", "down_proj.weight", ".bias", ".inv_freq")
+"""Merged and deepened models switch a layer off by the first two. The last is never read."""
 
 
-def first_zeroed(tensors: Iterable[tuple[str, StoredTensor]]) -> str | None:
-    """Its name. Of a sound tensor only the first row is read."""
-    for name, tensor in tensors:
-        if not name.endswith(_MAY_BE_ZERO) and not tensor.data[:1].any() and not tensor.data.any():
-            return name
-    return None
+def zeroed(tensors: Iterable[tuple[str, np.ndarray]]) -> list[str]:
+    """Their names. tensors: rows of bytes; of a sound one only the first is read."""
+    return [name for name, rows in tensors if not name.endswith(_MAY_BE_ZERO) and not rows[:1].any() and not rows.any()]
