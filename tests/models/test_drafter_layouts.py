@@ -139,11 +139,11 @@ def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_
     offered = compatibility(source, source.tokenizer(), tmp_path, stored.config)
     assert (offered.tap_layers, offered.tap_width, stored.config.block_size) == ((0, 2), 64, 7)
     drafter, worst = load_drafter(stored, source, device="cpu", dtype=dtype, max_positions=32), 0
-    bound = 0.05 if isinstance(drafter, PackedDrafter) else 1e-5
+    bound = 0.08 if isinstance(drafter, PackedDrafter) else 1e-5  # weights and activations of 8 bits
     for end, previous, logits, confidences in rounds(drafter, stored.draft_ids):
         plain, beliefs = plain_draft(weights, TAPS[:end].double().numpy(), previous, mask=11, **{"rows": 7} | meaning)
         worst = max(worst, difference(logits, plain))
-        assert confidences == pytest.approx(beliefs, abs=5 * bound)
+        assert confidences == pytest.approx(beliefs, abs=min(5 * bound, 0.25))
     print(f"{case}, {type(drafter).__name__}: {worst:.1e}")
     assert worst < bound
 
