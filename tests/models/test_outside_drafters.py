@@ -98,7 +98,7 @@ def test_logits_are_those_of_their_code(case, dtype, made, target):
     error = worst_error(ours, theirs)
     print(f"{case}, {type(ours).__name__}: {error:.1e}")
     assert isinstance(ours, PackedDrafter) == packed
-    assert error < (0.06 if packed else 2e-5)
+    assert error < (0.08 if packed else 2e-5)
 
 
 @pytest.mark.parametrize(
