@@ -185,8 +185,10 @@ class Host(Process):
     def _ask(self, engine: Engine) -> None:
         for sequence in engine.scheduler.sequences():
             # The link would refuse such a STEP and start over, which costs drafts and shows in no token.
-            lease = sequence.lease
-            if lease is not None and self._options.source is Source.TAPS and lease.known != sequence.computed:
+            lease, contexts = sequence.lease, engine.contexts
+            if lease is None or contexts is None or self._options.source is not Source.TAPS:
+                continue
+            if contexts.client.given(lease) != sequence.computed:
                 self._ledger.violate("wrong_context", f"session {lease.session}: taps and cache end apart")
         self._step(engine, Stage.ASK)
         rounds = [round_ for round_ in (*engine.turn.due, *engine.rounds.under_way) if round_.asked]

@@ -110,6 +110,10 @@ class DraftClient:
         the store's code runs once for several steps."""
         self._put_aside.setdefault(lease.slot, []).append(taps.copy())
 
+    def given(self, lease: DraftLease) -> int:
+        """Where the taps end that it has been given, with those that are put aside."""
+        return lease.known + sum(map(len, self._put_aside.get(lease.slot, ())))
+
     def _take_up(self, lease: DraftLease) -> None:
         if parts := self._put_aside.pop(lease.slot, None):
             self.contexts.extend(lease, np.concatenate(parts))
