@@ -90,7 +90,6 @@ class Engine:
     """Owns the target, its KV cache and the draft link. Not thread-safe.
 
     pass_seconds: how long a pass over so many rows takes, for a caller whose clock is not the machine's.
-    pumped: whether this turn has looked at the link.
     """
 
     def __init__(
@@ -135,7 +134,7 @@ class Engine:
         self._prefill = PrefillPlanner(settings.prefill_chunk, model.cut_invariant)
         self._logprobs = LogprobReader(vocab)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
-        self.pumped, self._next_pump_s = False, 0.0
+        self._next_pump_s = 0.0
         self._arrived: deque[Event] = deque()
         self._tally, self._output = Tally(), StepOutput()
         self._stages: dict[Stage, Callable[[], Stage]] = {
@@ -187,8 +186,7 @@ class Engine:
                 self._submit(event)
             self._arrived.popleft()
         now_s = self.stopwatch.now_s()
-        self.pumped = not (self.rounds.resting and self.scheduler.running and now_s < self._next_pump_s)
-        if self.link is not None and self.pumped:
+        if self.link is not None and not (self.rounds.resting and self.scheduler.running and now_s < self._next_pump_s):
             self._next_pump_s = now_s + RESTING_PUMP_S
             self.link.pump()
         self.scheduler.admit()

@@ -1,7 +1,7 @@
 """The engine in a thread of its own: the runner reads the clock, waits, delivers deltas and writes the metrics.
 
-A turn's deltas and metrics go out once the next turn's STEP has been sent. So this work, and the endpoint's work that
-it starts, is done while the worker drafts.
+A turn's deltas go out once the next turn's STEP has been sent, and metrics with some of them. So this work, and the
+endpoint's work that it starts, is done while the worker drafts.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.monitoring.tally import LinkReporter
 
 IDLE_WAIT_S = 0.05
+METRICS_EVERY_S = 0.1
+"""While requests run. The code that counts has left the processor's caches after each pass, so several turns cost
+little more than one; and a local worker needs the core that it runs on."""
 
 
 class EngineRunner:
@@ -41,6 +44,7 @@ class EngineRunner:
         self._reporter = LinkReporter(metrics)
         self._deltas: deque[tuple[Sink, Delta]] = deque()
         self._records: deque[RoundRecord] = deque()
+        self._load, self._metrics_due_s = (0, 0), 0.0
         self._stop = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -80,7 +84,7 @@ class EngineRunner:
         while output.stage is not Stage.ADMIT:
             output = self._step(())
             if output.stage is Stage.READ:
-                self._publish()
+                self._publish(in_round=True)
                 for round_ in output.awaited:
                     assert self.link is not None
                     self.link.collect(round_)
@@ -138,17 +142,24 @@ class EngineRunner:
             self.trace.add(output.record, self.stopwatch.now_s())
         return output
 
-    def _publish(self) -> None:
+    def _publish(self, *, in_round: bool = False) -> None:
         """Metrics first: a client that has its last delta finds its request counted."""
+        scheduler, now_s = self.core.scheduler, self.stopwatch.now_s()
+        load = (len(scheduler.running), len(scheduler.waiting) + len(self._inbox))
+        can_wait = in_round and load == self._load and now_s < self._metrics_due_s
         try:
-            while self._records:
-                self.metrics.record_round(self._records.popleft())
-            scheduler = self.core.scheduler
-            self.metrics.set_load(len(scheduler.running), len(scheduler.waiting) + len(self._inbox))
-            if self.link is not None and self.core.pumped:
-                self._reporter.publish(self.link)
+            if not can_wait or any(delta.finish_reason for _, delta in self._deltas):
+                self._load, self._metrics_due_s = load, now_s + METRICS_EVERY_S
+                self._write_metrics()
         finally:
             self._deliver()
+
+    def _write_metrics(self) -> None:
+        while self._records:
+            self.metrics.record_round(self._records.popleft())
+        self.metrics.set_load(*self._load)
+        if self.link is not None:
+            self._reporter.publish(self.link)
 
     def _deliver(self) -> None:
         while self._deltas:

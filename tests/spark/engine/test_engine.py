@@ -496,3 +496,23 @@ def test_a_wire_that_is_never_there_is_just_an_engine(parts: Parts) -> None:
     assert reader.ids == alone(parts, PROMPT).ids
     assert reader.last.stats.target_only_steps == 23
     assert rig.labelled("target_only_steps_total") == {"worker_down": 23}
+
+
+def test_metrics_follow_a_running_request_and_are_whole_at_its_end(parts) -> None:
+    rig, counted, ended = build_rig(parts), [], threading.Event()
+    rig.laps_take(verify=30)
+
+    def sink(delta) -> None:
+        counted.append(rig.metrics().get('dspark:round_stage_seconds_count{stage="verify"}', 0))
+        if delta.finish_reason:
+            ended.set()
+
+    params = SamplingParams(temperature=0.0, max_tokens=22, ignore_eos=True)
+    rig.engine.submit(GenerateRequest("alone", (3, 14, 15), params, False), sink)
+    rig.engine.start()
+    try:
+        assert ended.wait(60)
+    finally:
+        rig.engine.stop()
+    behind = [turns - count for turns, count in enumerate(counted, start=1)]
+    assert (max(behind), behind[-1], len(behind)) == (3, 0, 22)  # four turns take 0.12 s
