@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import re
 import tomllib
-from collections.abc import Generator
+from collections.abc import Generator, Mapping, Sequence
 from importlib import resources
 from random import Random
 
 from dspark.training.scripts import Messages, Request, Script, message
 
 SEEDS: dict[str, list[str]] = tomllib.loads((resources.files(__package__) / "seeds.toml").read_text("utf-8"))
-KINDS = {"question": 33, "advice": 19, "writing": 18, "reasoning": 4, "code": 12, "given_text": 9, "given_code": 5}
-"""Percent of the scripts. A given text is read once more for nothing, so it costs twice what it teaches."""
-FOLLOW_UP, SYSTEM = 0.2, 0.06
+KINDS = {"question": 42, "advice": 18, "writing": 21, "reasoning": 3, "code": 7, "given_text": 6, "given_code": 3}
+"""Percent of the scripts. Prose takes far longer to learn than code does. A given text is read once more for nothing,
+so it costs twice what it teaches."""
+FOLLOW_UP, SYSTEM = 0.12, 0.06
 """Chances of one more turn, and of a system message."""
 OPEN = "..."
 _FIELD = re.compile(r"\{(\w+)\}")
@@ -25,42 +26,46 @@ _CODE = re.compile(r"```.*?(?:```|\Z)", re.DOTALL)
 
 
 class ModelWritten:
-    """See `scripts.Scripts`."""
+    """See `scripts.Scripts`. topics: subjects beside those of `SEEDS`."""
 
     digest = ""
     distinct: int | None = None
     origin = "model-written: seeds of kinds and topics, which the target expanded"
 
+    def __init__(self, topics: Sequence[str] = ()) -> None:
+        self._seeds = SEEDS | {"subject": [*SEEDS["subject"], *topics]}
+
     def script(self, number: int, random: Random) -> Script:
         kind = random.choices(list(KINDS), list(KINDS.values()))[0]
         start = [message("system", random.choice(SEEDS["system"]))] if random.random() < SYSTEM else []
-        messages = yield from _turn(start, kind, random)
+        messages = yield from self._turn(start, kind, random)
         written = messages[-1]["content"]
         if kind == "given_text":
-            messages = yield from _turn(start, "on_text", random, written)
+            messages = yield from self._turn(start, "on_text", random, written)
         elif kind == "given_code" and (code := _CODE.search(written)):
-            messages = yield from _turn(start, "on_code", random, code[0].removesuffix("```").rstrip() + "\n```")
+            messages = yield from self._turn(start, "on_code", random, code[0].removesuffix("```").rstrip() + "\n```")
         while random.random() < FOLLOW_UP:
-            messages = yield from _turn(messages, "code_follow_up" if "code" in kind else "follow_up", random)
+            messages = yield from self._turn(messages, "code_follow_up" if "code" in kind else "follow_up", random)
+
+    def _turn(self, before: Messages, kind: str, random: Random, text: str = "") -> Generator[Request, str, Messages]:
+        form = random.choice(SEEDS[kind])
+        instruction = filled(form.removesuffix(OPEN), random, text, self._seeds)
+        if form.endswith(OPEN):
+            instruction += yield Request([*before, message("user", instruction)], finish_instruction=True)
+        asked = [*before, message("user", instruction.strip())]
+        answer = yield Request(asked)
+        return [*asked, message("assistant", answer)]
 
 
-def _turn(before: Messages, kind: str, random: Random, text: str = "") -> Generator[Request, str, Messages]:
-    form = random.choice(SEEDS[kind])
-    instruction = filled(form.removesuffix(OPEN), random, text)
-    if form.endswith(OPEN):
-        instruction += yield Request([*before, message("user", instruction)], finish_instruction=True)
-    asked = [*before, message("user", instruction.strip())]
-    answer = yield Request(asked)
-    return [*asked, message("assistant", answer)]
-
-
-def filled(form: str, random: Random, text: str = "") -> str:
+def filled(form: str, random: Random, text: str = "", seeds: Mapping[str, list[str]] = SEEDS) -> str:
     """A form of `SEEDS` with every field replaced."""
 
     def value(field: re.Match[str]) -> str:
         if field[1] == "text":
             return text
-        return _with_typos(text, random) if field[1] == "typos" else filled(random.choice(SEEDS[field[1]]), random)
+        if field[1] == "typos":
+            return _with_typos(text, random)
+        return filled(random.choice(seeds[field[1]]), random, seeds=seeds)
 
     return _FIELD.sub(value, form)
 

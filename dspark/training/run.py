@@ -47,6 +47,7 @@ from dspark.training.options import TrainOptions
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
 from dspark.training.scripts import Scripts
+from dspark.training.topics import nouns
 from dspark.training.trainer import (
     STATE_FILE,
     STEP_BLOCKS,
@@ -111,8 +112,10 @@ class _Run:
             seed=options.seed,
             answer_temperatures=((0.0, options.greedy_share), (1.0, 1 - options.greedy_share)),
         )
-        self._scripts: Scripts = ModelWritten()
-        if options.prompts is not None:
+        if options.prompts is None:
+            decode = source.tokenizer().decode
+            self._scripts: Scripts = ModelWritten(nouns(decode([token]) for token in range(source.config.vocab_size)))
+        else:
             longest = self._writing.longest_prompt(source.config)
             self._scripts = file = PromptFile(options.prompts, source.tokenizer(), longest, options.seed)
             self.say(f"{options.prompts}: {file.summary}")

@@ -1,5 +1,6 @@
 """The default scripts: their kinds, and that no prompt of a benchmark is among them."""
 
+import re
 from random import Random
 
 import pytest
@@ -12,6 +13,7 @@ from dspark.training import run
 from dspark.training.instructions import OPEN, SEEDS, ModelWritten, filled
 from dspark.training.near_copies import NearCopies
 from dspark.training.scripts import whole_sentences
+from dspark.training.topics import nouns
 
 BENCHMARKS = [prompt for prompts in PROMPT_SETS.values() for prompt in prompts]
 ANSWER = "Something rather lengthy was written. ```c\nint f() { return {text}; }\n``` The end."
@@ -81,3 +83,16 @@ def test_the_command_keeps_every_benchmark_out(monkeypatch):
 )
 def test_a_cut_text_ends_with_a_whole_sentence(cut, whole):
     assert whole_sentences(cut) == whole
+
+
+def test_topics_are_the_nouns_of_a_vocabulary():
+    singular = ["snail", "fox", "city", "walk", "walked", "stop", "stopping", "bake", "baking", "glas", "mean"]
+    words = [*singular, "snails", "foxes", "cities", "erosion", "walks", "stops", "bakes", "glass", "perhaps", "lion"]
+    pieces = [f" {word}" for word in words] + ["means", " Means", " 1990s", "", "\ufffd"]
+    assert nouns(pieces) == ["cities", "erosion", "foxes", "snails"]
+
+
+def test_topics_take_the_place_of_most_subjects():
+    scripts = ModelWritten([f"topic{number}" for number in range(4000)])
+    asked = [next(scripts.script(number, Random(number))).messages[-1]["content"] for number in range(400)]
+    assert len({topic for text in asked for topic in re.findall(r"topic\d+", text)}) > 140
