@@ -508,7 +508,9 @@ def test_metrics_follow_a_running_request_and_are_whole_at_its_end(parts) -> Non
             ended.set()
 
     params = SamplingParams(temperature=0.0, max_tokens=22, ignore_eos=True)
-    rig.engine.submit(GenerateRequest("alone", (3, 14, 15), params, False), sink)
+    rig.engine.submit(GenerateRequest("watched", (3, 14, 15), params, False), sink)
+    # An engine that falls idle writes its metrics anyway.
+    rig.engine.submit(GenerateRequest("longer", (9, 2), replace(params, max_tokens=60), False), lambda delta: None)
     rig.engine.start()
     try:
         assert ended.wait(60)
