@@ -288,8 +288,9 @@ def test_conditional_acceptance_counts_blocks_that_got_so_far(make_trainer: Make
 
 def test_overfitting_ten_sequences_raises_acceptance(make_trainer: MakeTrainer, written: Written) -> None:
     corpus = written.read((0, 2))
-    corpus.training = corpus.held_out = corpus.training[:10]
-    assert {s.temperature for s in corpus.training} >= {0.0, 1.0}
+    greedy, sampled = ([s for s in corpus.training if s.temperature == t][:5] for t in (0, 1))
+    corpus.training = corpus.held_out = greedy + sampled
+    assert len(corpus.training) == 10
     trainer = make_trainer(
         corpus=corpus, steps=120, sequences=10, anchors=14, learning_rate=4e-3, save_every=1000, evaluate_every=1000
     )
