@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.shapes import drafter_shapes, target_shapes
+from dspark.training import shortlist
 from dspark.training.shards import BEST, SCALE_EVERY
 from dspark.training.trainer import STEP_BLOCKS, TrainSettings
 
@@ -57,6 +58,12 @@ def block_rows(drafter: DrafterConfig) -> float:
     return sum(TrainSettings(steps=40).rows(step, drafter.block_size) for step in range(40)) / 40
 
 
+def multiplied_weights(drafter: DrafterConfig) -> int:
+    """Those that a step multiplies with: it looks rows of W1 up, and needs only the shortlist's rows of the heads."""
+    listed = replace(drafter, draft_vocab_size=min(drafter.draft_vocab_size, shortlist.SIZE))
+    return sum(map(math.prod, drafter_shapes(listed).values())) - drafter.vocab_size * drafter.markov_rank
+
+
 def disk_bytes(drafter: DrafterConfig, tokens: int, blocks: int) -> float:
     kept = FED * drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
     return tokens * kept + (34 * sum(map(math.prod, drafter_shapes(drafter).values())) if blocks else 0)
@@ -79,7 +86,6 @@ def estimate(
     """
     target_weights = sum(map(math.prod, target_shapes(target).values()))
     drafter_weights = sum(map(math.prod, drafter_shapes(drafter).values()))
-    multiplied = drafter_weights - drafter.vocab_size * drafter.markov_rank
     keys_and_values = 4 * target.layers * target.kv_heads * target.head_dim
     writing = target_bytes + rows * CONVERSATION * (keys_and_values + 2 * drafter.tap_width) if tokens else 0
     # A weight has a gradient, two moments and an average; a row keeps tensors as wide as the head, and as each MLP.
@@ -88,7 +94,7 @@ def estimate(
     training = 4 * (5 * drafter_weights + embedding + STEP_BLOCKS * drafter.block_size * row)
     return Estimate(
         writing_s=tokens * FED * 2 * target_weights / (rate * SHARE_OF_PEAK),
-        training_s=blocks * block_rows(drafter) * 6 * multiplied / (rate * SHARE_OF_PEAK),
+        training_s=blocks * block_rows(drafter) * 6 * multiplied_weights(drafter) / (rate * SHARE_OF_PEAK),
         memory_bytes=PROCESS_BYTES + (writing + training if in_turns else max(writing, training)),
         disk_bytes=disk_bytes(drafter, tokens, blocks),
     )

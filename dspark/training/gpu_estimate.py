@@ -17,7 +17,16 @@ from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.shapes import HEAD, drafter_shapes, target_shapes
 from dspark.training.corpus import CorpusSettings
-from dspark.training.estimate import CONVERSATION, FED, PROCESS_BYTES, SHARE_OF_PEAK, Estimate, block_rows, disk_bytes
+from dspark.training.estimate import (
+    CONVERSATION,
+    FED,
+    PROCESS_BYTES,
+    SHARE_OF_PEAK,
+    Estimate,
+    block_rows,
+    disk_bytes,
+    multiplied_weights,
+)
 from dspark.training.shards import BEST
 from dspark.training.trainer import STEP_BLOCKS, STEP_SEQUENCES
 
@@ -128,7 +137,7 @@ class GpuJob:
         passes = self.tokens * (FED / self.rows + 1 / TOKENS_PER_PROMPT)
         pass_s = max(_loaded(t, self.rows * CONVERSATION) / speed.bytes_per_s, t.layers * LAYER_S)
         of_context = d.hidden_size * (d.tap_width + 2 * d.layers * d.kv_heads * d.head_dim)
-        of_blocks = _count(drafter_shapes(d)) - d.vocab_size * d.markov_rank - d.hidden_size * d.tap_width
+        of_blocks = multiplied_weights(d) - d.hidden_size * d.tap_width
         context_rows = STEP_SEQUENCES * CONVERSATION
         step_s = 6 * (STEP_BLOCKS * block_rows(d) * of_blocks + context_rows * of_context) / rate
         step_s += STEP_TRAFFIC * self._trained() / speed.bytes_per_s + context_rows * d.tap_width / HOST_BYTES_PER_S

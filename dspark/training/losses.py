@@ -4,9 +4,12 @@
     LK         = l * KL(p || q) + (1 - l) * (1 - acceptance),    l = exp(-3 * mean acceptance at this place of a block)
     loss       = c * CE(label) + (1 - c) * LK + BCE(confidence, acceptance)
 
-each place j weighted by exp(-j / 4), and the sum divided by the sum of the weights. LK (arXiv 2602.23881) follows KL
-while the drafter is poor, where acceptance has hardly a gradient, and acceptance itself later. c is 0 on sampled
-answers. On greedy ones the label is the target's argmax, and whether the draft's argmax equals it is all that counts.
+LK (arXiv 2602.23881) follows KL while the drafter is poor, where acceptance has hardly a gradient, and acceptance
+itself later. c is 0 on sampled answers. On greedy ones the label is the target's argmax, and whether the draft's argmax
+equals it is all that counts.
+
+A row counts as much as a round is likely to reach it (as in D-PACE, arXiv 2605.18810): what follows a draft that the
+drafter gets wrong is never verified, and it is also the hardest to learn.
 
 p is known for the target's likeliest tokens only, and counts as 0 elsewhere and outside the draft vocabulary. So
 acceptance is a lower bound, and KL is that of the known part.
@@ -22,9 +25,10 @@ from torch.nn import functional as F
 
 CE_WEIGHT_GREEDY = 0.3
 LK_DECAY = 3.0
-DECAY = 4.0
+LEAST_PASSED = 0.15
+"""What a miss leaves of the weight of the rows behind it: a better drafter will reach some of them."""
 DESCRIPTION = (
-    f"LK (no KL at the end), with {CE_WEIGHT_GREEDY:g} CE on greedy answers; BCE(confidence); decay exp(-j/{DECAY:g})"
+    f"LK (no KL at the end), with {CE_WEIGHT_GREEDY:g} CE on greedy answers; BCE(confidence); rows weighted by survival"
 )
 
 
@@ -50,9 +54,10 @@ class BlockLosses:
     acceptance: Tensor
 
 
-def position_weights(valid: Tensor) -> Tensor:
-    """Decay weights exp(-j / DECAY) of valid [..., B] rows, normalised to sum one."""
-    weights = valid * torch.exp(-torch.arange(valid.shape[-1], device=valid.device) / DECAY)
+def position_weights(valid: Tensor, accepted: Tensor) -> Tensor:
+    """Of valid [N, B] rows whose drafts are accepted with these chances; they sum to one."""
+    passed = LEAST_PASSED + (1 - LEAST_PASSED) * accepted[:, :-1]
+    weights = valid * F.pad(passed.cumprod(dim=1), (1, 0), value=1.0)
     return weights / weights.sum().clamp(min=1e-9)
 
 
@@ -73,4 +78,5 @@ def block_losses(logits: Tensor, confidence: Tensor | None, teaching: Teaching, 
     rows = rows + CE_WEIGHT_GREEDY * t.greedy[:, None] * (cross_entropy - rows)
     if confidence is not None:
         rows = rows + F.binary_cross_entropy_with_logits(confidence, acceptance, reduction="none")
-    return BlockLosses((position_weights(t.valid) * rows).sum(), acceptance)
+    accepted = torch.where(t.greedy[:, None], logits.argmax(dim=-1) == t.labels, acceptance)
+    return BlockLosses((position_weights(t.valid, accepted) * rows).sum(), acceptance)

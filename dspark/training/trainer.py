@@ -28,7 +28,8 @@ from dspark.errors import UserError
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.models.packed.blocks import PackedBlockAttention
-from dspark.models.shapes import EMBED, drafter_shapes
+from dspark.models.shapes import EMBED, HEAD, drafter_shapes
+from dspark.training import shortlist
 from dspark.training.corpus import SAVE_EVERY_S
 from dspark.training.dataset import Batch, Corpus, make_batch
 from dspark.training.evaluation import evaluate
@@ -39,7 +40,7 @@ from dspark.training.whole_files import replacing
 STATE_FILE = "state.safetensors"
 STEP_SEQUENCES, STEP_ANCHORS = 8, 40
 STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
-FROZEN = (EMBED, "lm_head.weight")
+FROZEN = (EMBED, HEAD)
 LONGEST_WARMUP, LONGEST_AVERAGE = 100, 300
 """In steps."""
 SAVING_SHARE = 0.1
@@ -226,7 +227,7 @@ class Trainer:
         self._optimiser.param_groups[0]["lr"] = rate
         batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator, self.device)
         self._optimiser.zero_grad(set_to_none=True)  # first: the last gradients need not lie beside the activations
-        logits, confidence, teaching = self.drafted(self.network, batch)
+        logits, confidence, teaching = self._shortlisted(batch)
         losses = block_losses(logits, confidence, teaching, self.settings.kl(self.state.step))
         losses.loss.backward()  # type: ignore[no-untyped-call]
         norm = torch.nn.utils.clip_grad_norm_(self._trained.values(), self.settings.clip)
@@ -248,6 +249,23 @@ class Trainer:
 
     def drafted(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
         """Logits after the Markov bias [S*A, B, Vd] and confidence logits [S*A, B], and what they should be."""
+        hidden, previous, teaching = self._blocks(network, batch)
+        logits = network.base_logits(hidden) + network.markov_bias(previous)
+        return logits, network.confidence_logits(hidden, previous), teaching
+
+    def _shortlisted(self, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+        """`drafted`, for the tokens of a shortlist."""
+        network, vocabulary = self.network, len(self.draft_ids)
+        if vocabulary <= shortlist.SIZE:
+            return self.drafted(network, batch)
+        hidden, previous, teaching = self._blocks(network, batch)
+        ids, offsets, teaching = shortlist.shortlist(teaching, vocabulary, self._generator, shortlist.SIZE)
+        bias = _product(self.weights["markov_head.markov_w2.weight"][ids])(network.markov_w1[previous])
+        logits = _product(self.weights[HEAD][ids])(hidden) + bias + offsets
+        return logits, network.confidence_logits(hidden, previous), teaching
+
+    def _blocks(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor, Teaching]:
+        """Hidden rows [S*A, B, d], the token before each one's draft, and what they should draft."""
         c, device = self.config, self.device
         # No block sees the padding, or what lies behind a sequence's last anchor.
         seen = (torch.arange(batch.taps.shape[1]) < batch.anchors.amax(dim=1, keepdim=True)).nonzero().to(device)
@@ -270,8 +288,7 @@ class Trainer:
             valid=batch.valid.flatten(0, 1),
             greedy=batch.greedy.repeat_interleave(batch.valid.shape[1]),
         )
-        logits = network.base_logits(hidden) + network.markov_bias(tokens[:, :-1])
-        return logits, network.confidence_logits(hidden, tokens[:, :-1]), teaching
+        return hidden, tokens[:, :-1], teaching
 
     def evaluate(self) -> dict[str, Any]:
         """Held-out figures of the averaged weights (see `evaluation`)."""

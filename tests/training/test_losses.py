@@ -28,12 +28,13 @@ def problem():
     valid[2, 1:] = False
     teaching = Teaching(ids.where(ids < VOCAB, -1), probabilities, labels, valid, torch.tensor([True, False] * 2))
     logits = 2 * torch.randn(BLOCKS, ROWS, VOCAB, generator=g, dtype=torch.float64)
+    logits[0, 0, labels[0, 0]] = 9  # a greedy draft that is right
     confidence = torch.randn(BLOCKS, ROWS, generator=g, dtype=torch.float64)
     return logits, confidence, teaching, torch.zeros_like(whole).scatter(-1, ids, probabilities)[..., :VOCAB]
 
 
 def formula(logits, confidence, teaching, p):
-    total, weights = 0, position_weights(teaching.valid)
+    total = weights = 0
     distance = ((logits.softmax(-1) - p).abs().sum(-1) + 1 - p.sum(-1)) / 2
     for i, j in teaching.valid.nonzero().tolist():
         share = math.exp(-3 * float(1 - distance[teaching.valid[:, j], j].detach().mean()))
@@ -45,8 +46,10 @@ def formula(logits, confidence, teaching, p):
             loss = 0.7 * loss + (0.3 * F.cross_entropy(logits[i, j], label) if label >= 0 else 0)
         if confidence is not None:
             loss = loss + F.binary_cross_entropy(confidence[i, j].sigmoid(), 1 - distance[i, j].detach())
-        total = total + weights[i, j] * loss
-    return total
+        accepted = logits[i].argmax(-1) == teaching.labels[i] if teaching.greedy[i] else 1 - distance[i].detach()
+        weight = math.prod(0.15 + 0.85 * float(chance) for chance in accepted[:j])
+        total, weights = total + weight * loss, weights + weight
+    return total / weights
 
 
 @pytest.mark.parametrize("with_confidence", [True, False])
@@ -62,7 +65,8 @@ def test_loss_and_gradients_equal_the_formula(with_confidence: bool) -> None:
 def test_without_kl_the_loss_of_sampled_answers_is_what_is_not_accepted() -> None:
     logits, _, teaching, _ = problem()
     losses = block_losses(logits, None, replace(teaching, greedy=torch.zeros(BLOCKS, dtype=torch.bool)), kl=0)
-    torch.testing.assert_close(losses.loss, (position_weights(teaching.valid) * (1 - losses.acceptance)).sum())
+    weights = position_weights(teaching.valid, losses.acceptance)
+    torch.testing.assert_close(losses.loss, (weights * (1 - losses.acceptance)).sum())
 
 
 def test_acceptance_is_the_overlap_of_draft_and_target() -> None:
@@ -95,14 +99,11 @@ def test_a_confident_mistake_stays_finite_in_fp32_and_is_corrected_if_it_can_be(
     assert torch.autograd.grad(loss, logits)[0].flatten().tolist() == ([1, -1] if token == 1 else [0, 0])
 
 
-def test_position_weights_decay_and_sum_to_one() -> None:
-    valid = torch.ones(2, 3, 5, dtype=torch.bool)
-    valid[0, 1, 3:] = False
-    weights = position_weights(valid)
-    torch.testing.assert_close(weights.sum(), torch.tensor(1.0))
-    assert weights[0, 1, 3:].tolist() == [0, 0]
-    assert float(weights[1, 0, 3] / weights[1, 0, 0]) == pytest.approx(math.exp(-3 / 4))
+def test_rows_behind_a_miss_weigh_little_and_all_sum_to_one() -> None:
+    valid, accepted = torch.tensor([[True] * 4, [True] * 3 + [False]]), torch.tensor([[1.0, 0, 1, 0], [1, 1, 1, 1]])
+    expected = torch.tensor([[1, 1, 0.15, 0.15], [1, 1, 1, 0]])
+    torch.testing.assert_close(position_weights(valid, accepted), expected / expected.sum())
 
 
 def test_position_weights_of_nothing_are_zero() -> None:
-    assert position_weights(torch.zeros(1, 2, 3, dtype=torch.bool)).flatten().tolist() == [0] * 6
+    assert position_weights(torch.zeros(2, 3, dtype=torch.bool), torch.ones(2, 3)).flatten().tolist() == [0] * 6

@@ -146,9 +146,10 @@ def run_until(trainer: Trainer, stop: int) -> None:
         trainer.run(interrupt)
 
 
-@pytest.mark.parametrize("stop", [3, 4])
-def test_an_interrupted_run_resumes_exactly(make_trainer: MakeTrainer, stop: int) -> None:
+@pytest.mark.parametrize(("stop", "listed"), [(3, 2048), (4, 60)])
+def test_an_interrupted_run_resumes_exactly(make_trainer: MakeTrainer, monkeypatch, stop: int, listed: int) -> None:
     """Interrupted right after its state was saved, and one step later (that step is done once more)."""
+    monkeypatch.setattr("dspark.training.shortlist.SIZE", listed)
     whole = make_trainer("whole")
     whole.run(silent)
     run_until(make_trainer("parts"), stop)

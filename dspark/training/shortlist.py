@@ -1,0 +1,43 @@
+"""The draft tokens whose logits a training step computes: those that its answers make likely, and a sample of the rest.
+
+With the whole draft vocabulary, the head and its softmax are half of a step, nearly all of it for tokens without a
+chance. The list is a priority sample (Duffield, Lund and Thorup, 2007): a token that is on it with the chance c stands
+for 1 / c tokens, in the draft's row and in the target's, so sums over the list estimate sums over the vocabulary.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from dspark.training.losses import Teaching
+
+SIZE = 2048
+EVEN_SHARE = 0.25
+"""Of the target's mass, spread over all tokens: the drafter must also unlearn those that the target never names."""
+
+
+class Shortlist(NamedTuple):
+    """ids: draft ids. offsets: to be added to their logits. teaching: with places on the list in place of draft ids."""
+
+    ids: Tensor
+    offsets: Tensor
+    teaching: Teaching
+
+
+def shortlist(teaching: Teaching, vocabulary: int, generator: torch.Generator, size: int) -> Shortlist:
+    """`size` of `vocabulary` draft tokens, which must be more."""
+    t = teaching
+    # The last entry takes what is outside the draft vocabulary, -1.
+    mass = t.probabilities.new_full((vocabulary + 1,), EVEN_SHARE * t.labels.numel() / vocabulary)
+    mass.index_add_(0, t.ids.flatten() % len(mass), t.probabilities.flatten())
+    mass.index_add_(0, t.labels.flatten() % len(mass), mass.new_ones(t.labels.numel()))
+    uniform = 1 - torch.rand(vocabulary, generator=generator).to(mass.device)
+    priorities, ranked = (mass[:-1] / uniform).topk(size + 1)
+    ids, chances = ranked[:-1], (mass / priorities[-1]).clamp(max=1)
+    places = ids.new_full((len(mass),), -1).index_put_((ids,), torch.arange(size, device=ids.device))
+    listed = replace(t, ids=places[t.ids], probabilities=t.probabilities / chances[t.ids], labels=places[t.labels])
+    return Shortlist(ids, -chances[ids].log(), listed)
