@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from pathlib import Path
@@ -29,7 +29,7 @@ from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.shapes import EMBED, HEAD, drafter_shapes
-from dspark.training import shortlist
+from dspark.training import shortlist, whitening
 from dspark.training.corpus import SAVE_EVERY_S
 from dspark.training.dataset import Batch, Corpus, make_batch
 from dspark.training.evaluation import evaluate
@@ -41,8 +41,11 @@ STATE_FILE = "state.safetensors"
 STEP_SEQUENCES, STEP_ANCHORS = 8, 40
 STEP_BLOCKS = STEP_SEQUENCES * STEP_ANCHORS
 FROZEN = (EMBED, HEAD)
+BETAS = (0.9, 0.95)
 LONGEST_WARMUP, LONGEST_AVERAGE = 100, 300
 """In steps."""
+WHITEN_EVERY, WHITEN_BATCHES, WHITEN_ROWS = 1000, 8, 512
+"""Every so many steps the inputs of the matrices are measured: on so many batches, and rows of each."""
 SAVING_SHARE = 0.1
 """Of the time on a GPU, at most: it trains a hundred steps in less time than a disk takes for their state."""
 
@@ -117,16 +120,6 @@ def initial_weights(
     return weights
 
 
-def fc_pace(sample: Sequence[Conversation]) -> Tensor:
-    """The share of Adam's step that each column of fc takes: less for the features that are larger than most.
-
-    Adam moves all weights equally far. But deep taps are ten times as large as early ones, and single features a
-    hundred times: at a rate that suits the layers, their columns would drown the context rows in noise.
-    """
-    size = torch.cat([s.taps()[s.answer_start - 1 :] for s in sample]).square().mean(dim=0).sqrt().clamp(min=1e-9)
-    return (size.median() / size).clamp(max=1)
-
-
 def _product(weight: Tensor) -> Callable[[Tensor], Tensor]:
     if weight.device.type == "cpu":
         return lambda x: F.linear(x, weight)
@@ -159,12 +152,15 @@ class Trainer:
         self._trained = {n: t for n, t in self.weights.items() if n not in FROZEN}
         to_draft = torch.full((config.vocab_size,), -1).index_put_((draft_ids,), torch.arange(len(draft_ids)))
         self._to_draft = to_draft.to(device)
-        self._fc_pace = fc_pace(corpus.training[:16]).to(device)
+        self._matrices = {n: t for n, t in self._trained.items() if n == "fc.weight" or n.endswith("_proj.weight")}
+        self._whitenings: dict[str, whitening.Whitening] = {}
         self._generator = torch.Generator().manual_seed(settings.seed)
         self._order: list[int] = []
         self._passes = torch.zeros(0, dtype=torch.int64)
+        # For the matrices Adam only keeps its moments: `_update` moves them.
+        groups = [[t for n, t in self._trained.items() if n not in self._matrices], list(self._matrices.values())]
         self._optimiser = torch.optim.AdamW(
-            self._trained.values(), lr=settings.learning_rate, weight_decay=0.0, betas=(0.9, 0.95), fused=True
+            [{"params": group} for group in groups], lr=0.0, weight_decay=0.0, betas=BETAS, fused=True
         )
         self.network, self._averaged = (
             DrafterNetwork(config, held, linear=_product, max_positions=4096) for held in (self.weights, self.average)
@@ -224,18 +220,16 @@ class Trainer:
 
     def _step(self) -> dict[str, Any]:
         rate, rows = self.settings.rate(self.state.step), self.settings.rows(self.state.step, self.config.block_size)
-        self._optimiser.param_groups[0]["lr"] = rate
-        batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator, self.device)
         self._optimiser.zero_grad(set_to_none=True)  # first: the last gradients need not lie beside the activations
+        if not self._whitenings or self.state.step % WHITEN_EVERY == 0:
+            self._measure_inputs()
+        batch = make_batch(self._next_sequences(), self.settings.anchors, rows, self._generator, self.device)
         logits, confidence, teaching = self._shortlisted(batch)
         losses = block_losses(logits, confidence, teaching, self.settings.kl(self.state.step))
         losses.loss.backward()  # type: ignore[no-untyped-call]
         norm = torch.nn.utils.clip_grad_norm_(self._trained.values(), self.settings.clip)
-        fc = self.weights["fc.weight"].detach()
-        before = fc.clone()
-        self._optimiser.step()
-        fc.lerp_(before, 1 - self._fc_pace)
         self.state.step += 1
+        self._update(rate)
         share = 1 / min(LONGEST_AVERAGE, 1 + self.state.step / 10)
         for name, weight in self._trained.items():
             self.average[name].lerp_(weight.detach(), share)
@@ -246,6 +240,39 @@ class Trainer:
             "learning_rate": rate,
             "gradient_norm": float(norm),
         }
+
+    @torch.no_grad()
+    def _update(self, rate: float) -> None:
+        for name, weight in self._matrices.items():
+            assert weight.grad is not None
+            self._whitenings[name].whiten(weight.grad)
+        self._optimiser.param_groups[0]["lr"] = rate
+        self._optimiser.step()
+        first, second = (1 - beta**self.state.step for beta in BETAS)
+        for name, weight in self._matrices.items():
+            moments = self._optimiser.state[weight]
+            step = moments["exp_avg_sq"].sqrt().add_(1e-15).reciprocal_().mul_(moments["exp_avg"])
+            self._whitenings[name].move(weight, step, rate * second**0.5 / first)
+
+    @torch.no_grad()
+    def _measure_inputs(self) -> None:
+        seen: dict[int, list[Tensor]] = {id(weight): [] for weight in self._matrices.values()}
+        generator, training = torch.Generator().manual_seed(self.state.step), self.corpus.training
+
+        def watched(weight: Tensor) -> Callable[[Tensor], Tensor]:
+            def product(x: Tensor) -> Tensor:
+                rows = x.flatten(0, -2)
+                seen[id(weight)].append(rows[:: -(-len(rows) // WHITEN_ROWS)].to("cpu", copy=True))
+                return _product(weight)(x)
+
+            return product
+
+        network = DrafterNetwork(self.config, self.weights, linear=watched, max_positions=4096)
+        rows = self.settings.rows(0, self.config.block_size)
+        for picked in torch.randint(len(training), (WHITEN_BATCHES, self.settings.sequences), generator=generator):
+            sequences = [training[i] for i in picked.tolist()]
+            self._blocks(network, make_batch(sequences, self.settings.anchors, rows, generator, self.device))
+        self._whitenings = {n: whitening.measured(t, torch.cat(seen.pop(id(t)))) for n, t in self._matrices.items()}
 
     def drafted(self, network: DrafterNetwork, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
         """Logits after the Markov bias [S*A, B, Vd] and confidence logits [S*A, B], and what they should be."""
@@ -302,6 +329,8 @@ class Trainer:
         for i, (name, weight) in enumerate(self._trained.items()):
             tensors |= {name: weight.detach(), f"average.{name}": self.average[name]}
             tensors |= {f"optimiser.{i}.{k}": v for k, v in self._optimiser.state.get(weight, {}).items()}
+        for name, measures in self._whitenings.items():
+            tensors |= {f"whitening.{name}.{k}": v for k, v in measures._asdict().items()}
         tensors["generator"] = self._generator.get_state()
         tensors["order"] = torch.tensor(self._order, dtype=torch.int64)
         tensors["passes"] = self._passes
@@ -327,6 +356,9 @@ class Trainer:
             if self.state.step:
                 slots = {k: tensors[f"optimiser.{i}.{k}"] for k in ("step", "exp_avg", "exp_avg_sq")}
                 self._optimiser.state[weight] = {k: v.to(weight.device, copy=True) for k, v in slots.items()}
+            if f"whitening.{name}.sizes" in tensors:  # a run of version 0.2.0 has none, and measures at its next step
+                parts = (tensors[f"whitening.{name}.{k}"] for k in whitening.Whitening._fields)
+                self._whitenings[name] = whitening.Whitening(*(part.to(self.device, copy=True) for part in parts))
 
     def _check_resumable(self, tensors: Mapping[str, Tensor]) -> None:
         """Rows of the Markov head mean draft ids: under another vocabulary they would be silently wrong."""

@@ -315,5 +315,6 @@ def test_columns_of_large_features_move_less(make_trainer: MakeTrainer, written:
     trainer = make_trainer(corpus=corpus)
     before = trained(trainer)["fc.weight"]
     trainer._step()
-    moved = (trained(trainer)["fc.weight"] - before).abs().amax(dim=0)
-    torch.testing.assert_close(moved, 1e-3 / sizes, rtol=0.05, atol=0)
+    moved = (trained(trainer)["fc.weight"] - before).std(dim=0) * sizes
+    # The first step of Adam is one unit, of which whitening takes a part. fc has a single 1 in each row.
+    assert 0.6 < moved.min() / (10 * 1e-3 / 128**0.5) < moved.max() / (10 * 1e-3 / 128**0.5) < 1.2

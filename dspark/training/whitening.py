@@ -1,0 +1,61 @@
+"""Adam for a matrix as if its inputs were white: all of one size, and without a few directions that dominate them.
+
+Adam moves all weights equally far. But single features of a residual stream are a hundred times as large as most, and
+the features move together. A rate that those directions can bear is too low for all others, and the drafter would need
+more text to learn them. So Adam sees the gradient for whitened inputs, and its step is turned back into one of the
+weights. Nothing of this is left in a checkpoint.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+DIRECTIONS = 128
+PACE = 10.0
+"""A step is so many times the learning rate of the size that the matrix's weights have."""
+_SMALLEST_FEATURE, _LARGEST_ROW = 0.3, 2.0
+"""Times the median. A rare feature may be missing from a sample, and a text's first taps are huge."""
+
+
+class Whitening(NamedTuple):
+    """Of one matrix. sizes [inputs]; directions [inputs, r], orthonormal; removed [r]: the part of each that goes.
+
+    paces [inputs]: how far a column moves for a unit of Adam's step.
+    """
+
+    sizes: Tensor
+    directions: Tensor
+    removed: Tensor
+    paces: Tensor
+
+    def whiten(self, gradient: Tensor) -> None:
+        self._damp(gradient.div_(self.sizes))
+
+    def move(self, weight: Tensor, step: Tensor, rate: float) -> None:
+        """step: Adam's for whitened gradients, which is overwritten."""
+        weight.addcmul_(self._damp(step), self.paces, value=-rate)
+
+    def _damp(self, rows: Tensor) -> Tensor:
+        return rows.addmm_((rows @ self.directions).mul_(self.removed), self.directions.T, alpha=-1)
+
+
+def measured(weight: Tensor, inputs: Tensor) -> Whitening:
+    """inputs: a sample of the rows that `weight` multiplies, on the host."""
+    lengths = inputs.norm(dim=1, keepdim=True).clamp(min=1e-20)
+    inputs = inputs * (_LARGEST_ROW * lengths.median() / lengths).clamp(max=1)
+    sizes = inputs.square().mean(dim=0).sqrt()
+    sizes = sizes.clamp(min=max(1e-9, _SMALLEST_FEATURE * float(sizes.median())))
+    count = max(1, min(DIRECTIONS, min(inputs.shape) // 4))
+    with torch.random.fork_rng(devices=()):
+        torch.default_generator.manual_seed(0)
+        _, strengths, directions = torch.svd_lowrank(inputs / sizes, q=count + count // 2)
+    # The strong directions become as weak as the last of them, but a sample of few distinct rows must not mute them.
+    level = max(float(strengths[count - 1]), 0.5 * len(inputs) ** 0.5)
+    removed = 1 - level / strengths[:count].clamp(min=level)
+    sizes, directions, removed = (
+        part.contiguous().to(weight.device) for part in (sizes, directions[:, :count], removed)
+    )
+    return Whitening(sizes, directions, removed, PACE * (weight * sizes).square().mean().sqrt() / sizes)
