@@ -318,3 +318,12 @@ def test_columns_of_large_features_move_less(make_trainer: MakeTrainer, written:
     moved = (trained(trainer)["fc.weight"] - before).std(dim=0) * sizes
     # The first step of Adam is one unit, of which whitening takes a part. fc has a single 1 in each row.
     assert 0.6 < moved.min() / (10 * 1e-3 / 128**0.5) < moved.max() / (10 * 1e-3 / 128**0.5) < 1.2
+
+
+def test_adam_sees_the_gradient_for_whitened_inputs(make_trainer: MakeTrainer) -> None:
+    trainer, plain = make_trainer(clip=1e9), []
+    fc = trainer.weights["fc.weight"]
+    fc.register_hook(lambda gradient: plain.append(gradient.clone()))
+    trainer._step()
+    trainer._whitenings["fc.weight"].whiten(plain[0])
+    torch.testing.assert_close(trainer._optimiser.state[fc]["exp_avg"], 0.1 * plain[0], rtol=1e-4, atol=0)

@@ -58,7 +58,12 @@ class Training:
     ] = 64
     draft_vocab: Annotated[int, typer.Option(min=1, help="How many different tokens the drafter can propose.")] = 12288
     learning_rate: Annotated[
-        float, typer.Option(min=1e-6, help="The learning rate between the warm-up and the final decay.")
+        float,
+        typer.Option(
+            min=1e-6,
+            help="The learning rate between the warm-up and the final decay. For matrices it is relative to the size "
+            "of their weights.",
+        ),
     ] = 1e-3
     rows: Annotated[int, typer.Option(min=1, help="How many answers the target writes at once.")] = 32
     greedy_share: Annotated[
