@@ -119,6 +119,7 @@ Copy = Annotated[
     bool,
     typer.Option(
         "--copy/--no-copy",
-        help="Where a text begins to repeat itself, take drafts from its earlier occurrence (n-gram lookup).",
+        help="Where a text begins to repeat itself, take drafts from its earlier occurrence (n-gram lookup). "
+        "--no-copy also turns off a drafter's phrases.",
     ),
 ]

@@ -93,7 +93,7 @@ def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) 
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     stored = StoredDrafter(location)
-    return blocks.lead(_network(stored, target, loading), stored.config, stored.draft_ids, loading)
+    return blocks.lead(_network(stored, target, loading), stored.config, stored.draft_ids, loading, location)
 
 
 def sizes(location: Path) -> DrafterConfig:

@@ -43,7 +43,7 @@ def exponentiate(values: Array) -> bool:
     library = native.choice().library
     if library is None or values.dtype != np.float64 or not values.flags.carray:
         return False
-    return not library.dspark_exponentials(_at(values), values.size)
+    return not library.dspark_exponentials(address_of(values), values.size)
 
 
 def target_row(logits: Array, temperature: float) -> Int64s | None:
@@ -53,7 +53,9 @@ def target_row(logits: Array, temperature: float) -> Int64s | None:
         return None
     logits = _plain(logits)
     tickets, scratch = np.empty(logits.size, np.int64), np.empty(logits.size, np.float32)
-    refused = library.dspark_target_row(_at(logits), logits.size, temperature, _at(tickets), _at(scratch))
+    refused = library.dspark_target_row(
+        address_of(logits), logits.size, temperature, address_of(tickets), address_of(scratch)
+    )
     return None if refused else tickets
 
 
@@ -69,7 +71,7 @@ def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> U
     tickets, ids, counts = _plain(tickets), _plain(ids), _plain(counts)
     shares = np.empty((ids.size + 1, 2), np.uint64)
     refused = library.dspark_block_shares(
-        _at(tickets), tickets.size, _at(ids), _at(counts), ids.size, weight, _at(shares)
+        address_of(tickets), tickets.size, address_of(ids), address_of(counts), ids.size, weight, address_of(shares)
     )
     return None if refused else shares
 
@@ -88,7 +90,9 @@ def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
     room = max(length // _GROUP, wanted * (_GROUP + 1))
     values, scratch = _plain(values), np.empty(3 * room, np.uint64)
     chosen, found = np.zeros((rows, wanted), np.int64), np.empty(rows, np.int64)
-    refused = library.dspark_top_rows(_at(values), rows, length, wanted, _at(scratch), room, _at(chosen), _at(found))
+    refused = library.dspark_top_rows(
+        address_of(values), rows, length, wanted, address_of(scratch), room, address_of(chosen), address_of(found)
+    )
     return None if refused else (chosen, found)
 
 
@@ -103,7 +107,14 @@ def sparse_row(logits: Array, temperature: float, wanted: int) -> tuple[Int32s, 
     logits, scratch = _plain(logits), np.empty(3 * room, np.uint64)
     places, counts = np.empty(wanted, np.int32), np.empty(wanted, np.int64)
     kept = library.dspark_sparse_row(
-        _at(logits), length, temperature, wanted, _at(scratch), room, _at(places), _at(counts)
+        address_of(logits),
+        length,
+        temperature,
+        wanted,
+        address_of(scratch),
+        room,
+        address_of(places),
+        address_of(counts),
     )
     return None if kept < 0 else (places[:kept], counts[:kept])
 
@@ -118,7 +129,9 @@ def allocate(weights: Array, mass: int) -> Int64s | None:
         return None
     weights, counts = _plain(weights), np.empty((rows, length), np.int64)
     keys, places = np.empty(length, np.uint64), np.empty(length, np.int32)
-    refused = library.dspark_allocate_rows(_at(weights), rows, length, mass, _at(counts), _at(keys), _at(places))
+    refused = library.dspark_allocate_rows(
+        address_of(weights), rows, length, mass, address_of(counts), address_of(keys), address_of(places)
+    )
     return None if refused else counts
 
 
@@ -128,7 +141,7 @@ def drop_zeros(counts: Int64s) -> tuple[Int32s, Int64s] | None:
     if library is None or not 1 <= counts.size <= _LONGEST:
         return None
     counts, places = _plain(counts), np.empty(counts.size, np.int32)
-    kept = library.dspark_drop_zeros(_at(counts), counts.size, _at(places))
+    kept = library.dspark_drop_zeros(address_of(counts), counts.size, address_of(places))
     return places[:kept], counts[:kept]
 
 
@@ -141,7 +154,15 @@ def sparse_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Array, vocab: 
     tokens, entries, ids, q = _plain(tokens), _plain(entries), _plain(ids), _plain(q)
     ids_out, counts_out = np.empty((depth, support), np.int32), np.empty((depth, support), np.int64)
     refused = library.dspark_sparse_reply(
-        _at(tokens), _at(entries), _at(ids), _at(q), depth, support, vocab, _at(ids_out), _at(counts_out)
+        address_of(tokens),
+        address_of(entries),
+        address_of(ids),
+        address_of(q),
+        depth,
+        support,
+        vocab,
+        address_of(ids_out),
+        address_of(counts_out),
     )
     return None if refused else (ids_out, counts_out)
 
@@ -152,7 +173,7 @@ def dense_row(q: Array, vocab: int, token: int) -> tuple[Int32s, Int64s] | None:
     if library is None or not 1 <= vocab <= q.size <= _LONGEST:
         return None
     q, ids, counts = _plain(q), np.empty(vocab, np.int32), np.empty(vocab, np.int64)
-    kept = library.dspark_dense_row(_at(q), q.size, vocab, token, _at(ids), _at(counts))
+    kept = library.dspark_dense_row(address_of(q), q.size, vocab, token, address_of(ids), address_of(counts))
     return None if kept < 0 else (ids[:kept], counts[:kept])
 
 
@@ -162,7 +183,9 @@ def write_dense_row(ids: Int32s, counts: Int64s, vocab: int, q_out: Array) -> bo
     if library is None or not (q_out.flags.carray and vocab <= q_out.size):
         return False
     ids, counts = _plain(ids), _plain(counts)
-    refused = library.dspark_write_dense_row(_at(ids), _at(counts), ids.size, vocab, _at(q_out), q_out.size)
+    refused = library.dspark_write_dense_row(
+        address_of(ids), address_of(counts), ids.size, vocab, address_of(q_out), q_out.size
+    )
     return not refused
 
 
@@ -172,7 +195,7 @@ def draw(counts: Int64s, uniform: int) -> int | None:
     if library is None:
         return None
     counts = _plain(counts)
-    place = int(library.dspark_draw(_at(counts), counts.size, uniform))
+    place = int(library.dspark_draw(address_of(counts), counts.size, uniform))
     return None if place < 0 else place
 
 
@@ -207,7 +230,7 @@ def chains_repeat(
     if library is None:
         return False
     drawn, entries = tokens.copy(), pack("I", support) * rows
-    ids_at, counts_at, drawn_at = _at(ids), _at(counts), _at(drawn)
+    ids_at, counts_at, drawn_at = address_of(ids), address_of(counts), address_of(drawn)
     for first, count, inputs in chains:
         at = first * support
         if not 0 <= first <= first + count <= rows or library.dspark_repeat_draws(
@@ -223,7 +246,7 @@ def _plain(array: Array) -> Array:
     return array if flags.c_contiguous and flags.aligned else array.copy()
 
 
-def _at(array: Array) -> int:
+def address_of(array: Array) -> int:
     """Where a contiguous array begins. numpy's own way takes four times as long, and a round asks dozens of times."""
     if array.flags.writeable and array.size:
         return addressof(c_char.from_buffer(array.data))

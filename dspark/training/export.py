@@ -1,4 +1,4 @@
-"""Write a drafter checkpoint in the native layout: config.json and model.safetensors (bf16), and a model card.
+"""Write a drafter checkpoint in the native layout: config.json and model.safetensors (bf16), phrases and a model card.
 
 An embedding that is the target's is not written. `d2t` holds offsets (target id = draft id + d2t[draft id]).
 """
@@ -16,7 +16,9 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.phrases import Phrases
 from dspark.models.files.stored_tensor import from_floats
+from dspark.models.files.weight_files import PHRASES
 from dspark.models.packed.quantize import rows_in
 from dspark.models.packed.step_library import BLOCK
 from dspark.models.shapes import EMBED, check_drafter, drafter_shapes
@@ -32,8 +34,9 @@ def write_checkpoint(
     *,
     own_embedding: bool = False,
     compact: bool = False,
+    phrases: Phrases | None = None,
 ) -> int:
-    """Write the checkpoint; returns the size of the weights file in bytes. `weights` may hold more than is written.
+    """Write the checkpoint; returns the bytes of its weights and phrases. `weights` may hold more than is written.
 
     compact: matrices in the 8 bits that a worker on a CPU runs them in, an own embedding in 4.
     """
@@ -48,8 +51,14 @@ def write_checkpoint(
     with replacing(file) as beside:  # a run rewrites its checkpoint while others may load it
         save_file(tensors, str(beside), metadata={"format": "pt"})
         shutil.copymode(directory / "config.json", beside)  # the library lets only the owner read it
+    packed = b"" if phrases is None else phrases.packed()
+    if packed:
+        with replacing(directory / PHRASES) as beside:
+            beside.write_bytes(packed)
+    else:
+        (directory / PHRASES).unlink(missing_ok=True)  # of other weights
     replace_text(directory / "README.md", card)
-    return file.stat().st_size
+    return file.stat().st_size + len(packed)
 
 
 def _entry(name: str, weight: Tensor, compact: bool) -> tuple[str, Tensor]:

@@ -7,8 +7,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from dspark.models.drafters.phrases import BREAK
+from dspark.models.files.weight_files import PHRASES
 from dspark.training import losses
 from dspark.training.options import TrainOptions
+from dspark.training.phrase_fitting import Fitted
 from dspark.training.scripts import Scripts
 from dspark.training.trainer import Trainer
 
@@ -17,7 +20,9 @@ _LINE = 110
 _LANES = (("T = 0", "t0"), ("T = 1", "t1"))
 
 
-def model_card(options: TrainOptions, target: str, trainer: Trainer, scripts: Scripts) -> str:
+def model_card(
+    options: TrainOptions, target: str, trainer: Trainer, scripts: Scripts, fitted: Fitted | None = None
+) -> str:
     """target: its name."""
     config, log = trainer.config, trainer.state.log
     parts = [
@@ -28,6 +33,7 @@ def model_card(options: TrainOptions, target: str, trainer: Trainer, scripts: Sc
         f"{', '.join(map(str, config.target_layer_ids))} (counted from 0), and can propose "
         f"{len(trainer.draft_ids):,} different tokens.",
         *(_held_out(log[-1]) if log else ()),
+        *(_phrases(fitted) if fitted else ()),
         "## Training",
         _table(("", ""), _facts(options, trainer, scripts)),
         *(curve(log) if len(log) > 1 else ()),
@@ -58,6 +64,15 @@ def _held_out(entry: Mapping[str, Any]) -> list[str]:
         _table(("temperature", *positions, "tokens per step"), rows),
         "Rounds begin at every position of these answers (teacher forcing). In serving they begin after a rejection, "
         "where drafting\nis harder, and prompts may differ from these. `dspark bench spec` measures that.",
+    ]
+
+
+def _phrases(fitted: Fitted) -> list[str]:
+    return [
+        "## Phrases",
+        f"`{PHRASES}` holds {int((fitted.phrases.corpus != BREAK).sum()):,} tokens of the target's answers, which "
+        "anyone can read. A worker on a CPU looks up\nhow a phrase goes on in them. On held-out answers they take the "
+        f"share of accepted drafts\n{fitted}. The other figures of this card are the network's alone.",
     ]
 
 
@@ -99,7 +114,7 @@ def curve(log: Sequence[Mapping[str, Any]]) -> list[str]:
 def command(options: TrainOptions) -> str:
     """As an indented block, with every option that decides the result: a later release may have other defaults."""
     names = ["target", "device", "quantization", "initial", "initial_target", "renew_vocab", "prompts", "max_prompt"]
-    names += ["tokens", "rows", "greedy_share", "blocks", "rounds", "learning_rate", "seed", "compact"]
+    names += ["tokens", "rows", "greedy_share", "blocks", "rounds", "learning_rate", "seed", "compact", "phrases"]
     if options.initial is None and options.initial_target is None:
         names += ["layers", "block", "rank", "draft_vocab"]
     if options.initial is None or options.initial_target is not None:
@@ -107,6 +122,8 @@ def command(options: TrainOptions) -> str:
     lines = ["    dspark train --output run"]
     for name in names:
         value, flag = getattr(options, name), f"--{name.replace('_', '-')}"
+        if name == "phrases" and value is False:
+            value, flag = True, "--no-phrases"
         if value is None or value is False or value == "":
             continue
         words = flag if value is True else f"{flag} {shlex.quote(_public(value))}"

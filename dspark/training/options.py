@@ -15,7 +15,8 @@ class TrainOptions:
     greedy_share: part of the answers written at temperature 0, the others at 1. initial: checkpoint to go on from;
     its shape, taps and draft vocabulary then hold, whatever the other options say. initial_target: the target of that
     checkpoint, where it is another one (see `transfer`). renew_vocab: see `vocabulary`. rounds: turns
-    of writing and training. excluded: prompts of which no near copy may be answered.
+    of writing and training. excluded: prompts of which no near copy may be answered. phrases: None for
+    only where the prompts are the target's own, and so nobody's secret.
     """
 
     output: Path
@@ -42,3 +43,4 @@ class TrainOptions:
     renew_vocab: bool = False
     excluded: tuple[str, ...] = ()
     device: str = "cpu"
+    phrases: bool | None = None

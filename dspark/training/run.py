@@ -22,6 +22,7 @@ from torch import Tensor
 
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.drafters import phrases
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter, target_head
 from dspark.models.files import hub
@@ -34,16 +35,18 @@ from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
 from dspark.models.shapes import EMBED, target_shapes
 from dspark.speculative import shipped_drafter
-from dspark.training import portable, transfer, vocabulary
+from dspark.training import phrase_fitting, portable, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
-from dspark.training.dataset import Corpus
+from dspark.training.dataset import Batch, Corpus
 from dspark.training.estimate import Estimate, duration, estimate, operations_per_second
 from dspark.training.export import write_checkpoint
 from dspark.training.gpu_estimate import REMEDY, GpuJob, measured_speed
 from dspark.training.instructions import ModelWritten
+from dspark.training.losses import Teaching
 from dspark.training.model_card import model_card, origin
 from dspark.training.near_copies import NearCopies
 from dspark.training.options import TrainOptions
+from dspark.training.phrase_fitting import Fitted
 from dspark.training.prompt_file import PromptFile
 from dspark.training.report import write_curve, write_report
 from dspark.training.scripts import Scripts
@@ -140,6 +143,8 @@ class _Run:
             self._train(trainer, steps * done // options.rounds)
         assert trainer is not None
         size, checkpoint = self._publish(trainer), options.output / "checkpoint"
+        if (fitted := self._phrases(trainer)) is not None:
+            size = self._publish(trainer, fitted)
         if options.export is not None:
             portable.export(checkpoint, self._source, options.export)
             self.say(f"for vLLM and DeepSpec: {options.export}")
@@ -219,8 +224,34 @@ class _Run:
 
         trainer.run(report, until)
 
-    def _publish(self, trainer: Trainer) -> int:
-        """Write checkpoint and curve as they are now; returns the bytes of the weights."""
+    def _phrases(self, trainer: Trainer) -> Fitted | None:
+        """Those that the checkpoint shall have; says why there are none."""
+        options, corpus = self._options, trainer.corpus
+
+        def drafted(batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+            self._stop_if_asked(lambda: None)
+            return trainer.drafted_by_average(batch)
+
+        if options.phrases is None and options.prompts is not None:
+            self.say(
+                "no phrases: --phrases raises acceptance, but puts the answers to your prompts into the checkpoint"
+            )
+        if not (options.prompts is None if options.phrases is None else options.phrases):
+            return None
+        if reason := phrases.obstacle():
+            self.say(f"no phrases: {reason}")
+            return None
+        self.say("fitting the phrases on the held-out answers")
+        text = phrase_fitting.corpus_text(corpus.training)
+        fitted = phrase_fitting.fit(text, corpus.held_out, drafted, trainer.draft_ids, trainer.config)
+        if fitted is None:
+            self.say("no phrases: too few answers are held out to fit them on; write more --tokens")
+            return None
+        self.say(f"{'phrases' if fitted.gains else 'no phrases'}: they take the share of accepted drafts {fitted}")
+        return fitted if fitted.gains else None
+
+    def _publish(self, trainer: Trainer, fitted: Fitted | None = None) -> int:
+        """Write checkpoint and curve as they are now; returns the bytes of the checkpoint."""
         options, initial = self._options, self._initial
         write_curve(options.output / "curve.csv", trainer.state.log)
         return write_checkpoint(
@@ -228,9 +259,10 @@ class _Run:
             trainer.config,
             trainer.average,
             trainer.draft_ids,
-            model_card(options, self._source.name, trainer, self._scripts),
+            model_card(options, self._source.name, trainer, self._scripts, fitted),
             own_embedding=initial is not None and (options.initial_target is not None or EMBED in initial.tensors),
             compact=options.compact,
+            phrases=None if fitted is None else fitted.phrases,
         )
 
 

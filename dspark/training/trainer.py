@@ -14,7 +14,6 @@ import json
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -319,9 +318,11 @@ class Trainer:
 
     def evaluate(self) -> dict[str, Any]:
         """Held-out figures of the averaged weights (see `evaluation`)."""
-        return evaluate(
-            self.corpus.held_out, self.config.block_size, partial(self.drafted, self._averaged), self.device
-        )
+        return evaluate(self.corpus.held_out, self.config.block_size, self.drafted_by_average, self.device)
+
+    def drafted_by_average(self, batch: Batch) -> tuple[Tensor, Tensor | None, Teaching]:
+        """`drafted` by the weights that are exported."""
+        return self.drafted(self._averaged, batch)
 
     def save(self) -> None:
         """Weights, optimiser and log in one file, written beside its place and renamed: a kill leaves the old one."""

@@ -17,13 +17,15 @@ from typing import Any
 import pytest
 import torch
 
+from dspark import native
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
+from dspark.models.drafters import phrases
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.on_torch.loading import load_embedding
 from dspark.speculative import parse, resolve
-from dspark.training import run
+from dspark.training import phrase_fitting, run
 from dspark.training.corpus import CorpusProgress, CorpusWriter, read_progress
 from dspark.training.dataset import Corpus
 from dspark.training.report import write_report
@@ -32,6 +34,7 @@ from dspark.training.trainer import Trainer, read_state
 from dspark.training.transfer import fitted_fc
 from dspark.training.vocabulary import renewed_ids, renewed_weights
 from tests.training.conftest import no_head
+from tests.workers.test_phrases import trusting
 
 
 def options_for(target: Path, output: Path) -> TrainOptions:
@@ -375,3 +378,31 @@ def test_a_run_with_a_renewed_vocabulary_resumes(finished: TrainOptions, tmp_pat
     assert [entry["step"] for entry in read_state(tmp_path / "training")["log"]] == [0, 1]
     train(options)
     assert files(tmp_path / "checkpoint") == written
+
+
+@pytest.mark.skipif(native.choice().library is None, reason="phrases need the compiled library")
+def test_answers_to_the_users_prompts_go_into_the_checkpoint_only_if_asked(target, tmp_path, monkeypatch, capsys):
+    fit = phrase_fitting.fit
+    monkeypatch.setattr(phrase_fitting, "fit", lambda text, held_out, *rest: fit(text, held_out * 20, *rest))
+    monkeypatch.setattr(phrase_fitting, "STEPS", 2)
+    monkeypatch.setattr(phrase_fitting.Fitted, "gains", True)
+    (tmp_path / "prompts.txt").write_text("".join(f"secret {number}\n" for number in range(60)))
+    options = replace(options_for(target, tmp_path / "run"), prompts=tmp_path / "prompts.txt", blocks=320)
+    checkpoint, vocab = options.output / "checkpoint", open_target(str(target)).config.vocab_size
+    train(replace(options, phrases=True))
+    training = Corpus(options.output / "corpus", (0,), no_head).training
+    assert phrases.read(checkpoint, vocab).corpus.tolist() == phrase_fitting.corpus_text(training).tolist()
+    assert re.search("## Phrases.* --phrases", (checkpoint / "README.md").read_text(), re.DOTALL)
+    train(options)
+    assert phrases.read(checkpoint, vocab) is None
+    assert "hrases" not in (checkpoint / "README.md").read_text()
+    assert "no phrases: --phrases raises acceptance" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(native.choice().library is None, reason="phrases need the compiled library")
+@pytest.mark.parametrize(("asked", "after", "kept"), [(None, 0.6, True), (None, 0.4, False), (False, 0.6, False)])
+def test_phrases_of_the_targets_own_prompts_are_kept_if_they_gain(finished, tmp_path, monkeypatch, asked, after, kept):
+    fitted = phrase_fitting.Fitted(trusting([5, 6]), [0.5, 0.5], [after, after])
+    monkeypatch.setattr(phrase_fitting, "fit", lambda *_: fitted)
+    train(replace(finished, output=shutil.copytree(finished.output, tmp_path / "run"), phrases=asked))
+    assert (phrases.read(tmp_path / "run" / "checkpoint", 10) is not None) == kept

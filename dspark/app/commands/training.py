@@ -85,6 +85,14 @@ class Training:
     renew_vocab: Annotated[
         bool, typer.Option("--renew-vocab", help="Choose the draft vocabulary of --initial anew, from this corpus.")
     ] = False
+    phrases: Annotated[
+        bool | None,
+        typer.Option(
+            "--phrases/--no-phrases",
+            help="Put the target's answers into the checkpoint, where a worker looks up how a phrase goes on. Whoever "
+            "has the checkpoint can read them, so by default this is done only without --prompts.",
+        ),
+    ] = None
     compact: Annotated[bool, typer.Option("--compact", help="Write the checkpoint in 8 bits instead of bf16.")] = False
     export: Annotated[
         Path | None, typer.Option(help="A new directory for a copy of the checkpoint that vLLM and DeepSpec load.")

@@ -4,7 +4,8 @@ The Markov head makes position j depend on the token drawn at j - 1, so the logi
 
 Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`): a large
 one in a cold text, a small one in a sampled text, which repeats itself less. Where the draft vocabulary lacks that
-token, as it does most names, a long match drafts it outright.
+token, as it does most names, a long match drafts it outright. For a checkpoint that has `phrases`, those take the place
+of these rules.
 
 Rollback is rewriting: what a block leaves after the context end is overwritten by the next context rows before it can
 be read.
@@ -21,12 +22,9 @@ from numpy.typing import ArrayLike
 from dspark.drafter_kinds.blocks.history import LONGEST, TokenHistory
 from dspark.drafter_kinds.blocks.network import Block, BlockNetwork
 from dspark.drafter_kinds.kind import Chain, Outlook
+from dspark.models.drafters.phrases import COLD_COPY_BIAS, SAMPLED_COPY_BIAS, PhraseIndex
 from dspark.models.segments import Logits, Taps
 
-COLD_COPY_BIAS = {2: 4.0, 3: 10.0}
-SAMPLED_COPY_BIAS = {2: 1.0, 3: 3.0}
-"""Added to the logit of a repetition's next token, by the length of the match, before the draft temperature (chosen on
-held-out texts)."""
 COLD_OFFSET, COLD_HEAD, COLD_LEAD = -1.4, 0.55, 1.5
 """The confidence head is trained for temperature 1 and knows nothing of repetitions. In a cold text the lead of the
 best logit over the second says more: a logistic fit of both, on texts that the shipped drafter was not trained on."""
@@ -61,12 +59,25 @@ class BlockDrafter(BlockTexts):
     """A `HostDrafter` with `slots` contexts of at most `length` rows."""
 
     def __init__(
-        self, network: BlockNetwork, draft_ids: ArrayLike, slots: int, length: int, *, copy: bool = True
+        self,
+        network: BlockNetwork,
+        draft_ids: ArrayLike,
+        slots: int,
+        length: int,
+        *,
+        copy: bool = True,
+        phrases: PhraseIndex | None = None,
     ) -> None:
         super().__init__(draft_ids, slots, copy=copy)
+        self._phrases = phrases
         self._network, self._contexts = network, network.new_contexts(slots, length)
         self._places = {token: place for place, token in enumerate(self.draft_ids.tolist())}
         self._blocks: dict[int, Block] = {}
+
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+        super().add_tokens(slot, first, tokens)
+        if self._phrases is None and slot in self._histories:
+            self._histories[slot].index()  # a prompt's runs now, and not in its first round
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         self._contexts.extend(slot, first, taps)
@@ -88,6 +99,9 @@ class BlockDrafter(BlockTexts):
     def _outlook(self, chain: Chain) -> Outlook:
         block, tokens, policy = self._blocks[chain.slot], chain.tokens, chain.policy
         head = self._network.confidence_logit(block[1][len(tokens) - 1], tokens[-1])
+        if self._phrases is not None and (history := self._histories.get(chain.slot)) is not None:
+            logits, end = self._network.draft_logits(block, tokens), self._ends[chain.slot]
+            return Outlook(*self._phrases.outlook(logits, history.tokens, end, tokens, head or 0.0, cold=policy.cold))
         repeated, matched = self._repetition(chain)
         place = self._places.get(repeated, -1)
         if matched == LONGEST and place < 0 and 0 <= repeated < self._network.config.vocab_size:

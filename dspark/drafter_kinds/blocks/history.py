@@ -20,40 +20,46 @@ LONGEST = 3
 
 
 class TokenHistory:
-    """The committed tokens, and the latest continuation of every run of two and of three."""
+    """The committed tokens, and the latest continuation of every run of two and of three.
+
+    Runs are indexed on demand: a drafter that searches `tokens` itself never pays for it.
+    """
 
     def __init__(self) -> None:
-        self._tokens = array("q")
+        self.tokens = array("q")
         self._following: dict[tuple[int, ...], int] = {}
+        self._indexed = 0
 
     def record(self, position: int, tokens: Sequence[int]) -> None:
         """Tokens at `position`, `position` + 1, ...; what is known already stays, what lies between is a gap."""
-        for offset, token in enumerate(tokens):
-            self._append(position + offset, token)
+        if len(tokens):
+            self.tokens.extend([UNKNOWN] * (position - len(self.tokens)))
+            self.tokens.extend(tokens[len(self.tokens) - position :])
 
-    def _append(self, position: int, token: int) -> None:
-        if position < len(self._tokens):
-            return
-        self._tokens.extend([UNKNOWN] * (position - len(self._tokens)))
-        for length in range(2, LONGEST + 1):
-            run = tuple(self._tokens[-length:])
-            if len(run) == length and UNKNOWN not in run:
-                self._following[run] = token
-        self._tokens.append(token)
+    def index(self) -> None:
+        """Take in the runs of what has been recorded since."""
+        tokens = self.tokens
+        for position in range(self._indexed, len(tokens)):
+            for length in range(2, min(LONGEST, position) + 1):
+                run = tuple(tokens[position - length : position])
+                if UNKNOWN not in (*run, tokens[position]):
+                    self._following[run] = tokens[position]
+        self._indexed = len(tokens)
 
     def tail(self, position: int) -> list[int]:
         """The tokens just before `position`, at most as many as a match needs."""
-        return self._tokens[max(0, position - LONGEST + 1) : position].tolist()
+        return self.tokens[max(0, position - LONGEST + 1) : position].tolist()
 
     def last(self, count: int) -> array[int]:
         """The end of the text, in a form that numpy copies at once."""
-        return self._tokens[-count:]
+        return self.tokens[-count:]
 
     def continuation(self, text: Sequence[int]) -> tuple[int, int] | None:
         """What followed the last tokens of `text` where they stood before, and how many of them matched.
 
         The longest match, its latest place.
         """
+        self.index()
         for length in range(LONGEST, 1, -1):
             if len(text) >= length:
                 token = self._following.get(tuple(text[-length:]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 import numpy as np
@@ -12,6 +13,7 @@ from dspark.drafter_kinds.blocks.history import LONGEST
 from dspark.drafter_kinds.blocks.network import BlockNetwork
 from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
 from dspark.drafter_kinds.kind import Drafter, Loading
+from dspark.models.drafters import phrases
 from dspark.models.drafters.block_sizes import BlockSizes
 
 if TYPE_CHECKING:
@@ -19,15 +21,27 @@ if TYPE_CHECKING:
     from dspark.drafter_kinds.on_device.sharded_steps import ShardedSteps
 
 
-def lead(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> Drafter:
-    """The drafter of a worker's only rank, or of its leader. network: this rank's part of one of the sizes `whole`."""
+def lead(
+    network: BlockNetwork,
+    whole: BlockSizes,
+    draft_ids: NDArray[np.int32],
+    loading: Loading,
+    directory: Path | None = None,
+) -> Drafter:
+    """The drafter of a worker's only rank, or of its leader. network: this rank's part of one of the sizes `whole`.
+
+    directory: where it may have phrases.
+    """
     if loading.device != "cpu":
         from dspark.drafter_kinds.on_device.block_drafter import DeviceBlockDrafter
 
         return DeviceBlockDrafter(_on_device(network, whole, draft_ids, loading), draft_ids, loading.length)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, whole)
-    return BlockDrafter(network, draft_ids, loading.slots, loading.length, copy=loading.copy)
+    index = None
+    if directory and loading.copy and not phrases.obstacle() and (found := phrases.read(directory, whole.vocab_size)):
+        index = phrases.PhraseIndex(found, draft_ids, whole.vocab_size)
+    return BlockDrafter(network, draft_ids, loading.slots, loading.length, copy=loading.copy, phrases=index)
 
 
 def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> None:

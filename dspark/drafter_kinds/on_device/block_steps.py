@@ -17,6 +17,7 @@ from dspark.drafter_kinds.blocks.history import LONGEST
 from dspark.drafter_kinds.kind import Shape
 from dspark.drafter_kinds.on_device.buffers import MOST_REQUESTS, RoundBuffers
 from dspark.models.drafters.block_sizes import BlockSizes
+from dspark.models.drafters.phrases import COLD_COPY_BIAS, SAMPLED_COPY_BIAS
 from dspark.models.on_torch.block_network import TorchBlockNetwork
 
 SEARCHED = 4096
@@ -59,9 +60,7 @@ class BlockSteps:
         self.buffers = RoundBuffers(network.device, slots, whole.block_size, whole.draft_vocab_size, *words)
         places = np.full(whole.vocab_size + 1, -1)
         places[draft_ids] = np.arange(len(draft_ids))
-        bonuses = [
-            [bias.get(n, 0.0) for n in range(LONGEST + 1)] for bias in (rules.SAMPLED_COPY_BIAS, rules.COLD_COPY_BIAS)
-        ]
+        bonuses = [[bias.get(n, 0.0) for n in range(LONGEST + 1)] for bias in (SAMPLED_COPY_BIAS, COLD_COPY_BIAS)]
         self._tables = _Tables(*(torch.tensor(table, device=network.device) for table in (places, bonuses)))
         self._kept: dict[str, Tensor] = {}
 

@@ -18,7 +18,7 @@ from dspark.models.config import ModelConfigError, read_json
 from dspark.models.drafters import drafter_config
 from dspark.models.families import from_hf
 from dspark.models.files import cache_digests, download
-from dspark.models.files.weight_files import GGUF_PART, INDEX, SINGLE, gguf_files, listed_weights
+from dspark.models.files.weight_files import GGUF_PART, INDEX, PHRASES, SINGLE, gguf_files, listed_weights
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
 DESCRIPTIONS = [
@@ -30,6 +30,7 @@ DESCRIPTIONS = [
     "chat_template.jinja",
     "additional_chat_templates/default.jinja",
     drafter_config.MASK_EMBEDDING,
+    PHRASES,
     INDEX,
 ]
 

@@ -8,6 +8,8 @@ from pathlib import Path
 from dspark.models.config import ModelConfigError, read_json
 
 SINGLE, INDEX = "model.safetensors", "model.safetensors.index.json"
+PHRASES = "phrases.safetensors.xz"
+"""Beside a drafter's weights; see `drafters.phrases`."""
 DRAFTER_PREFIX = "mtp."
 """Of the tensors of a drafter that lies in its target's files."""
 GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")

@@ -1,0 +1,248 @@
+"""Make a trained drafter's phrases: the text from the training answers, the perceptron from the held-out ones.
+
+On answers that are in the text, looking up would always be right, and the perceptron would learn to trust it blindly.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.models.drafters import phrases as served
+from dspark.models.drafters.block_sizes import BlockSizes
+from dspark.models.drafters.phrases import BREAK, CANDIDATES, FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases
+from dspark.training.dataset import Batch, make_batch
+from dspark.training.losses import Teaching
+from dspark.training.shards import Conversation
+
+Drafted = Callable[[Batch], tuple[Tensor, Tensor | None, Teaching]]
+
+REPEAT = 8
+"""What follows so many tokens that a conversation has had before is a loop or a quotation, and is left out."""
+MOST_ANSWERS, ANCHORS = 400, 96
+PAST_A_MISS = 0.25
+"""The chance that a row counts though the network misses the one before: corrected, it may not."""
+LEAST_ROWS, JUDGE_EVERY = 1000, 5
+"""A lane needs so many rows to fit on. One of so many of its answers is not fitted on, and judges the fit."""
+OTHERS = 8
+"""The target's likeliest tokens that count in a row's acceptance though they are no candidates."""
+STEPS, STEP_ROWS, LEARNING_RATE = 800, 256, 0.01
+COLD_SHARPNESS, COLD_POWER = 1.5, 0.6
+"""A cold draft counts only if it is the argmax. The loss nears that by a sharper softmax, and by a power of the label's
+chance in place of its logarithm, which would be ruled by hopeless rows."""
+_MATCH, _IS_REPEATED, _IS_UNDRAFTED = 3, 4, 2
+"""Places among the features."""
+
+
+@dataclass(frozen=True, slots=True)
+class Fitted:
+    """before, after: the share of drafts that are accepted, on answers that neither text nor fit has seen, in a cold
+    and in a sampled text; before is with the copy bias alone.
+    """
+
+    phrases: Phrases
+    before: list[float]
+    after: list[float]
+
+    @property
+    def gains(self) -> bool:
+        return sum(self.after) > sum(self.before)
+
+    def __str__(self) -> str:
+        cold, sampled = (f"{old:.1%} to {new:.1%}" for old, new in zip(self.before, self.after, strict=True))
+        return f"from {cold} at T = 0, and from {sampled} at T = 1"
+
+
+class _Rows(NamedTuple):
+    """Positions of blocks. Columns are the candidates, then OTHERS; logits are relative to the network's best.
+
+    features [N, CANDIDATES, FEATURES]; logits, the target's chances and is_label [N, columns], with -inf for no token;
+    rest [N, 2]: log-sum-exp of all other logits, sharpened and not; greedy [N]; answer [N]: its number.
+    """
+
+    features: Tensor
+    logits: Tensor
+    chances: Tensor
+    is_label: Tensor
+    rest: Tensor
+    greedy: Tensor
+    answer: Tensor
+
+    def at(self, rows: Tensor) -> _Rows:
+        return _Rows(*(part[rows] for part in self))
+
+
+def corpus_text(answers: Sequence[Conversation], most: int = served.MOST_TOKENS) -> NDArray[np.int32]:
+    """The answers' tokens without their repeats, `most` at most. Prompts are not in it."""
+    text = array("i")
+    for answer in answers:
+        tokens, seen = answer.tokens.tolist(), set()
+        for position, token in enumerate(tokens):
+            run = tuple(tokens[max(0, position - REPEAT) : position + 1])
+            if position >= answer.answer_start and run not in seen:
+                text.append(token)
+            elif text and text[-1] != BREAK:
+                text.append(BREAK)
+            seen.add(run)
+        if len(text) >= most:
+            break
+    return np.array(text[:most], np.int32)
+
+
+def fit(
+    text: NDArray[np.int32],
+    held_out: Sequence[Conversation],
+    drafted: Drafted,
+    draft_ids: Tensor,
+    config: BlockSizes,
+) -> Fitted | None:
+    """None if too little is held out."""
+    generator = torch.Generator().manual_seed(1)
+    first = torch.randn(FEATURES, HIDDEN, generator=generator) / FEATURES**0.5
+    weights = [first, torch.zeros(OUTPUTS, HIDDEN), torch.zeros(2)]
+    index = PhraseIndex(_phrases(text, weights), draft_ids.numpy(), config.vocab_size)
+    parts = _all_rows(index, held_out[:MOST_ANSWERS], drafted, draft_ids, config.block_size, generator)
+    rows = _Rows(*map(torch.cat, zip(*parts, strict=True)))
+    fitting, judging = [], []
+    for lane in (rows.greedy, ~rows.greedy):
+        numbers = (lane if lane.any() else ~lane).nonzero()[:, 0]  # answers of one lane only serve the other too
+        judges = torch.unique(rows.answer[numbers], return_inverse=True)[1] % JUDGE_EVERY == 0
+        fitting.append(numbers[~judges])
+        judging.append(rows.at(numbers[judges]))
+    if min(map(len, fitting)) < LEAST_ROWS:
+        return None
+    weights = _trained(rows, fitting, weights, generator)
+    before = [_mean_accepted(judged, _copy_biases(judged, lane), lane) for lane, judged in enumerate(judging)]
+    after = [
+        _mean_accepted(judged, _perceived(judged, *weights[:2])[..., lane], lane) for lane, judged in enumerate(judging)
+    ]
+    return Fitted(_phrases(text, weights), before, after)
+
+
+def _phrases(text: NDArray[np.int32], weights: Sequence[Tensor]) -> Phrases:
+    return Phrases(text, *(weight.numpy() for weight in weights))
+
+
+def _all_rows(
+    index: PhraseIndex,
+    answers: Sequence[Conversation],
+    drafted: Drafted,
+    draft_ids: Tensor,
+    block: int,
+    generator: torch.Generator,
+) -> Iterator[_Rows]:
+    for number, answer in enumerate(answers):
+        batch = make_batch([answer], min(ANCHORS, answer.positions - answer.answer_start + 1), block, generator)
+        with torch.no_grad():
+            logits, heads, teaching = drafted(batch)
+        logits, heads = logits.float().cpu(), torch.zeros(logits.shape[:2]) if heads is None else heads.cpu()
+        passed = logits.argmax(-1) == teaching.labels.cpu()
+        passed |= torch.rand(passed.shape, generator=generator) < PAST_A_MISS
+        counts = batch.valid[0] & F.pad(passed.cummin(1).values[:, :-1], (1, 0), value=True)
+        text = array("q", answer.tokens.tolist())
+        anchors, chains = batch.anchors[0].tolist(), batch.block_tokens[0].tolist()
+        found = [
+            index.candidates(logits[a, row].numpy(), text, anchors[a], chains[a][: row + 1], float(heads[a, row]))
+            for a, row in counts.nonzero().tolist()
+        ]
+        teacher = batch.teacher_ids[0][counts], batch.teacher_probabilities[0][counts]
+        marks = torch.full((len(found),), answer.temperature == 0), torch.full((len(found),), number)
+        yield _Rows(*_columns(found, logits[counts], *teacher, draft_ids), *marks)
+
+
+def _columns(
+    found: Sequence[served.Candidates], logits: Tensor, best: Tensor, chances: Tensor, draft_ids: Tensor
+) -> tuple[Tensor, Tensor, Tensor, Tensor, Tensor]:
+    """The first fields of `_Rows`. best, chances: the target's likeliest tokens, descending."""
+    tokens, features = np.full((len(found), CANDIDATES), -1), np.zeros((len(found), CANDIDATES, FEATURES), np.float16)
+    for row, candidates in enumerate(found):
+        tokens[row, : len(candidates.tokens)], features[row, : len(candidates.tokens)] = candidates[:2]
+    own, others = torch.from_numpy(tokens), best[:, :OTHERS]
+    is_other = torch.isin(others, draft_ids) & (others[:, :, None] != own[:, None]).all(-1)
+    columns = torch.cat([own, others.where(is_other, -1)], dim=1)
+    places = torch.searchsorted(draft_ids, columns).clamp(max=len(draft_ids) - 1)
+    is_drafted = draft_ids[places] == columns
+    relative = logits - logits.amax(1, keepdim=True)
+    shown = relative.gather(1, places).where(is_drafted, served.UNDRAFTED).where(columns >= 0, -torch.inf)
+    relative.scatter_add_(1, places, torch.zeros(places.shape).masked_fill(is_drafted, -torch.inf))
+    rest = torch.stack([(COLD_SHARPNESS * relative).logsumexp(1), relative.logsumexp(1)], dim=1)
+    is_best = columns[:, :, None] == best[:, None]
+    return torch.from_numpy(features), shown, (is_best * chances[:, None]).sum(-1), is_best[..., 0], rest
+
+
+def _perceived(rows: _Rows, first: Tensor, second: Tensor) -> Tensor:
+    return (rows.features.float() @ first).relu() @ second.T
+
+
+def _corrected(rows: _Rows, changes: Tensor) -> Tensor:
+    return rows.logits + F.pad(changes, (0, rows.logits.shape[1] - CANDIDATES))
+
+
+def _copy_biases(rows: _Rows, lane: int) -> Tensor:
+    """What `BlockDrafter` does without phrases, as changes of the candidates' logits."""
+    features, bias = rows.features.float(), (served.COLD_COPY_BIAS, served.SAMPLED_COPY_BIAS)[lane]
+    longest = max(bias)
+    matched = (features[..., _MATCH].expm1().round() * features[..., _IS_REPEATED]).long().clamp(max=longest)
+    biases = torch.tensor([bias.get(length, 0.0) for length in range(longest + 1)])[matched]
+    return biases.where(features[..., _IS_UNDRAFTED] == 0, torch.where(matched == longest, 100.0, -100.0))
+
+
+def _leads(logits: Tensor) -> tuple[Tensor, Tensor]:
+    """The winner among the candidates of each row, and its lead."""
+    values, places = logits[:, :CANDIDATES].topk(2)
+    return places[:, 0], (values[:, 0] - values[:, 1]).clamp(max=-served.LOWEST)
+
+
+def _overlap(rows: _Rows, logits: Tensor) -> Tensor:
+    drafts = torch.cat([logits, rows.rest[:, 1:]], dim=1).softmax(1)[:, :-1]
+    return torch.minimum(drafts, rows.chances).sum(1)
+
+
+def _accepted(rows: _Rows, logits: Tensor, lane: int) -> Tensor:
+    """The chance of each row's draft, as a worker would make it of these corrected logits."""
+    (winners, leads), each = _leads(logits), torch.arange(len(logits))
+    if lane == 0:
+        return rows.is_label[each, logits.argmax(1)].float()
+    undrafted = F.pad(rows.features[..., _IS_UNDRAFTED] > 0, (0, logits.shape[1] - CANDIDATES))
+    outright = undrafted[each, winners] & (leads > served.MARGINS[lane])
+    return rows.chances[each, winners].where(outright, _overlap(rows, logits.masked_fill(undrafted, -torch.inf)))
+
+
+def _mean_accepted(rows: _Rows, changes: Tensor, lane: int) -> float:
+    return float(_accepted(rows, _corrected(rows, changes), lane).mean())
+
+
+def _loss(rows: _Rows, lane: int, first: Tensor, second: Tensor, leads: Tensor) -> Tensor:
+    outputs = _perceived(rows, first, second)
+    logits = _corrected(rows, outputs[..., lane])
+    if lane == 0:
+        drafts = torch.cat([COLD_SHARPNESS * logits, rows.rest[:, :1]], dim=1).softmax(1)[:, :-1]
+        missed = -((drafts * rows.is_label).sum(1) + 1e-6).pow(COLD_POWER) / COLD_POWER
+    else:
+        missed = -_overlap(rows, logits)
+    winners, lead = _leads(logits.detach())
+    beliefs = outputs[torch.arange(len(logits)), winners, 2 + lane] + leads[lane] * lead.log1p()
+    accepted = _accepted(rows, logits.detach(), lane).clamp(max=1)
+    return missed.mean() + 0.2 * F.binary_cross_entropy_with_logits(beliefs, accepted)
+
+
+def _trained(rows: _Rows, lanes: Sequence[Tensor], weights: list[Tensor], generator: torch.Generator) -> list[Tensor]:
+    """lanes: the numbers of the cold and of the sampled rows."""
+    weights = [weight.clone().requires_grad_() for weight in weights]
+    optimiser = torch.optim.AdamW(weights, LEARNING_RATE, weight_decay=0.05)
+    for step in range(STEPS):
+        optimiser.param_groups[0]["lr"] = LEARNING_RATE * (1 - step / STEPS)
+        optimiser.zero_grad()
+        for lane, numbers in enumerate(lanes):
+            picked = numbers[torch.randint(len(numbers), (STEP_ROWS,), generator=generator)]
+            _loss(rows.at(picked), lane, *weights).backward()  # type: ignore[no-untyped-call]
+        optimiser.step()
+    return [weight.detach() for weight in weights]
