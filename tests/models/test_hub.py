@@ -15,6 +15,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.generation_config import generation_config
 from dspark.models.files.hub import locate_drafter
 from dspark.models.files.source import open_target
+from dspark.models.files.weight_files import PHRASES
 
 COMMIT = "c" * 40
 
@@ -95,6 +96,11 @@ def test_a_drafter_is_downloaded_once(hub, tiny_pair, tmp_path, monkeypatch):
     assert locate_drafter("org/Tiny").is_dir()
     assert not locate_drafter("original/checkpoint").exists()
     assert hub.asked == []
+
+
+def test_a_drafters_phrases_come_with_it(hub, tiny_pair):
+    hub.files = {file.name: file.read_bytes() for file in tiny_pair.drafter.iterdir()} | {PHRASES: b"packed"}
+    assert (locate_drafter("org/Tiny") / PHRASES).read_bytes() == b"packed"
 
 
 def test_an_interrupted_download_goes_on(hub):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise
 
 import pytest
 import torch
@@ -327,3 +328,12 @@ def test_adam_sees_the_gradient_for_whitened_inputs(make_trainer: MakeTrainer) -
     trainer._step()
     trainer._whitenings["fc.weight"].whiten(plain[0])
     torch.testing.assert_close(trainer._optimiser.state[fc]["exp_avg"], 0.1 * plain[0], rtol=1e-4, atol=0)
+
+
+def test_the_inputs_are_measured_anew_as_the_weights_move(make_trainer: MakeTrainer, monkeypatch) -> None:
+    monkeypatch.setattr("dspark.training.trainer.WHITEN_EVERY", 2)
+    trainer, sizes = make_trainer(), []
+    for _ in range(4):
+        trainer._step()
+        sizes.append(trainer._whitenings["layers.0.mlp.down_proj.weight"].sizes)
+    assert [torch.equal(*pair) for pair in pairwise(sizes)] == [True, False, True]
