@@ -34,6 +34,9 @@ class Repeating:
     def record(self, _position, _tokens):
         pass
 
+    def index(self):
+        pass
+
     def tail(self, _position):
         return ()
 
