@@ -200,3 +200,20 @@ def test_a_worker_drafts_a_checkpoints_phrase_under_the_same_identity(tmp_path):
     (directory / PHRASES).write_bytes(trusting([5, 6, 20, 21, 22], cold=1000).packed())
     assert drafts(True) == [20, 21, 22] != plain == drafts(False)
     assert spec.compatibility(target, bytes(32)) == identity
+
+
+def test_a_worker_says_when_it_cannot_use_the_phrases_that_are_there(tmp_path, monkeypatch, caplog):
+    target = open_outline(str(write_target(tmp_path / "target")))
+    directory = write_drafter(tmp_path / "drafter", tmp_path / "target")
+    monkeypatch.setattr(phrases, "obstacle", lambda: "they need the compiled library")
+
+    def said(copy):
+        caplog.clear()
+        with caplog.at_level("INFO", "dspark.drafter_kinds"):
+            dspark_checkpoint.load(directory, target, Loading("cpu", "fp32", 1, 32, copy=copy))
+        return "phrases are left out" in caplog.text and "compiled library" in caplog.text
+
+    assert not said(True)
+    (directory / PHRASES).write_bytes(trusting([5, 6]).packed())
+    assert said(True)
+    assert not said(False)

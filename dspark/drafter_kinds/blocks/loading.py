@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -15,10 +16,13 @@ from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
 from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.models.drafters import phrases
 from dspark.models.drafters.block_sizes import BlockSizes
+from dspark.models.files.weight_files import PHRASES
 
 if TYPE_CHECKING:
     from dspark.drafter_kinds.on_device.block_steps import BlockSteps
     from dspark.drafter_kinds.on_device.sharded_steps import ShardedSteps
+
+logger = logging.getLogger(__name__)
 
 
 def lead(
@@ -32,15 +36,13 @@ def lead(
 
     directory: where it may have phrases.
     """
+    index = _phrases(directory, draft_ids, whole.vocab_size, loading) if directory and loading.copy else None
     if loading.device != "cpu":
         from dspark.drafter_kinds.on_device.block_drafter import DeviceBlockDrafter
 
         return DeviceBlockDrafter(_on_device(network, whole, draft_ids, loading), draft_ids, loading.length)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, whole)
-    index = None
-    if directory and loading.copy and not phrases.obstacle() and (found := phrases.read(directory, whole.vocab_size)):
-        index = phrases.PhraseIndex(found, draft_ids, whole.vocab_size)
     return BlockDrafter(network, draft_ids, loading.slots, loading.length, copy=loading.copy, phrases=index)
 
 
@@ -51,6 +53,16 @@ def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32
         cast("ShardedSteps", _on_device(network, whole, draft_ids, loading)).follow()
     else:
         ShardedNetwork(loading.group, network, whole).follow()
+
+
+def _phrases(directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading: Loading) -> phrases.PhraseIndex | None:
+    obstacle = phrases.obstacle() if loading.device == "cpu" else "only a worker on a CPU looks them up"
+    if obstacle is None:
+        found = phrases.read(directory, vocab)
+        return phrases.PhraseIndex(found, draft_ids, vocab) if found else None
+    if (directory / PHRASES).is_file():
+        logger.info("the drafter's phrases are left out, so fewer drafts will be accepted: %s", obstacle)
+    return None
 
 
 def _on_device(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> BlockSteps:
