@@ -22,6 +22,23 @@ from dspark_proto import Compatibility, Dtype
 
 METHOD = "dspark"
 
+_FIRST_MAP = bytes.fromhex("57bdeed392d255615d82b506e887d9a2daf4997f3d88287726108bb525c6c765")
+_PREDECESSORS = {
+    "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279": (
+        "3885fba2afc62036e04db2b79643bff7d63ab47bf21eea42e255d8020983d5d4",
+        _FIRST_MAP,
+    ),
+    "digest-whole-files:3f40807fc3884ea74c5a94495acbe58c": (
+        "digest-whole-files:cc59fb6c38eb67689fee62ecf905b68b",
+        _FIRST_MAP,
+    ),
+}
+"""By the digest of SmolLM2-360M's shipped drafter: the identity and token map of the one that earlier releases ship.
+
+HELLO names that one, so that a default verifier and a default worker can be upgraded one after the other. Either
+drafter serves either verifier: they read the same taps, and the wire has the target's token ids.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class CheckpointSpec:
@@ -66,10 +83,12 @@ class CheckpointSpec:
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         stored = StoredDrafter(self.location)
+        digest = file_digest(stored.files, target.digest_whole_files)
+        identity, token_map = _PREDECESSORS.get(digest) or (digest, token_map_hash(stored.draft_ids))
         return Compatibility(
             vocab_size=self.vocab_size,
-            token_map_hash=token_map_hash(stored.draft_ids),
-            draft_identity=file_digest(stored.files, target.digest_whole_files),
+            token_map_hash=token_map,
+            draft_identity=identity,
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
             tap_layers=self.target_layer_ids,

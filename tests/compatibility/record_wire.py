@@ -43,18 +43,21 @@ def started(tree, *words):
             process.terminate()
 
 
-def serve(worker_tree, verifier_tree, capture=None):
-    """The answers to a greedy request and to a sampled one."""
+def serve(worker_tree, verifier_tree, capture=None, target=None):
+    """The answers to a greedy request and to a sampled one. target: with the drafter that each tree ships for it."""
+    machine = ("--target", target, *MACHINE[2:]) if target else MACHINE
+    drafter = () if target else ("--drafter", PAIR.drafter)
+    speculative = '{"method": "dspark"}' if target else PAIR.speculative()
     with ExitStack() as stack:
-        worker = ("worker", *MACHINE, "--drafter", PAIR.drafter, "--listen", "tcp://127.0.0.1:0")
+        worker = ("worker", *machine, *drafter, "--listen", "tcp://127.0.0.1:0")
         address = stack.enter_context(started(worker_tree, *worker))
         if capture:
             recorder = ("conformance", "capture", "--to", address, "--output", capture)
             address = stack.enter_context(started(worker_tree, *recorder))
-        drafting = ("--worker", address, "--speculative-config", PAIR.speculative(), "--draft-deadline-ms", "60000")
+        drafting = ("--worker", address, "--speculative-config", speculative, "--draft-deadline-ms", "60000")
         has_option = (verifier_tree / "dspark" / "app" / "settings.py").exists()  # the first release always drafts
         depth = ("--fixed-depth",) if has_option else ()
-        url = stack.enter_context(started(verifier_tree, "spark", *MACHINE, "--port", "0", *drafting, *depth))
+        url = stack.enter_context(started(verifier_tree, "spark", *machine, "--port", "0", *drafting, *depth))
         client = stack.enter_context(httpx.Client(base_url=url, timeout=300, trust_env=False))
         body = {"prompt": "hello hello", "max_tokens": 12, "ignore_eos": True}
         return [client.post("/v1/completions", json=body | {"temperature": t}).json() for t in (0, 0.7)]

@@ -6,10 +6,12 @@ from dataclasses import asdict, replace
 
 import pytest
 
+from dspark.app.default_pair import TARGET
 from dspark.models.drafters import drafter_config
 from dspark.models.files.source import open_target
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
+from dspark.speculative import DEFAULT_DRAFTER
 from dspark_proto import HelloParameters, ProposalReady, VerifierConnection, decode_frame
 from dspark_proto.capture import Direction, LiveDrafter, OwnDrafter, read_frames, replay
 from dspark_proto.hello import CAPACITIES, Hello
@@ -91,13 +93,27 @@ def test_todays_worker_drafts_for_the_released_verifier():
     assert report.equivalent >= 3, "ACCEPT, a greedy reply and a sampled one"
 
 
+@pytest.mark.parametrize(
+    ("whole", "identity"),
+    [
+        (False, "3885fba2afc62036e04db2b79643bff7d63ab47bf21eea42e255d8020983d5d4"),
+        (True, "digest-whole-files:cc59fb6c38eb67689fee62ecf905b68b"),
+    ],
+)
+def test_the_default_drafter_is_called_as_in_4975fc1(whole, identity):
+    source = open_target(str(PAIR.target), whole)
+    said = compatibility(source, source.tokenizer(), DEFAULT_DRAFTER, drafter_config.read(DEFAULT_DRAFTER))
+    assert (said.draft_identity, said.tap_layers, said.tap_width) == (identity, (2, 9, 16, 23, 30), 960)
+    assert said.token_map_hash.hex() == "57bdeed392d255615d82b506e887d9a2daf4997f3d88287726108bb525c6c765"
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RELEASES)
-def test_released_processes_and_todays_serve_together(tmp_path, commit):
+@pytest.mark.parametrize(("commit", "target"), [*((commit, None) for commit in RELEASES), (RELEASES[1], TARGET)])
+def test_released_processes_and_todays_serve_together(tmp_path, commit, target):
     try:
         release = unpack_release(tmp_path, commit)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("this checkout lacks the released commit")
-    old_worker, old_verifier = serve(release, ROOT), serve(ROOT, release)
+    old_worker, old_verifier = serve(release, ROOT, target=target), serve(ROOT, release, target=target)
     assert old_worker[0]["choices"][0]["text"] == old_verifier[0]["choices"][0]["text"]
     assert all(answer["speculation"]["verified"] > 0 for answer in old_worker + old_verifier)
