@@ -1,4 +1,4 @@
-/* What a prefix of drafts keeps by going on, for every supported token: the sums of block verification.
+/* What a prefix of drafts keeps by going on, for every supported token, and the token behind it: block verification.
  *
  * Purpose: speed, and nothing else. dspark/sampling/block_verification.py computes the same in Python's integers, and
  * is the fallback and the judge; the names are those of its head. All that rows.c says about refusals and memory holds
@@ -37,6 +37,16 @@ static void write_wide(wide value, uint64_t *words)
     words[1] = (uint64_t)(value >> 64);
 }
 
+static wide read_wide(uint64_t low, uint64_t high) { return (wide)high << 64 | low; }
+
+VECTOR static uint64_t sum_of(const int64_t *tickets, int64_t length)
+{
+    uint64_t sum = 0;
+    for (int64_t i = 0; i < length; i++)
+        sum += (uint64_t)tickets[i];
+    return sum;
+}
+
 #endif
 
 /* shares[i] = K c w' of ids[i], and their sum behind the last one; two words each, the lower one first.
@@ -69,4 +79,34 @@ EXPORT int64_t dspark_block_shares(const int64_t *tickets, int64_t vocab, const 
     (void)tickets, (void)vocab, (void)ids, (void)counts, (void)entries, (void)weight, (void)shares;
     return REFUSED;
 #endif
+}
+
+/* The first token at which the cumulative mass w a - K c w' is above `chosen`, which comes in two words.
+ *
+ * The other arguments are those of dspark_block_shares, with the shares that it has made of them. Returns -1 for ids
+ * that do not ascend in the vocabulary, and when the masses do not reach so far. */
+EXPORT int64_t dspark_block_token(const int64_t *tickets, int64_t vocab, const int32_t *ids, int64_t entries,
+                                  int64_t weight, const uint64_t *shares, const uint64_t *chosen)
+{
+#ifdef __SIZEOF_INT128__
+    wide left = read_wide(chosen[0], chosen[1]);
+    /* A stretch ends with a supported token, or with the vocabulary. */
+    for (int64_t i = 0, first = 0; i <= entries; i++) {
+        const int64_t stop = i < entries ? (int64_t)ids[i] + 1 : vocab;
+        if (stop < first + (i < entries) || stop > vocab)
+            return REFUSED;
+        const wide share = i < entries ? read_wide(shares[2 * i], shares[2 * i + 1]) : 0;
+        const wide mass = (wide)weight * sum_of(tickets + first, stop - first) - share;
+        if (mass > left) {
+            for (wide own; first < stop - 1 && (own = (wide)weight * (uint64_t)tickets[first]) <= left; first++)
+                left -= own;
+            return first;
+        }
+        left -= mass;
+        first = stop;
+    }
+#else
+    (void)tickets, (void)vocab, (void)ids, (void)entries, (void)weight, (void)shares, (void)chosen;
+#endif
+    return REFUSED;
 }

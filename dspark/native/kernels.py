@@ -37,6 +37,14 @@ _PHILOX_INPUTS = 6
 _LARGEST_MASS = 2**29
 _LARGEST_WEIGHT = 2**60
 
+_team = (0, 1)
+
+
+def share_rows(run: int, threads: int) -> None:
+    """From now on, so many threads make each target row, with the same bits. run: the address of `dspark_team_run`."""
+    global _team
+    _team = (run, threads)
+
 
 def exponentiate(values: Array) -> bool:
     """Replace values <= 0, float64 of any shape, by their exponentials; False when numpy has to do it."""
@@ -54,7 +62,7 @@ def target_row(logits: Array, temperature: float) -> Int64s | None:
     logits = _plain(logits)
     tickets, scratch = np.empty(logits.size, np.int64), np.empty(logits.size, np.float32)
     refused = library.dspark_target_row(
-        address_of(logits), logits.size, temperature, address_of(tickets), address_of(scratch)
+        address_of(logits), logits.size, temperature, address_of(tickets), address_of(scratch), *_team
     )
     return None if refused else tickets
 
@@ -74,6 +82,18 @@ def block_shares(tickets: Int64s, ids: Int32s, counts: Int64s, weight: int) -> U
         address_of(tickets), tickets.size, address_of(ids), address_of(counts), ids.size, weight, address_of(shares)
     )
     return None if refused else shares
+
+
+def block_token(tickets: Int64s, ids: Int32s, weight: int, shares: Uint64s, chosen: int) -> int | None:
+    """The first token whose cumulative mass is above ``chosen``. shares: `block_shares` of the same arguments."""
+    library = native.choice().library
+    if library is None or not 0 <= chosen <= _LARGEST_WEIGHT**2:
+        return None
+    tickets, ids, words = _plain(tickets), _plain(ids), pack("2Q", chosen % 2**64, chosen >> 64)
+    token: int = library.dspark_block_token(
+        address_of(tickets), tickets.size, address_of(ids), ids.size, weight, address_of(shares), words
+    )
+    return None if token < 0 else token
 
 
 def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:

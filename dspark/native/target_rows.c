@@ -192,17 +192,80 @@ VECTOR static Floors take_target_floors(int64_t *slots, int64_t length, double t
     return floors;
 }
 
-/* Tickets of finite logits with this peak. Returns 0, or -1 where numpy would refuse. */
-static int64_t finite_row(const float *logits, int64_t length, Scale scale, int64_t *tickets)
+enum {
+    PARTS = 16,         /* of a row that threads share: subtrees of the pairwise sum, so that no bit depends on them */
+    SHARED = PARTS << 9 /* a shorter row is done before another thread has begun */
+};
+
+/* dspark_team_run, which the library of the passes lends. */
+typedef void team_run(void (*work)(void *, int, int), void *context, int members);
+
+typedef struct {
+    team_run *run;
+    int64_t members;
+} Team;
+
+typedef struct {
+    const float *logits;
+    Scale scale;
+    int64_t *tickets, bounds[PARTS + 1];
+    int parts;
+    double sums[PARTS];
+    Floors floors[PARTS];
+} Row;
+
+static void weigh_share(void *context, int number, int members)
 {
-    const double total = weigh(logits, length, scale, tickets);
-    if (!(total >= 1.0 && total <= (double)length))
+    Row *row = context;
+    for (int i = row->parts * number / members; i < row->parts * (number + 1) / members; i++) {
+        const int64_t first = row->bounds[i];
+        row->sums[i] = weigh(row->logits + first, row->bounds[i + 1] - first, row->scale, row->tickets + first);
+    }
+}
+
+/* sums[0] is the total by now. */
+static void floor_share(void *context, int number, int members)
+{
+    Row *row = context;
+    for (int i = row->parts * number / members; i < row->parts * (number + 1) / members; i++) {
+        const int64_t first = row->bounds[i];
+        row->floors[i] = take_target_floors(row->tickets + first, row->bounds[i + 1] - first, row->sums[0]);
+    }
+}
+
+static void on_all_parts(void (*work)(void *, int, int), Row *row, Team team)
+{
+    if (row->parts > 1)
+        team.run(work, row, team.members < PARTS ? (int)team.members : PARTS);
+    else
+        work(row, 0, 1);
+}
+
+/* Tickets of finite logits with this peak. Returns 0, or -1 where numpy would refuse. */
+static int64_t finite_row(const float *logits, int64_t length, Scale scale, int64_t *tickets, Team team)
+{
+    const int parts = team.members > 1 && length >= SHARED ? PARTS : 1;
+    Row row = {.logits = logits, .scale = scale, .tickets = tickets, .parts = parts};
+    row.bounds[parts] = length;
+    for (int step = parts; step > 1; step /= 2)
+        for (int i = 0; i < parts; i += step)
+            row.bounds[i + step / 2] = row.bounds[i] + left_half(row.bounds[i + step] - row.bounds[i]);
+    on_all_parts(weigh_share, &row, team);
+    for (int step = 1; step < parts; step *= 2)
+        for (int i = 0; i < parts; i += 2 * step)
+            row.sums[i] += row.sums[i + step];
+    if (!(row.sums[0] >= 1.0 && row.sums[0] <= (double)length))
         return REFUSED;
-    const Floors floors = take_target_floors(tickets, length, total);
-    const int64_t leftover = TOTAL - floors.sum;
+    on_all_parts(floor_share, &row, team);
+    int64_t leftover = TOTAL, place = -1;
+    for (int i = 0; i < parts; i++) {
+        leftover -= row.floors[i].sum;
+        if (place < 0 && row.floors[i].place >= 0)
+            place = row.bounds[i] + row.floors[i].place;
+    }
     if (leftover > length + SLACK || leftover < -(length + SLACK))
         return REFUSED;
-    tickets[floors.place] += leftover;
+    tickets[place] += leftover;
     return 0;
 }
 
@@ -241,11 +304,12 @@ static void spread(const float *logits, int64_t length, int64_t found, int64_t *
 
 /* Tickets with sum 2**60 of one row of logits at a temperature > 0; -inf is a removed token, which takes no part.
  *
- * logits, tickets [length], length >= 1; scratch: length entries. Returns 0, or -1 for a row that numpy would
- * refuse: NaN, +inf, or no finite logit. */
+ * logits, tickets [length], length >= 1; scratch: length entries. run, members: a `Team`; one member needs no `run`.
+ * Returns 0, or -1 for a row that numpy would refuse: NaN, +inf, or no finite logit. */
 EXPORT int64_t dspark_target_row(const float *logits, int64_t length, double temperature, int64_t *tickets,
-                                 float *scratch)
+                                 float *scratch, team_run *run, int64_t members)
 {
+    const Team team = {run, members};
     int32_t highest, lowest;
     float peak;
     find_ends(logits, length, &highest, &lowest);
@@ -255,9 +319,9 @@ EXPORT int64_t dspark_target_row(const float *logits, int64_t length, double tem
     memcpy(&peak, &bits, sizeof peak);
     const Scale scale = {peak, temperature};
     if (lowest > RANK_OF_MINUS_INF)
-        return finite_row(logits, length, scale, tickets);
+        return finite_row(logits, length, scale, tickets, team);
     const int64_t found = keep_finite(logits, length, scratch);
-    if (finite_row(scratch, found, scale, tickets) < 0)
+    if (finite_row(scratch, found, scale, tickets, team) < 0)
         return REFUSED;
     spread(logits, length, found, tickets);
     return 0;

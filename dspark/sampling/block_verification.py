@@ -92,20 +92,19 @@ class Branch:
     def _ticket(self, token: int) -> int:
         return int(self.tickets[token])
 
-    @cached_property
-    def _cumulative(self) -> Int64s:
-        """Tickets up to and with each supported id, and last of all their total."""
-        behind = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
-        return np.add.reduceat(self.tickets, np.concatenate(([0], behind))).cumsum()
-
     @property
     def _held(self) -> int:
-        return int(self._cumulative[-1])
+        return int(self.tickets.sum())
 
     def _token_at(self, chosen: int) -> int:
+        if (shares := self._native_shares) is not None:
+            token = kernels.block_token(self.tickets, self.row.ids, self.weight, shares, chosen)
+            if token is not None:
+                return token
         # Outside the support masses are w a: there the cumulative tickets serve, less what supported ids below gave.
-        cumulative, given = self._cumulative, [0, *accumulate(self._shares)]
-        entries = range(len(self.row))
+        behind = self.row.ids[self.row.ids < self.tickets.size - 1] + 1
+        cumulative = np.add.reduceat(self.tickets, np.concatenate(([0], behind))).cumsum()
+        given, entries = [0, *accumulate(self._shares)], range(len(self.row))
         passed = bisect_right(entries, chosen, key=lambda i: self.weight * int(cumulative[i]) - given[i + 1])
         return first_above(self.tickets, (chosen + given[passed]) // self.weight)
 
@@ -115,8 +114,6 @@ class Branch:
     @cached_property
     def _shares(self) -> list[int]:
         """K c w' of every supported token: what is kept by going on to it."""
-        if self._native_shares is not None:
-            return [low | high << 64 for low, high in self._native_shares[:-1].tolist()]
         scale = self.grid.scale
         pairs = zip(self.tickets[self.row.ids].tolist(), self.row.counts.tolist(), strict=True)
         return [scale * count * self._weight_with(ticket, count) for ticket, count in pairs]

@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from itertools import accumulate
 from operator import mul
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 Number: TypeAlias = float | Fraction
 """Serving uses floats; proofs pass fractions through the same code."""
@@ -53,8 +53,7 @@ class PastRound:
     accepted: int
 
 
-@dataclass(frozen=True, slots=True)
-class Visible:
+class Visible(NamedTuple):
     """All that a stopping rule may look at when it decides on one draft.
 
     request, position: which draft; positions count from 1. confidences: c_1 .. c_position of this request, each a

@@ -11,6 +11,7 @@ from pathlib import Path
 from dspark import context_length
 from dspark.models.files.source import TargetSource, open_target
 from dspark.models.packed import step_library
+from dspark.models.packed.target import PackedTarget
 from dspark.models.packed.weights import best_instructions
 from dspark.models.segments import Target
 from dspark.models.serving import load_for_serving
@@ -130,7 +131,7 @@ def follow(settings: SparkSettings, group: RankGroup) -> None:
 
 
 def _load(settings: SparkSettings, source: TargetSource, length: int, share: Share | None = None) -> tuple[Target, str]:
-    return load_for_serving(
+    model, dtype = load_for_serving(
         source,
         device=settings.device,
         dtype=settings.dtype,
@@ -141,6 +142,9 @@ def _load(settings: SparkSettings, source: TargetSource, length: int, share: Sha
         share=share,
         keep_logits=True,
     )
+    if isinstance(model, PackedTarget):
+        step_library.lend_team(settings.threads)
+    return model, dtype
 
 
 def _kernels(dtype: str, device: str) -> str:

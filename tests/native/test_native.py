@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from dspark import native
+from dspark.models.packed import step_library
 from dspark.native import kernels
 from dspark.sampling.apportionment import allocate_rows, softmax64, top_indices_rows
 from dspark.sampling.audit import AuditPlan, audit_rows
@@ -198,6 +199,22 @@ def test_rows_without_a_law_are_left_to_numpy_which_says_why(place: int) -> None
     assert kernels.target_row(np.full(63, -np.inf, np.float32), 1.0) is None
 
 
+@pytest.mark.parametrize("vocab", [8191, 8192, 8201, 49_152, 151_643])
+def test_a_target_row_has_the_same_bits_in_any_number_of_threads(monkeypatch, vocab: int) -> None:
+    rng = np.random.default_rng(vocab)
+    logits = (3 * rng.standard_normal(vocab)).astype(np.float32)
+    logits[[vocab // 3, vocab - 1]] = 20  # the leftover goes to the first of equal peaks
+    rows = [logits, np.where(rng.random(vocab) < 0.1, -np.inf, logits).astype(np.float32)]
+    with native.using(NUMPY):
+        expected = [target_row(row, SamplingPolicy(0.7)).tobytes() for row in rows]
+    monkeypatch.setattr(kernels, "_team", kernels._team)
+    for threads in (1, 2, 3, 40):
+        step_library.lend_team(threads)
+        assert kernels._team[1] == threads
+        assert [kernels.target_row(row, 0.7).tobytes() for row in rows] == expected
+        step_library.rest()
+
+
 def test_target_rows_that_the_kernel_does_not_take() -> None:
     logits = np.zeros(8, np.float32)
     assert kernels.target_row(logits, 1.0) is not None
@@ -277,10 +294,26 @@ def test_what_a_prefix_keeps_by_going_on_is_what_python_says(seed: int) -> None:
         with native.using(NUMPY):
             judge = Branch(branch.weight, branch.tickets, branch.row, STANDARD)
             assert words == [*judge._shares, judge._going_on]
-        assert (branch._shares, branch._going_on) == (judge._shares, judge._going_on)
-        if branch._going_on < branch.weight * TOTAL:
-            for coin in (0, 2**63, 2**64 - 1):
-                assert branch.correction(coin) == judge.correction(coin)
+        assert branch._going_on == judge._going_on
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_the_token_behind_a_prefix_is_the_first_whose_cumulative_mass_is_above_the_number(seed: int) -> None:
+    for branch in branches_of(seed):
+        tickets, ids, weight = branch.tickets, branch.row.ids, branch.weight
+        masses = [weight * ticket for ticket in tickets.tolist()]
+        for token, share in zip(ids.tolist(), branch._shares, strict=True):
+            masses[token] -= share
+        shares, reached = kernels.block_shares(tickets, ids, branch.row.counts, weight), 0
+        for token, mass in enumerate(masses):
+            for chosen in (reached, reached + mass - 1) if mass else ():
+                assert kernels.block_token(tickets, ids, weight, shares, chosen) == token
+            reached += mass
+        assert kernels.block_token(tickets, ids, weight, shares, reached) is None
+        for coin in (0, 2**63, 2**64 - 1) if reached else ():
+            with native.using(NUMPY):
+                expected = Branch(weight, tickets, branch.row, STANDARD).correction(coin)
+            assert branch.correction(coin) == expected
 
 
 def test_shares_of_what_is_no_row_are_left_to_python() -> None:

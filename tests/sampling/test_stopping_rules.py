@@ -6,7 +6,7 @@ The verification step is the production one throughout; confidences are function
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import FrozenInstanceError, dataclass, field
+from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cache
 
@@ -375,9 +375,9 @@ def test_equal_survivals_are_tried_by_position_then_request() -> None:
 def test_what_a_rule_sees_cannot_be_changed_and_holds_no_draft() -> None:
     spy = Spy(lambda v: True)
     admit(spy, [[0.5]], ALONE)
-    with pytest.raises(FrozenInstanceError):
+    with pytest.raises(AttributeError):
         spy.seen[0].position = 2  # type: ignore[misc]
-    assert not [name for name in Visible.__dataclass_fields__ if "token" in name or "draft" in name]
+    assert not [name for name in Visible._fields if "token" in name or "draft" in name]
     assert isinstance(spy.seen[0].confidences, tuple)
 
 

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from math import inf, tanh
 
 from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDrafter, Outlook
+from dspark.models.packed import step_library
 from dspark.models.segments import Logits
 from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import CertainRows, Row, draw, greedy_row, sparse_row
@@ -115,6 +116,7 @@ class ChainSampler:
             if not is_first:
                 self._pass_times.append(time.perf_counter() - started)
             is_first = False
+        step_library.rest()  # the reply wakes a verifier, which may share these cores
 
     def extend(self, drafts: Sequence[Draft]) -> None:
         """Draw the next token of each."""

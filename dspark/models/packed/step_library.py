@@ -10,9 +10,10 @@ import ctypes
 import os
 from functools import cache
 
+from dspark.native import kernels
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 7
+INTERFACE = 8
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
@@ -157,6 +158,7 @@ _SIGNATURES: Signatures = {
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_step_only_multiply": ((_INT, _LONG, _INT), None),
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),
+    "dspark_step_rest": ((), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, ctypes.POINTER(Product), _INT), _SIZE),
 }
 STEP = Library("step", INTERFACE, _SIGNATURES)
@@ -166,6 +168,18 @@ STEP = Library("step", INTERFACE, _SIGNATURES)
 def library() -> ctypes.CDLL | None:
     """The library with its signatures, or None. Calls release the interpreter lock: the endpoint goes on meanwhile."""
     return STEP.load()
+
+
+def lend_team(members: int | None = None) -> None:
+    """Let the threads of passes also make the target's rows, which follow a pass while they are still awake."""
+    if (native := library()) is not None:
+        kernels.share_rows(ctypes.cast(native.dspark_team_run, _POINTER).value or 0, members or threads())
+
+
+def rest() -> None:
+    """Let the threads of passes sleep now, and not after their usual look for more work."""
+    if (native := library()) is not None:
+        native.dspark_step_rest()
 
 
 def padded(count: int) -> int:

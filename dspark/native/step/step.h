@@ -175,7 +175,7 @@ void dspark_crew_run(const crew *c, void (*work)(void *), void *context);
 void dspark_team_begin(int members);
 void dspark_team_share(void (*work)(void *, int, int), void *context);
 void dspark_team_end(void);
-void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
+EXPORT void dspark_team_run(void (*work)(void *, int, int), void *context, int members);
 
 /* The code for one set of instructions. What returns a size returns 0, or does nothing and returns the bytes of
  * scratch memory that it needs. */

@@ -30,6 +30,7 @@ typedef struct {
 
 static pthread_mutex_t caller = PTHREAD_MUTEX_INITIALIZER; /* held from `begin` to `end` */
 static seat seats[MOST_MEMBERS];
+static _Atomic int resting; /* from `rest` to the next `begin` */
 static int started = 1, at_work, callers_core = -1;
 
 /* May return early: a member that wakes to find its share gone should look for the next one, not sleep again. */
@@ -38,7 +39,7 @@ static void await_state(seat *s, int wanted)
     for (int64_t until = 0, looks = 1;; looks++) {
         if (atomic_load_explicit(&s->state, memory_order_acquire) == wanted)
             return;
-        if (looks % 64 == 0 && now_ns() > (until = until ? until : now_ns() + PATIENCE_NS))
+        if (looks % 64 == 0 && (resting || now_ns() > (until = until ? until : now_ns() + PATIENCE_NS)))
             break;
         RELAX();
     }
@@ -125,6 +126,7 @@ static void keep_off_callers_core(void)
 void dspark_team_begin(int members)
 {
     pthread_mutex_lock(&caller);
+    resting = 0;
     at_work = recruit(members < 1 ? 1 : members > MOST_MEMBERS ? MOST_MEMBERS : members);
 }
 
@@ -147,7 +149,17 @@ void dspark_team_share(void (*work)(void *, int, int), void *context)
 
 void dspark_team_end(void) { pthread_mutex_unlock(&caller); }
 
-void dspark_team_run(void (*work)(void *, int, int), void *context, int members)
+/* No job follows soon, so the members sleep at once: a process that the caller is about to wake then finds a free core.
+ */
+EXPORT void dspark_step_rest(void)
+{
+    if (pthread_mutex_trylock(&caller))
+        return;
+    resting = 1;
+    pthread_mutex_unlock(&caller);
+}
+
+EXPORT void dspark_team_run(void (*work)(void *, int, int), void *context, int members)
 {
     dspark_team_begin(members);
     dspark_team_share(work, context);

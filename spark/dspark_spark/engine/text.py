@@ -11,8 +11,7 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from dspark.finish_reasons import FINISH_LENGTH, FINISH_STOP
 from dspark_spark.engine.api import SamplingParams
@@ -138,8 +137,7 @@ class StopScanner:
         return complete[0] if complete else None
 
 
-@dataclass(frozen=True, slots=True)
-class Pushed:
+class Pushed(NamedTuple):
     """What became of the tokens of one push.
 
     kept_count: how many of the pushed tokens count (in ids, text and usage); the rest come after the end:
