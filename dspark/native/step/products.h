@@ -29,15 +29,17 @@ INLINE void pace(const int R, const int F, const int N)
     (void)R, (void)F, (void)N;
 }
 
-/* Such a loop also wants fewer lines under way: on Zen 3, one row of Q8_0 takes a tenth less time with half the
- * distance. From three rows on, the whole distance is a little better. */
-INLINE int ahead(const int R, const int N)
+/* A loop that waits for memory also wants fewer lines under way. On Zen 3, one row of Q8_0 takes a tenth less time with
+ * half the distance, and three or four rows gain a percent. */
+INLINE int ahead(const int R, const int F, const int N)
 {
 #if defined(STEP_X86) && LANES == 8
     if (N && R <= 2)
         return AHEAD / 2;
+    if (N && R <= 5 && F == FORMAT_Q8)
+        return AHEAD / 8 * 5;
 #endif
-    (void)R, (void)N;
+    (void)R, (void)F, (void)N;
     return AHEAD;
 }
 
@@ -104,7 +106,7 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
     const int lines = (block_bytes(F) * COLUMNS + 63) / 64, each = (lines + 3) / 4;
     UNROLLED for (int i = 0; i < each; i++)
         if (!N || (int)eighth * each + i < lines) {
-            fetch(block + ahead(R, N) + (eighth * each + i) * 64, 64);
+            fetch(block + ahead(R, F, N) + (eighth * each + i) * 64, 64);
             pace(R, F, N);
         }
 #ifdef BYTE_MATRICES

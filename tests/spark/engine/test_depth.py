@@ -124,6 +124,20 @@ def test_times_follow_what_steps_took() -> None:
     assert times.curve is before
 
 
+def test_a_size_that_was_profiled_in_a_bad_moment_finds_its_place_within_an_answer() -> None:
+    times = StepTimes(6, lambda rows: 0.011 if rows > 2 else 0.010)
+    for rows in (2, 3, 4) * 24:
+        times.observe(rows, 0.010)
+    assert times.curve.seconds(3) / times.curve.seconds(2) < 1.03
+
+
+def test_a_stall_in_the_first_step_of_a_size_hardly_moves_it() -> None:
+    times = StepTimes(6, lambda rows: 0.010)
+    for rows, seconds in [*[(2, 0.010)] * 8, (6, 0.1), *[(2, 0.010)] * 8]:
+        times.observe(rows, seconds)
+    assert times.curve.seconds(6) / times.curve.seconds(4) < 1.04
+
+
 def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(parts, monkeypatch) -> None:
     passes, complete = [], threading.Event()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import time
+from collections import Counter
 from collections.abc import Callable
 from itertools import cycle
 
@@ -22,6 +23,9 @@ WRONG_BELOW = 0.8
 """A pass that takes less than this share of its profiled time shows that the machine was busy then."""
 TIME_WEIGHT, SHAPE_WEIGHT = 0.1, 0.02
 """Weight of a new measurement in the running means: of all times, and of one size relative to the others."""
+PROFILE_WORTH, MOST_NEWS = 6, 0.02
+"""A profiled size is a few noisy passes on an empty context, so its first steps weigh more: it counts as so many
+steps. Each moves it by this share at most, since a size that looks too slow is not planned again."""
 
 
 class StepTimes:
@@ -78,6 +82,7 @@ class StepTimes:
         self._profile = self._curve = StepCurve(seconds)
         self._scale, self._news = 0.0, 0
         self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
+        self._steps: Counter[int] = Counter()
 
     @property
     def curve(self) -> StepCurve:
@@ -100,7 +105,9 @@ class StepTimes:
         self._scale = self._scale or ratio  # the profile ran on an empty context: its scale is a guess
         ratio = min(ratio, 2 * place * self._scale)  # a stall is no news about steps
         self._scale += TIME_WEIGHT * (ratio / place - self._scale)
-        self._shape[rows] = place + SHAPE_WEIGHT * (ratio / self._scale - place)
+        self._steps[rows] += 1
+        weight = max(SHAPE_WEIGHT, 1 / (PROFILE_WORTH + self._steps[rows]))
+        self._shape[rows] = place + min(weight * (ratio / self._scale - place), MOST_NEWS * place)
 
     def _profiled(self, rows: int) -> float:
         return float(self._profile.seconds(rows))
