@@ -277,6 +277,14 @@ def test_each_trial_that_fails_leaves_less_at_stake() -> None:
     assert lengths == [34, 18, 10, 10]
 
 
+@pytest.mark.parametrize(("requests", "gain", "rests"), [(1, 0.01, False), (4, 0.01, True), (4, 0.1, False)])
+def test_drafts_for_several_requests_must_gain_more_than_a_trace(requests, gain, rests) -> None:
+    account = DraftAccount(requests)
+    for _ in range(48):
+        account.book(gain)
+    assert account.resting == rests
+
+
 def test_one_stall_does_not_stop_drafting() -> None:
     made = planner(dear)
     turns(made, 3)

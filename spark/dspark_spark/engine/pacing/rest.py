@@ -15,6 +15,9 @@ LEAST_SHARE = 0.25
 """Of a stake, what a trial gets after others have failed: enough for a drafter that has come to gain much."""
 MOST_STAKES = 4
 """Gains are saved up to this many stakes: that much is lost before a change for the worse is noticed."""
+TOLL = 0.1
+"""Steps that a round of many requests must gain to count as even, and half of that for two. Drafts help some requests
+at the cost of the others, which then end late and in half-empty passes: no round's own time shows that loss."""
 STALL, PARDON_EVERY = 2.0, 256
 """Once in so many rounds a greater loss counts as this much: a single stall says nothing about drafting."""
 REST_PER_DEBT = 100
@@ -28,6 +31,7 @@ class DraftAccount:
 
     def __init__(self, requests: int) -> None:
         self._stake = self._balance = STAKE / requests
+        self._toll = TOLL * (1 - 1 / requests)
         self._next_rest, self._rest_left = FIRST_REST, 0
         self._pardon_in = 0
         self.warm = False  # the first round of a trial also brings the worker's context up to date
@@ -49,7 +53,7 @@ class DraftAccount:
         self._pardon_in -= 1
         if gain < -STALL and self._pardon_in <= 0:
             gain, self._pardon_in = -STALL, PARDON_EVERY
-        self._balance += gain
+        self._balance += gain - self._toll
         if self._balance >= MOST_STAKES * self._stake:
             self._balance, self._next_rest = MOST_STAKES * self._stake, FIRST_REST
         elif self._balance < 0:
