@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+from collections.abc import Callable
 from functools import cache
 
 from dspark.native import kernels
@@ -158,7 +159,6 @@ _SIGNATURES: Signatures = {
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_step_only_multiply": ((_INT, _LONG, _INT), None),
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),
-    "dspark_step_rest": ((), None),
     "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, ctypes.POINTER(Product), _INT), _SIZE),
 }
 STEP = Library("step", INTERFACE, _SIGNATURES)
@@ -178,8 +178,15 @@ def lend_team(members: int | None = None) -> None:
 
 def rest() -> None:
     """Let the threads of passes sleep now, and not after their usual look for more work."""
-    if (native := library()) is not None:
-        native.dspark_step_rest()
+    if (call := _rest_call()) is not None:
+        call()
+
+
+@cache
+def _rest_call() -> Callable[[], object] | None:
+    """It keeps the interpreter lock, which a round could wait milliseconds to get back."""
+    native = library()
+    return None if native is None else ctypes.PYFUNCTYPE(None)(("dspark_step_rest", native))
 
 
 def padded(count: int) -> int:

@@ -17,7 +17,7 @@ CAUGHT = {
     "no-digest-check": (0, "forge", "stale_accepted"),
     "no-body-checksum": (0, "corrupt", "corrupt_accepted"),
     "no-reply-checksum": (1, "forge", "stale_accepted"),
-    "no-control-checksum": (1, "corrupt", "corrupt_accepted"),
+    "no-control-checksum": (5, "corrupt", "corrupt_accepted"),
     "redraw": (2, "duplicate", "keys_reused"),
     "same-round": (0, "drop", "keys_reused"),
     "no-round-in-key": (0, "drop", "wrong_tokens"),
