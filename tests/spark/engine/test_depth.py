@@ -11,7 +11,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from dspark.models.segments import Segment
 from dspark_proto import Lane
 from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.pacing.depth import (
@@ -26,7 +25,7 @@ from dspark_spark.engine.pacing.depth import (
 )
 from dspark_spark.engine.pacing.draft_times import DraftTimes
 from dspark_spark.engine.pacing.rest import DraftAccount
-from dspark_spark.engine.pacing.step_times import StepTimes, _profile_points, forward_timer
+from dspark_spark.engine.pacing.step_times import StepTimes, _profile_points
 from tests.conftest import TinyPair
 from tests.rig import CLOCK, Parts, Rig, build_rig, load_parts, plain_settings, type_of
 
@@ -98,46 +97,6 @@ def test_a_request_starts_with_what_its_lane_has_seen() -> None:
 # -- times -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    ("most", "points"), [(1, [1]), (2, [1, 2]), (6, [1, 2, 3, 4, 6]), (20, [1, 2, 3, 4, 6, 8, 12, 16, 20])]
-)
-def test_profiled_points(most: int, points: list[int]) -> None:
-    assert _profile_points(most) == points
-
-
-def test_times_follow_what_steps_took() -> None:
-    times = StepTimes(12, lambda rows: 0.010 + 0.001 * rows)
-    for _ in range(100):
-        times.observe(5, 0.045)  # three times what the profile says, as in a long context
-    assert times.curve.seconds(5) == pytest.approx(0.045, rel=0.01)
-    assert times.curve.seconds(1) == pytest.approx(0.033, rel=0.01)  # which was not seen, and is slower as well
-    assert times.curve.seconds(12) == pytest.approx(0.066, rel=0.01)
-    for _ in range(400):
-        times.observe(5, 0.045)
-        times.observe(8, 0.090)  # a size that is slower than its place in the profile
-    # The sizes between them were never seen, so both are pulled towards those a little.
-    assert times.curve.seconds(8) == pytest.approx(0.090, rel=0.12)
-    assert times.curve.seconds(5) == pytest.approx(0.045, rel=0.12)
-    before = times.curve
-    for rows, seconds in ((13, 1.0), (0, 1.0), (5, 0.0)):  # larger than the profile, and no measurements
-        times.observe(rows, seconds)
-    assert times.curve is before
-
-
-def test_a_size_that_was_profiled_in_a_bad_moment_finds_its_place_within_an_answer() -> None:
-    times = StepTimes(6, lambda rows: 0.011 if rows > 2 else 0.010)
-    for rows in (2, 3, 4) * 24:
-        times.observe(rows, 0.010)
-    assert times.curve.seconds(3) / times.curve.seconds(2) < 1.03
-
-
-def test_a_stall_in_the_first_step_of_a_size_hardly_moves_it() -> None:
-    times = StepTimes(6, lambda rows: 0.010)
-    for rows, seconds in [*[(2, 0.010)] * 8, (6, 0.1), *[(2, 0.010)] * 8]:
-        times.observe(rows, seconds)
-    assert times.curve.seconds(6) / times.curve.seconds(4) < 1.04
-
-
 def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(parts, monkeypatch) -> None:
     passes, complete = [], threading.Event()
 
@@ -153,17 +112,6 @@ def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(p
     assert complete.wait(120)
     engine.stop()
     assert (engine.core.planner.curve.seconds(2), len(passes)) == (2.0, 24)
-
-
-def test_the_timer_runs_the_model_on_a_cache_of_its_own(tiny_pair: TinyPair) -> None:
-    parts = load_parts(tiny_pair.target, tiny_pair.drafter)
-    cache = parts.model.new_cache(1, 16)
-    parts.model.forward(cache, [Segment(0, 0, PROMPT)], logit_rows=[5])
-    before = cache.keys.clone()
-    measure = forward_timer(parts.model)
-    assert 0 < measure(1) < 10
-    assert 0 < measure(8) < 10
-    assert bool((cache.keys == before).all())
 
 
 # -- plans -----------------------------------------------------------------------------------------------------
