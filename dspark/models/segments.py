@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
@@ -28,10 +28,14 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class ForwardResult:
-    """logits [rows asked for, vocab], taps [all rows, tap layers * hidden]. Valid until the next pass."""
+    """logits [rows asked for, vocab], taps [all rows, tap layers * hidden]. Valid until the next pass.
+
+    best: where the pass has found it on its way, each row's argmax, lowest id on ties; -1 without a finite maximum.
+    """
 
     logits: Logits
     taps: Taps
+    best: list[int] | None = field(default=None, kw_only=True)
 
 
 class Head(NamedTuple):

@@ -17,6 +17,7 @@ from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.source import GgufSource, TargetSource, open_target
+from dspark.models.files.stored_tensor import as_floats
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.loading import load_target
 from dspark.models.on_torch.target import TorchTarget
@@ -24,6 +25,7 @@ from dspark.models.packed import step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
+from tests.models.stored import from_tensor
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
 CASES: dict[str, dict[str, object]] = {
@@ -70,6 +72,29 @@ def test_the_last_layer_is_a_tap_of_rows_without_logits_too(source: TargetSource
         for model in (packed(source), reference(source))
     )
     torch.testing.assert_close(torch.from_numpy(found).view(torch.bfloat16), wanted, atol=0.05, rtol=2**-7)
+
+
+@pytest.mark.parametrize("threads", [1, 2, 5])
+@pytest.mark.parametrize("instructions", step_library.usable_instructions())
+def test_the_pass_names_the_first_of_the_largest_logits(source: TargetSource, instructions: str, threads: int) -> None:
+    def run(change):
+        stored = dict(source.stored())
+        name = "lm_head.weight" if "lm_head.weight" in stored else "model.embed_tokens.weight"
+        stored[name] = from_tensor(change(torch.tensor(as_floats(stored[name]))))
+        model = PackedTarget(source.config, stored, instructions=instructions, threads=threads)
+        return model.forward(model.new_cache(1, 128), [Segment(0, 0, [token % 200 for token in TOKENS])])
+
+    def last_is(value):
+        return lambda head: torch.cat([head[:-1], torch.full_like(head[:1], value)])
+
+    plain = run(lambda head: head)
+    assert plain.best == plain.logits.argmax(1).tolist()
+    # Every value stands in each thread's share, and the padding of 0 is larger than all of some rows.
+    for period in (1, 37):
+        tied = run(lambda head, period=period: head[torch.arange(len(head)) % period])
+        assert tied.best == tied.logits.argmax(1).tolist()
+        assert max(tied.best) < period
+    assert set(run(last_is(torch.nan)).best) == {-1}
 
 
 def test_a_row_has_the_same_bits_in_any_company(source: TargetSource) -> None:

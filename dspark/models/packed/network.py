@@ -180,8 +180,9 @@ class PackedNetwork:
         *,
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
+        best: bool = False,
     ) -> PassResult:
-        """One pass over all segments; logits of `logit_rows`, or of every row."""
+        """One pass over all segments; logits of `logit_rows`, or of every row. best: also find their argmaxes."""
         work, tokens = self._work, [token for segment in segments for token in segment.tokens]
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         rows, hidden_size, vocabulary = len(tokens), self.config.hidden_size, self._network.vocabulary
@@ -193,18 +194,20 @@ class PackedNetwork:
         if wanted and not 0 <= min(wanted) <= max(wanted) < rows:
             raise ValueError(f"logits are asked of a row outside the {rows} of the pass")
         numbers = [*tokens, *wanted, *tap_layers]
-        self._numbers.take(len(numbers))[:] = numbers
-        count, width, first = len(wanted), padded(vocabulary), self._numbers.address
+        count, given = len(wanted), len(numbers)
+        room = self._numbers.take(given + count)
+        room[:given] = numbers
+        width, first = padded(vocabulary), self._numbers.address
         taps = self._taps.take(rows * len(tap_layers) * hidden_size).reshape(rows, -1)
         logits = self._logits.take(count * width).reshape(count, width)
         hidden = self._hidden.take(count * hidden_size).reshape(count, hidden_size)
         work.tokens, work.logit_rows, work.tap_layers = first, first + 4 * rows, first + 4 * (rows + count)
         work.taps, work.logits, work.hidden = self._taps.address, self._logits.address, self._hidden.address
-        work.tap_count, work.logit_count = len(tap_layers), count
+        work.tap_count, work.logit_count, work.best = len(tap_layers), count, first + 4 * given if best else None
         self._call(cache, None)
         if self._share is not None:
             self._share.ranks.check()
-        return PassResult(logits[:, :vocabulary], taps, hidden)
+        return PassResult(logits[:, :vocabulary], taps, hidden, best=room[given:].tolist() if best else None)
 
     def extend(
         self,

@@ -80,10 +80,8 @@ class RankGroup(ctypes.Structure):
 
 class Pass(ctypes.Structure):
     _fields_ = [
-        *(
-            (name, _POINTER)
-            for name in ("tokens", "segments", "tap_layers", "taps", "logit_rows", "logits", "hidden", "scratch")
-        ),
+        *((name, _POINTER) for name in ("tokens", "segments", "tap_layers", "taps", "logit_rows", "logits", "hidden")),
+        *((name, _POINTER) for name in ("best", "scratch")),
         *((name, _LONG) for name in ("scratch_bytes", "rows", "segment_count", "tap_count", "logit_count")),
         ("group", ctypes.POINTER(RankGroup)),
     ]

@@ -102,4 +102,4 @@ class PackedTarget:
         logit_rows: Sequence[int] | None = None,
     ) -> PassResult:
         """See `segments.Target.forward`."""
-        return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)
+        return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, best=True)

@@ -18,6 +18,12 @@ typedef struct {
     char apart[56];
 } claim;
 
+/* The first of the largest logits of a row, among those that a member has computed. */
+typedef struct {
+    float logit;
+    int32_t token;
+} peak;
+
 typedef struct member member;
 typedef void stage(const member *);
 
@@ -49,6 +55,7 @@ struct member {
     float *query;    /* [kv_heads, rows, heads of a group, head_dim] */
     float *parts;    /* [ranks, part_floats], each [rows, that rank's columns] */
     place *places;
+    peak *peaks;   /* [members, logit_count] */
     claim *claims; /* of each member; NULL where each keeps to its share */
     activations normed, attended, between;
     char *own_memory; /* of all members, `own_bytes` each */
@@ -111,6 +118,7 @@ static size_t lay_out(member *me, int members)
         me->unnormed = take(&a, p->rows * net->hidden * 4);
     me->query = take(&a, p->rows * net->heads * net->head_dim * 4);
     me->places = take(&a, p->rows * (int64_t)sizeof(place));
+    me->peaks = take(&a, members * p->logit_count * (int64_t)sizeof(peak));
     me->normed = take_rows(&a, p->rows > p->logit_count ? p->rows : p->logit_count, net->hidden);
     me->attended = take_rows(&a, p->rows, net->layers->out.inputs);
     me->between = take_rows(&a, p->rows, me->tapped ? me->tapped->taps_to_hidden.inputs : net->layers->down.inputs);

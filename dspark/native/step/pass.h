@@ -85,6 +85,21 @@ static int gather_embedded(member *team)
     return 1;
 }
 
+static void run_head(member *team)
+{
+    const pass *p = team->pass;
+    const int64_t rows = p->logit_count;
+    for (int64_t i = 0; i < team->members * rows; i++)
+        team->peaks[i] = (peak){-INFINITY, -1};
+    run_normed(team, predict, (norming){team->net->norm, rows, {&team->net->head}, p->logit_rows, p->hidden});
+    for (int64_t row = 0; p->best && row < rows; row++) {
+        peak *top = team->peaks + row;
+        for (int number = 1; number < team->members; number++)
+            raise_peak(top, top[number * rows].logit, top[number * rows].token);
+        p->best[row] = isfinite(top->logit) ? top->token : -1;
+    }
+}
+
 static void run_layers(member *team)
 {
     const network *net = team->net;
@@ -102,7 +117,7 @@ static void run_layers(member *team)
             run(team, tap);
     }
     if (p->logit_count)
-        run_normed(team, predict, (norming){net->norm, p->logit_count, {&net->head}, p->logit_rows, p->hidden});
+        run_head(team);
 }
 
 /* Keys and values of every layer from the target's taps. */

@@ -251,10 +251,32 @@ static void add_attended(const member *me)
 
 static void add_expanded(const member *me) { add_product(me, &me->net->layers[me->layer].down, &me->between); }
 
+/* A NaN counts as infinite, so that it stays. */
+INLINE void raise_peak(peak *top, float logit, int64_t token)
+{
+    logit = logit == logit ? logit : INFINITY;
+    if (logit > top->logit || (logit == top->logit && token < top->token))
+        *top = (peak){logit, (int32_t)token};
+}
+
+/* Logits are compared while they are in registers: afterwards they lie in the caches of all members' cores. */
 static void predict(const member *me)
 {
+    const matrix *head = &me->net->head;
     const activations normed = normed_rows(me);
-    multiply(me, &me->net->head, &normed, me->pass->logit_count, NULL, me->pass->logits);
+    EACH_TILE(column, row, rows, head->outputs, COLUMNS, me->pass->logit_count, head->inputs) {
+        tile_sums y;
+        panel_product(head, column, &normed, row, (int)rows, y);
+        for (int r = 0; r < rows; r++) {
+            float *logits = me->pass->logits + (row + r) * up(head->outputs, BLOCK);
+            peak *top = me->peaks + me->number * me->pass->logit_count + row + r;
+            BOTH
+                store(logits + column + h * LANES, y[r][h]);
+            if (me->pass->best && !largest_int((y[r][0] < all(top->logit)) & (y[r][1] < all(top->logit))))
+                for (int64_t token = column; token < least(column + COLUMNS, me->net->vocabulary); token++)
+                    raise_peak(top, logits[token], token);
+        }
+    }
 }
 
 static void embed(const member *me)

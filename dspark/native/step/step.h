@@ -102,6 +102,7 @@ typedef struct {
     const int32_t *logit_rows;
     float *logits; /* [logit_count, vocabulary rounded up to BLOCK] */
     float *hidden; /* [logit_count, hidden]: what the head read */
+    int32_t *best; /* [logit_count], or NULL: the first of each row's largest logits; -1 if that is not finite */
     void *scratch;
     int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
     const rank_group *group; /* NULL where the network is whole */

@@ -13,7 +13,7 @@ from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import ResidualIdentityError
-from dspark.sampling.verify import Verdict
+from dspark.sampling.verify import Verdict, verify_greedy
 from dspark.speculative import RejectionMethod
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
@@ -89,18 +89,23 @@ class Turn:
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""
         assert self.result is not None
-        if isinstance(kept := self.result.logits, DeviceLogits):
-            self.result = ForwardResult(cast(Logits, DeviceRows(kept, range(len(kept.best)))), self.result.taps)
-        logits, taps, row = self.result.logits, self.result.taps, 0
-        if isinstance(logits, SplitLogits):
-            self.verdicts = logits.judge(self._rounds(), method)
+        if self.result.best is None:
+            self._judge_elsewhere(self.result, method)
+        taps, row = self.result.taps, 0
         for sequence, proposal in self.batch.decoding:
-            end = row + width(proposal)
-            self._decide(Outcome(sequence, proposal, taps[row:end]), logits[row:end], method)
-            row = end
-        for sequence in self.batch.completing():
-            self._decide(Outcome(sequence, None, None), logits[row : row + 1], method)
+            rows = slice(row, row + width(proposal))
+            self._decide(Outcome(sequence, proposal, taps[rows]), rows, method)
+            row = rows.stop
+        for sequence in self.batch.completing() if self.batch.prefilling else ():
+            self._decide(Outcome(sequence, None, None), slice(row, row + 1), method)
             row += 1
+
+    def _judge_elsewhere(self, result: ForwardResult, method: RejectionMethod) -> None:
+        """Logits on a GPU or on several ranks are judged there, as far as that can be done."""
+        if isinstance(kept := result.logits, DeviceLogits):
+            self.result = result = ForwardResult(cast(Logits, DeviceRows(kept, range(len(kept.best)))), result.taps)
+        if isinstance(result.logits, SplitLogits):
+            self.verdicts = result.logits.judge(self._rounds(), method)
 
     def _rounds(self) -> list[Round]:
         rounds, row = [], 0
@@ -109,19 +114,23 @@ class Turn:
             row += width(proposal)
         return rounds
 
-    def _decide(self, outcome: Outcome, logits: Logits, method: RejectionMethod) -> None:
+    def _decide(self, outcome: Outcome, rows: slice, method: RejectionMethod) -> None:
+        assert self.result is not None
+        sequence, proposal, logits, best = outcome.sequence, outcome.proposal, self.result.logits, self.result.best
+        drafts = proposal.tokens if proposal else ()
+        if best is not None and sequence.edits is None and sequence.greedy and -1 not in best[rows]:
+            verdict: Verdict | None = verify_greedy(best[rows], drafts)
+        else:
+            verdict = self.verdicts.get(sequence.slot)
         try:
-            if verdict := self.verdicts.get(outcome.sequence.slot):
+            if verdict is not None:
                 outcome.accepted, outcome.token = verdict.accepted, verdict.token
-            elif outcome.proposal is None:
-                outcome.token = sample(outcome.sequence, np.asarray(logits))
+            elif proposal is None:
+                outcome.token = sample(sequence, np.asarray(logits[rows]))
             else:
-                outcome.accepted, outcome.token = judge(outcome.sequence, np.asarray(logits), outcome.proposal, method)
-            if outcome.sequence.edits is not None:
-                drafts = outcome.proposal.tokens if outcome.proposal else ()
-                outcome.accepted, outcome.token = with_stand_in(
-                    outcome.sequence, drafts, outcome.accepted, outcome.token
-                )
+                outcome.accepted, outcome.token = judge(sequence, np.asarray(logits[rows]), proposal, method)
+            if sequence.edits is not None:
+                outcome.accepted, outcome.token = with_stand_in(sequence, drafts, outcome.accepted, outcome.token)
         except (LogitsError, GrammarError, ResidualIdentityError) as error:
             outcome.error = error
         self.outcomes.append(outcome)
