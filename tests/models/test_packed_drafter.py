@@ -90,6 +90,20 @@ def test_a_block_has_the_same_bits_in_any_company_and_whatever_lay_there(drafter
     assert np.array_equal(hidden, wanted[1])
 
 
+@pytest.mark.parametrize(("room", "calls"), [(256, [[0, 1, 2]]), (30, [[0, 1], [2]]), (0, [[0], [1], [2]])])
+def test_prompts_wait_as_far_as_there_is_room(drafter: PackedDrafter, monkeypatch, room, calls) -> None:
+    alone = drafter.new_contexts(1, 48)
+    alone.extend(0, 0, ROWS[2:22])
+    wanted = alone.blocks([(0, 20, 3)], [4])[0][0].copy()
+    monkeypatch.setattr("dspark.models.packed.drafter.WAITING_PROMPT_ROWS", room)
+    monkeypatch.setattr(drafter, "extend", Mock(wraps=drafter.extend))
+    contexts = drafter.new_contexts(3, 48)
+    for slot in range(3):
+        contexts.extend(slot, 0, ROWS[slot : slot + 20])
+    assert np.array_equal(contexts.blocks([(2, 20, 3)], [4])[0][0], wanted)
+    assert [[slot for slot, _, _ in call.args[1]] for call in drafter.extend.call_args_list] == calls
+
+
 def test_the_rows_of_a_round_are_taken_in_together_with_the_same_bits(drafter: PackedDrafter, monkeypatch) -> None:
     at_once, by_rounds = drafter.new_contexts(2, 48), drafter.new_contexts(2, 48)
     places = [(0, 23, 3), (1, 22, 4)]
@@ -97,6 +111,7 @@ def test_the_rows_of_a_round_are_taken_in_together_with_the_same_bits(drafter: P
         at_once.extend(slot, 0, ROWS[slot : slot + end])
         by_rounds.extend(slot, 0, ROWS[slot : slot + 20])
     wanted = [base.copy() for base, _ in at_once.blocks(places, [4, 4])]
+    by_rounds.catch_up()
     monkeypatch.setattr(drafter, "extend", Mock(wraps=drafter.extend))
     by_rounds.extend(0, 20, ROWS[:2])  # of a request that has left the slot
     for slot, end, _ in places:

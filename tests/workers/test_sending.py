@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from dspark_proto import Buffer, Lane, MessageType, ProposalReady, SupportPolicy, decode_frame
 from dspark_proto.reply_frames import ReplyFrames
 from dspark_proto.transports.base import PeerFrame
+from dspark_workers.idle_work import STEP_FOLLOWS_NS
 from dspark_workers.server import turn
 from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
@@ -234,3 +236,22 @@ def test_without_a_server_everything_waits_in_the_outbox(parts: Parts) -> None:
     ((peer, frames),) = worker.outbox()
     assert (peer, [type_of(frame) for frame in frames]) == (b"a", [ROW, COMPLETION])
     assert worker.outbox() == []
+
+
+def test_a_prompt_is_left_alone_while_its_step_may_follow(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
+    spark = spark_of(parts, parts.worker())
+    spark.open(0, seed=0)
+    idle, now, server = spark.worker.idle, Mock(return_value=spark.now), Server()
+    monkeypatch.setattr("dspark_workers.server.time", SimpleNamespace(monotonic_ns=now))
+    monkeypatch.setattr(server, "poll", Mock(return_value=[]))
+    assert idle.pending
+    turn(spark.worker, server, 200)
+    now.return_value += STEP_FOLLOWS_NS - 1
+    idle.context_came(now())  # a steady stream of rows must not put the work off for good
+    turn(spark.worker, server, 200)
+    assert idle.pending
+    now.return_value += 1
+    turn(spark.worker, server, 200)
+    assert not idle.pending
+    turn(spark.worker, server, 200)
+    assert [call.args[0] for call in server.poll.call_args_list] == [2, 1, 0, 200]

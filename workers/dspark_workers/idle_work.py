@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Literal
 
@@ -16,6 +17,9 @@ from dspark_workers.report import WorkerCounters, logger
 
 WorkAhead = Literal["auto", "on", "off"]
 """auto: for verifiers on other machines. On the target's own cores it would slow the pass that it means to hide in."""
+STEP_FOLLOWS_NS = 2_000_000
+"""A prompt is left alone for so long, because its last rows have a STEP right behind them. Taking them in at once would
+push a verifier on the same cores aside, which has yet to send that STEP, and the first token to its client."""
 
 
 class IdleWork:
@@ -33,6 +37,18 @@ class IdleWork:
         self._drafter, self._guesses_after, self._counters = drafter, guess, counters
         self._ahead = ahead if guess else "off"
         self._guessing: list[Lease] = []
+        self._due_ns = 0
+
+    def context_came(self, now_ns: int) -> None:
+        if not self.pending:
+            self.pending, self._due_ns = True, now_ns + STEP_FOLLOWS_NS
+
+    def wait_ms(self, now_ns: int, most_ms: int) -> int:
+        """How long the worker may sleep before the next slice; 0 when that is due."""
+        return min(most_ms, max(0, math.ceil((self._due_ns - now_ns) / 1e6))) if self.pending else most_ms
+
+    def is_due(self, now_ns: int) -> bool:
+        return self.pending and now_ns >= self._due_ns
 
     def works_ahead_for(self, peer: Peer, requests: int) -> bool:
         """requests: how many the worker holds in all."""

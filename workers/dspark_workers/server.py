@@ -233,13 +233,13 @@ def turn(worker: Worker, server: ServerTransport, timeout_ms: int) -> None:
     work.
     """
     out_of_reach: set[bytes] = set()
-    worker.receive(server.poll(0 if worker.idle.pending else timeout_ms), time.monotonic_ns())
+    worker.receive(server.poll(worker.idle.wait_ms(time.monotonic_ns(), timeout_ms)), time.monotonic_ns())
     for _pause in worker.drafting():
         _send(worker, server, out_of_reach)
     _send(worker, server, out_of_reach)  # the verifier waits for this, and for no timer
     worker.expire(time.monotonic_ns())
     _send(worker, server, out_of_reach)
-    if worker.idle.pending:
+    if worker.idle.is_due(time.monotonic_ns()):
         worker.idle.advance()
 
 

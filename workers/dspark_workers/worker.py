@@ -235,7 +235,7 @@ class Worker:
             case ContextArrived():
                 peer.connection.context_consumed(event.rows)
                 self._leases.extend(peer, event.slot, event.first_position, event.rows, event.taps, event.token_ids)
-                self.idle.pending = True
+                self.idle.context_came(now_ns)
             case HelloReceived():
                 self._greet(peer, event, now_ns)
             case SlotOpened():

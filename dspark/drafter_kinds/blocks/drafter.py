@@ -84,6 +84,7 @@ class BlockDrafter(BlockTexts):
         self._ends[slot] = first + len(taps)
 
     def catch_up(self) -> bool:
+        self._contexts.catch_up()
         return False
 
     def begin(self, chains: Sequence[Chain]) -> None:

@@ -22,6 +22,9 @@ class Contexts(Protocol):
     def extend(self, slot: int, first: int, taps: Taps) -> None:
         """The target's taps [rows, taps * d] of positions first, first + 1, ..."""
 
+    def catch_up(self) -> None:
+        """Do what `extend` has put off until `blocks`, if anything."""
+
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> Sequence[Block]:
         """One block for each place (slot, context end, anchor)."""
         ...

@@ -79,6 +79,9 @@ class ShardedNetwork:
             raise ValueError(f"taps {taps.shape} are not rows of {self.config.tap_width} values in bf16")
         self._lead(_Extend(slot, first, np.ascontiguousarray(taps).data.cast("B")))
 
+    def catch_up(self) -> None:
+        """No plan is spent on it: a chunk of a prompt waits for the next one at most."""
+
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[Block]:
         """The base logits stay on the ranks: the number of a block stands for them."""
         if not all(0 <= anchor < self.config.vocab_size for _, _, anchor in places):

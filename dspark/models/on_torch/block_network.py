@@ -104,6 +104,9 @@ class HostContexts:
         slots = torch.full_like(positions, slot)
         network.write_context(self._memory, taps.to(network.device, network.dtype), slots, positions)
 
+    def catch_up(self) -> None:
+        """It puts nothing off."""
+
     @torch.inference_mode()
     def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[tuple[Tensor, Tensor]]:
         """Base logits [depth, draft vocabulary] and hidden rows [depth, d] for each (slot, context end, anchor)."""

@@ -27,6 +27,8 @@ from dspark.models.shares import Share
 _MARKOV_IN, _MARKOV_OUT = "markov_head.markov_w1.weight", "markov_head.markov_w2.weight"
 _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
 _NARROW = frozenset({"q", "k", "v", "out", "gate", "up", "down", "head"})
+WAITING_PROMPT_ROWS = 256
+"""Room for one chunk of a prompt, beside a round's rows of every request."""
 
 
 def is_supported(config: DrafterConfig, max_positions: int | None = None) -> bool:
@@ -157,41 +159,42 @@ def _confidence_parts(
 class PackedContexts:
     """The drafter with the memory of its contexts, of `length` positions each.
 
-    The few rows that a round adds to a context wait for the next blocks: the weights that turn taps into keys and
-    values are then read once for all requests.
+    New rows wait for the next blocks or for `catch_up`, as far as there is room: the weights that turn taps into keys
+    and values are then read once for all requests.
     """
 
     def __init__(self, drafter: PackedDrafter, cache: PackedCache, length: int) -> None:
         self._drafter, self._cache, self._length = drafter, cache, length
-        self._few = drafter.config.block_rows + 1
-        self._taps = np.empty((cache.slots * self._few, drafter.config.tap_width), np.uint16)
+        rows = cache.slots * (drafter.config.block_rows + 1) + WAITING_PROMPT_ROWS
+        self._taps = np.empty((rows, drafter.config.tap_width), np.uint16)
         self._waiting: dict[int, tuple[int, int, int]] = {}
         self._rows = 0
 
     def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
         """Context rows at positions first, first + 1, ... Raises ValueError for those that do not fit."""
-        if slot in self._waiting:
-            self._take_in()
         count = len(taps)
-        room = self._taps[self._rows : self._rows + min(count, self._few)]
+        if slot in self._waiting or self._rows + count > len(self._taps):
+            self.catch_up()
+        room = self._taps[self._rows : self._rows + count]
         inside = 0 <= slot < self._cache.slots and 0 <= first < first + count <= self._length
         if inside and (taps.shape, taps.dtype) == (room.shape, room.dtype):
             room[:] = taps
             self._waiting[slot], self._rows = (slot, first, count), self._rows + count
-        else:  # a prompt; or rows that are refused, which must not fail those of other requests
+        else:  # a long prompt; or rows that are refused, which must not fail those of other requests
             self._drafter.extend(self._cache, [(slot, first, count)], taps)
 
     def blocks(
         self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]
     ) -> list[tuple[np.ndarray, np.ndarray]]:
         """See `PackedDrafter.blocks`."""
-        if self._waiting:
-            self._take_in()
+        self.catch_up()
         return self._drafter.blocks(self._cache, places, depths)
 
-    def _take_in(self) -> None:
-        self._drafter.extend(self._cache, list(self._waiting.values()), self._taps[: self._rows])
-        self._waiting, self._rows = {}, 0
+    def catch_up(self) -> None:
+        """Take in the rows that wait."""
+        if self._waiting:
+            self._drafter.extend(self._cache, list(self._waiting.values()), self._taps[: self._rows])
+            self._waiting, self._rows = {}, 0
 
 
 def _in_bytes(name: str, tensor: StoredTensor) -> StoredTensor:
