@@ -94,6 +94,7 @@ class StepCurve:
             raise ValueError("a step curve needs points (rows >= 1, seconds > 0)")
         self._rows = sorted(seconds)
         self._seconds = _non_decreasing([seconds[rows] for rows in self._rows])
+        self._speeds: dict[int, Number] = {}
 
     def seconds(self, rows: int) -> Number:
         """Time of one step of ``rows`` rows."""
@@ -110,11 +111,14 @@ class StepCurve:
         """This curve with more seconds, none of them negative, for each step and for each of its rows."""
         longer = copy(self)
         longer._seconds = [s + each_step + each_row * rows for rows, s in zip(self._rows, self._seconds, strict=True)]
+        longer._speeds = {}
         return longer
 
     def steps_per_second(self, rows: int) -> Number:
         """SPS(rows)."""
-        return 1 / self.seconds(rows)
+        if rows not in self._speeds:  # an early stop asks twice for each draft, while the target waits
+            self._speeds[rows] = 1 / self.seconds(rows)
+        return self._speeds[rows]
 
 
 def _non_decreasing(values: Sequence[Number]) -> list[Number]:

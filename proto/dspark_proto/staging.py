@@ -128,6 +128,14 @@ class Staging:
         """Blocks in ``state``."""
         return sum([lease.state is state for lease in self.leases])
 
+    def has_free(self, wanted: int) -> bool:
+        """Whether so many blocks can be taken. It looks no further than it must, for the blocks are many."""
+        for lease in self.leases:
+            if wanted <= 0:
+                break
+            wanted -= lease.state is LeaseState.FREE
+        return wanted <= 0
+
     def take(self, key: Key, layout: ReplyLayout) -> Lease:
         """Lease a free block.
 

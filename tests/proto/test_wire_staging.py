@@ -91,6 +91,14 @@ def test_a_lease_lives_until_its_last_consumer_is_done() -> None:
     staging.take(KEY, LAYOUT)
 
 
+def test_free_blocks_are_found_behind_taken_ones() -> None:
+    staging = Staging(4, 1360)
+    first, _ = staging.take(KEY, LAYOUT), staging.take(KEY, LAYOUT)
+    first.fill()
+    first.release()
+    assert [staging.has_free(wanted) for wanted in range(5)] == [True, True, True, True, False]
+
+
 def test_a_quarantined_block_is_not_leased_until_the_cancellation_is_confirmed() -> None:
     staging = Staging(1, 1360)
     staging.take(KEY, LAYOUT).quarantine()

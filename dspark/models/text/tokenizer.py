@@ -85,7 +85,7 @@ class ChatTokenizer:
 
     def decode_bytes(self, ids: Sequence[int]) -> bytes:
         """The raw bytes of `ids`; special tokens give none, nor do the ids that pad the model's vocabulary."""
-        return b"".join(self.pieces[i] for i in ids if i < self.vocab_size)
+        return b"".join([self.pieces[i] for i in ids if i < self.vocab_size])
 
     def decode(self, ids: Sequence[int]) -> str:
         return self.decode_bytes(ids).decode("utf-8", errors="replace")

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Final
 
 from ..buffers import Buffer
+from ..native import maker
 from ..placement import Place, Received
 from .base import OnRefusal, PeerFrame, ignore_refusal
 from .bounds import ROOMY, LinkCounters, LinkLimits
@@ -40,6 +41,8 @@ _READ_WRITE: Final = select.POLLIN | select.POLLOUT
 _CLOSED: Final = "the other end closed the connection: if it still runs, check that both name the same scheme"
 _SWEEP_MS: Final = 500
 """How often deadlines of connections are looked at."""
+
+_make_peer_frame: Final = maker(PeerFrame)
 
 
 class TcpClient:
@@ -260,7 +263,7 @@ class TcpServer:
         self.counters.bad_prefixes += stream.buffer.fault is not None
         self._settle(peer)
         # Only a client receives bodies straight into staging, so here every frame is a plain view.
-        return [PeerFrame(peer.name, frame) for frame in frames if isinstance(frame, memoryview)]
+        return [_make_peer_frame(peer.name, frame) for frame in frames if isinstance(frame, memoryview)]
 
     def _settle(self, peer: _Peer) -> None:
         """After any use of a stream: forget it, or wait for what it waits for."""

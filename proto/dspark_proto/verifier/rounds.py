@@ -57,7 +57,6 @@ from ..slots import (
     checked_tokens,
     require,
 )
-from ..staging import LeaseState
 from ..states import SlotState, VerifierState
 from .leases import Leases
 from .slot_table import SlotTable
@@ -90,8 +89,7 @@ class Rounds:
             check_step(slot, item, terms)
             fresh.append((slot, item, body))
         pool = self._leases.pool()
-        free = pool.count(LeaseState.FREE)
-        require(len(fresh) <= free, ErrorCode.STAGING_EXHAUSTED, "STEP", "release consumed proposals")
+        require(pool.has_free(len(fresh)), ErrorCode.STAGING_EXHAUSTED, "STEP", "release consumed proposals")
         frame = _step_frame(items, bodies, out)
         deadline_ns = now_ns + terms.step_deadline_ms * NANOSECONDS_PER_MS
         for slot, item, body in fresh:

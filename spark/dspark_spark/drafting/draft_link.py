@@ -26,7 +26,6 @@ from dspark.sampling.philox import Keys
 from dspark_proto import (
     Cause,
     HelloParameters,
-    LeaseState,
     ProposalReady,
     VerifierConnection,
 )
@@ -263,7 +262,7 @@ class DraftLink:
         if not self.can_draft(lease):
             return "seeding" if self._credit.allowance == 0 and lease.open and not lease.lost else "no_lease"
         staging = self._connection.staging
-        return "" if staging is not None and len(asked) < staging.count(LeaseState.FREE) else "in_flight_limit"
+        return "" if staging is not None and staging.has_free(len(asked) + 1) else "in_flight_limit"
 
     def step(self, requests: Sequence[DraftRequest], shared: DraftRound | None = None) -> DraftRound:
         """Ask for all requests' proposals; `refusal` must have been empty for each. Give the round to `collect`.
@@ -300,6 +299,8 @@ class DraftLink:
         """Take what comes for a round that waits: sleep until then, but not past its deadline or `limit_ms`."""
         now = self._channel.now_ns()
         self._events.receive(self._liveness.wait_ms(min(round_.until_ns, now + limit_ms * NANOSECONDS_PER_MS), now))
+        if not round_.waiting:
+            return  # the engine waits for this, and timers run in the next `pump`
         self._events.expire()
         if not self._rounds.serves(round_):
             return

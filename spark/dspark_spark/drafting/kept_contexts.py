@@ -80,8 +80,10 @@ class KeptContexts:
                 blocks.append(self._new_block())
             count = total - done if total - done < BLOCK - offset else BLOCK - offset
             row = blocks[-1] * BLOCK + offset
-            parts = taps if count == total else [part[done : done + count] for part in taps]
-            np.concatenate(parts, 1, self.store.rows[row : row + count])
+            if len(taps) == 1:
+                self.store.rows[row : row + count] = taps[0][done : done + count]
+            else:
+                np.concatenate([part[done : done + count] for part in taps], 1, self.store.rows[row : row + count])
             lease.digest = prefix_digest(lease.tokens[known : known + count], lease.digest)
             lease.known += count
             done += count

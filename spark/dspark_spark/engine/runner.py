@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 
 from dspark.errors import DeviceFailedError, GroupBrokenError
 from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
-from dspark.models.packed import step_library
 from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Sink, Stage, StepOutput, Submit
@@ -89,8 +88,6 @@ class EngineRunner:
                 for round_ in output.awaited:
                     assert self.link is not None
                     self.link.collect(round_)
-            elif output.stage is Stage.COMMIT:
-                step_library.rest()  # a local worker that is woken next needs a free core
         if self._thread is None or not self.core.busy:
             self._publish()  # no STEP is about to follow
         return worked

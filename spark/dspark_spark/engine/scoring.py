@@ -25,7 +25,7 @@ def score(turn: Turn, reader: LogprobReader) -> None:
             except LogitsError as error:
                 outcome.error = error
         row += width(decoding[index][1]) if index < len(decoding) else 1
-    for sequence, rows in turn.batch.scored():
+    for sequence, rows in turn.batch.scored() if turn.batch.prefilling else ():
         start, top = sequence.computed, sequence.request.params.prompt_logprobs or 0
         following = sequence.tokens[start + 1 : start + 1 + len(rows)]
         try:

@@ -13,8 +13,9 @@ from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy
 from dspark.speculative import CopySettings
 from dspark_proto import Lane
+from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams, SpeculationStats
+from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats
 from dspark_spark.engine.copies.copier import Copier, Prediction
 from dspark_spark.engine.lanes import choose_lane
 from dspark_spark.engine.text import EngineTokenizer, TextStream
@@ -22,6 +23,8 @@ from dspark_spark.engine.text import EngineTokenizer, TextStream
 NO_SLOT = -1
 MOST_FORCED = 15
 """Forced tokens of one step: the next pass, which computes them, must stay about as short as a round's."""
+
+_make_delta = maker(Delta)
 
 
 @dataclass
@@ -149,7 +152,8 @@ class Sequence:
         Returns what the client gets, cut at a stop.
         """
         run = [*drafted[:accepted], token]
-        run += self._forced_behind(run)
+        if self.edits is not None:
+            run += self._forced_behind(run)
         pushed = self.text.push(run)
         kept = run[: pushed.kept_count]
         self.tokens += kept
@@ -159,15 +163,10 @@ class Sequence:
             self.prefill_end = len(self.tokens)
         scores = tuple(self.prompt_logprobs)
         self.prompt_logprobs.clear()
-        return Delta(
-            text=pushed.text,
-            token_ids=tuple(kept),
-            from_draft=tuple(i < accepted for i in range(len(kept))),
-            finish_reason=pushed.finish_reason,
-            stop_reason=pushed.stop_reason,
-            logprobs=logprobs[: len(kept)],
-            prompt_logprobs=scores,
-            cached_tokens=self.cached_tokens or 0,
+        from_draft = ((True,) * accepted + (False,) * (len(run) - accepted))[: len(kept)]
+        end = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
+        return _make_delta(
+            pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, self.cached_tokens or 0
         )
 
     def _forced_behind(self, run: list[int]) -> list[int]:

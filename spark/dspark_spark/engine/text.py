@@ -51,6 +51,12 @@ class IncrementalDetokenizer:
         """Text that this token completes; may be empty."""
         return self._decoder.decode(self._shown.get(token_id) or self._tokenizer.decode_bytes((token_id,)))
 
+    def push_all(self, token_ids: Sequence[int]) -> str:
+        """`push` of each, joined."""
+        if self._shown:
+            return "".join(map(self.push, token_ids))
+        return self._decoder.decode(self._tokenizer.decode_bytes(token_ids))
+
     def flush(self) -> str:
         """What is left at the end: U+FFFD where bytes of an unfinished character wait, else ""."""
         tail = self._decoder.decode(b"", final=True)
@@ -170,6 +176,7 @@ class TextStream:
         self._shows_stop = params.include_stop_str_in_output
         self._eos_ids = frozenset() if params.ignore_eos else frozenset(eos_ids)
         self._stop_ids = frozenset(params.stop_token_ids)
+        self._ending_ids, self._has_stops = self._eos_ids | self._stop_ids, bool(params.stop)
         self._max_tokens = params.max_tokens
         self.token_count = already
         """Tokens that count so far."""
@@ -187,6 +194,10 @@ class TextStream:
         if not self._max_tokens:
             self.finished = True
             return Pushed(0, "", FINISH_LENGTH)
+        count = self.token_count + len(token_ids)
+        if count < self._max_tokens and not self._has_stops and self._ending_ids.isdisjoint(token_ids):
+            self.token_count = count  # none of them can end the text
+            return Pushed(len(token_ids), self._detokenizer.push_all(token_ids))
         released: list[str] = []
         for kept_count, token_id in enumerate(token_ids, start=1):
             step = self._take(token_id)

@@ -86,11 +86,11 @@ class LinkReporter:
         if link.generation_bumps > self._bumps:
             self._metrics.record_generation_bump(link.generation_bumps - self._bumps)
         self._reconnects, self._bumps = link.reconnects, link.generation_bumps
-        for cause, count in link.drops.items():
-            new = count - self._drops.get(cause, 0)
-            if new:
-                self._metrics.record_wire_drop(cause, new)
-                self._drops[cause] = count
+        if (drops := dict(link.drops)) != self._drops:
+            for cause, count in drops.items():
+                if new := count - self._drops.get(cause, 0):
+                    self._metrics.record_wire_drop(cause, new)
+            self._drops = drops
         self._publish_pool(link)
 
     def _publish_pool(self, link: DraftSource) -> None:

@@ -89,12 +89,12 @@ class Dispatcher:
 
     def _on(self, event: VerifierEvent) -> None:
         match event:
+            case ProposalReady():
+                self._handshake.answered |= self._rounds.take(event)
             case Accepted():
                 self._accepted()
             case Rejected():
                 self._handshake.rejected(event)
-            case ProposalReady():
-                self._handshake.answered |= self._rounds.take(event)
             case StepFailed() | SlotFailed() if event.code is ErrorCode.SLOT_BUSY:
                 # The worker holds the slot for a request that is over: a CLOSE was lost. HELLO frees every slot.
                 self.down("slot_busy")

@@ -49,7 +49,7 @@ class Rounds:
 
     def serves(self, round_: DraftRound) -> bool:
         """Whether the round waits for this worker."""
-        return any(awaited is round_ for awaited in self.awaited.values())
+        return round_ in self.awaited.values()
 
     def take(self, event: ProposalReady) -> bool:
         """Give a proposal to its round; False, and its staging is released, when no round awaits it."""

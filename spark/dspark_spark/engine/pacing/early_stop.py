@@ -25,7 +25,7 @@ from collections.abc import Mapping, Sequence
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.stopping_rules import EarlyStop, Load, StepCurve, admit
 from dspark_spark.drafting.proposals import Proposal
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import Batch, width
 from dspark_spark.engine.sequence import Sequence as Request
 
 
@@ -37,11 +37,22 @@ def cut_proposals(
     curve, batch: step times, and the step's requests without proposals, as they were when the drafts were asked for.
     asked: depths by slot. A twin counts with that many rows, since the length of its chain tells of the shared draws.
     """
-    chosen = {slot: proposals[slot].confidences for slot in _one_per_seed(batch, proposals)}
-    whole = sum(asked[slot] for slot in proposals if slot not in chosen)
-    rows = batch.decode_rows() + whole
-    depths = worth_verifying(curve, chosen, Load(len(batch.decoding), rows))
-    return {slot: proposal.cut(depths.get(slot, len(proposal.tokens))) for slot, proposal in proposals.items()}
+    chosen: dict[int, Sequence[float]] = {}
+    seeds: set[int] = set()
+    rows = 0
+    for sequence, copy in batch.decoding:
+        rows += width(copy)
+        if (proposal := proposals.get(sequence.slot)) is None:
+            continue
+        if sequence.seed in seeds:
+            rows += asked[sequence.slot]
+        else:
+            seeds.add(sequence.seed)
+            chosen[sequence.slot] = proposal.confidences
+    cut = dict(proposals)
+    for slot, depth in worth_verifying(curve, chosen, Load(len(batch.decoding), rows)).items():
+        cut[slot] = proposals[slot].cut(depth)
+    return cut
 
 
 def within_grammar(sequence: Request, proposal: Proposal | None) -> Proposal | None:
@@ -76,12 +87,3 @@ def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]]
     """
     depths = admit(EarlyStop(curve), list(confidences.values()), load)
     return dict(zip(confidences, depths, strict=True))
-
-
-def _one_per_seed(batch: Batch, proposals: dict[int, Proposal]) -> list[int]:
-    """Slots of the first request of each seed that has a proposal."""
-    first: dict[int, int] = {}
-    for sequence, _ in batch.decoding:
-        if sequence.slot in proposals:
-            first.setdefault(sequence.seed, sequence.slot)
-    return list(first.values())
