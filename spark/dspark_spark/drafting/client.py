@@ -18,7 +18,7 @@ from dspark_proto import Lane
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, DraftSource, make_request
 from dspark_spark.drafting.reply_reader import Answers, ReplyReader
-from dspark_spark.drafting.tap_store import TapStore
+from dspark_spark.drafting.tap_store import BLOCK, TapStore
 from dspark_spark.drafting.token_contexts import TokenContexts
 
 _NO_TAPS: Taps = np.empty((0, 0), np.uint16)
@@ -67,6 +67,7 @@ class DraftClient:
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=store is None)
         self.last_session = 0
         self._put_aside: dict[int, list[Taps]] = {}
+        self._held_back: set[int] = set()
 
     def begin(
         self,
@@ -78,20 +79,39 @@ class DraftClient:
         seed: int = 0,
         computed: int = 0,
         salt: Hashable = None,
+        held_back: bool = False,
     ) -> DraftLease:
         """Start drafting for a request, or resume it after `end`.
 
         slot: any number that no other running request has. tokens: the prompt, in a list to which the engine appends
         what it commits. temperature, seed (signed 64-bit): of the worker's draws. computed: positions that the engine
         has from its prefix cache. salt: whatever else than tokens the taps depend on, such as an adapter.
+        held_back: no worker hears of it before something is sent for it.
         """
         self.last_session += 1
         # Ids are all that the match and greedy lanes use: their rows have one entry.
         support = self.drafter.support(temperature) if lane is Lane.RATIO else 1
         lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, _NO_TAPS, tokens)
         self.contexts.begin(lease, computed, salt)
-        self.link.lease(lease)
+        self._held_back.add(slot)
+        if not held_back:
+            self._place(lease)
         return lease
+
+    def _place(self, lease: DraftLease) -> None:
+        """Give a lease that was held back to a worker."""
+        if lease.slot in self._held_back:
+            self._held_back.remove(lease.slot)
+            self.link.lease(lease)
+
+    def is_held_back(self, lease: DraftLease) -> bool:
+        return lease.slot in self._held_back
+
+    def depth_limit(self, lease: DraftLease) -> int:
+        """Deepest proposal that may be asked for; 0 while no worker is there."""
+        if lease.slot in self._held_back:
+            return self.drafter.depth if self.link.up else 0
+        return self.link.depth_limit(lease)
 
     def context(self, lease: DraftLease, *taps: Taps, send: bool = False) -> None:
         """Copy the taps of the next committed positions. They travel with the next ask, or with `send` at once, so that
@@ -102,13 +122,22 @@ class DraftClient:
         """
         self._take_up(lease)
         self.contexts.extend(lease, *taps)
-        if send and self.contexts.is_needed(lease):
+        if send:
+            self.feed(lease)
+
+    def feed(self, lease: DraftLease) -> None:
+        """Send the context that its worker lacks, as far as credit goes."""
+        if self.contexts.is_needed(lease):
+            self._place(lease)
             self.link.feed(lease)
 
     def put_aside(self, lease: DraftLease, taps: Taps) -> None:
         """`context` for a step after which no ask is expected. It copies twice, and still costs a small model less:
         the store's code runs once for several steps."""
-        self._put_aside.setdefault(lease.slot, []).append(taps.copy())
+        parts = self._put_aside.setdefault(lease.slot, [])
+        parts.append(taps.copy())
+        if len(parts) == BLOCK:
+            self._take_up(lease)
 
     def given(self, lease: DraftLease) -> int:
         """Where the taps end that it has been given, with those that are put aside."""
@@ -127,6 +156,7 @@ class DraftClient:
             self._take_up(lease)
             if self.taps is None:
                 self.contexts.extend(lease)
+            self._place(lease)
             if refusal := self.link.refusal(lease, leases):
                 reasons[lease.slot] = refusal
                 continue
@@ -149,6 +179,11 @@ class DraftClient:
 
     def end(self, lease: DraftLease) -> None:
         """The request has ended or is preempted. Its taps stay cached as far as there is room."""
-        self._take_up(lease)
-        self.link.release(lease)
+        if self.taps is not None and self.taps.store.cache_limit:
+            self._take_up(lease)
+        self._put_aside.pop(lease.slot, None)
+        if lease.slot in self._held_back:
+            self._held_back.remove(lease.slot)
+        else:
+            self.link.release(lease)
         self.contexts.end(lease)

@@ -43,6 +43,7 @@ class DraftContexts:
                 seed=sequence.seed,
                 computed=sequence.computed,
                 salt=salt if self._caches else self.client.last_session,  # nor does a worker, then
+                held_back=True,
             )
 
     def extend(self, sequence: Sequence, taps: Taps, *, send: bool = False) -> None:
@@ -56,9 +57,13 @@ class DraftContexts:
             self.client.put_aside(sequence.lease, taps)
 
     def announce(self, sequence: Sequence) -> None:
-        """Send the prompt before the target begins with it, where the drafter needs none of the target's work."""
-        if sequence.lease is not None and self.client.taps is None:
-            self.client.context(sequence.lease, send=True)
+        """Send what needs none of the target's work, before that begins: a draft model's prompt, or cached taps."""
+        if (lease := sequence.lease) is None:
+            return
+        if self.client.taps is None:
+            self.client.context(lease, send=True)
+        elif lease.known > lease.start:
+            self.client.feed(lease)
 
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:

@@ -13,6 +13,7 @@ from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch
 from dspark_spark.engine.copies import choice
+from dspark_spark.engine.copies.copier import Offer
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
@@ -24,8 +25,8 @@ PLAIN_TURNS = 5
 """Turns that put their bookkeeping off, after one in which drafting rested and no copy paid either. Its code has left
 the processor's caches each time, so it takes 5 % of a small model's step."""
 DEAR_ROW = 0.3
-"""Where a further row costs more than this share of a token's time, only long matches pay, which outlast those turns:
-they then look for no copies."""
+"""Where a further row costs more than this share of a token's time, only long matches pay. They outlast those turns,
+which then look for no copies."""
 
 
 class DraftRounds:
@@ -48,20 +49,28 @@ class DraftRounds:
         self._counts_late = client is not None and client.taps is None
         self.under_way: list[GroupRound] = []
         self.resting = self.plain = self._dear = False
-        self._plain_turns = 0
+        self._plain_turns = self._dear_for = 0
         self._client, self._link = client, client.link if client else None
         self.deepest, self._groups, self._planner = depth, groups, planner
 
-    def start(self, decoding: list[Sequence], tally: Tally) -> list[GroupRound]:
-        """Start a round for requests that have none under way; returns the rounds to verify in this turn."""
+    def start(self, decoding: list[Sequence], tally: Tally, joining: list[Sequence]) -> list[GroupRound]:
+        """Start a round for requests that have none under way; returns the rounds to verify in this turn.
+
+        joining: whose prompts this turn completes. If drafting is to rest from then on, it is not begun for one round.
+        """
         limits = {s.slot: self._depth_limit(s) for s in decoding}
         lanes = [s.lane for s in decoding if limits[s.slot]]
         self.resting = bool(lanes and self._planner and not self._planner.begin(len(decoding), frozenset(lanes)))
+        if lanes and joining and not self.expected([*decoding, *joining]):
+            self.resting = True
         self.plain = self.resting and self._plain_turns > 0
         self._plain_turns = self._plain_turns - 1 if self.plain else PLAIN_TURNS * self.resting
-        if self._planner is not None and self.resting and not self.plain:
-            self._dear = self._planner.row_share(len(decoding)) > DEAR_ROW
+        requests = len(decoding) + len(joining)
+        if self._planner is not None and requests and (requests != self._dear_for or (self.resting and not self.plain)):
+            self._dear, self._dear_for = self._planner.row_share(requests) > DEAR_ROW, requests
         groups = self._groups.choose(0 if self.resting else len(lanes))  # two would only read the weights twice
+        if groups == 1 and decoding and not self.under_way:
+            return [self._ask(Batch([(s, None) for s in decoding], []), limits, tally)]
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
         for members in next_groups(idle, len(busy), groups):
@@ -79,18 +88,20 @@ class DraftRounds:
         """Let the sources of drafts take these prompts in while the target does."""
         for sequence in prefilling:
             if sequence.copier is not None:
-                sequence.copier.catch_up()
+                sequence.copier.prepare()
             if contexts is not None and not sequence.catching_up and self.expected(running):
                 contexts.announce(sequence)
 
     def arrived(self, round_: GroupRound, proposals: dict[int, Proposal], tally: Tally) -> int:
         """Count what was not counted when it was asked for. Returns the depth of the deepest proposal."""
-        if self._counts_late:
-            for sequence, _ in round_.batch.decoding:
-                if (proposal := proposals.get(sequence.slot)) is not None:
-                    tally.drafted += len(proposal.tokens)
-                    sequence.counters.drafted += len(proposal.tokens)
-        return max((len(proposal.tokens) for proposal in proposals.values()), default=0)
+        deepest = 0
+        for sequence, _ in round_.batch.decoding:
+            depth = len(proposals[sequence.slot].tokens) if sequence.slot in proposals else 0
+            deepest = max(deepest, depth)
+            if self._counts_late:
+                tally.drafted += depth
+                sequence.counters.drafted += depth
+        return deepest
 
     def leave(self, sequence: Sequence, tally: Tally) -> None:
         """The request has ended: drop its drafts that are under way. Call it before its lease is released."""
@@ -138,7 +149,14 @@ class DraftRounds:
 
     def _copy(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
         """The copies that take the place of a worker's drafts, or of none, by slot."""
-        offers = {s.slot: offer for s, _ in batch.decoding if s.copier and (offer := s.copier.offer(s.depth_limit()))}
+        offers: dict[int, Offer] = {}
+        for sequence, _ in batch.decoding:
+            copier = sequence.copier
+            # Only a long copy pays for dear rows, or beats a worker, which copies too.
+            if copier is None or ((planned[sequence.slot] or self._dear) and not copier.repeats()):
+                continue
+            if offer := copier.offer(sequence.depth_limit()):
+                offers[sequence.slot] = offer
         if not offers or self._copies is None:
             return {}
         if self._planner is not None:
@@ -152,13 +170,22 @@ class DraftRounds:
         """Depths by slot: fixed before any draw, from budgets, link and earlier rounds only."""
         if self._planner is None:
             return limits
-        return self._planner.plan({s.slot: (s.lane, limits[s.slot]) for s, _ in batch.decoding}, len(batch.decoding))
+        if self.resting:
+            return dict.fromkeys(limits, 0)
+        wanted = {s.slot: (s.lane, 0 if self._is_too_late(s) else limits[s.slot]) for s, _ in batch.decoding}
+        return self._planner.plan(wanted, len(batch.decoding))
 
     def _depth_limit(self, sequence: Sequence) -> int:
         """Drafts that drafter, worker and the request's budgets allow."""
-        if sequence.lease is None or self._link is None:
+        if sequence.lease is None or self._client is None:
             return 0
-        return max(0, min(self.deepest, self._link.depth_limit(sequence.lease), sequence.depth_limit()))
+        return max(0, min(self.deepest, self._client.depth_limit(sequence.lease), sequence.depth_limit()))
+
+    def _is_too_late(self, sequence: Sequence) -> bool:
+        """The last few tokens of a request that has rested so far do not pay for a worker's taking its text in."""
+        if self._client is None or sequence.lease is None or not self._client.is_held_back(sequence.lease):
+            return False
+        return sequence.depth_limit() < self.deepest < sequence.counters.target_only_steps
 
     def _why_not(self, sequence: Sequence, limit: int) -> str:
         """Why a request that takes no copy asks no worker either."""

@@ -54,7 +54,7 @@ from dspark_spark.monitoring.tally import Tally
 
 logger = logging.getLogger(__name__)
 
-RESTING_PUMP_S = 0.05
+RESTING_PUMP_S = 0.1
 """While drafting rests, the link carries only heartbeats: a look in each turn takes 2 % of a small model's step."""
 NO_MEMORY = "a forward pass ran out of memory: the server needs fewer --slots, or a smaller --max-context"
 
@@ -198,10 +198,12 @@ class Engine:
         """Choose prefill chunks and depths, and send the STEPs."""
         self.stopwatch.lap = "send"
         running = with_masks(self.scheduler.sequences())
-        prefilling = self._prefill.chunks(running)
-        due = self.rounds.start([sequence for sequence in running if sequence.decoding], self._tally)
-        self.turn = Turn(Batch([], prefilling), due, asked=any(round_.asked for round_ in due))
-        self.rounds.prepare([sequence for sequence, _ in prefilling], running, self.contexts)
+        batch = Batch([], self._prefill.chunks(running))
+        decoding = [sequence for sequence in running if sequence.decoding]
+        due = self.rounds.start(decoding, self._tally, batch.completing())
+        self.turn = Turn(batch, due, asked=any(round_.asked for round_ in due))
+        if batch.prefilling:
+            self.rounds.prepare([sequence for sequence, _ in batch.prefilling], running, self.contexts)
         return Stage.WAIT
 
     def _wait(self) -> Stage:
@@ -220,10 +222,9 @@ class Engine:
             proposals: dict[int, Proposal] = {}
             if round_.replies is not None and self.contexts is not None:
                 self.stopwatch.lap = "validate"
-                ready = round_.replies.ready
-                turn.drafter_s += max((reply.draft_us for reply in ready.values()), default=0) / 1e6
-                answers = self.contexts.client.reader.read(round_.asked, ready)
+                answers = self.contexts.client.reader.read(round_.asked, round_.replies.ready)
                 proposals = answers.proposals
+                turn.drafter_s += answers.drafter_s
                 turn.drafted = max(turn.drafted, self.rounds.arrived(round_, proposals, tally))
                 tally.audits_passed += answers.audits_passed
                 tally.audits_failed += answers.audits_failed
@@ -265,16 +266,8 @@ class Engine:
         """Make chunks and outcomes part of their requests."""
         self.stopwatch.lap = "sample"
         turn = self.turn
-        assert turn.result is not None
-        row = turn.batch.decode_rows()
-        # Taking a prompt in costs the worker time, often on the target's cores: it is sent ahead only to be used.
-        ahead = bool(turn.batch.prefilling) and self.rounds.expected(self.scheduler.sequences())
-        for sequence, chunk in turn.batch.prefilling:
-            if self.contexts is not None:
-                taps = turn.result.taps[row : row + chunk]
-                self.contexts.extend(sequence, taps, send=ahead and not sequence.catching_up)
-            sequence.computed += chunk
-            row += chunk
+        if turn.batch.prefilling:
+            self._commit_chunks(turn)
         for outcome in turn.outcomes:
             if outcome.error is None:
                 self._count(outcome)
@@ -331,6 +324,19 @@ class Engine:
         if self.contexts is not None:
             self.contexts.end(sequence)
 
+    def _commit_chunks(self, turn: Turn) -> None:
+        assert turn.result is not None
+        row = turn.batch.decode_rows()
+        # Taking a prompt in costs the worker time, often on the target's cores: it is sent ahead only to be used. Its
+        # last chunk goes with the first STEP, if the requests that have come meanwhile leave that worth sending.
+        ahead = self.rounds.expected(self.scheduler.sequences())
+        for sequence, chunk in turn.batch.prefilling:
+            if self.contexts is not None:
+                taps = turn.result.taps[row : row + chunk]
+                self.contexts.extend(sequence, taps, send=ahead and chunk < sequence.to_prefill)
+            sequence.computed += chunk
+            row += chunk
+
     def _count(self, outcome: Outcome) -> None:
         sequence = outcome.sequence
         if outcome.proposal is not None:
@@ -354,7 +360,7 @@ class Engine:
             self._finish(sequence, delta)
             return
         if self.contexts is not None and outcome.taps is not None:
-            keep = self.contexts.put_aside if self.rounds.plain else self.contexts.extend
+            keep = self.contexts.put_aside if self.rounds.resting else self.contexts.extend
             keep(sequence, outcome.taps[: accepted + 1])
         sequence.last_accepted = accepted if proposal and not proposal.copied else None
         sequence.computed = computed

@@ -13,8 +13,8 @@ from dspark.sampling.stopping_rules import StepCurve
 from dspark.speculative import CopySettings
 from dspark_spark.engine.copies import copier as copiers
 from dspark_spark.engine.copies.choice import Plan, by_gain
-from dspark_spark.engine.copies.copier import Copier, Offer, Prediction
-from dspark_spark.engine.copies.matches import Substrings
+from dspark_spark.engine.copies.copier import LOOKS_AFTER_A_COPY, Copier, Offer, Prediction
+from dspark_spark.engine.copies.matches import TRUSTED, Substrings
 from dspark_spark.engine.draft_rounds import PLAIN_TURNS
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.depth import DepthPlanner
@@ -138,6 +138,24 @@ def test_chances_follow_how_copies_have_fared_in_this_request():
         return next(copier.offer(1).chances)
 
     assert chance(3000) > 0.7 > 0.15 > chance(4000)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_long_match_is_told_without_the_search_and_for_some_rounds_after_it(seed):
+    rng, text, since, seen = random.Random(seed), [0], LOOKS_AFTER_A_COPY + 1, set()
+    copier = Copier(CopySettings(), text, 1, None)
+    for _ in range(40):
+        text += rng.choices(range(3), k=rng.randint(1, 6))
+        since = 0 if longest_earlier(text[-TRUSTED:], text[:-1]) == TRUSTED else since + 1
+        assert copier.repeats() == (since <= LOOKS_AFTER_A_COPY)
+        seen.add(since <= LOOKS_AFTER_A_COPY)
+    assert seen == {False, True}
+
+
+def test_a_long_text_is_hashed_by_parts(monkeypatch):
+    monkeypatch.setattr(copiers, "HASHED_AT_ONCE", 90)
+    copier = Copier(CopySettings(), [*FILE, *FILE[-15:-9]], 206, None)
+    assert [copier.repeats() for _ in range(3)] == [False, False, True]
 
 
 def test_a_long_text_is_taken_in_by_parts(monkeypatch):

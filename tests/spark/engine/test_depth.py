@@ -321,11 +321,11 @@ def parts(tiny_pair: TinyPair) -> Parts:
     return load_parts(tiny_pair.target, tiny_pair.drafter)
 
 
-def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch) -> Rig:
+def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch, **others) -> Rig:
     """An engine whose clock is `measure`; what its steps really take is left out."""
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: measure)
     monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
-    settings = replace(build_rig(parts).engine.settings, adaptive_depth=True)
+    settings = replace(build_rig(parts).engine.settings, adaptive_depth=True, **others)
     return build_rig(parts, settings=settings)
 
 
@@ -367,10 +367,51 @@ def test_prompts_are_held_back_while_nothing_is_drafted_and_draft_as_well_later(
     assert held_back.last.stats.accepted == sent_ahead.last.stats.accepted > 0
 
 
+def test_no_worker_hears_of_a_request_that_takes_no_drafts(parts, monkeypatch) -> None:
+    rig = adaptive(parts, steep, monkeypatch)
+    rig.answer(PROMPT, max_tokens=3)  # from now on the planner expects no drafts
+    monkeypatch.setattr(rig.link, "lease", Mock(wraps=rig.link.lease))
+    monkeypatch.setattr(rig.link, "release", Mock(wraps=rig.link.release))
+    rig.answer(range(60), max_tokens=40)
+    assert (rig.link.lease.called, rig.link.release.called) == (False, False)
+    rig.check_idle()
+
+
+def test_cached_taps_leave_before_the_rest_of_the_prompt_is_computed(parts, monkeypatch) -> None:
+    rig = adaptive(parts, flat, monkeypatch, enable_prefix_caching=True)
+    rig.answer(range(70), max_tokens=3)
+    counters = rig.wire.worker.counters
+    before = counters.context_rows
+    reader = rig.ask([*range(70), 7, 7], max_tokens=1)
+    rig.finish(reader)
+    assert counters.context_rows - before >= 48 <= reader.last.cached_tokens
+
+
+@pytest.mark.parametrize(("rest", "drafts"), [(0, True), (500, False)])
+def test_drafting_does_not_begin_beside_prompts_that_will_make_it_rest(parts, monkeypatch, rest, drafts) -> None:
+    rig = adaptive(parts, flat, monkeypatch)
+    planner = rig.engine.core.planner
+    planner.begin(2, frozenset({Lane.GREEDY}))
+    planner._kind.account._rest_left = rest
+    first = rig.ask(PROMPT)
+    rig.turns(1)
+    rig.finish(first, rig.ask(PROMPT[::-1], max_tokens=40))
+    assert (first.last.stats.drafted > 0) is drafts
+
+
+@pytest.mark.parametrize(("max_tokens", "drafts"), [(14, False), (15, True)])
+def test_a_rest_that_ends_just_before_a_request_does_goes_on_for_it(parts, monkeypatch, max_tokens, drafts) -> None:
+    rig = adaptive(parts, flat, monkeypatch)
+    planner = rig.engine.core.planner
+    planner.begin(1, frozenset({Lane.GREEDY}))
+    planner._kind.account._rest_left = 10
+    assert (rig.answer(PROMPT, max_tokens=max_tokens).last.stats.drafted > 0) is drafts
+
+
 def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypatch) -> None:
     rig = adaptive(parts, flat, monkeypatch)
     core = rig.engine.core
-    rig.laps_take(verify=11)
+    rig.laps_take(verify=22)
     monkeypatch.setattr(rig.link, "pump", Mock(wraps=rig.link.pump))
     reader = rig.ask(PROMPT, max_tokens=100)
     rig.turns(4)

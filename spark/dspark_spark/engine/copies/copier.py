@@ -23,6 +23,9 @@ USUAL_WEIGHT = 10
 """Observations of a request that those chances count for."""
 INDEXED_AT_ONCE = 2048
 """Tokens that one call takes in, in some milliseconds: a long prompt from the prefix cache must hold nobody up."""
+HASHED_AT_ONCE = 8 * INDEXED_AT_ONCE
+LOOKS_AFTER_A_COPY = 3
+"""Rounds in which a copy that has broken off is looked for again, though its match is still short."""
 PREDICTED_RUN = 3
 """So many tokens in a row count as having come from the prediction."""
 
@@ -95,6 +98,8 @@ class Copier:
         self._settings, self._text, self._prompt_length, self._prediction = settings, text, prompt_length, prediction
         self._own = _Source(Place(text), settings.longest) if settings.own_text else None
         self._index = Substrings()
+        self._runs: set[int] = set()  # hashes of the runs of `TRUSTED` tokens that begin before `_hashed`
+        self._hashed = self._looks = 0
 
     def catch_up(self) -> list[_Source]:
         """Take in new tokens; returns the sources that are up to date, the prediction first."""
@@ -111,6 +116,22 @@ class Copier:
         if index.length == len(text) and self._own.place.matched >= self._settings.shortest:
             ready.append(self._own)
         return ready
+
+    def prepare(self) -> None:
+        """Take in a part of a prompt that is too long for the first `offer`. A short one may never be searched."""
+        if self._prediction is not None or len(self._text) > INDEXED_AT_ONCE:
+            self.catch_up()
+
+    def repeats(self) -> bool:
+        """Whether a long copy may be on offer. It takes a tenth of the time of the search, and needs no `catch_up`."""
+        if self._prediction is not None or self._own is None:
+            return self._prediction is not None
+        text = self._text
+        earlier = text[self._hashed : min(len(text) - 1, self._hashed + HASHED_AT_ONCE)]
+        self._runs.update(map(hash, zip(*[earlier[start:] for start in range(TRUSTED)], strict=False)))
+        self._hashed += max(0, len(earlier) - TRUSTED + 1)
+        self._looks = LOOKS_AFTER_A_COPY if hash(tuple(text[-TRUSTED:])) in self._runs else self._looks - 1
+        return self._looks >= 0
 
     def offer(self, limit: int) -> Offer | None:
         """At most `limit` drafts after the last committed token, from the likelier source."""

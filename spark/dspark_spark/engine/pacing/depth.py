@@ -243,9 +243,12 @@ class DepthPlanner:
         return Plan(costs.target, rows, tokens, float(costs.target.seconds(rows)) + draft_s, kept, draft_s)
 
     def row_share(self, requests: int) -> float:
-        """What a further row costs a step of so many requests, over the time of one of its tokens."""
+        """What a further row costs a step of so many requests, over the time of one of its tokens.
+
+        It is the mean of one for each request: between neighbouring sizes the curve has mostly noise.
+        """
         seconds = self._costs.target.seconds
-        return requests * (float(seconds(requests + 1)) / float(seconds(requests)) - 1)
+        return float(seconds(2 * requests)) / float(seconds(requests)) - 1
 
     def halving_s(self, rows: int) -> float:
         """How much longer so many rows take in two passes than in one."""
