@@ -40,7 +40,7 @@ class Host(Process):
     """Rank 0 of Spark group number `index`. `world` sets the fields without a value before it calls `begin`.
 
     asked, proposals: how many proposals were asked for, and consumed. progress_ns: when each slot consumed its last
-    of a worker, or without one had its last round. copied_ns: when a copy last took its round.
+    of a worker, or without one had its last round. excused_ns: when a copy or its prompt last took its turn.
     looks: called after the stages that release staging. ranks: None where one rank holds the whole target.
     """
 
@@ -66,7 +66,8 @@ class Host(Process):
         self.discards: Counter[str] = Counter()
         self.asked = self.proposals = self._idle_turns = 0
         self.progress_ns: dict[int, int] = {}
-        self.copied_ns: dict[int, int] = {}
+        self.excused_ns: dict[int, int] = {}
+        self.open_at_healing: frozenset[str] = frozenset()
         self.looks: list[Callable[[], None]] = []
         self._rng, self._options, self._ledger, self._trace = rng, options, ledger, trace
         self._asked_ns: dict[object, int] = {}  # of the rounds under way
@@ -184,6 +185,8 @@ class Host(Process):
 
     def _ask(self, engine: Engine) -> None:
         for sequence in engine.scheduler.sequences():
+            if not sequence.decoding and sequence.request.request_id in self.open_at_healing:
+                self.excused_ns[sequence.slot] = self._world_clock.now_ns
             # The link would refuse such a STEP and start over, which costs drafts and shows in no token.
             lease, contexts = sequence.lease, engine.contexts
             if lease is None or contexts is None or self._options.source is not Source.TAPS:
@@ -222,7 +225,7 @@ class Host(Process):
             if sequence.lease is None or (proposal is not None and not proposal.copied):
                 self.progress_ns[slot] = self._world_clock.now_ns
             elif proposal is not None:
-                self.copied_ns[slot] = self._world_clock.now_ns
+                self.excused_ns[slot] = self._world_clock.now_ns
             if proposal is None:
                 continue
             rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in proposal.rows]

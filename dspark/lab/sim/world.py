@@ -337,11 +337,14 @@ class World:
     def _heal(self) -> None:
         """Whole again: every slot must come to a proposal within two watchdogs.
 
-        A copy may take a slot's only chance in that time, which then begins anew, up to `MOST_PATIENCE` times.
+        A copy may take a slot's only chance in that time, and a prompt that has come already may wait all of it behind
+        others. The time then begins anew, up to `MOST_PATIENCE` times.
         """
         self.nemesis.heal()
         healed = self.clock.now_ns
         self.trace.emit("heal")
+        for spark in self.sparks:
+            spark.open_at_healing = frozenset(spark.traffic.open)
         missing = {(spark.index, slot) for spark in self.sparks for slot in range(self.options.slots)}
         patience = int(2 * self.watchdog_ms * MS)
 
@@ -351,7 +354,7 @@ class World:
                 if at > healed:
                     missing.discard((group, slot))
                     self.liveness_ms.append((at - healed) / MS)
-            since = (max(healed, self.sparks[group].copied_ns.get(slot, 0)) for group, slot in missing)
+            since = (max(healed, self.sparks[group].excused_ns.get(slot, 0)) for group, slot in missing)
             return bool(missing) and self.clock.now_ns < min(min(since) + patience, healed + MOST_PATIENCE * patience)
 
         self._run_while(waiting)

@@ -13,13 +13,20 @@ from dspark.lab.sim.world import World
 from dspark_proto import MessageType, decode_frame, encode_frame, read_prefix
 
 
+def answers(completion: bytes, step: bytes) -> bool:
+    reply, item = decode_frame(completion), decode_frame(step).message.items[0]
+    return (reply.message.session, reply.prefix.key.round) == (item.session, item.round)
+
+
 def frames_of(world: int) -> dict[MessageType, bytes]:
-    """The first frame of each type in a world without faults."""
+    """The first frame of each type in a world without faults. The COMPLETION is one that answers the STEP."""
     first, send = {}, Channel.send
 
     def noted(self: Channel, frames: list[bytes]) -> None:
         for frame in frames:
-            first.setdefault(read_prefix(memoryview(frame)).type, frame)
+            kind = read_prefix(memoryview(frame)).type
+            if kind is not MessageType.COMPLETION or answers(frame, first[MessageType.STEP]):
+                first.setdefault(kind, frame)
         send(self, frames)
 
     with pytest.MonkeyPatch.context() as patch:

@@ -8,7 +8,7 @@ from dspark.lab.sim import plants
 from dspark.lab.sim.shrink import command, shrink
 from dspark.lab.sim.world import World
 
-SEED = 1
+SEED, WORLDS = 1, 100
 CAUGHT = {
     "no-generation-check": (0, "forge", "stale_accepted"),
     "no-round-check": (0, "forge", "stale_accepted"),
@@ -24,9 +24,9 @@ CAUGHT = {
     "early-reuse": (20, "delay", "double_leases"),
     "shared-block": (14, "drop", "crashes,unexplained"),
     "late-generation": (11, "delay", "model_violations"),
-    "leak-at-close": (2, "drop", "leaked,not_live"),
+    "leak-at-close": (0, "drop", "leaked,not_live"),
     "unsent-close": (0, "drop", "not_live"),
-    "context-gap": (0, "drop,reorder", "wrong_context"),
+    "context-gap": (4, "drop,reorder", "wrong_context"),
     "no-audit": (0, "lie", "corrupt_accepted"),
     "no-quarantine": (0, "lie", "quarantined_used"),
     "rejected-taps": (0, "drop", "wrong_context"),
@@ -34,19 +34,33 @@ CAUGHT = {
     "cut-front": (3, "drop", "corrupt_accepted,stale_accepted"),
     "endless-rest": (7, "drop", "not_live"),
     "kept-fillers": (19, "drop", "corrupt_accepted"),
-    "one-scope": (1, "drop", "wrong_context"),
+    "one-scope": (4, "drop", "wrong_context"),
     "unsure-copy": (8, "slow_rank", "wrong_tokens"),
     "foreign-prediction": (3, "drop", "wrong_context"),
     "free-copy": (4, "drop", "keys_reused"),
     "long-hit": (0, "drop", "wrong_context"),
     "no-salt-check": (0, "drop", "wrong_context"),
-    "unheld-taps": (6, "drop", "wrong_context"),
+    "unheld-taps": (3, "drop", "wrong_context,corrupt_accepted"),
     "uncopied-rows": (0, "slow_rank", "half_commits"),
     "no-step-check": (0, "rank_drop", "half_commits"),
     "unheard-beats": (3, "drop", "unexplained"),
     "ignored-loss": (0, "rank_restart", "wrong_tokens"),
 }
-"""World, kinds of faults, violations: a world of the seed that shows the bug, in 300 rounds of that kind of faults."""
+"""The world to try first, kinds of faults, violations. The world only saves time: a change to the engine moves it."""
+
+
+def is_caught(name, first, kinds, violations):
+    """Whether some world has one of these violations with the bug, and none without it."""
+
+    def found(world):
+        return World(SEED, world, 300, kinds=tuple(kinds.split(","))).run().violations
+
+    for world in range(first, first + WORLDS):
+        with plants.planted(name):
+            seen = found(world)
+        if seen and seen[0].kind in violations.split(","):
+            return not found(world)
+    return False
 
 
 def test_the_table_has_every_plant() -> None:
@@ -55,18 +69,12 @@ def test_the_table_has_every_plant() -> None:
 
 @pytest.mark.parametrize("name", CAUGHT)
 def test_a_planted_bug_is_caught(name: str) -> None:
-    world, kinds, violation = CAUGHT[name]
-    with plants.planted(name):
-        result = World(SEED, world, 300, kinds=tuple(kinds.split(","))).run()
-    assert result.violations
-    assert result.violations[0].kind in violation.split(",")
+    assert is_caught(name, *CAUGHT[name])
 
 
 @pytest.mark.parametrize("name", plants.RENAMED)
 def test_a_released_name_plants_a_bug_that_is_caught(name: str) -> None:
-    world, kinds, _ = CAUGHT[plants.RENAMED[name]]
-    with plants.planted(name):
-        assert World(SEED, world, 300, kinds=tuple(kinds.split(","))).run().violations
+    assert is_caught(name, *CAUGHT[plants.RENAMED[name]])
 
 
 def test_a_plant_is_gone_after_its_context() -> None:

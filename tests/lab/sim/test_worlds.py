@@ -154,3 +154,11 @@ def test_a_run_that_has_not_met_a_feature_is_not_clean() -> None:
 def test_a_clock_that_stands_still_does_not_upset_the_choice_of_groups() -> None:
     options = replace(draw_options(SEED, 0, ("clock_stall",)), request_groups=None, slots=3, max_in_flight=3)
     assert World(SEED, 0, 300, options=options).run().violations == []
+
+
+def test_a_slot_whose_prompt_waits_behind_others_has_not_failed_to_recover() -> None:
+    crowded = {"slots": 12, "prefill_chunk": 8, "prompt_max": 70, "forward_us": (150_000, 300_000)}
+    world = World(1, 15, 30, [], options=replace(draw_options(1, 15), adaptive_depth=False, **crowded))
+    result = world.run()
+    assert result.violations == []
+    assert max(world.liveness_ms) > 2 * world.watchdog_ms
