@@ -210,6 +210,10 @@ def bench_wire(
     trace_allocations: Annotated[
         bool, typer.Option("--trace-allocations", help="Also measure the memory that a round takes, in extra rounds.")
     ] = False,
+    evict_mb: Annotated[
+        int,
+        typer.Option(min=0, max=4000, help="Read so many MB before each round, to empty the caches as a pass does."),
+    ] = 0,
     as_json: Json = False,
 ) -> None:
     """Time a round on each transport, beside a plain socket that moves the same bytes."""
@@ -218,7 +222,7 @@ def bench_wire(
     chosen = transports.split(",")
     if set(chosen) - set(wire_benchmark.SCHEMES):
         raise typer.BadParameter("use zmq, tcp, ucx, memory", param_hint="--transports")
-    result = wire_benchmark.run(turns, chosen, trace=trace_allocations, log=_progress)
+    result = wire_benchmark.run(turns, chosen, trace=trace_allocations, log=_progress, evict_mb=evict_mb)
     typer.echo(json.dumps(result, indent=1) if as_json else wire_benchmark.as_table(result))
 
 

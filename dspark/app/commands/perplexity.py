@@ -24,6 +24,9 @@ def perplexity(
     like_peer: Annotated[
         bool, typer.Option("--like-peer", help="Judge the tokens that llama.cpp's llama-perplexity judges.")
     ] = False,
+    reference: Annotated[
+        str | None, typer.Option(help="The same model unquantised; adds the KL divergence from its distributions.")
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Measure the target's perplexity, to see what --dtype and --quantization cost in quality."""
@@ -39,6 +42,7 @@ def perplexity(
         kv_cache_dtype=kv_cache_dtype,
         text=text,
         like_peer=like_peer,
+        reference=reference,
     )
     typer.echo(measure.as_json(result) if as_json else measure.as_table(result))
 

@@ -12,12 +12,16 @@ import statistics
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass
+from functools import partial
+from itertools import islice
+from operator import attrgetter
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dspark.errors import UserError
-from dspark.models.files.source import open_target
+from dspark.models.files.source import TargetSource, open_target
 from dspark.models.segments import Segment, Target
 from dspark.models.serving import load_for_serving
 
@@ -26,10 +30,16 @@ OWN_TEXT = Path(__file__).with_name("perplexity.txt")
 WINDOW, PASS = 1024, 256
 PEER_WINDOW = 512
 
+Prediction = tuple[NDArray[np.float64], int]
+"""The logarithms of a position's probabilities, and the token that stands there."""
+
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """tokens: those that were judged. dtype: what the target ran in. seconds: of the passes, without loading."""
+    """tokens: those that were judged. dtype: what the target ran in. seconds: of the passes, without loading.
+
+    divergence: the mean KL divergence of its distributions from a reference's, in nats.
+    """
 
     target: str
     dtype: str
@@ -38,6 +48,7 @@ class Result:
     perplexity: float
     tokens: int
     seconds: float
+    divergence: float | None = None
 
 
 def run(
@@ -49,6 +60,7 @@ def run(
     kv_cache_dtype: str = "auto",
     text: Path | None = None,
     like_peer: bool = False,
+    reference: str | None = None,
 ) -> Result:
     """Load the target as `dspark serve` does and measure it. Raises UserError for a text that cannot be used."""
     source = open_target(target)
@@ -59,6 +71,7 @@ def run(
     window = min(PEER_WINDOW if like_peer else WINDOW, source.config.max_context)
     if like_peer and len(ids) < window:
         raise UserError(f"--text {path} has fewer than {window} tokens, which --like-peer needs: give a longer text")
+    exact = None if reference is None else _load_reference(reference, source, device, window)
     model, used = load_for_serving(
         source,
         device=device,
@@ -68,10 +81,22 @@ def run(
         max_positions=window,
     )
     started = time.perf_counter()
-    losses = list((second_halves if like_peer else surprisals)(model, ids, window))
+    judged = partial(second_halves if like_peer else predictions, ids=ids, window=window)
+    losses = [-float(log_p[token]) for log_p, token in judged(model)]
     seconds = time.perf_counter() - started
-    perplexity = math.exp(statistics.fmean(losses))
-    return Result(source.name, used, quantization, path.name, perplexity, len(losses), seconds)
+    perplexity, divergence = math.exp(statistics.fmean(losses)), None
+    if exact is not None:  # the passes run again, since a long text's rows would not fit into memory
+        pairs = zip(judged(exact), judged(model), strict=True)
+        divergence = statistics.fmean(float((np.exp(right) * (right - own)).sum()) for (right, _), (own, _) in pairs)
+    return Result(source.name, used, quantization, path.name, perplexity, len(losses), seconds, divergence)
+
+
+def _load_reference(reference: str, target: TargetSource, device: str, window: int) -> Target:
+    source = open_target(reference)
+    sizes = attrgetter("vocab_size", "hidden_size", "layers")
+    if sizes(source.config) != sizes(target.config) or source.config.max_context < window:
+        raise UserError(f"--reference {reference} has other sizes than {target.name}: give the same model, unquantised")
+    return load_for_serving(source, device=device, dtype="fp32", quantization="none", max_positions=window)[0]
 
 
 def _read(path: Path) -> str:
@@ -83,8 +108,8 @@ def _read(path: Path) -> str:
         raise UserError(f"--text {path} is not UTF-8: convert it") from None
 
 
-def surprisals(model: Target, ids: Sequence[int], window: int = WINDOW, rows: int = PASS) -> Iterator[float]:
-    """-log p of every token but the first of each window, given those before it in the window."""
+def predictions(model: Target, ids: Sequence[int], window: int = WINDOW, rows: int = PASS) -> Iterator[Prediction]:
+    """Of every token but the first of each window, given those before it in the window."""
     cache = model.new_cache(1, window)
     for first in range(0, len(ids), window):
         part = ids[first : first + window]
@@ -93,14 +118,14 @@ def surprisals(model: Target, ids: Sequence[int], window: int = WINDOW, rows: in
             given = part[start : start + len(following)]
             logits = np.asarray(model.forward(cache, [Segment(0, start, given)]).logits)
             for row, token in zip(logits, following, strict=True):
-                below = row - row.max()
-                yield math.log(np.exp(below).sum()) - float(below[token])
+                below = row.astype(np.float64) - row.max()
+                yield below - math.log(np.exp(below).sum()), token
 
 
-def second_halves(model: Target, ids: Sequence[int], window: int) -> Iterator[float]:
+def second_halves(model: Target, ids: Sequence[int], window: int) -> Iterator[Prediction]:
     """What llama.cpp's llama-perplexity judges: the second half of every whole window."""
     for end in range(window, len(ids) + 1, window):
-        yield from list(surprisals(model, ids[end - window : end], window))[window // 2 :]
+        yield from islice(predictions(model, ids[end - window : end], window), window // 2, None)
 
 
 def as_json(result: Result) -> str:
@@ -109,7 +134,8 @@ def as_json(result: Result) -> str:
 
 def as_table(result: Result) -> str:
     quantized = "" if result.quantization == "none" else f", {result.quantization}"
+    divergence = "" if result.divergence is None else f" and KL divergence {result.divergence:.5f}"
     return (
-        f"{result.target} ({result.dtype}{quantized}): perplexity {result.perplexity:.3f} "
+        f"{result.target} ({result.dtype}{quantized}): perplexity {result.perplexity:.3f}{divergence} "
         f"over {result.tokens:,} tokens of {result.text}, {result.seconds:.1f} s"
     )

@@ -22,6 +22,7 @@ from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from dspark.lab.bench.report import spread
 from dspark.lab.bench.wire_peers import (
@@ -223,25 +224,32 @@ def run(
     cases: Sequence[tuple[Layout, int]] = CASES,
     trace: bool = False,
     log: Callable[[str], None] = lambda text: None,
+    evict_mb: int = 0,
 ) -> dict[str, object]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys).
 
     `turns` is for one-request cases; cases with more bytes take fewer, but at least eight. With `trace`, the memory
-    that the verifier's side of a round takes is measured too, in rounds of its own.
+    that the verifier's side of a round takes is measured too, in rounds of its own. Before each round and each plain
+    exchange, `evict_mb` megabytes are read, as a target's pass on this processor would read its weights.
     """
     result: dict[str, object] = {"turns": turns, "transports": list(transports), "depth": DEPTH, "tap_rows": TAP_ROWS}
     quartiles: dict[str, list[float]] = {}
     near, far = split_cores()
-    result["cores_apart"] = bool(near)
+    result |= {"cores_apart": bool(near), "evict_mb": evict_mb}
+    evict = partial(_read_through, b"w" * (evict_mb * 1_000_000))
     with bound_to(near), plain_process(far) as port:
         for layout, requests in cases:
             log(f"{layout.name} rows, {requests} requests")
             with _verifiers(layout, requests, transports, far) as verifiers:
-                _measure_case(result, quartiles, layout, requests, verifiers, port, turns)
+                _measure_case(result, quartiles, layout, requests, verifiers, port, turns, evict)
                 if trace:
                     for transport, verifier in verifiers.items():
                         _trace(result, f"{layout.name}_{{}}_{transport}_{requests}", verifier)
     return {**result, "quartiles": quartiles}
+
+
+def _read_through(memory: bytes) -> None:
+    memory.find(0)  # there is none
 
 
 def _measure_case(
@@ -252,6 +260,7 @@ def _measure_case(
     verifiers: dict[str, Verifier],
     port: int,
     turns: int,
+    evict: Callable[[], object],
 ) -> None:
     for verifier in verifiers.values():
         for _ in range(_WARM_UP_TURNS):
@@ -268,7 +277,9 @@ def _measure_case(
         for one_series in series:
             verifier = verifiers[one_series.transport]
             items = verifier.prepare()
+            evict()
             one_series.rounds.append(verifier.round(items))
+            evict()
             one_series.plain.append(plain.round())
     plain.close()
     for one_series in series:

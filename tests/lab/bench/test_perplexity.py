@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,10 @@ from dspark.models.segments import Segment
 IDS = [(11 * i) % 251 for i in range(101)]
 
 
+def surprisals(predictions):
+    return [-log_p[token] for log_p, token in predictions]
+
+
 @pytest.fixture(scope="module")
 def target(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_target(tmp_path_factory.mktemp("target"), scale=0.12, head_dim=32)
@@ -32,7 +37,7 @@ def test_every_token_but_a_windows_first_is_judged_by_what_precedes_it(target: P
         window = IDS[first : min(first + 40, count)]
         rows = model.forward(model.new_cache(1, 64), [Segment(0, 0, window)]).logits.log_softmax(-1)
         wanted += [-float(rows[i, token]) for i, token in enumerate(window[1:])]
-    found = list(perplexity.surprisals(model, IDS[:count], window=40, rows=16))
+    found = surprisals(perplexity.predictions(model, IDS[:count], window=40, rows=16))
     assert found == pytest.approx(wanted, abs=1e-4)
 
 
@@ -50,6 +55,21 @@ def test_fewer_bits_cost_more(target: Path, tmp_path: Path) -> None:
     assert off["none"] < off["int8"] < off["int4"]
 
 
+def test_the_divergence_is_that_from_the_reference(target: Path, tmp_path: Path) -> None:
+    text, other = tmp_path / "text", write_target(tmp_path / "other", scale=0.2, head_dim=32)
+    text.write_text("Any text will do.", "utf-8")
+    ids = open_target(str(target)).tokenizer().encode(text.read_text("utf-8"))
+    models = [load_target(open_target(str(path)), device="cpu", dtype=torch.float32) for path in (target, other)]
+    rows = [m.forward(m.new_cache(1, 64), [Segment(0, 0, ids[:-1])]).logits.log_softmax(-1) for m in models]
+    wanted = float(torch.nn.functional.kl_div(*rows, log_target=True, reduction="batchmean"))
+    run = partial(perplexity.run, str(target), device="cpu", dtype="fp32", quantization="none", text=text)
+    result = run(reference=str(other))
+    assert result.divergence == pytest.approx(wanted, rel=1e-3)
+    assert f"KL divergence {result.divergence:.5f}" in perplexity.as_table(result)
+    with pytest.raises(UserError, match="--reference embedded has other sizes"):
+        run(reference="embedded")
+
+
 def test_texts_that_cannot_be_used_are_named(target: Path, tmp_path: Path) -> None:
     short, latin = tmp_path / "short", tmp_path / "latin"
     short.write_text("a", "utf-8")
@@ -61,5 +81,5 @@ def test_texts_that_cannot_be_used_are_named(target: Path, tmp_path: Path) -> No
 
 def test_like_the_peer_only_second_halves_of_whole_windows_count(target: Path) -> None:
     model = load_target(open_target(str(target)), device="cpu", dtype=torch.float32)
-    every = list(perplexity.surprisals(model, IDS, window=40))
-    assert list(perplexity.second_halves(model, IDS, 40)) == every[20:39] + every[59:78]
+    every = surprisals(perplexity.predictions(model, IDS, window=40))
+    assert surprisals(perplexity.second_halves(model, IDS, 40)) == every[20:39] + every[59:78]

@@ -216,3 +216,17 @@ def test_output_for_machines_and_for_people(result: dict[str, object]) -> None:
         (line,) = (one for one in lines if one.split()[:3] == [name, requests, transport])
         assert f"{result[f'{name}_ratio_{transport}_{requests}']:.2f}" in line.split()
     assert sum("a round keeps" in line for line in lines) == 6
+
+
+def test_both_sides_of_a_ratio_begin_with_cold_caches(monkeypatch) -> None:
+    events = []
+
+    def noted(owner):
+        timed = owner.round
+        monkeypatch.setattr(owner, "round", lambda *given: events.append(owner.__name__) or timed(*given))
+
+    noted(wire_benchmark.Verifier)
+    noted(wire_benchmark.PlainEnd)
+    monkeypatch.setattr(wire_benchmark, "_read_through", lambda memory: events.append(len(memory)))
+    wire_benchmark.run(8, ("memory",), CASES[:1], evict_mb=2)
+    assert events[-32:] == [2_000_000, "Verifier", 2_000_000, "PlainEnd"] * 8
