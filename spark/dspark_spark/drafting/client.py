@@ -66,7 +66,7 @@ class DraftClient:
         self.contexts = self.taps or TokenContexts(window)
         self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=store is None)
         self.last_session = 0
-        self._put_aside: dict[int, list[Taps]] = {}
+        self._put_aside: dict[int, list[bytes]] = {}
         self._held_back: set[int] = set()
 
     def begin(
@@ -135,17 +135,21 @@ class DraftClient:
         """`context` for a step after which no ask is expected. It copies twice, and still costs a small model less:
         the store's code runs once for several steps."""
         parts = self._put_aside.setdefault(lease.slot, [])
-        parts.append(taps.copy())
+        parts.append(taps.tobytes())  # `copy` would hand the interpreter lock to the endpoint's thread
         if len(parts) == BLOCK:
             self._take_up(lease)
 
     def given(self, lease: DraftLease) -> int:
         """Where the taps end that it has been given, with those that are put aside."""
-        return lease.known + sum(map(len, self._put_aside.get(lease.slot, ())))
+        return lease.known + len(self._as_taps(self._put_aside.get(lease.slot, [])))
 
     def _take_up(self, lease: DraftLease) -> None:
         if parts := self._put_aside.pop(lease.slot, None):
-            self.contexts.extend(lease, np.concatenate(parts))
+            self.contexts.extend(lease, self._as_taps(parts))
+
+    def _as_taps(self, parts: list[bytes]) -> Taps:
+        width = self.drafter.config.tap_width
+        return np.frombuffer(b"".join(parts), np.uint16).reshape(-1, width) if width else _NO_TAPS
 
     def ask(self, asks: Iterable[Ask]) -> Pending:
         """Send one round. Each lease must have the taps of all its tokens but the last, if the drafter reads any."""

@@ -27,6 +27,8 @@ the processor's caches each time, so it takes 5 % of a small model's step."""
 DEAR_ROW = 0.3
 """Where a further row costs more than this share of a token's time, only long matches pay. They outlast those turns,
 which then look for no copies."""
+DEAR_TURNS = 15
+"""`PLAIN_TURNS` where rows are dear and several requests decode: a copy found late loses little there."""
 
 
 class DraftRounds:
@@ -64,10 +66,11 @@ class DraftRounds:
         if lanes and joining and not self.expected([*decoding, *joining]):
             self.resting = True
         self.plain = self.resting and self._plain_turns > 0
-        self._plain_turns = self._plain_turns - 1 if self.plain else PLAIN_TURNS * self.resting
         requests = len(decoding) + len(joining)
         if self._planner is not None and requests and (requests != self._dear_for or (self.resting and not self.plain)):
             self._dear, self._dear_for = self._planner.row_share(requests) > DEAR_ROW, requests
+        most = DEAR_TURNS if self._dear and requests > 1 else PLAIN_TURNS
+        self._plain_turns = min(most, self._plain_turns - 1) if self.plain else most * self.resting
         groups = self._groups.choose(0 if self.resting else len(lanes))  # two would only read the weights twice
         if groups == 1 and decoding and not self.under_way:
             return [self._ask(Batch([(s, None) for s in decoding], []), limits, tally)]

@@ -186,6 +186,14 @@ def test_the_worker_keeps_the_rounds_in_which_it_promises_more():
     assert depth(0.5, 0.05, 4, 0.5, 0.3) > 0
 
 
+@pytest.mark.parametrize(
+    ("requests", "offers", "chance", "taken"), [(1, 1, 0.2, 1), (4, 1, 0.4, 0), (4, 4, 0.4, 4), (4, 1, 0.9, 1)]
+)
+def test_copies_for_several_requests_must_gain_more_than_a_trace(requests, offers, chance, taken):
+    planned = DepthPlanner(4, 64, lambda rows: 1 + rows / 14).without_copies({}, requests)
+    assert len(by_gain({slot: Offer([1], iter([chance])) for slot in range(offers)}, planned)) == taken
+
+
 # -- in the engine ---------------------------------------------------------------------------------------------
 
 

@@ -233,6 +233,12 @@ def test_drafts_for_several_requests_must_gain_more_than_a_trace(requests, gain,
     assert account.resting == rests
 
 
+@pytest.mark.parametrize(("requests", "row_share", "tried"), [(1, 0.75, True), (4, 0.75, False), (4, 0.6, True)])
+def test_drafts_for_several_requests_are_not_tried_for_a_trace(requests, row_share, tried) -> None:
+    made = planner(lambda rows: 1 + row_share * (rows / requests - 1), requests)
+    assert any(made.plan(dict.fromkeys(range(requests), (Lane.RATIO, DEPTH)), requests).values()) == tried
+
+
 def test_one_stall_does_not_stop_drafting() -> None:
     made = planner(dear)
     turns(made, 3)

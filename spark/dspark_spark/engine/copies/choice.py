@@ -28,6 +28,7 @@ class Plan:
 
     curve: the target's time by rows. rows, tokens, seconds: of the whole round. drafts: for each request that would ask
     a worker, its depth and the drafts that are expected to survive. draft_s: the part of `seconds` that is drafting.
+    toll: tokens that all copies together must gain, for making requests end unevenly (`pacing.rest`).
     """
 
     curve: StepCurve
@@ -36,12 +37,13 @@ class Plan:
     seconds: float
     drafts: Mapping[int, tuple[int, float]]
     draft_s: float
+    toll: float = 0.0
 
 
 def by_gain(offers: Mapping[int, Offer], plan: Plan) -> dict[int, int]:
     """Depths by slot, where a copy brings more tokens than the round would make in the time that it costs."""
     depths: dict[int, int] = {}
-    rows, speed = plan.rows, plan.tokens / plan.seconds
+    rows, speed, gained = plan.rows, plan.tokens / plan.seconds, 0.0
     for slot, offer in offers.items():
         asked, expected = plan.drafts.get(slot, (0, 0.0))
         bare = rows - asked
@@ -58,7 +60,8 @@ def by_gain(offers: Mapping[int, Offer], plan: Plan) -> dict[int, int]:
                 fastest, chosen = own, (depth, kept - speed * (seconds - bare_s))
         if chosen[1] > best:
             depths[slot], rows = chosen[0], bare + chosen[0]
-    return depths
+            gained += chosen[1] - best
+    return depths if gained > plan.toll else {}
 
 
 def by_chance(offer: Offer, least: float) -> int:

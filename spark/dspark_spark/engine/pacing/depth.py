@@ -30,7 +30,7 @@ from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, 
 from dspark_proto import Lane
 from dspark_spark.engine.copies.choice import Plan
 from dspark_spark.engine.pacing.draft_times import RECENT, DraftLine, DraftTimes
-from dspark_spark.engine.pacing.rest import DraftAccount
+from dspark_spark.engine.pacing.rest import DraftAccount, toll
 from dspark_spark.engine.pacing.step_times import StepTimes
 
 logger = logging.getLogger(__name__)
@@ -201,7 +201,8 @@ class DepthPlanner:
         costs = self._costs
         # A first draft's time counts for no drafts too: else a drafter that was slow once would never be timed again.
         curve = costs.target.plus(costs.drafting.seconds(1), 0.0)
-        budget = best_budget([survivals(r) for r in rates], load, curve, each_position=costs.drafting.each_s)
+        toll_s = toll(load.requests) * costs.target.seconds(load.rows)  # a trial that expects less is bound to fail
+        budget = best_budget([survivals(r) for r in rates], load, curve, toll_s, costs.drafting.each_s)
         kind = self._kind
         kind.planned = budget > 0
         if not budget:
@@ -240,7 +241,8 @@ class DepthPlanner:
         kept = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
         rows, tokens = requests + sum(n for n, _ in kept.values()), requests + sum(more for _, more in kept.values())
         draft_s = costs.drafting.seconds(max(depths.values())) if kept else 0.0
-        return Plan(costs.target, rows, tokens, float(costs.target.seconds(rows)) + draft_s, kept, draft_s)
+        seconds = float(costs.target.seconds(rows)) + draft_s
+        return Plan(costs.target, rows, tokens, seconds, kept, draft_s, 0.0 if kept else requests * toll(requests))
 
     def row_share(self, requests: int) -> float:
         """What a further row costs a step of so many requests, over the time of one of its tokens.

@@ -26,12 +26,17 @@ FIRST_REST, LONGEST_REST = 256, 4096
 """Turns between trials."""
 
 
+def toll(requests: int) -> float:
+    """`TOLL` for a round of so many requests."""
+    return TOLL * (1 - 1 / requests)
+
+
 class DraftAccount:
     """The account of one kind of load, of about so many `requests`."""
 
     def __init__(self, requests: int) -> None:
         self._stake = self._balance = STAKE / requests
-        self._toll = TOLL * (1 - 1 / requests)
+        self._toll = toll(requests)
         self._next_rest, self._rest_left = FIRST_REST, 0
         self._pardon_in = 0
         self.warm = False  # the first round of a trial also brings the worker's context up to date
