@@ -5,14 +5,12 @@
 
 /* Activations that are kept close to the core while weights pass by. */
 #define CHUNK_BYTES (192 << 10)
-/* For up to so many rows a pass waits for memory, and gains nothing from members that help each other. */
-#define FEW_ROWS 2
 
 typedef struct {
     int64_t slot, position;
 } place;
 
-/* How many pieces of a member's share somebody has begun in this stage. */
+/* How many pieces of a member's share somebody has claimed in this stage. */
 typedef struct {
     _Alignas(64) _Atomic int64_t taken;
     char apart[56];
@@ -125,7 +123,7 @@ static size_t lay_out(member *me, int members)
     if (p->group) /* room for any cut, and for whole rows of the embedding */
         me->parts = take(&a, p->group->size * p->rows *
                                  (net->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
-    if (members > 1 && p->rows > FEW_ROWS)
+    if (members > 1)
         me->claims = take(&a, members * (int64_t)sizeof(claim));
     me->own_bytes = lay_out_own(me, NULL);
     me->own_memory = take(&a, members * (int64_t)me->own_bytes);
@@ -147,22 +145,30 @@ INLINE range share_of(const member *me, int64_t count, int64_t unit)
 INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs) + 1, TILE); }
 
 /* A member's way through a product, piece by piece: `unit` outputs for a chunk of rows. It begins with its own share.
- * Where arithmetic is the limit, one core may be a third slower than the next, so it then helps with the next share. */
+ * One core may be a third slower than the next, so it then helps with the next share. */
 typedef struct {
     int64_t outputs, unit, all_rows, chunk;
     int owner, helping;
-    int64_t taken; /* without `claims` */
+    int64_t taken;        /* without a claim */
+    int64_t begin, units; /* of the owner's share; no units until it is looked at */
     int64_t column, first_row, end_row;
 } walk;
 
+/* Within the first chunk it does not divide: that would take as long as a piece of a small matrix. */
 static int next_piece(const member *me, walk *w)
 {
-    for (;; w->helping = 1, w->owner = (w->owner + 1) % me->members) {
-        const range share = nth_share(w->owner, me->members, w->outputs, w->unit);
-        const int64_t units = up(share.end - share.begin, w->unit) / w->unit;
-        const int64_t piece = me->claims ? atomic_fetch_add(&me->claims[w->owner].taken, 1) : w->taken++;
-        if (units > 0 && (w->first_row = piece / units * w->chunk) < w->all_rows) {
-            w->column = share.begin + piece % units * w->unit;
+    for (;; w->helping = 1, w->owner = (w->owner + 1) % me->members, w->units = 0) {
+        if (!w->units) {
+            const range share = nth_share(w->owner, me->members, w->outputs, w->unit);
+            w->begin = share.begin, w->units = up(share.end - share.begin, w->unit) / w->unit;
+        }
+        /* A claim waits for all stores before it, so the first pieces of a share are its owner's without one. */
+        const int64_t reserved = w->units * 3 / 4;
+        const int unclaimed = !me->claims || (!w->helping && w->taken < reserved);
+        const int64_t piece = unclaimed ? w->taken++ : reserved + atomic_fetch_add(&me->claims[w->owner].taken, 1);
+        const int64_t chunk = piece < w->units || w->units <= 0 ? 0 : piece / w->units;
+        if (w->units > 0 && (w->first_row = chunk * w->chunk) < w->all_rows) {
+            w->column = w->begin + (piece - chunk * w->units) * w->unit;
             w->end_row = least(w->all_rows, w->first_row + w->chunk);
             return 1;
         }

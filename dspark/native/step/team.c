@@ -4,6 +4,8 @@
  * that has not begun: the caller takes over every share that is still free when its own is done. A pass has some
  * hundred jobs, far too many to sleep between them, so threads look for a moment before they sleep. They also
  * do so after the last job: a drafter's next call, for the next position of its chain, follows within that moment.
+ * Between two calls they let others go first. Else a worker's member would keep the endpoint's thread from its core
+ * until the reply is there, and the verifier would then wait for that thread.
  */
 #define _GNU_SOURCE
 #include <pthread.h>
@@ -30,7 +32,8 @@ typedef struct {
 
 static pthread_mutex_t caller = PTHREAD_MUTEX_INITIALIZER; /* held from `begin` to `end` */
 static seat seats[MOST_MEMBERS];
-static _Atomic int resting; /* from `rest` to the next `begin` */
+static _Atomic int resting;       /* from `rest` to the next `begin` */
+static _Atomic int between_calls; /* from `end` to the next `begin` */
 static int started = 1, at_work, callers_core = -1;
 
 /* May return early: a member that wakes to find its share gone should look for the next one, not sleep again. */
@@ -41,6 +44,8 @@ static void await_state(seat *s, int wanted)
             return;
         if (looks % 64 == 0 && (resting || now_ns() > (until = until ? until : now_ns() + PATIENCE_NS)))
             break;
+        if (looks % 64 == 0 && between_calls)
+            sched_yield();
         RELAX();
     }
     pthread_mutex_lock(&s->lock);
@@ -126,7 +131,7 @@ static void keep_off_callers_core(void)
 void dspark_team_begin(int members)
 {
     pthread_mutex_lock(&caller);
-    resting = 0;
+    resting = between_calls = 0;
     at_work = recruit(members < 1 ? 1 : members > MOST_MEMBERS ? MOST_MEMBERS : members);
 }
 
@@ -147,7 +152,11 @@ void dspark_team_share(void (*work)(void *, int, int), void *context)
             await_state(s, IDLE);
 }
 
-void dspark_team_end(void) { pthread_mutex_unlock(&caller); }
+void dspark_team_end(void)
+{
+    between_calls = 1;
+    pthread_mutex_unlock(&caller);
+}
 
 /* No job follows soon, so the members sleep at once: a process that the caller is about to wake then finds a free core.
  */
