@@ -1,6 +1,8 @@
 """A serving process's collector leaves out what was loaded at the start."""
 
 import gc
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 
@@ -20,3 +22,27 @@ def test_old_objects_are_not_walked_until_the_server_has_ended_in_any_way():
     with pytest.raises(RuntimeError, match="walked: False"):
         serve()
     assert walked()
+
+
+@pytest.mark.parametrize(
+    ("setting", "asks"), [("always [madvise] never", True), ("always madvise [never]", False), (None, False)]
+)
+def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypatch, setting, asks):
+    file, libc, mine = tmp_path / "enabled", Mock(), []
+    if setting:
+        file.write_text(setting)
+    monkeypatch.setattr("ctypes.CDLL", lambda name: libc)
+    garbage.into_huge_pages(file)
+    ranges = [call.args[:2] for call in libc.madvise.call_args_list]
+    assert any(start % size == 0 and start <= id(mine) < start + size for start, size in ranges) == asks
+
+
+def test_a_tuple_that_another_thread_is_making_is_not_held(tmp_path, monkeypatch):
+    (file := tmp_path / "enabled").write_text("[always]")
+    monkeypatch.setattr("ctypes.CDLL", lambda name: Mock())
+    _many = [[] for _ in range(300_000)]
+    with ThreadPoolExecutor(1) as pool:
+        done = pool.submit(lambda: [garbage.into_huge_pages(file) for _ in range(3)])
+        while not done.done():
+            assert len(tuple(-number for number in range(1000))) == 1000
+        done.result()
