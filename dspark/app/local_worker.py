@@ -1,13 +1,14 @@
 """Run a drafter worker as a child process on this machine, and bring it back when it dies.
 
-The child prints one line, `worker ready <endpoint>`, when it listens. Its port is chosen here, before it starts, so
-that the verifier can load at the same time, and restarts reuse it, so that the verifier's link finds the new process by
-itself.
+The child prints one line, `worker ready <endpoint>`, when it listens. Its address is chosen here, before it starts,
+so that the verifier can load at the same time, and restarts reuse it, so that the verifier's link finds the new process
+by itself.
 """
 
 from __future__ import annotations
 
 import os
+import secrets
 import socket
 import subprocess
 import sys
@@ -23,6 +24,9 @@ READY_PREFIX = "worker ready "
 START_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 5.0
 RESTART_FIRST_S, RESTART_MAX_S = 0.5, 10.0
+QUICKEST_SCHEME = "plain+ipc" if sys.platform == "linux" else "plain+tcp"
+"""ZeroMQ's own threads would have to be woken four times a round, on cores that are busy. And after a pass the kernel's
+code has left the caches too, of which a Unix socket needs less than TCP."""
 
 
 class WorkerStartError(UserError):
@@ -85,8 +89,9 @@ class LocalWorker:
         self._ready = threading.Event()
         self._was_ready = False
         self._tail: list[str] = []
-        self._port = ReservedPort()
-        self.endpoint = f"{scheme}://127.0.0.1:{self._port.number}"
+        self._port = None if scheme == "plain+ipc" else ReservedPort()
+        place = f"127.0.0.1:{self._port.number}" if self._port else f"@dspark-{secrets.token_hex(6)}"
+        self.endpoint = f"{scheme}://{place}"
         self.restarts = 0
 
     @property
@@ -135,7 +140,8 @@ class LocalWorker:
         with self._spawning:
             asked = self._stopping.is_set()
             self._stopping.set()
-        self._port.close()
+        if self._port is not None:
+            self._port.close()
         if not asked and self._process is not None and self._process.poll() is None:
             self._process.terminate()
 

@@ -234,8 +234,9 @@ def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
 def one_local_worker(
     machine: Machine, speculative: str, *, restart: bool, log: Callable[[str], None] = say, copy: bool = True
 ) -> Iterator[local_worker.LocalWorker | None]:
-    """A worker process for the block's duration; None when speculation is off."""
-    with local_workers(machine, speculative, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
+    """A worker process for the block's duration, on TCP, so that it can be relayed; None when speculation is off."""
+    drafting = Drafting(copy=copy)
+    with local_workers(machine, speculative, 1, drafting, restart=restart, log=log, scheme="plain+tcp") as workers:
         yield workers[0] if workers else None
 
 
@@ -248,6 +249,7 @@ def local_workers(
     *,
     restart: bool,
     log: Callable[[str], None] = say,
+    scheme: str = local_worker.QUICKEST_SCHEME,
 ) -> Iterator[list[local_worker.LocalWorker]]:
     """`count` worker processes for the block's duration; none when speculation is off or has no drafter."""
     from dspark.drafter_kinds.register import kind_of
@@ -272,9 +274,8 @@ def local_workers(
     arguments = binding.arguments(machine, drafting, without=Machine.TARGET_ONLY)
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
-    # ZeroMQ's own threads would have to be woken four times a round, on cores that are busy.
     workers = [
-        local_worker.LocalWorker(arguments, restart=restart, log=log, name=name, scheme="plain+tcp") for name in names
+        local_worker.LocalWorker(arguments, restart=restart, log=log, name=name, scheme=scheme) for name in names
     ]
     log("starting the drafter worker" + (" in its own process" if count == 1 else f"s, {count} processes"))
     try:

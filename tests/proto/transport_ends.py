@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -43,6 +45,8 @@ class Kind:
             return InprocServer()
         if self.scheme == "ucx":
             need_ucxx()
+        if self.scheme == "plain+ipc":
+            return open_server(f"plain+ipc://@test-{secrets.token_hex(8)}")
         return open_server(f"{self.scheme}://127.0.0.1:{port}", self.server_security(keys))
 
     def client(self, keys: Keys, server: ServerTransport) -> ClientTransport:
@@ -63,8 +67,9 @@ KINDS = (
         lambda keys: keys.curve_of("spark", "worker.pub"),
     ),
     Kind("ucx", "ucx"),
+    *([Kind("unix", "plain+ipc")] if sys.platform == "linux" else []),
 )
-SOCKETS = tuple(kind for kind in KINDS if kind.scheme != "inproc")
+SOCKETS = tuple(kind for kind in KINDS if kind.scheme not in ("inproc", "plain+ipc"))
 
 
 def ping(number: int) -> bytes:

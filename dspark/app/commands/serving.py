@@ -186,8 +186,8 @@ def worker(
     listen: Annotated[
         str,
         typer.Option(
-            help="The address to listen on: tcp:// (ZeroMQ), plain+tcp://, tls+tcp:// or ucx://. Port 0 takes a free "
-            "one."
+            help="The address to listen on: tcp:// (ZeroMQ), plain+tcp://, plain+ipc://, tls+tcp:// or ucx://. Port 0 "
+            "takes a free one."
         ),
     ] = "tcp://127.0.0.1:7777",
     parent_pid: Annotated[int | None, typer.Option(hidden=True)] = None,

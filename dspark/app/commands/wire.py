@@ -210,7 +210,7 @@ def _kind(endpoint: str) -> TransportKind:
     """What carries the frames, for the records of the capture."""
     from dspark_proto.capture import TransportKind
 
-    named = {"plain+tcp": TransportKind.TCP, "tls+tcp": TransportKind.TCP, "ucx": TransportKind.UCX}
+    named = dict.fromkeys(("plain+tcp", "plain+ipc", "tls+tcp"), TransportKind.TCP) | {"ucx": TransportKind.UCX}
     return named.get(endpoint.partition("://")[0], TransportKind.ZMQ)
 
 

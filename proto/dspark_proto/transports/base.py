@@ -73,6 +73,14 @@ class HasBacklog(Protocol):
         """Whether no more than so much waits to be sent, within ``timeout_ms``; without a connection nothing does."""
 
 
+@runtime_checkable
+class Knocks(Protocol):
+    """A client that can wake its worker while a frame for it is still being made."""
+
+    def knock(self) -> None:
+        """A frame is about to be sent. The bytes that the worker gets are the same with and without this call."""
+
+
 class ClientTransport(Protocol):
     """Spark's end: one connection to one worker."""
 

@@ -1,4 +1,4 @@
-"""Connects to a worker's TCP address again and again, without blocking, with pauses that grow.
+"""Connects to a worker's address again and again, without blocking, with pauses that grow.
 
 Invariants: a name is resolved for each attempt, because a pod that is made again keeps its name and not its address;
 attempts get rarer, up to one a second, until the caller says that a connection has proved itself; no call but ``wait``
@@ -18,7 +18,7 @@ import time
 from typing import Final
 
 from .base import NOBODY_LISTENS
-from .endpoint import Address, is_local, parse_address
+from .endpoint import PLAIN_IPC, Address, is_local, parse_address
 
 _PAUSE_S: Final = 0.05
 _PAUSE_MAX_S: Final = 1.0
@@ -26,7 +26,7 @@ _ATTEMPT_S: Final = 5.0
 _LOOKUP_S: Final = 0.5
 """How long an attempt waits for the resolver before it takes the addresses that the name had last."""
 
-Target = tuple[int, tuple[object, ...]]
+Target = tuple[int, tuple[object, ...] | str]
 """A family and a socket address."""
 
 UNREACHABLE_S: Final = 5
@@ -35,6 +35,9 @@ of an hour, ever more rarely, and be late by half of a cut's length when the net
 
 UNREACHABLE_WORKER_S: Final = 60
 """The same for a worker: a verifier in a long forward pass takes nothing, and is alive."""
+
+_UNIX_BUFFER_BYTES: Final = 4 << 20
+"""As much as TCP's buffers grow to by themselves: a chunk of a prompt then leaves without waiting for the worker."""
 
 
 class _Lookup(threading.Thread):
@@ -62,8 +65,9 @@ class Dialer:
         self.pause_s = _PAUSE_S
         self.trouble: str | None = None
         """Why there is no connection, as the system or ``retry_later``'s caller said last."""
-        _check_host(address)
         self._address, self._has_name = address, has_name(str(address))
+        if self._has_name:
+            _check_host(address)
         self._targets = [] if self._has_name else resolve(address)
         self._lookup: _Lookup | None = None
         self._connecting: socket.socket | None = None
@@ -167,6 +171,8 @@ def _trouble(error: OSError) -> str | None:
 
 def host_of(connected: socket.socket) -> str:
     """The other end's address, without its port."""
+    if connected.family == socket.AF_UNIX:
+        return "localhost"
     try:
         return str(connected.getpeername()[0])
     except OSError:
@@ -178,6 +184,9 @@ def tune(connected: socket.socket, unreachable_s: int) -> None:
 
     Raises OSError when the connection is gone already.
     """
+    if connected.family == socket.AF_UNIX:
+        connected.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _UNIX_BUFFER_BYTES)
+        return
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     wanted = {
@@ -193,6 +202,8 @@ def tune(connected: socket.socket, unreachable_s: int) -> None:
 
 def resolve(address: Address) -> list[Target]:
     """Every address of the host. Raises OSError."""
+    if address.scheme == PLAIN_IPC:
+        return [(socket.AF_UNIX, "\0" + address.host[1:])]
     _check_host(address)
     found = socket.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
     return [(family, target) for family, _, _, _, target in found]
@@ -215,7 +226,7 @@ def has_name(endpoint: str) -> bool:
         ipaddress.ip_address(_host(endpoint))
         return False
     except ValueError:
-        return True
+        return not endpoint.startswith(PLAIN_IPC)
 
 
 def is_ipv6_only(endpoint: str) -> bool:

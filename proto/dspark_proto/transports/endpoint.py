@@ -1,13 +1,15 @@
 """Addresses: which scheme names which transport, and which addresses other machines can reach.
 
 ``tcp://host:port`` and ``ipc://path`` are ZeroMQ's own addresses, as everywhere else where ZeroMQ is used;
-``plain+tcp://``, ``tls+tcp://`` and ``ucx://`` name the others. One scheme is one transport: nothing is
-negotiated and nothing falls back. Spec: SPEC.md, section "Transports". It resolves no name and opens nothing.
+``plain+tcp://``, ``plain+ipc://``, ``tls+tcp://`` and ``ucx://`` name the others. One scheme is one transport: nothing
+is negotiated and nothing falls back. Spec: SPEC.md, section "Transports". It resolves no name and opens nothing.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import re
+import sys
 from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
@@ -17,22 +19,29 @@ from .base import TransportError
 ZEROMQ_TCP: Final = "tcp"
 ZEROMQ_IPC: Final = "ipc"
 PLAIN_TCP: Final = "plain+tcp"
+PLAIN_IPC: Final = "plain+ipc"
 TLS_TCP: Final = "tls+tcp"
 UCX: Final = "ucx"
-SCHEMES: Final = (ZEROMQ_TCP, ZEROMQ_IPC, PLAIN_TCP, TLS_TCP, UCX)
+SCHEMES: Final = (ZEROMQ_TCP, ZEROMQ_IPC, PLAIN_TCP, TLS_TCP, UCX, PLAIN_IPC)
 
 _PORT_MAX: Final = 2**16 - 1
+_SOCKET_NAME: Final = re.compile(r"@[A-Za-z0-9._-]{1,100}")
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """``host`` without brackets; ``port`` 0 means "a free one" when listening. Text: ``scheme://host:port``."""
+    """``host`` without brackets; ``port`` 0 means "a free one" when listening. Text: ``scheme://host:port``.
+
+    Of a Unix socket, ``host`` is ``@name`` and there is no port.
+    """
 
     scheme: str
     host: str
     port: int
 
     def __str__(self) -> str:
+        if self.scheme == PLAIN_IPC:
+            return f"{self.scheme}://{self.host}"
         host = f"[{self.host}]" if ":" in self.host else self.host
         return f"{self.scheme}://{host}:{self.port}"
 
@@ -48,6 +57,8 @@ def scheme_of(endpoint: str) -> str:
 def parse_address(endpoint: str) -> Address:
     """Split a ``scheme://host:port``. Raises :class:`TransportError` naming what is missing."""
     scheme = scheme_of(endpoint)
+    if scheme == PLAIN_IPC:
+        return Address(scheme, _socket_name(endpoint), 0)
     try:
         parts = urlsplit(endpoint)
         port = parts.port
@@ -56,6 +67,19 @@ def parse_address(endpoint: str) -> Address:
     if port is None or not 0 <= port <= _PORT_MAX or not parts.hostname or parts.path:
         raise TransportError(f"{endpoint}: give {scheme}://host:port")
     return Address(scheme, parts.hostname, port)
+
+
+def _socket_name(endpoint: str) -> str:
+    """Only names in Linux's abstract namespace: they end with their process, where a file would stay behind."""
+    name = endpoint.partition("://")[2]
+    if not _SOCKET_NAME.fullmatch(name):
+        raise TransportError(
+            f"{endpoint}: give {PLAIN_IPC}://@name, with up to 100 letters, digits, dots and dashes; "
+            f"a path takes {ZEROMQ_IPC}://"
+        )
+    if sys.platform != "linux":
+        raise TransportError(f"{endpoint}: only Linux has such sockets: use {PLAIN_TCP}:// or {ZEROMQ_IPC}://")
+    return name
 
 
 def check_peer(endpoint: str) -> None:
@@ -69,6 +93,9 @@ def check_peer(endpoint: str) -> None:
         if not rest:
             raise TransportError(f"{endpoint}: give {scheme}:///path")
         return
+    if scheme == PLAIN_IPC:
+        _socket_name(endpoint)
+        return
     host, _, port = rest.rpartition(":")
     if not host or not (port.isascii() and port.isdigit() and 0 < int(port) <= _PORT_MAX):
         raise TransportError(f"{endpoint}: give {scheme}://host:port, with a port from 1 to {_PORT_MAX}")
@@ -76,11 +103,10 @@ def check_peer(endpoint: str) -> None:
 
 def is_local(endpoint: str) -> bool:
     """Whether ``endpoint`` can be reached from this machine only."""
-    address = urlsplit(endpoint)
-    if address.scheme in ("ipc", "inproc"):
+    if endpoint.partition("://")[0] in (ZEROMQ_IPC, PLAIN_IPC, "inproc"):
         return True
-    host = address.hostname or ""
     try:
+        host = urlsplit(endpoint).hostname or ""
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False

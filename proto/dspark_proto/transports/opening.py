@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from .base import ClientTransport, ServerTransport, TransportError, with_remedy
-from .endpoint import PLAIN_TCP, TLS_TCP, UCX, scheme_of
+from .endpoint import PLAIN_IPC, PLAIN_TCP, TLS_TCP, UCX, scheme_of
 from .security import NO_SECURITY, Security, check_listen
 
 
@@ -20,7 +20,7 @@ def open_client(endpoint: str, security: Security = NO_SECURITY) -> ClientTransp
     """Spark's end of a link to ``endpoint``; the worker may come later. Raises :class:`TransportError`."""
     with _explained(endpoint):
         scheme = scheme_of(endpoint)
-        if scheme in (PLAIN_TCP, TLS_TCP):
+        if scheme in (PLAIN_IPC, PLAIN_TCP, TLS_TCP):
             from .tcp import TcpClient
 
             return TcpClient(endpoint, security)
@@ -43,7 +43,7 @@ def open_server(endpoint: str, security: Security = NO_SECURITY) -> ServerTransp
     with _explained(endpoint):
         scheme = scheme_of(endpoint)
         check_listen(endpoint, security)
-        if scheme in (PLAIN_TCP, TLS_TCP):
+        if scheme in (PLAIN_IPC, PLAIN_TCP, TLS_TCP):
             from .tcp import TcpServer
 
             return TcpServer(endpoint, security)

@@ -19,6 +19,7 @@ from typing import Final
 
 from ..buffers import Buffer, byte_view
 from ..placement import Received
+from ..prefix import MAGIC
 from .dialer import wait_for
 from .frame_buffer import FrameBuffer
 from .tls import explain
@@ -34,6 +35,8 @@ _VIEWS_MAX: Final = 256
 
 _RECORD_BYTES: Final = 16 * 1024
 """Largest TLS record."""
+
+_MAGIC: Final = (memoryview(MAGIC),)
 
 
 class Stream:
@@ -53,6 +56,7 @@ class Stream:
         self._queue_bytes_max = queue_bytes_max
         self._queue: deque[memoryview] = deque()
         self._queued_bytes = 0
+        self._sent_ahead = 0
 
     @property
     def wants_write(self) -> bool:
@@ -63,6 +67,11 @@ class Stream:
         """Go on with what waits for the socket."""
         self._flush()
 
+    def knock(self) -> None:
+        """Send the magic of the next frame now. Not under TLS, where a write that fails has to be repeated."""
+        if not (self._queue or self._sent_ahead or self.is_closed):
+            self._sent_ahead = self._write(_MAGIC)
+
     def send(self, frames: Sequence[Buffer], timeout_ms: int) -> bool:
         """Send or queue all of ``frames``; False, and nothing taken, when closed or when the queue is full."""
         parts = [byte_view(frame) for frame in frames]
@@ -70,6 +79,8 @@ class Stream:
             return False
         if self.is_closed or not self.is_ready:
             return False
+        if self._sent_ahead:
+            parts[0], self._sent_ahead = parts[0][self._sent_ahead :], 0
         rest = parts if self._queue else self._transmit(parts)
         for part in rest:
             self._queue.append(memoryview(bytes(part)))

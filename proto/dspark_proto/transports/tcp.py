@@ -1,4 +1,4 @@
-"""Plain TCP and TLS transports: ``plain+tcp://`` and ``tls+tcp://``.
+"""Transports on a bare socket: ``plain+tcp://``, ``tls+tcp://``, and ``plain+ipc://`` on a Unix socket.
 
 A thread that calls ``poll`` and ``send``, as for every transport, and no asyncio: the engine's round path is a
 plain thread that sends a STEP and waits in the socket until the reply comes, and an event loop under it
@@ -28,7 +28,7 @@ from ..placement import Place, Received
 from .base import OnRefusal, PeerFrame, ignore_refusal
 from .bounds import ROOMY, LinkCounters, LinkLimits
 from .dialer import UNREACHABLE_WORKER_S, Dialer, host_of, listen, tune
-from .endpoint import Address, parse_address
+from .endpoint import PLAIN_IPC, Address, parse_address
 from .frame_buffer import START_BYTES, FrameBuffer
 from .patience import SLEEP_AT_ONCE, Patience
 from .renewal import Renewed
@@ -94,6 +94,11 @@ class TcpClient:
                 return False
             self._wait(remaining_ms, SLEEP_AT_ONCE)
         return False
+
+    def knock(self) -> None:
+        """See ``Knocks``. Only on a Unix socket: a network would have to carry a further packet."""
+        if self._stream is not None and self._address.scheme == PLAIN_IPC:
+            self._stream.knock()
 
     def drains_to(self, backlog_bytes: int, timeout_ms: int) -> bool:
         """See ``HasBacklog``."""
@@ -167,7 +172,7 @@ class TcpClient:
 
 
 class TcpServer:
-    """Listens on ``plain+tcp://`` or ``tls+tcp://``. Implements ``ServerTransport``.
+    """Listens on ``plain+tcp://``, ``plain+ipc://`` or ``tls+tcp://``. Implements ``ServerTransport``.
 
     Raises :class:`LocalProtocolError` AUTH_UNSUPPORTED for an address that other machines can reach without a
     secret, :class:`TransportError` for an address or files that cannot be used, OSError when the address is
@@ -188,7 +193,8 @@ class TcpServer:
         self._tls = renewed(security.tls, server_context)
         self.on_refusal: OnRefusal = ignore_refusal
         self._listener = listen(address)
-        self._endpoint = str(Address(address.scheme, address.host, self._listener.getsockname()[1]))
+        port = 0 if address.scheme == PLAIN_IPC else self._listener.getsockname()[1]
+        self._endpoint = str(Address(address.scheme, address.host, port))
         self._waiting = select.poll()
         self._waiting.register(self._listener, select.POLLIN)
         self._peers: dict[bytes, _Peer] = {}

@@ -261,9 +261,10 @@ class Rounds:
 
 def step_room(items: Sequence[StepItem]) -> int:
     """Bytes that hold the frame of ``items``: what ``out`` of :meth:`VerifierConnection.step` needs at most."""
-    return aligned(PREFIX_BYTES + CONTROL_BYTES_MAX) + sum(
-        [aligned(len(item.taps) or len(item.token_ids)) for item in items]
-    )
+    room = aligned(PREFIX_BYTES + CONTROL_BYTES_MAX)
+    for item in items:
+        room += aligned(len(item.taps) or len(item.token_ids))
+    return room
 
 
 def _unsealed_body(item: StepItem, terms: Negotiated) -> BodyDescriptor | None:

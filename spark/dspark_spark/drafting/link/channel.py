@@ -13,7 +13,7 @@ from dspark_proto import (
     LocalProtocolError,
     VerifierConnection,
 )
-from dspark_proto.transports.base import ClientTransport, HasBacklog
+from dspark_proto.transports.base import ClientTransport, HasBacklog, Knocks
 from dspark_spark.drafting.link.guard import Reopening
 from dspark_spark.drafting.link.journal import Journal
 from dspark_spark.drafting.link.records import LinkCounts, LinkHealth
@@ -105,3 +105,4 @@ class Channel:
         client.place = self.connection.place
         self.client: ClientTransport = client
         self._backlog = client if isinstance(client, HasBacklog) else None
+        self.knock = client.knock if isinstance(client, Knocks) else lambda: None

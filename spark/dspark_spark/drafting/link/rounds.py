@@ -14,11 +14,14 @@ from dspark_proto import (
 )
 from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT, STEP_ITEMS_MAX
 from dspark_proto.memory import aligned_memory
+from dspark_proto.native import maker
 from dspark_proto.verifier import step_room
 from dspark_spark.drafting.leases import NS, DraftRequest, DraftRound
 from dspark_spark.drafting.link.channel import Channel
 from dspark_spark.drafting.link.liveness import Liveness
 from dspark_spark.drafting.link.slot_table import SlotTable
+
+_make_item = maker(StepItem)
 
 
 class Rounds:
@@ -29,6 +32,7 @@ class Rounds:
         self._slots = slots
         self._liveness = liveness
         self._deadline_ms = deadline_ms
+        self._reads_taps = channel.connection.parameters.compatibility.reads_taps
         # By the engine's slot: the round that awaits it, and the reset count and worker process of its last STEP.
         self.awaited: dict[int, DraftRound] = {}
         self.resets: dict[int, int] = {}
@@ -38,6 +42,7 @@ class Rounds:
 
     def ask(self, requests: Sequence[DraftRequest], round_: DraftRound) -> None:
         """Add the requests to `round_` and send their STEP."""
+        self._channel.knock()  # a worker takes about as long to wake as the frame takes to make
         now = self._channel.now_ns()
         round_.until_ns = max(round_.until_ns, now + self._deadline_ms * NANOSECONDS_PER_MS)
         self._liveness.probed_ns = now
@@ -117,30 +122,33 @@ class Rounds:
         return True
 
     def _item(self, request: DraftRequest) -> StepItem:
-        lease = request.lease
+        lease, connection = request.lease, self._channel.connection
         wire = lease.open_slot()
-        end = self._channel.connection.context_end(wire)
-        self.resets[lease.slot] = self._channel.connection.reset_count(wire)
+        end = connection.context_end(wire)
+        self.resets[lease.slot] = connection.reset_count(wire)
         self.asked_epochs[lease.slot] = self._channel.epoch()
         accepted = request.accepted_count if lease.replied else None
         lease.replied = False
-        return StepItem(
-            session=lease.session,
-            slot=wire,
-            generation=self._channel.connection.generation(wire),
-            round=request.round,
-            anchor_token=request.anchor_token,
-            anchor_position=request.anchor_position,
-            prefix_digest=lease.digest,
-            depth=request.depth,
-            lane=lease.lane,
-            accepted_count=NO_COMMIT if accepted is None else accepted,
-            commit_token=request.commit_token,
-            tap_first=end,
-            tap_rows=lease.known - end,
-            taps=lease.raw_taps(end),
-            token_ids=b"" if self._channel.connection.parameters.compatibility.reads_taps else lease.raw_tokens(end),
+        item = _make_item(
+            lease.session,
+            wire,
+            connection.generation(wire),
+            request.round,
+            request.anchor_token,
+            request.anchor_position,
+            lease.digest,
+            request.depth,
+            lease.lane,
+            0,  # context_version
+            NO_COMMIT if accepted is None else accepted,
+            request.commit_token,
+            end,
+            lease.known - end,
+            lease.raw_taps(end),
+            b"" if self._reads_taps else lease.raw_tokens(end),
         )
+        item.__post_init__()  # the checks of its fields, which a maker leaves out
+        return item
 
     def _memory_for(self, items: Sequence[StepItem]) -> memoryview:
         """Memory of a STEP frame, the same for every round: a send is done with it when it returns."""
