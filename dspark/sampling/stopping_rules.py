@@ -22,7 +22,6 @@ from __future__ import annotations
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
-from copy import copy
 from dataclasses import dataclass
 from fractions import Fraction
 from itertools import accumulate
@@ -33,8 +32,7 @@ Number: TypeAlias = float | Fraction
 """Serving uses floats; proofs pass fractions through the same code."""
 
 
-@dataclass(frozen=True, slots=True)
-class Load:
+class Load(NamedTuple):
     """The step that is being filled, before any draft.
 
     requests: decoding requests; each brings one token whatever happens. rows: rows of the forward pass without drafts
@@ -109,9 +107,9 @@ class StepCurve:
 
     def plus(self, each_step: Number, each_row: Number) -> StepCurve:
         """This curve with more seconds, none of them negative, for each step and for each of its rows."""
-        longer = copy(self)
+        longer = StepCurve.__new__(StepCurve)
         longer._seconds = [s + each_step + each_row * rows for rows, s in zip(self._rows, self._seconds, strict=True)]
-        longer._speeds = {}
+        longer._rows, longer._speeds = self._rows, {}
         return longer
 
     def steps_per_second(self, rows: int) -> Number:
@@ -157,6 +155,21 @@ class EarlyStop:
         now = tokens * self.curve.steps_per_second(rows)
         then = (tokens + visible.survival) * self.curve.steps_per_second(rows + 1)
         return then > now
+
+    def depth(self, confidences: Iterable[Number], load: Load) -> int:
+        """``admit`` for a single request, whose candidates need no sorting. The target waits for this."""
+        speed, depth = self.curve.steps_per_second, 0
+        survival: Number = 1
+        tokens: Number = load.requests
+        now = tokens * speed(load.rows)
+        for confidence in confidences:
+            survival *= confidence
+            tokens += survival
+            then = tokens * speed(load.rows + depth + 1)
+            if not then > now:
+                break
+            now, depth = then, depth + 1
+        return depth
 
 
 def admit(

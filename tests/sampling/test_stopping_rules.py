@@ -417,6 +417,8 @@ def algorithm_1(chains: list[list[Fraction]], curve: StepCurve) -> list[int]:
 def test_early_stop_is_algorithm_one(chains: list[list[Fraction]], steps: list[int]) -> None:
     curve = StepCurve({rows: Fraction(20 + sum(steps[:rows])) for rows in range(1, 17)})
     assert admit(EarlyStop(curve), chains, Load(len(chains), len(chains))) == algorithm_1(chains, curve)
+    rule, load = EarlyStop(curve), Load(len(chains), len(chains) + steps[0])
+    assert [[rule.depth(chain, load)] for chain in chains] == [admit(rule, [chain], load) for chain in chains]
 
 
 @settings(max_examples=100, deadline=None, derandomize=True)

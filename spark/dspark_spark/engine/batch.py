@@ -21,7 +21,10 @@ class Batch:
     prefilling: list[tuple[Sequence, int]]
 
     def decode_rows(self) -> int:
-        return sum(width(proposal) for _, proposal in self.decoding)
+        rows = 0
+        for _, proposal in self.decoding:
+            rows += width(proposal)
+        return rows
 
     def completing(self) -> list[Sequence]:
         """Requests whose chunk leaves nothing to compute: they sample a token."""
@@ -60,6 +63,8 @@ class Batch:
         """All decode rows, the last one of each prompt that is complete, and those that are scored."""
         row = self.decode_rows()
         wanted = list(range(row))
+        if not self.prefilling:
+            return wanted
         for sequence, chunk in self.prefilling:
             row += chunk
             if chunk == sequence.to_prefill:

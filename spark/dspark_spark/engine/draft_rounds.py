@@ -60,8 +60,12 @@ class DraftRounds:
 
         joining: whose prompts this turn completes. If drafting is to rest from then on, it is not begun for one round.
         """
-        limits = {s.slot: self._depth_limit(s) for s in decoding}
-        lanes = [s.lane for s in decoding if limits[s.slot]]
+        limits, lanes, everyone = {}, [], Batch([], [])
+        for sequence in decoding:
+            limits[sequence.slot] = limit = self._depth_limit(sequence)
+            everyone.decoding.append((sequence, None))
+            if limit:
+                lanes.append(sequence.lane)
         self.resting = bool(lanes and self._planner and not self._planner.begin(len(decoding), frozenset(lanes)))
         if lanes and joining and not self.expected([*decoding, *joining]):
             self.resting = True
@@ -73,7 +77,7 @@ class DraftRounds:
         self._plain_turns = min(most, self._plain_turns - 1) if self.plain else most * self.resting
         groups = self._groups.choose(0 if self.resting else len(lanes))  # two would only read the weights twice
         if groups == 1 and decoding and not self.under_way:
-            return [self._ask(Batch([(s, None) for s in decoding], []), limits, tally)]
+            return [self._ask(everyone, limits, tally)]
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
         idle = [s for s in decoding if s.slot not in busy]
         for members in next_groups(idle, len(busy), groups):
@@ -126,7 +130,7 @@ class DraftRounds:
         copies = {} if self.plain and self._dear else self._copy(batch, planned)
         if copies:
             self.plain, self._plain_turns = False, 0
-        batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
+            batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
         for sequence, copy in batch.decoding:
             sequence.round += 1
             if copy is not None:
@@ -147,7 +151,10 @@ class DraftRounds:
                 tally.asked(counted)
                 sequence.counters.drafted += counted
                 sequence.last_accepted = None
-        curve = self._planner.curve if self._planner and pending.asked else None
+        curve = None
+        if self._planner is not None and pending.asked:
+            curve = self._planner.curve
+            self._planner.plan_ahead()
         return GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, curve)
 
     def _copy(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:

@@ -166,9 +166,9 @@ class Engine:
         output, scheduler = self._output, self.scheduler
         for sequence in scheduler.sequences():
             self.rounds.leave(sequence, self._tally)
-            output.deltas.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
-        output.deltas += [(sink, end) for _, sink in scheduler.waiting]
-        output.deltas += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
+            output.mail.append((scheduler.release(sequence), replace(end, stats=sequence.stats())))
+        output.mail += [(sink, end) for _, sink in scheduler.waiting]
+        output.mail += [(event.sink, end) for event in self._arrived if isinstance(event, Submit)]
         scheduler.waiting.clear()
         self._arrived.clear()
         self._report({})
@@ -198,9 +198,9 @@ class Engine:
         """Choose prefill chunks and depths, and send the STEPs."""
         self.stopwatch.lap = "send"
         running = with_masks(self.scheduler.sequences())
-        batch = Batch([], self._prefill.chunks(running))
         decoding = [sequence for sequence in running if sequence.decoding]
-        due = self.rounds.start(decoding, self._tally, batch.completing())
+        batch = Batch([], self._prefill.chunks(running) if len(decoding) < len(running) else [])
+        due = self.rounds.start(decoding, self._tally, batch.completing() if batch.prefilling else [])
         self.turn = Turn(batch, due, asked=any(round_.asked for round_ in due))
         if batch.prefilling:
             self.rounds.prepare([sequence for sequence, _ in batch.prefilling], running, self.contexts)
@@ -231,12 +231,13 @@ class Engine:
                 if round_.curve is not None:
                     asked = {slot: request.depth for slot, request in round_.asked.items()}
                     proposals = cut_proposals(round_.curve, round_.batch, proposals, asked)
-            turn.batch.decoding += [
-                (s, within_grammar(s, copy or proposals.get(s.slot))) for s, copy in round_.batch.decoding
-            ]
+            for sequence, copy in round_.batch.decoding:
+                proposal = copy or proposals.get(sequence.slot)
+                turn.batch.decoding.append((sequence, within_grammar(sequence, proposal)))
             for reason in round_.reasons.values():
                 tally.target_only[reason] += 1
-            tally.target_only["discarded"] += len(round_.asked) - len(proposals)
+            if len(proposals) < len(round_.asked):
+                tally.target_only["discarded"] += len(round_.asked) - len(proposals)
         return Stage.VERIFY
 
     def _verify(self) -> Stage:
@@ -284,7 +285,7 @@ class Engine:
             if not self.rounds.under_way:  # a worker that wakes on this thread's core drafts before the send returns
                 self.stopwatch.split("send", "drafter", before_s)
         laps = self.stopwatch.end()
-        usual = turn.asked and not batch.prefilling and not self._tally.target_only["discarded"]
+        usual = turn.asked and not batch.prefilling and "discarded" not in self._tally.target_only
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
         if self.planner is not None and usual and len(batch.decoding) > 1:
             waited_s = max(0.0, waited_s - self.planner.halving_s(batch.decode_rows()))
@@ -304,7 +305,7 @@ class Engine:
             self.scheduler.add(sequence, event.sink)
         except ValueError as error:
             end = Delta(finish_reason=FINISH_ERROR, error=str(error), refused=isinstance(error, PolicyError))
-            self._output.deltas.append((event.sink, end))
+            self._output.mail.append((event.sink, end))
 
     def _start(self, sequence: Sequence) -> None:
         """The request has got a slot, for the first time or again."""
@@ -350,21 +351,21 @@ class Engine:
 
     def _commit_outcome(self, outcome: Outcome) -> None:
         sequence, proposal, accepted = outcome.sequence, outcome.proposal, outcome.accepted
-        computed = len(sequence.tokens) + accepted
+        before = len(sequence.tokens)
         delta = sequence.commit(proposal.tokens if proposal else [], accepted, outcome.token, outcome.logprobs)
         if proposal is not None:
-            delivered = min(accepted, len(delta.token_ids))  # not those behind the end of the text
+            delivered = min(accepted, len(sequence.tokens) - before)  # not those behind the end of the text
             sequence.counters.judged(len(proposal.tokens), delivered)
             self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
-        if delta.finish_reason is not None:
+        if isinstance(delta, Delta) and delta.finish_reason is not None:
             self._finish(sequence, delta)
             return
         if self.contexts is not None and outcome.taps is not None:
             keep = self.contexts.put_aside if self.rounds.resting else self.contexts.extend
             keep(sequence, outcome.taps[: accepted + 1])
         sequence.last_accepted = accepted if proposal and not proposal.copied else None
-        sequence.computed = computed
-        self._output.deltas.append((self.scheduler.running[sequence.request.request_id][1], delta))
+        sequence.computed = before + accepted
+        self._output.mail.append((self.scheduler.running[sequence.request.request_id][1], delta))
 
     def _fail(self, outcome: Outcome) -> None:
         error = outcome.error
@@ -379,13 +380,13 @@ class Engine:
         if request_id in self.scheduler.running:
             self._finish(self.scheduler.running[request_id][0], end)
         elif (waiting := self.scheduler.withdraw(request_id)) is not None:
-            self._output.deltas.append((waiting[1], replace(end, stats=waiting[0].stats())))
+            self._output.mail.append((waiting[1], replace(end, stats=waiting[0].stats())))
 
     def _finish(self, sequence: Sequence, end: Delta) -> None:
         """Free everything that the request holds, and tell its client."""
         self._stop_drafting(sequence)
         sink = self.scheduler.release(sequence, keep=end.finish_reason != FINISH_ERROR)  # its rows may hold NaN
-        self._output.deltas.append((sink, replace(end, stats=sequence.stats())))
+        self._output.mail.append((sink, replace(end, stats=sequence.stats())))
 
     # The whole turn.
 

@@ -48,11 +48,19 @@ Event: TypeAlias = Submit | Cancel
 class StepOutput:
     """What the caller has to do after a step.
 
-    stage: what the next step will run. deltas: to be delivered in this order. awaited: rounds whose drafts must have
-    come, or been given up, before a step gets further. record: counts and times for the metrics.
+    stage: what the next step will run. mail: see `deltas`. awaited: rounds whose drafts must have come, or been given
+    up, before a step gets further. record: counts and times for the metrics.
     """
 
     stage: Stage = Stage.ADMIT
-    deltas: list[tuple[Sink, Delta]] = field(default_factory=list)
+    mail: list[tuple[Sink, Delta | Callable[[], Delta]]] = field(default_factory=list)
     awaited: Iterable[DraftRound] = ()
     record: RoundRecord | None = None
+
+    @property
+    def deltas(self) -> list[tuple[Sink, Delta]]:
+        """To be delivered in this order. Most are made only here: read them before the next COMMIT, in the engine's
+        thread, and best while a worker drafts."""
+        deltas = [(sink, delta if isinstance(delta, Delta) else delta()) for sink, delta in self.mail]
+        self.mail[:] = deltas
+        return deltas

@@ -42,6 +42,7 @@ class EngineRunner:
         self.trace = RoundTrace()
         self._inbox = RequestQueue(core.settings.queue_limit + core.settings.slots)
         self._reporter = LinkReporter(metrics)
+        self._unread: deque[StepOutput] = deque()
         self._deltas: deque[tuple[Sink, Delta]] = deque()
         self._records: deque[RoundRecord] = deque()
         self._load, self._metrics_due_s = (0, 0), 0.0
@@ -135,8 +136,8 @@ class EngineRunner:
         return self._keep(self.core.step(events, time.perf_counter_ns()))
 
     def _keep(self, output: StepOutput) -> StepOutput:
-        if output.deltas:
-            self._deltas += output.deltas
+        if output.mail:
+            self._unread.append(output)
         if output.record is not None:
             self._records.append(output.record)
             self.trace.add(output.record, self.stopwatch.now_s())
@@ -144,6 +145,8 @@ class EngineRunner:
 
     def _publish(self, *, in_round: bool = False) -> None:
         """Metrics first: a client that has its last delta finds its request counted."""
+        while self._unread:
+            self._deltas += self._unread.popleft().deltas
         scheduler, now_s = self.core.scheduler, self.stopwatch.now_s()
         load = (len(scheduler.running), len(scheduler.waiting) + len(self._inbox))
         can_wait = in_round and load == self._load and now_s < self._metrics_due_s

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
@@ -18,7 +18,7 @@ from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats
 from dspark_spark.engine.copies.copier import Copier, Prediction
 from dspark_spark.engine.lanes import choose_lane
-from dspark_spark.engine.text import EngineTokenizer, TextStream
+from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
 
 NO_SLOT = -1
 MOST_FORCED = 15
@@ -146,24 +146,34 @@ class Sequence:
         self.slot, self.computed, self.prefill_end = NO_SLOT, 0, len(self.tokens)
         self.catching_up, self.last_accepted = False, None
 
-    def commit(self, drafted: list[int], accepted: int, token: int, logprobs: tuple[TokenLogprob, ...] = ()) -> Delta:
+    def commit(
+        self, drafted: list[int], accepted: int, token: int, logprobs: tuple[TokenLogprob, ...] = ()
+    ) -> Delta | Callable[[], Delta]:
         """Take `accepted` drafts, the token after them, and the tokens that a grammar then leaves no choice about.
 
-        Returns what the client gets, cut at a stop.
+        Returns what the client gets, cut at a stop. If the ids show that the text goes on, it returns a call that makes
+        this: the next STEP needs no text, and does not wait for it.
         """
-        run = [*drafted[:accepted], token]
+        run = drafted[:accepted]
+        run.append(token)
         if self.edits is not None:
             run += self._forced_behind(run)
-        pushed = self.text.push(run)
-        kept = run[: pushed.kept_count]
-        self.tokens += kept
-        self.catching_up = len(kept) > accepted + 1
+        pushed = None if self.text.put_off(run) else self.text.push(run)
+        if pushed is not None:
+            del run[pushed.kept_count :]
+        self.tokens += run
+        self.catching_up = len(run) > accepted + 1
         if self.catching_up:
-            self.counters.forced += len(kept) - accepted - 1
+            self.counters.forced += len(run) - accepted - 1
             self.prefill_end = len(self.tokens)
+        if pushed is None:
+            return lambda: self._delta(Pushed(len(run), self.text.say()), run, accepted, logprobs)
+        return self._delta(pushed, run, accepted, logprobs)
+
+    def _delta(self, pushed: Pushed, kept: list[int], accepted: int, logprobs: tuple[TokenLogprob, ...]) -> Delta:
         scores = tuple(self.prompt_logprobs)
         self.prompt_logprobs.clear()
-        from_draft = ((True,) * accepted + (False,) * (len(run) - accepted))[: len(kept)]
+        from_draft = ((True,) * accepted + (False,) * len(kept))[: len(kept)]
         end = (pushed.finish_reason, pushed.stop_reason, None, False, NO_STATS)
         return _make_delta(
             pushed.text, tuple(kept), from_draft, *end, logprobs[: len(kept)], scores, self.cached_tokens or 0

@@ -181,11 +181,26 @@ class TextStream:
         self.token_count = already
         """Tokens that count so far."""
         self.finished = False
+        self._unsaid: list[int] = []
 
     @property
     def remaining(self) -> int:
         """Tokens that the budget still allows; a draft needs no more positions than this."""
         return self._max_tokens - self.token_count
+
+    def put_off(self, token_ids: Sequence[int]) -> bool:
+        """Count these tokens if none can end the text. Their text then comes from `say`, or with the next release."""
+        count = self.token_count + len(token_ids)
+        if self.finished or self._has_stops or count >= self._max_tokens or not self._ending_ids.isdisjoint(token_ids):
+            return False
+        self.token_count = count
+        self._unsaid += token_ids
+        return True
+
+    def say(self) -> str:
+        """The text that has been put off."""
+        unsaid, self._unsaid = self._unsaid, []
+        return self._detokenizer.push_all(unsaid) if unsaid else ""
 
     def push(self, token_ids: Sequence[int]) -> Pushed:
         """Take the tokens of one round, in order. Raises RuntimeError once the text has ended."""
@@ -194,11 +209,9 @@ class TextStream:
         if not self._max_tokens:
             self.finished = True
             return Pushed(0, "", FINISH_LENGTH)
-        count = self.token_count + len(token_ids)
-        if count < self._max_tokens and not self._has_stops and self._ending_ids.isdisjoint(token_ids):
-            self.token_count = count  # none of them can end the text
-            return Pushed(len(token_ids), self._detokenizer.push_all(token_ids))
-        released: list[str] = []
+        if self.put_off(token_ids):
+            return Pushed(len(token_ids), self.say())
+        released = [self.say()]
         for kept_count, token_id in enumerate(token_ids, start=1):
             step = self._take(token_id)
             released.append(step.text)
@@ -213,7 +226,7 @@ class TextStream:
         if self.finished:
             return ""
         self.finished = True
-        return self._end("", FINISH_LENGTH, None).text
+        return self._end(self.say(), FINISH_LENGTH, None).text
 
     def _take(self, token_id: int) -> Pushed:
         self.token_count += 1

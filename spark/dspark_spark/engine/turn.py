@@ -70,21 +70,18 @@ class Turn:
 
     def times(self, laps: Mapping[str, float], *, refused: bool) -> TurnTimes:
         """What the planner learns from it. refused: a worker has said that it cannot draft for some request."""
-        copies = [outcome for outcome in self.outcomes if outcome.proposal and outcome.proposal.copied]
+        times = TurnTimes(self.batch.decode_rows(), len(self.batch.decoding), laps["verify"], laps["sample"], None)
+        times.prefill, times.depth = bool(self.batch.prefilling), self.drafted
+        for outcome in self.outcomes:
+            times.tokens += outcome.accepted
+            if outcome.proposal and outcome.proposal.copied:
+                times.copied_rows += len(outcome.proposal.tokens)
+                times.copied_tokens += outcome.accepted
         # What the attempts for one such request cost says nothing about drafting for the others. Late rounds do.
         too_long = refused and any(s.lease and s.lease.is_too_long for s, _ in self.batch.decoding)
-        telling = self.asked and not too_long
-        return TurnTimes(
-            self.batch.decode_rows(),
-            len(self.batch.decoding) + sum(outcome.accepted for outcome in self.outcomes),
-            laps["verify"],
-            laps["sample"],
-            sum(laps.get(name, 0.0) for name in DRAFTING_LAPS) if telling else None,
-            prefill=bool(self.batch.prefilling),
-            depth=self.drafted,
-            copied_rows=sum(width(outcome.proposal) - 1 for outcome in copies),
-            copied_tokens=sum(outcome.accepted for outcome in copies),
-        )
+        if self.asked and not too_long:
+            times.draft_s = sum([laps.get(name, 0.0) for name in DRAFTING_LAPS])
+        return times
 
     def decide(self, method: RejectionMethod) -> None:
         """Find the outcome of every request that samples. Commits nothing."""

@@ -55,7 +55,7 @@ class CopyCounts(NamedTuple):
 NO_COPIES = CopyCounts()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class RoundRecord:
     """What one batched round did, summed over its requests.
 

@@ -213,6 +213,20 @@ def test_a_plan_stands_for_some_turns_while_the_same_requests_decode(monkeypatch
     assert made._depths.call_count == 7
 
 
+def test_plans_that_are_made_ahead_follow_acceptance_and_hold_no_step_up(monkeypatch) -> None:
+    made, depths = planner(dear), []
+    turns(made, 20)
+    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
+    for _ in range(3 * LONGEST_STANDING):
+        made.plan_ahead()
+        ahead = made._depths.call_count
+        depths.append(made.plan({0: (Lane.RATIO, DEPTH)}, 1)[0])
+        assert made._depths.call_count == ahead
+        made.judged(0, Lane.RATIO, depths[-1], 1)
+    assert made._depths.call_count == 3
+    assert made.expected_tokens(0, 2) < 2.7
+
+
 def test_each_trial_that_fails_leaves_less_at_stake() -> None:
     account, lengths = DraftAccount(1), []
     for _ in range(4):

@@ -70,7 +70,8 @@ def test_a_grammar_begins_ends_and_terminates_inside_accepted_runs(lane, method,
         rest = script[len(sequence.tokens) - 1 :]
         proposal = within_grammar(sequence, proposal_of(rest[:depth]))
         verdict = judge(sequence, rows_for(rest[: len(proposal.tokens) + 1]), proposal, method)
-        deltas.append(sequence.commit(proposal.tokens, *verdict))
+        delta = sequence.commit(proposal.tokens, *verdict)
+        deltas.append(delta() if callable(delta) else delta)
     assert (sequence.tokens[1:], deltas[-1].finish_reason) == (script[:9], "stop")
     assert len(deltas) == -(-9 // (depth + 1))
 
@@ -86,7 +87,7 @@ def test_a_dead_end_fails_a_request_only_once_the_text_has_reached_it(lane, meth
     unlikely[0, 5] = 80
     assert judge(sequence, unlikely, proposal_of([5, 0]), method) == (0, 6)
     verdict = judge(sequence, rows_for([6, 5, 0, 0]), proposal_of([6, 5, 0]), method)
-    assert sequence.commit([6, 5, 0], *verdict).token_ids == (6, 5)
+    assert sequence.commit([6, 5, 0], *verdict)().token_ids == (6, 5)
     with pytest.raises(NothingLeftError):
         sample(sequence, rows_for([0]))
 
@@ -170,7 +171,8 @@ def test_a_draft_that_exceeds_the_parsers_limits_spoils_no_other_state():
     ],
 )
 def test_forced_tokens_obey_every_other_parameter(params, text):
-    assert sequence_of(compiled(GrammarSpec("regex", "abcde[0-9]")), "greedy", **params).commit([], 0, 97).text == text
+    delta = sequence_of(compiled(GrammarSpec("regex", "abcde[0-9]")), "greedy", **params).commit([], 0, 97)
+    assert (delta() if callable(delta) else delta).text == text
 
 
 async def test_known_grammars_and_refusals_need_no_compiling_thread(rig):

@@ -58,6 +58,23 @@ def test_a_stage_lasts_until_the_time_of_the_next_step(rig, reader):
     assert laps == {"send": 2, "validate": 4, "verify": 5, "sample": 13}
 
 
+def test_a_text_is_decoded_after_the_next_step_has_left(rig, reader, monkeypatch):
+    core, stages = rig.engine.core, []
+    decode = core.tokenizer.decode_bytes
+    monkeypatch.setattr(core.tokenizer, "decode_bytes", lambda ids: stages.append(core.stage) or decode(ids))
+    monkeypatch.setattr(rig.engine, "_thread", object())  # as in a server, another turn follows
+    rig.engine.turn()
+    rig.engine.turn()
+    assert stages == [Stage.READ]
+
+
+def test_deltas_are_the_same_when_read_again(rig, reader):
+    while (output := rig.engine.core.step((), 0)).stage is not Stage.RECORD:
+        rig.link.pump()
+    first = output.deltas
+    assert output.deltas[0][1] is first[0][1]
+
+
 def test_a_cancellation_waits_for_the_end_of_the_turn(rig, reader):
     run_to(rig, Stage.JUDGE)
     run_to(rig, Stage.ADMIT, Cancel("only"))

@@ -48,6 +48,14 @@ def test_plain_rounds() -> None:
     assert text_stream.remaining == 97
 
 
+@pytest.mark.parametrize("release", [TextStream.say, TextStream.flush, lambda text: text.push([EOS]).text])
+def test_text_that_was_put_off_is_released_once(release) -> None:
+    text_stream = stream(max_tokens=5)
+    runs = [256, 259], [260], [EOS], [258, 258]
+    assert [text_stream.put_off(run) for run in runs] == [True, True, False, False]
+    assert (release(text_stream), text_stream.say()) == ("hello🦜x", "")
+
+
 def test_character_split_over_rounds_waits_for_its_end() -> None:
     text_stream = stream()
     assert text_stream.push([256, 259]).text == "hello"

@@ -127,9 +127,9 @@ class Copier:
         if self._prediction is not None or self._own is None:
             return self._prediction is not None
         text = self._text
-        earlier = text[self._hashed : min(len(text) - 1, self._hashed + HASHED_AT_ONCE)]
-        self._runs.update(map(hash, zip(*[earlier[start:] for start in range(TRUSTED)], strict=False)))
-        self._hashed += max(0, len(earlier) - TRUSTED + 1)
+        for start in range(self._hashed, min(len(text) - TRUSTED, self._hashed + HASHED_AT_ONCE)):
+            self._runs.add(hash(tuple(text[start : start + TRUSTED])))
+            self._hashed += 1
         self._looks = LOOKS_AFTER_A_COPY if hash(tuple(text[-TRUSTED:])) in self._runs else self._looks - 1
         return self._looks >= 0
 

@@ -78,7 +78,7 @@ class AcceptanceHistory:
         return [(taken + weight * guess) / (reached + weight) for taken, reached, guess in counted]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class TurnTimes:
     """A turn's decode rows, the tokens that came of them, and seconds. draft_s: None without drafts.
 
@@ -155,6 +155,7 @@ class DepthPlanner:
         self._kinds: dict[tuple[int, frozenset[Lane]], LoadKind] = {}
         self._kind, self._decoding = LoadKind(DraftAccount(1)), 1
         self._standing: StandingPlan | None = None
+        self._outcomes: list[tuple[int, Lane, int, int]] = []
 
     def begin(self, decoding: int, lanes: frozenset[Lane]) -> bool:
         """A turn of so many requests begins, of which some can draft, in these lanes; whether they should."""
@@ -165,6 +166,7 @@ class DepthPlanner:
         account = self._kind.account
         if account.resting and account.pass_turn():
             logger.info("drafting is tried again")
+            self._take_outcomes()
             for history in (*(self._lanes[lane] for lane in lanes), *self._requests.values()):
                 history.fade(TRIAL_KEEP)
         self._kind.unplanned = max(0, self._kind.unplanned - 1)
@@ -183,19 +185,27 @@ class DepthPlanner:
             rows: decode rows of the step without drafts. A prompt in the same pass does not count: it would make
                 drafts look cheap, and they save none of its time.
         """
-        if self._kind.account.resting or self._kind.unplanned or not any(limit for _, limit in limits.values()):
-            self._standing = None
-            return dict.fromkeys(limits, 0)
+        rests = self._kind.account.resting or self._kind.unplanned
         last, longest = self._standing, min(self._kind.rounds, LONGEST_STANDING)  # each of the first rounds is news
-        if last and last.turns < longest and (last.limits, last.rows) == (limits, rows):
+        if not rests and last and last.turns < longest and last.rows == rows and last.limits == limits:
             last.turns += 1
             return last.depths
+        if rests or not any(limit for _, limit in limits.values()):
+            self._standing = None
+            return dict.fromkeys(limits, 0)
         self._fade(limits, last.turns if last else 1)
         rates = {slot: self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
         depths = self._depths(limits, list(rates.values()), Load(len(limits), rows))
         tokens = {slot: list(accumulate(map(float, survivals(r)), initial=1.0)) for slot, r in rates.items()}
         self._standing = StandingPlan(limits, rows, depths, tokens) if self._kind.planned else None
         return depths
+
+    def plan_ahead(self) -> None:
+        """Renew a plan whose time is over. Call it while a worker drafts: the next STEP then need not wait for that."""
+        if (last := self._standing) is not None and last.turns >= LONGEST_STANDING:
+            self.plan(last.limits, last.rows)
+            if self._standing is not None:
+                self._standing.turns = 0
 
     def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
         costs = self._costs
@@ -262,12 +272,18 @@ class DepthPlanner:
         return self._standing.tokens[slot][depth] if self._standing and depth else 1.0
 
     def judged(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
-        """The outcome of a request's round."""
-        for history in (self._lanes[lane], self._requests[slot]):
-            history.record(verified, accepted)
+        """The outcome of a request's round. It is only noted: nothing reads it while a plan stands."""
+        self._outcomes.append((slot, lane, verified, accepted))
+
+    def _take_outcomes(self) -> None:
+        for slot, lane, verified, accepted in self._outcomes:
+            self._lanes[lane].record(verified, accepted)
+            self._requests[slot].record(verified, accepted)
+        self._outcomes.clear()
 
     def forget(self, slot: int) -> None:
         """The slot's request is over."""
+        self._take_outcomes()
         self._requests.pop(slot, None)
         self._standing = None
 
@@ -319,11 +335,13 @@ class DepthPlanner:
 
     def _fade(self, limits: Mapping[int, tuple[Lane, int]], turns: int) -> None:
         """These requests and their lanes forget a little for each turn; a lane that nobody uses remembers."""
+        self._take_outcomes()
         for lane in {lane for lane, _ in limits.values()}:
             self._lanes[lane].fade(KEEP**turns)
         for slot in limits:
             self._requests[slot].fade(KEEP**turns)
 
     def _rates(self, slot: int, lane: Lane) -> list[float]:
+        self._take_outcomes()
         usual = self._lanes[lane].rates([PRIOR_RATE] * self._depth, PRIOR_WEIGHT)
         return self._requests[slot].rates(usual, LANE_WEIGHT)

@@ -85,5 +85,8 @@ def worth_verifying(curve: StepCurve, confidences: Mapping[int, Sequence[float]]
         confidences: c_1, c_2, .. in [0, 1] of each proposal.
         load: the step without the drafts that this decides on.
     """
+    if len(confidences) == 1:
+        ((slot, chain),) = confidences.items()
+        return {slot: EarlyStop(curve).depth(chain, load)}
     depths = admit(EarlyStop(curve), list(confidences.values()), load)
     return dict(zip(confidences, depths, strict=True))
