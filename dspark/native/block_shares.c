@@ -39,6 +39,8 @@ static void write_wide(wide value, uint64_t *words)
 
 static wide read_wide(uint64_t low, uint64_t high) { return (wide)high << 64 | low; }
 
+#endif
+
 VECTOR static uint64_t sum_of(const int64_t *tickets, int64_t length)
 {
     uint64_t sum = 0;
@@ -47,7 +49,8 @@ VECTOR static uint64_t sum_of(const int64_t *tickets, int64_t length)
     return sum;
 }
 
-#endif
+/* The sum of values [length]; it wraps around as numpy's does. */
+EXPORT int64_t dspark_total(const int64_t *values, int64_t length) { return (int64_t)sum_of(values, length); }
 
 /* shares[i] = K c w' of ids[i], and their sum behind the last one; two words each, the lower one first.
  *

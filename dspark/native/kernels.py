@@ -9,13 +9,13 @@ Invariants:
 - Every size that the C sources ask their caller for is established here, before the call.
 - Outputs are fresh memory that nothing else holds.
 
-It raises nothing of its own.
+No kernel raises anything of its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from ctypes import addressof, c_char, c_int32
+from ctypes import c_int32, c_size_t
 from struct import pack
 from typing import Any
 
@@ -36,6 +36,8 @@ _LONGEST_JOINED = 8192
 _PHILOX_INPUTS = 6
 _LARGEST_MASS = 2**29
 _LARGEST_WEIGHT = 2**60
+
+_HEAD_BYTES, _word_at = object.__basicsize__, c_size_t.from_address
 
 _team = (0, 1)
 
@@ -212,11 +214,26 @@ def write_dense_row(ids: Int32s, counts: Int64s, vocab: int, q_out: Array) -> bo
 def draw(counts: Int64s, uniform: int) -> int | None:
     """The first place whose cumulative count is above ``uniform``."""
     library = native.choice().library
-    if library is None:
+    if library is None or counts.dtype != np.int64:
         return None
     counts = _plain(counts)
     place = int(library.dspark_draw(address_of(counts), counts.size, uniform))
     return None if place < 0 else place
+
+
+def total(values: Int64s) -> int:
+    """The sum of a row. It never declines."""
+    library = native.choice().library
+    if library is None or values.dtype != np.int64:
+        return int(values.sum())
+    values = _plain(values)
+    return int(library.dspark_total(address_of(values), values.size))
+
+
+def philox(inputs: Sequence[int]) -> int | None:
+    """Output words 0 and 1 of Philox's six input words, word 0 in the high half."""
+    library = native.choice().library
+    return None if library is None else library.dspark_philox(*inputs) % 2**64
 
 
 def repeat_draws(ids: Sequence[Int32s], counts: Sequence[Int64s], inputs: Sequence[int]) -> list[int] | None:
@@ -225,11 +242,11 @@ def repeat_draws(ids: Sequence[Int32s], counts: Sequence[Int64s], inputs: Sequen
     Short rows are joined, which costs less than a call for each; it declines long ones.
     """
     library, entries = native.choice().library, [row.size for row in counts]
-    total = sum(entries)
-    if library is None or len(inputs) != _PHILOX_INPUTS or total > _LONGEST_JOINED:
+    length = sum(entries)
+    if library is None or len(inputs) != _PHILOX_INPUTS or length > _LONGEST_JOINED:
         return None
     all_ids, all_counts = b"".join([row.tobytes() for row in ids]), b"".join([row.tobytes() for row in counts])
-    if (len(all_ids), len(all_counts)) != (4 * total, 8 * total):
+    if (len(all_ids), len(all_counts)) != (4 * length, 8 * length):
         return None
     depth = len(entries)
     tokens = (c_int32 * depth)()
@@ -267,7 +284,10 @@ def _plain(array: Array) -> Array:
 
 
 def address_of(array: Array) -> int:
-    """Where a contiguous array begins. numpy's own way takes four times as long, and a round asks dozens of times."""
-    if array.flags.writeable and array.size:
-        return addressof(c_char.from_buffer(array.data))
-    return int(array.ctypes.data)
+    """Where an array begins, read as numpy's macro `PyArray_DATA` reads it: from the word behind the object's head.
+
+    The ways that numpy offers in Python take ten times as long, and a round asks dozens of times.
+    """
+    if not isinstance(array, np.ndarray):
+        raise TypeError(f"{type(array).__name__} is no array")
+    return _word_at(id(array) + _HEAD_BYTES).value

@@ -140,6 +140,7 @@ static int64_t first_above(const uint64_t *keys, int64_t from, int64_t to, uint6
 {
     while (from < to) {
         const int64_t middle = from + (to - from) / 2;
+        __builtin_prefetch(keys + from + (to - from) / 4), __builtin_prefetch(keys + middle + (to - from) / 4);
         if (keys[middle] > key || (or_equal && keys[middle] == key))
             to = middle;
         else
@@ -174,12 +175,19 @@ static void search_corpus(Phrases *p, Evidence *e)
         to = first_above(p->keys, from, to, key | (((uint64_t)1 << shift) - 1), 0);
         const int64_t found = e->found[order] = to - from;
         const int32_t sampled = e->sampled[order] = (int32_t)(found < SAMPLES ? found : SAMPLES);
+        int32_t followers[SAMPLES], positions[SAMPLES];
+        /* A pass has emptied the caches: a loop of its own has all these reads under way at once. */
         for (int32_t i = 0; i < sampled; i++) {
             const int64_t place = from + (2 * i + 1) * found / (2 * sampled);
-            Tally *tally = tally_of(p, e, p->followers[place]);
+            followers[i] = p->followers[place], positions[i] = order ? p->positions[place] : NEARBY;
+            __builtin_prefetch(p->slots + followers[i]);
+            __builtin_prefetch(p->corpus + positions[i] - NEARBY), __builtin_prefetch(p->corpus + positions[i] - 3);
+        }
+        for (int32_t i = 0; i < sampled; i++) {
+            Tally *tally = tally_of(p, e, followers[i]);
             tally->votes[order]++;
             if (order)
-                weigh_place(p, e, tally, p->positions[place]);
+                weigh_place(p, e, tally, positions[i]);
         }
     }
 }

@@ -23,7 +23,7 @@
 #include "rows.h"
 
 /* Raised with every change of a signature: a library that was built before such a change is not used. */
-#define INTERFACE 6
+#define INTERFACE 7
 
 enum {
     GROUP = 32,     /* values whose largest stands for them in the first pass of top-k */
@@ -61,9 +61,10 @@ static uint64_t nth_largest(uint64_t *keys, int64_t length, int64_t *wanted)
             bins[(keys[i] >> shift) & 255]++;
         while (bins[digit] < *wanted)
             *wanted -= bins[digit--];
-        for (int64_t i = 0; i < length; i++)
-            if ((int)((keys[i] >> shift) & 255) == digit)
-                keys[kept++] = keys[i];
+        for (int64_t i = 0; i < length; i++) { /* no branch: it could not be predicted */
+            const uint64_t key = keys[kept] = keys[i];
+            kept += (int)((key >> shift) & 255) == digit;
+        }
         length = kept;
     }
 }
@@ -104,11 +105,22 @@ typedef struct {
     int64_t equal; /* how many of them sit at the bar */
 } Candidates;
 
-/* Add values[first..stop) that can belong to the `wanted` largest: those above the bar, and the first at it. */
-static void add_candidates(const float *values, int64_t first, int64_t stop, int32_t bar, int64_t wanted,
+/* A bit for each of GROUP values that reaches the bar. */
+VECTOR static uint32_t reaching(const float *values, int32_t bar)
+{
+    uint32_t bits = 0;
+    for (uint32_t j = 0; j < GROUP; j++)
+        bits |= (uint32_t)(rank_of(values[j]) >= bar) << j;
+    return bits;
+}
+
+/* Of the values from `first` on that have a bit in `among`, add those that can belong to the `wanted` largest: those
+ * above the bar, and the first at it. */
+static void add_candidates(const float *values, int64_t first, uint32_t among, int32_t bar, int64_t wanted,
                            Candidates *candidates)
 {
-    for (int64_t i = first; i < stop; i++) {
+    for (; among; among &= among - 1) {
+        const int64_t i = first + __builtin_ctz(among);
         const int32_t rank = rank_of(values[i]);
         const int at_bar = rank == bar && bar > RANK_OF_MINUS_INF && candidates->equal < wanted;
         if (rank > bar || at_bar) {
@@ -124,9 +136,10 @@ static int64_t keep_largest(uint64_t *keys, int64_t length, int64_t wanted, uint
     int64_t kept = 0, left = wanted;
     memcpy(scratch, keys, (size_t)length * sizeof *keys);
     const uint64_t last = nth_largest(scratch, length, &left);
-    for (int64_t i = 0; i < length; i++)
-        if (keys[i] >= last)
-            keys[kept++] = keys[i];
+    for (int64_t i = 0; i < length; i++) {
+        const uint64_t key = keys[kept] = keys[i];
+        kept += key >= last;
+    }
     return kept;
 }
 
@@ -148,8 +161,8 @@ static int64_t top_row(const float *values, int64_t length, int64_t wanted, uint
     const int32_t bar = key_rank(nth_largest(spare, groups, &left));
     for (int64_t group = 0; group < groups; group++)
         if (key_rank(peaks[group]) >= bar)
-            add_candidates(values, group * GROUP, (group + 1) * GROUP, bar, wanted, &candidates);
-    add_candidates(values, groups * GROUP, length, bar, wanted, &candidates);
+            add_candidates(values, group * GROUP, reaching(values + group * GROUP, bar), bar, wanted, &candidates);
+    add_candidates(values, groups * GROUP, (1u << length % GROUP) - 1, bar, wanted, &candidates);
     if (candidates.held > wanted)
         candidates.held = keep_largest(keys, candidates.held, wanted, spare);
     for (int64_t i = 0; i < candidates.held; i++)
@@ -479,8 +492,8 @@ EXPORT int64_t dspark_draw(const int64_t *counts, int64_t length, int64_t unifor
     return cloned_draw(counts, length, uniform);
 }
 
-/* Word 0 of Philox4x32-10; `block` of dspark/sampling/philox.py. */
-static uint32_t philox_word(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3, uint32_t k0, uint32_t k1)
+/* Words 0 and 1 of Philox4x32-10, word 0 in the high half; `block` of dspark/sampling/philox.py. */
+EXPORT uint64_t dspark_philox(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3, uint32_t k0, uint32_t k1)
 {
     for (int round = 0; round < 10; round++) {
         const uint64_t low = (uint64_t)0xD2511F53u * c0, high = (uint64_t)0xCD9E8D57u * c2;
@@ -491,7 +504,7 @@ static uint32_t philox_word(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3, 
         k0 += 0x9E3779B9u;
         k1 += 0xBB67AE85u;
     }
-    return c0;
+    return (uint64_t)c0 << 32 | c1;
 }
 
 /* Repeat the draws of `depth` rows at consecutive positions.
@@ -504,8 +517,8 @@ EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, co
     if (inputs[1] + depth - 1 > UINT32_MAX)
         return REFUSED;
     for (uint32_t row = 0; row < depth; row++) {
-        const uint32_t word = philox_word(inputs[0], inputs[1] + row, inputs[2], inputs[3], inputs[4], inputs[5]);
-        const int64_t place = dspark_draw(counts, entries[row], word >> 8);
+        const uint64_t words = dspark_philox(inputs[0], inputs[1] + row, inputs[2], inputs[3], inputs[4], inputs[5]);
+        const int64_t place = dspark_draw(counts, entries[row], (int64_t)(words >> 40));
         if (place < 0)
             return REFUSED;
         tokens[row] = ids[place];

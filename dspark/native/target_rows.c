@@ -128,9 +128,9 @@ VECTOR static void weigh_chunk(const float *logits, int64_t length, Scale scale,
 static double weigh(const float *logits, int64_t length, Scale scale, int64_t *slots)
 {
     if (length <= CHUNK) {
-        double weights[CHUNK];
+        /* They are read back with memcpy. Written in place, the cache misses hide behind the arithmetic. */
+        double *weights = (double *)slots;
         weigh_chunk(logits, length, scale, weights);
-        memcpy(slots, weights, (size_t)length * sizeof *slots);
         return pairwise_sum(weights, length);
     }
     const int64_t left = left_half(length);

@@ -82,7 +82,7 @@ class Branch:
         Raises:
             ResidualIdentityError: p or q has a wrong total.
         """
-        if self._held != self.grid.total or int(self.row.counts.sum()) != self.grid.mass:
+        if self._held != self.grid.total or kernels.total(self.row.counts) != self.grid.mass:
             raise ResidualIdentityError(f"p holds {self._held} tickets and q {self.row.counts.sum()} counts")
         mass = self.weight * self.grid.total - self._going_on
         if mass <= 0:
@@ -94,7 +94,7 @@ class Branch:
 
     @property
     def _held(self) -> int:
-        return int(self.tickets.sum())
+        return kernels.total(self.tickets)
 
     def _token_at(self, chosen: int) -> int:
         if (shares := self._native_shares) is not None:

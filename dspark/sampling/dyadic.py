@@ -79,9 +79,6 @@ __all__ = [
     "wire_counts",
 ]
 
-# From this length on one early-ending scan beats a cumulative sum of everything.
-_LONG_ROW = 512
-
 # FP32 bit patterns, compared as unsigned integers.
 _SIGN_BIT = 0x80000000
 _EXPONENT_BITS = 0x7F800000
@@ -212,10 +209,10 @@ def draw(row: Row, u24: int) -> int:
         raise ValueError(f"u24={u24} is outside [0, 2**24)")
     if len(row) == 1:
         return int(row.ids[0])
-    place = kernels.draw(row.counts, u24) if len(row) >= _LONG_ROW else None
+    place = kernels.draw(row.counts, u24)
     if place is None:
         place = int(row.counts.cumsum().searchsorted(u24, side="right"))
-    return int(row.ids[place])
+    return row.ids.item(place)
 
 
 def pack_rows(rows: Sequence[Row], support: int, ids_out: Int32s, q_out: Float32s, entries_out: Int32s) -> None:
@@ -240,8 +237,9 @@ def pack_rows(rows: Sequence[Row], support: int, ids_out: Int32s, q_out: Float32
         if entries > support:
             raise RowError(RowFault.ENTRIES, f"row {index} has {entries} entries, support is {support}")
         ids_out[index, :entries] = row.ids
-        q_out[index, :entries] = row.counts * (1.0 / MASS)
+        q_out[index, :entries] = row.counts
         entries_out[index] = entries
+    q_out *= 1.0 / MASS
 
 
 def validate_reply(

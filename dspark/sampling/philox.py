@@ -23,6 +23,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
+from dspark.native import kernels
+
 RNG_ABI = "philox4x32-10/dspark1"
 
 _WORD = 0xFFFFFFFF
@@ -136,9 +138,15 @@ class Keys:
 
     def draw24(self, domain: Domain, position: int, draw: int = 0) -> int:
         """A uniform integer in [0, 2**24): word 0 without its low eight bits. Used for proposals."""
-        return upper24(self.words(domain, position, draw))
+        return self._number(domain, position, draw) >> 40
 
     def draw64(self, domain: Domain, position: int, draw: int = 0) -> int:
         """A uniform integer in [0, 2**64): word 0 is the high half. Used for every verifier decision."""
-        high, low, _, _ = self.words(domain, position, draw)
+        return self._number(domain, position, draw)
+
+    def _number(self, domain: Domain, position: int, draw: int) -> int:
+        inputs = self.inputs(domain, position, draw)
+        if (number := kernels.philox(inputs)) is not None:
+            return number
+        high, low, _, _ = block(*inputs)
         return (high << 32) | low

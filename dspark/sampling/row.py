@@ -15,6 +15,7 @@ Source: proto/SPEC.md, "q, p and lanes".
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -84,9 +85,9 @@ class Row:
 
     def count(self, token: int) -> int:
         """Count of a global id, 0 outside the support."""
-        place = int(self.ids.searchsorted(token))
-        if place < self.ids.size and self.ids[place] == token:
-            return int(self.counts[place])
+        place = bisect_left(range(self.ids.size), token, key=self.ids.item)  # `searchsorted` would first widen all ids
+        if place < self.ids.size and self.ids.item(place) == token:
+            return self.counts.item(place)
         return 0
 
 

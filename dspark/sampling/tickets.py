@@ -149,7 +149,7 @@ def pick(masses: Int64s, u64: int, grid: Grid = STANDARD) -> int:
     Raises:
         TicketError: the masses sum to zero, which no rejection can produce in exact arithmetic.
     """
-    total = int(masses.sum())
+    total = kernels.total(masses)
     if total <= 0:
         raise TicketError("nothing to pick from: the masses sum to zero")
     return first_above(masses, int(u64) * total // grid.coin)
@@ -157,5 +157,5 @@ def pick(masses: Int64s, u64: int, grid: Grid = STANDARD) -> int:
 
 def first_above(masses: Int64s, bound: int) -> int:
     """The first id whose cumulative mass is above ``bound``. One early-ending scan beats a cumulative sum of all."""
-    place = kernels.draw(masses, bound) if masses.size > _SHORT and masses.dtype == np.int64 else None
+    place = kernels.draw(masses, bound) if masses.size > _SHORT else None
     return int(masses.cumsum().searchsorted(bound, side="right")) if place is None else place

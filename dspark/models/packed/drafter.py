@@ -23,6 +23,7 @@ from dspark.models.packed.weights import Buffer
 from dspark.models.segments import Segment
 from dspark.models.shapes import EMBED, check_drafter
 from dspark.models.shares import Share
+from dspark.native.kernels import address_of
 
 _MARKOV_IN, _MARKOV_OUT = "markov_head.markov_w1.weight", "markov_head.markov_w2.weight"
 _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")
@@ -119,7 +120,7 @@ class PackedDrafter:
         if self._confidence is None:
             return None
         weight, by_token = self._confidence
-        return float(hidden.dot(weight) + by_token[previous])
+        return float(hidden.dot(weight)) + float(by_token.item(previous))
 
 
 class _MarkovHead:
@@ -131,12 +132,16 @@ class _MarkovHead:
         self._row, self._scratch, out = Buffer(np.float32), Buffer(np.uint8), Buffer(np.float32)
         self._row.take(weight.inputs)
         self._logits = out.take(padded(weight.outputs))[: weight.outputs]
+        self._whole_panels = (padded(weight.outputs),)
         self._work = step_library.Product(weight, self._row.address, out.address, out.address, rows=1)
 
     def logits(self, base: np.ndarray, previous: int) -> np.ndarray:
         if not 0 <= previous < self._table.outputs:
             raise ValueError("a token id is outside the vocabulary")
-        self._logits[:] = base
+        if base.shape == self._whole_panels and base.dtype == np.float32 and base.flags.carray:
+            self._work.base = address_of(base)  # a copy would draw every member's share to this core
+        else:
+            self._logits[:], self._work.base = base, self._work.y
         # The team is still awake from the call before, and each member finds its share of W2 in its own cache.
         markov, code = self._panels.native.dspark_step_markov, self._panels.code
         while needed := markov(code, self._table, previous, self._work, self._threads):

@@ -22,6 +22,7 @@ from dspark.models.packed.step_library import BLOCK, padded
 from dspark.models.packed.weights import Buffer, Panels, address_of, anonymous_memory
 from dspark.models.segments import ForwardResult, Segment
 from dspark.models.shares import Share
+from dspark.native import kernels
 
 _PROJECTIONS = {
     "q": "self_attn.q_proj",
@@ -227,7 +228,7 @@ class PackedNetwork:
         if taps.shape[1] * taps.itemsize != 2 * fc.inputs:
             raise ValueError(f"a row of taps has {taps.shape[1]} values of {taps.dtype}, not {fc.inputs} of bf16")
         taps = np.ascontiguousarray(taps)
-        self._call(cache, step_library.Tapped(fc, norm, taps.ctypes.data))
+        self._call(cache, step_library.Tapped(fc, norm, kernels.address_of(taps)))
 
     def read_weights(self) -> int:
         """Read as many bytes of the panels as a pass does, and compute nothing; returns how many."""
