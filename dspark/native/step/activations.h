@@ -78,16 +78,21 @@ static activations wanted(const activations *a, const matrix *const *readers)
 #define WANTED(a, ...) wanted(a, (const matrix *const[]){__VA_ARGS__, NULL})
 
 /* The largest magnitude, or NaN where a value is not finite: compared as integers, those are above all others. */
-INLINE float magnitude(const float *x, int64_t count)
+INLINE float largest_size(ints sizes)
 {
-    ints most = {0};
-    for (int64_t i = 0; i < count; i += LANES)
-        most = larger_ints(most, (ints)load(x + i) & 0x7fffffff);
     const union {
         int32_t bits;
         float value;
-    } top = {largest_int(most)};
-    return top.bits < 0x7f800000 ? top.value : NAN;
+    } top = {largest_int(sizes)};
+    return top.value + top.value * 0; /* infinity becomes NaN, without a branch */
+}
+
+INLINE float magnitude(const float *x, int64_t count)
+{
+    ints most = {0};
+    UNROLLED for (int64_t i = 0; i < count; i += LANES)
+        most = larger_ints(most, (ints)load(x + i) & 0x7fffffff);
+    return largest_size(most);
 }
 
 /* Scales below this have no finite inverse; such values count as zeros. */
@@ -105,26 +110,24 @@ INLINE four by_sums(const floats v[BLOCK / LANES])
     return (four){a[0], a[2], b[0], b[2]} + (four){a[1], a[3], b[1], b[3]};
 }
 
-/* The value that gets the code 127 in the BOUNDED form, at least `top`. No weights can then overflow a sum of 16 bits:
- * two neighbouring codes add up to 128 at most, which times 255 fits, and the magnitudes of the eight in a sum to 255,
- * which times 128 fits. Rounding may add a half to each. This costs about one bit of the eight. */
-INLINE float room_needed(const float *x, float top)
+/* The value that gets the code 127 in the BOUNDED form, no less than any. No weights can then overflow a sum of 16
+ * bits: two neighbouring codes add up to 128 at most, which times 255 fits, and the magnitudes of the eight in a sum to
+ * 255, which times 128 fits. Rounding may add a half to each. This costs about one bit of the eight. */
+INLINE float room_needed(const float *x)
 {
 #ifdef SHORT_SUMS
     floats sizes[BLOCK / LANES];
-    float pairs[BLOCK];
+    ints most = {0};
     UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
         const floats v = load(x + i);
         sizes[i / LANES] = (floats)((ints)v & 0x7fffffff);
-        store(pairs + i, v + neighbours(v));
+        most = larger_ints(most, larger_ints((ints)sizes[i / LANES], (ints)(v + neighbours(v)) & 0x7fffffff));
     }
-    const four totals = by_sums(sizes);
-    const float pair = magnitude(pairs, BLOCK);
-    top = pair > top ? pair : top;
-    UNROLLED for (int i = 0; i < 4; i++)
-        top = totals[i] * (127 / 251.0f) > top ? totals[i] * (127 / 251.0f) : top;
+    const four totals = by_sums(sizes) * (127 / 251.0f);
+    return largest_size(larger_ints(most, (ints)(floats){totals[0], totals[1], totals[2], totals[3]}));
+#else
+    return magnitude(x, BLOCK);
 #endif
-    return (void)x, top;
 }
 
 /* Where the sums of half a block begin if its weights were raised to lose their sign: at minus what that adds. */
@@ -138,24 +141,55 @@ INLINE int32_t start_of(float first, float second, int raise)
 #endif
 }
 
-INLINE void encode(const int form, coded *to, int64_t r, const float *x, float top)
+/* Returns the totals of the codes, see `by_sums`. */
+INLINE four write_codes(const int form, char *codes, const float *x, float inverse)
 {
-    top = form == BOUNDED ? room_needed(x, top) : top;
-    const float most = form == WIDE ? 32767.0f : 127.0f, inverse = top > TINY ? most / top : 0;
-    char *codes = to->codes + r * row_of_codes(form);
     floats whole[BLOCK / LANES];
     UNROLLED for (int i = 0; i < BLOCK; i += LANES) {
         const ints code = nearest(load(x + i) * inverse);
         whole[i / LANES] = as_floats(code);
         form == WIDE ? to_shorts(codes + 2 * i, code) : to_bytes(codes + i, code);
     }
-    const four totals = by_sums(whole);
-    to->scale[r] = top * (1 / most);
-    to->sum[r] = to->scale[r] * ((totals[0] + totals[1]) + (totals[2] + totals[3]));
+    return by_sums(whole);
+}
+
+INLINE void write_sums(const int form, coded *to, int64_t r, float scale, four totals)
+{
+    to->scale[r] = scale;
+    to->sum[r] = scale * ((totals[0] + totals[1]) + (totals[2] + totals[3]));
     to->centring[r] = to->sum[r] * -(float)centre(FORMAT_Q40);
     if (form != WIDE)
         BOTH
             to->start[h][r] = start_of(totals[2 * h], totals[2 * h + 1], form == BOUNDED ? 128 : centre(FORMAT_Q6K));
+}
+
+#define AT_ONCE 16
+_Static_assert(TILE <= AT_ONCE, "the rows of a tile are encoded at once");
+
+/* Up to AT_ONCE blocks of x, from `row` and input `first` on: along that row, or `down` the rows of its tile.
+ *
+ * Step by step for all: a block is one long chain of operations, and the processor overlaps only short ones. */
+INLINE void encode(const activations *a, int64_t row, int64_t first, const float *x, int64_t blocks, const int down)
+{
+    UNROLLED for (int form = 0; form < FORMS; form++) {
+        if (!a->codes[form])
+            continue;
+        const float most = form == WIDE ? 32767.0f : 127.0f;
+        const int64_t r = row % TILE, along = down ? 0 : coded_bytes(form);
+        char *to = a->codes[form] + (row / TILE * a->inputs + first) / BLOCK * coded_bytes(form);
+        float tops[AT_ONCE], inverses[AT_ONCE];
+        four totals[AT_ONCE];
+        for (int64_t b = 0; b < blocks; b++)
+            tops[b] = form == BOUNDED ? room_needed(x + b * BLOCK) : magnitude(x + b * BLOCK, BLOCK);
+        for (int64_t b = 0; b < blocks; b++)
+            inverses[b] = tops[b] > TINY ? most / tops[b] : 0;
+        for (int64_t b = 0; b < blocks; b++) {
+            char *codes = ((coded *)(to + b * along))->codes + (r + b * down) * row_of_codes(form);
+            totals[b] = write_codes(form, codes, x + b * BLOCK, inverses[b]);
+        }
+        for (int64_t b = 0; b < blocks; b++)
+            write_sums(form, (coded *)(to + b * along), r + b * down, tops[b] * (1 / most), totals[b]);
+    }
 }
 
 /* Put `count` values, whole blocks, into `row` from input `first` on. */
@@ -163,14 +197,16 @@ static void activate(const activations *a, int64_t row, int64_t first, const flo
 {
     if (a->values)
         memcpy(a->values + row * stride_of(a->inputs) + first, x, (size_t)count * sizeof *x);
-    if (!a->codes[WIDE] && !a->codes[NARROW] && !a->codes[BOUNDED])
-        return;
-    for (int64_t block = (row / TILE * a->inputs + first) / BLOCK; count; count -= BLOCK, x += BLOCK, block++) {
-        const float top = magnitude(x, BLOCK);
-        UNROLLED for (int form = 0; form < FORMS; form++)
-            if (a->codes[form])
-                encode(form, (coded *)(a->codes[form] + block * coded_bytes(form)), row % TILE, x, top);
-    }
+    for (int64_t i = 0; i < count; i += AT_ONCE * BLOCK)
+        encode(a, row, first + i, x + i, least(AT_ONCE, (count - i) / BLOCK), 0);
+}
+
+/* The same for x [rows, BLOCK], one block of each row of the tile that begins at `row`. */
+static void activate_tile(const activations *a, int64_t row, int64_t first, const float *x, int64_t rows)
+{
+    for (int64_t r = 0; a->values && r < rows; r++)
+        memcpy(a->values + (row + r) * stride_of(a->inputs) + first, x + r * BLOCK, BLOCK * sizeof *x);
+    encode(a, row, first, x, rows, 1);
 }
 
 static void rms_norm(const float *x, const float *weight, int64_t width, float epsilon, float *out)

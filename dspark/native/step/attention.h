@@ -59,6 +59,14 @@ INLINE void into_column(const size_t bytes, const char *from, int64_t count, cha
 }
 
 /* Keep dimensions `first` to `first + count` of a key; in 8 bits that must be all of them. */
+/* Ask for the lines that `keep_key` is going to write: there are more of its stores than can wait for memory. */
+INLINE void fetch_key(const kept_head *k, int64_t position, int64_t first, int64_t count)
+{
+    const int64_t bytes = COLUMNS * float_bytes(k->format);
+    for (int64_t i = 0; i < count * bytes; i += 64)
+        __builtin_prefetch(k->keys + (position / COLUMNS * k->head_dim + first) * bytes + i, 1);
+}
+
 static void keep_key(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
     char small[4 * LARGEST_HEAD];
@@ -78,9 +86,13 @@ static void keep_value(const kept_head *k, int64_t position, int64_t first, cons
     char small[4 * LARGEST_HEAD];
     const int bytes = float_bytes(k->format);
     compress(k->format, x, count, k->value_scales, position, small);
-    for (int64_t i = 0; i < count; i += COLUMNS)
-        memcpy(k->values + ((first + i) * k->length + position * COLUMNS) * bytes, small + i * bytes,
-               (size_t)(COLUMNS * bytes));
+    for (int64_t i = 0; i < count; i += COLUMNS) {
+        char *to = k->values + ((first + i) * k->length + position * COLUMNS) * bytes;
+        /* In pieces of a fixed size: else it becomes a string instruction, which waits for the cold line. */
+        UNROLLED for (int piece = 0; piece < 4; piece++)
+            if (piece < bytes)
+                memcpy(to + piece * COLUMNS, small + i * bytes + piece * COLUMNS, COLUMNS);
+    }
 }
 
 /* Scores this far below the best get no weight: their products would be subnormal numbers, which are slow. */

@@ -74,6 +74,10 @@ static void project(const member *me)
         const int64_t output = column - which->first, head = output / hd, dim = output % hd;
         const int64_t first_query = head / group * all_rows * group + head % group;
         _Alignas(64) float parts[TILE][LARGEST_HEAD];
+        if (which == &keys) {
+            const kept_head kept = head_at(net, me->cache, me->layer, me->places[row].slot, head);
+            fetch_key(&kept, me->places[row].position, dim, unit);
+        }
         for (int64_t i = 0; i < unit; i += COLUMNS) {
             tile_sums y;
             panel_product(which->weight, output + i, &normed, row, (int)rows, y);
@@ -176,8 +180,11 @@ static void expand(const member *me)
                 BOTH
                     store(block[r] + i + h * LANES, (by_gelu ? gelu(gate[r][h]) : silu(gate[r][h])) * value[r][h]);
         }
-        for (int r = 0; r < rows; r++)
-            hand_on(me, &between, row + r, column, block[r], BLOCK);
+        if (me->pass->group)
+            for (int r = 0; r < rows; r++)
+                hand_on(me, &between, row + r, column, block[r], BLOCK);
+        else
+            activate_tile(&between, row, column, (const float *)block, rows);
     }
     fetch_share(me, &at->down, COLUMNS);
 }
