@@ -17,14 +17,14 @@ from pathlib import Path
 from dspark.native.loader import FOLDER, Library, LibraryError
 
 # INTERFACE of rows.c.
-INTERFACE = 7
+INTERFACE = 8
 
 _POINTER, _SIZE, _REAL = ctypes.c_void_p, ctypes.c_int64, ctypes.c_double
 _ARGUMENTS = {
     "dspark_rows_interface": (),
     "dspark_top_rows": (_POINTER, _SIZE, _SIZE, _SIZE, _POINTER, _SIZE, _POINTER, _POINTER),
     "dspark_allocate_rows": (_POINTER, _SIZE, _SIZE, _SIZE, _POINTER, _POINTER, _POINTER),
-    "dspark_sparse_row": (_POINTER, _SIZE, _REAL, _SIZE, _POINTER, _SIZE, _POINTER, _POINTER),
+    "dspark_sparse_row": (_POINTER, _SIZE, _REAL, _SIZE, _POINTER, _SIZE, *(_POINTER,) * 3),
     "dspark_drop_zeros": (_POINTER, _SIZE, _POINTER),
     "dspark_sparse_reply": (*(_POINTER,) * 4, *(_SIZE,) * 3, *(_POINTER,) * 2),
     "dspark_dense_row": (_POINTER, *(_SIZE,) * 3, *(_POINTER,) * 2),

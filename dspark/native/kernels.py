@@ -118,13 +118,18 @@ def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
     return None if refused else (chosen, found)
 
 
-def sparse_row(logits: Array, temperature: float, wanted: int) -> tuple[Int32s, Int64s] | None:
-    """Places and counts of the row of the ``wanted`` largest logits float32[n]. Declines as ``top`` does."""
+def sparse_row(
+    logits: Array, temperature: float, wanted: int, ids: Int32s | None = None
+) -> tuple[Int32s, Int64s] | None:
+    """Places, or their ``ids``, and counts of the ``wanted`` largest logits float32[n]. Declines as ``top`` does."""
     library, length = native.choice().library, logits.size
     if library is None or logits.dtype != np.float32 or logits.ndim != 1 or length > _LONGEST:
         return None
     if not (1 <= wanted <= length // (_GROUP + 1) and 0 < temperature < np.inf):
         return None
+    if ids is not None and (ids.dtype != np.int32 or ids.size != length):
+        return None
+    ids = None if ids is None else _plain(ids)
     room = max(length // _GROUP, wanted * (_GROUP + 1))
     logits, scratch = _plain(logits), np.empty(3 * room, np.uint64)
     places, counts = np.empty(wanted, np.int32), np.empty(wanted, np.int64)
@@ -137,6 +142,7 @@ def sparse_row(logits: Array, temperature: float, wanted: int) -> tuple[Int32s, 
         room,
         address_of(places),
         address_of(counts),
+        None if ids is None else address_of(ids),
     )
     return None if kept < 0 else (places[:kept], counts[:kept])
 

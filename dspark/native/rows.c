@@ -23,7 +23,7 @@
 #include "rows.h"
 
 /* Raised with every change of a signature: a library that was built before such a change is not used. */
-#define INTERFACE 7
+#define INTERFACE 8
 
 enum {
     GROUP = 32,     /* values whose largest stands for them in the first pass of top-k */
@@ -533,10 +533,10 @@ EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, co
 /* The row of the `wanted` likeliest of logits [length] at a temperature > 0: selection, softmax and allocation in one
  * call.
  *
- * wanted <= SHORT; else sizes and scratch as for dspark_top_rows. Out: places and counts [wanted]. Returns how many of
- * them are set, or -1. */
+ * wanted <= SHORT; else sizes and scratch as for dspark_top_rows. Out: places and counts [wanted]. With ids [length],
+ * which may be NULL, each place is given as its id. Returns how many of them are set, or -1. */
 EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double temperature, int64_t wanted,
-                                 uint64_t *scratch, int64_t room, int32_t *places, int64_t *counts)
+                                 uint64_t *scratch, int64_t room, int32_t *places, int64_t *counts, const int32_t *ids)
 {
     int64_t found, chosen[SHORT];
     float likeliest[SHORT];
@@ -551,6 +551,6 @@ EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double tem
         return REFUSED;
     found = dspark_drop_zeros(counts, found, places);
     for (int64_t i = 0; i < found; i++)
-        places[i] = (int32_t)chosen[places[i]];
+        places[i] = ids ? ids[chosen[places[i]]] : (int32_t)chosen[places[i]];
     return found;
 }

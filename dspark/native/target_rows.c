@@ -233,30 +233,32 @@ static void floor_share(void *context, int number, int members)
     }
 }
 
-static void on_all_parts(void (*work)(void *, int, int), Row *row, Team team)
+static int is_shared(int64_t length, Team team) { return team.members > 1 && length >= SHARED; }
+
+static void run_shared(void (*work)(void *, int, int), void *context, int64_t length, Team team)
 {
-    if (row->parts > 1)
-        team.run(work, row, team.members < PARTS ? (int)team.members : PARTS);
+    if (is_shared(length, team))
+        team.run(work, context, team.members < PARTS ? (int)team.members : PARTS);
     else
-        work(row, 0, 1);
+        work(context, 0, 1);
 }
 
 /* Tickets of finite logits with this peak. Returns 0, or -1 where numpy would refuse. */
 static int64_t finite_row(const float *logits, int64_t length, Scale scale, int64_t *tickets, Team team)
 {
-    const int parts = team.members > 1 && length >= SHARED ? PARTS : 1;
+    const int parts = is_shared(length, team) ? PARTS : 1;
     Row row = {.logits = logits, .scale = scale, .tickets = tickets, .parts = parts};
     row.bounds[parts] = length;
     for (int step = parts; step > 1; step /= 2)
         for (int i = 0; i < parts; i += step)
             row.bounds[i + step / 2] = row.bounds[i] + left_half(row.bounds[i + step] - row.bounds[i]);
-    on_all_parts(weigh_share, &row, team);
+    run_shared(weigh_share, &row, length, team);
     for (int step = 1; step < parts; step *= 2)
         for (int i = 0; i < parts; i += 2 * step)
             row.sums[i] += row.sums[i + step];
     if (!(row.sums[0] >= 1.0 && row.sums[0] <= (double)length))
         return REFUSED;
-    on_all_parts(floor_share, &row, team);
+    run_shared(floor_share, &row, length, team);
     int64_t leftover = TOTAL, place = -1;
     for (int i = 0; i < parts; i++) {
         leftover -= row.floors[i].sum;
@@ -279,6 +281,34 @@ VECTOR static void find_ends(const float *logits, int64_t length, int32_t *highe
         low = rank < low ? rank : low;
     }
     *highest = high, *lowest = low;
+}
+
+typedef struct {
+    const float *logits;
+    int64_t length;
+    int32_t highest[PARTS], lowest[PARTS];
+    int members;
+} Ends;
+
+static void ends_share(void *context, int number, int members)
+{
+    Ends *e = context;
+    const int64_t first = e->length * number / members, stop = e->length * (number + 1) / members;
+    find_ends(e->logits + first, stop - first, e->highest + number, e->lowest + number);
+    if (!number)
+        e->members = members;
+}
+
+/* `find_ends` by the team: a pass has left each member's logits in its own cache, where it also weighs them. */
+static void find_ends_together(const float *logits, int64_t length, Team team, int32_t *highest, int32_t *lowest)
+{
+    Ends e = {.logits = logits, .length = length};
+    run_shared(ends_share, &e, length, team);
+    *highest = INT32_MIN, *lowest = INT32_MAX;
+    for (int i = 0; i < e.members; i++) {
+        *highest = e.highest[i] > *highest ? e.highest[i] : *highest;
+        *lowest = e.lowest[i] < *lowest ? e.lowest[i] : *lowest;
+    }
 }
 
 /* The finite logits, in order; returns how many there are. `kept` has room for all. */
@@ -312,7 +342,7 @@ EXPORT int64_t dspark_target_row(const float *logits, int64_t length, double tem
     const Team team = {run, members};
     int32_t highest, lowest;
     float peak;
-    find_ends(logits, length, &highest, &lowest);
+    find_ends_together(logits, length, team, &highest, &lowest);
     if (highest >= RANK_OF_INF || highest <= RANK_OF_MINUS_INF || lowest < RANK_OF_MINUS_INF)
         return REFUSED;
     const int32_t bits = highest ^ (highest >> 31 & 0x7FFFFFFF); /* rank_of, backwards */

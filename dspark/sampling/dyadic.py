@@ -99,8 +99,8 @@ def sparse_row(logits: Float32s, ids: Int32s | None, temperature: float, support
     Raises:
         RowError: ``not_finite``, ``zero_mass``, ``temperature`` or ``support``.
     """
-    if made := kernels.sparse_row(logits, temperature, support):
-        return Row(made[0] if ids is None else ids.take(made[0]), made[1])
+    if made := kernels.sparse_row(logits, temperature, support, ids):
+        return Row(*made)
     check_draft(logits, temperature)
     _check_support(support)
     if temperature == 0:

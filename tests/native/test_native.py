@@ -205,6 +205,7 @@ def test_a_target_row_has_the_same_bits_in_any_number_of_threads(monkeypatch, vo
     logits = (3 * rng.standard_normal(vocab)).astype(np.float32)
     logits[[vocab // 3, vocab - 1]] = 20  # the leftover goes to the first of equal peaks
     rows = [logits, np.where(rng.random(vocab) < 0.1, -np.inf, logits).astype(np.float32)]
+    rows.append(np.append(logits[2:], np.float32([-np.inf, 25])))  # both ends in the last member's share
     with native.using(NUMPY):
         expected = [target_row(row, SamplingPolicy(0.7)).tobytes() for row in rows]
     monkeypatch.setattr(kernels, "_team", kernels._team)

@@ -19,6 +19,9 @@ def test_counts_are_those_of_numpy(support, temperature):
         with native.using(native.Choice(None, "numpy")):
             wanted = sparse_row(logits, None, temperature, support)
         assert (places.tolist(), counts.tolist()) == (wanted.ids.tolist(), wanted.counts.tolist())
+        ids = np.arange(3 * logits.size, dtype=np.int32)[::3]
+        assert kernels.sparse_row(logits, temperature, support, ids)[0].tolist() == (3 * places).tolist()
+        assert kernels.sparse_row(logits, temperature, support, ids[1:]) is None
 
 
 @pytest.mark.parametrize(("value", "fault"), [(np.nan, "not_finite"), (np.inf, "not_finite"), (-np.inf, "zero_mass")])

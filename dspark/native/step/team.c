@@ -16,6 +16,9 @@
 #include "waiting.h"
 
 #define MOST_MEMBERS 64
+/* How long members look for the next call: a sampled draft, or the way from a pass to its first target row, takes
+ * Python some 300 microseconds. */
+#define NEXT_CALL_NS 500000
 
 enum { IDLE, OFFERED, TAKEN };
 
@@ -39,13 +42,17 @@ static int started = 1, at_work, callers_core = -1;
 /* May return early: a member that wakes to find its share gone should look for the next one, not sleep again. */
 static void await_state(seat *s, int wanted)
 {
-    for (int64_t until = 0, looks = 1;; looks++) {
+    for (int64_t since = 0, looks = 1;; looks++) {
         if (atomic_load_explicit(&s->state, memory_order_acquire) == wanted)
             return;
-        if (looks % 64 == 0 && (resting || now_ns() > (until = until ? until : now_ns() + PATIENCE_NS)))
-            break;
-        if (looks % 64 == 0 && between_calls)
-            sched_yield();
+        if (looks % 64 == 0) {
+            const int64_t now = now_ns();
+            since = since ? since : now;
+            if (resting || now - since > (between_calls ? NEXT_CALL_NS : PATIENCE_NS))
+                break;
+            if (between_calls)
+                sched_yield();
+        }
         RELAX();
     }
     pthread_mutex_lock(&s->lock);
