@@ -234,9 +234,8 @@ def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
 def one_local_worker(
     machine: Machine, speculative: str, *, restart: bool, log: Callable[[str], None] = say, copy: bool = True
 ) -> Iterator[local_worker.LocalWorker | None]:
-    """A worker process for the block's duration, on TCP, so that it can be relayed; None when speculation is off."""
-    drafting = Drafting(copy=copy)
-    with local_workers(machine, speculative, 1, drafting, restart=restart, log=log, scheme="plain+tcp") as workers:
+    """A worker process for the block's duration; None when speculation is off."""
+    with local_workers(machine, speculative, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
         yield workers[0] if workers else None
 
 
@@ -249,9 +248,12 @@ def local_workers(
     *,
     restart: bool,
     log: Callable[[str], None] = say,
-    scheme: str = local_worker.QUICKEST_SCHEME,
+    scheme: str = "plain+tcp",
 ) -> Iterator[list[local_worker.LocalWorker]]:
-    """`count` worker processes for the block's duration; none when speculation is off or has no drafter."""
+    """`count` worker processes for the block's duration; none when speculation is off or has no drafter.
+
+    scheme: TCP by default, so that a benchmark can put a relay in between.
+    """
     from dspark.drafter_kinds.register import kind_of
     from dspark.speculative import NoDrafterError, parse
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from dspark.app import binding, cores, default_pair, groups, options, placement, roles
+from dspark.app.local_worker import QUICKEST_SCHEME
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, Shorthands, WorkerHttp
 from dspark.capacity import WORKER_SLOTS
 
@@ -84,7 +85,9 @@ def serve(
     whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
-    with roles.local_workers(whole, decoding.speculative, workers, drafting, restart=restart_worker) as started:
+    with roles.local_workers(
+        whole, decoding.speculative, workers, drafting, restart=restart_worker, scheme=QUICKEST_SCHEME
+    ) as started:
         how = f"{machine.dtype}, {machine.device}, {machine.threads} threads"
         how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
         roles.say(f"loading the target {machine.target!r} ({how})")

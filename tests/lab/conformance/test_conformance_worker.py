@@ -38,7 +38,7 @@ def test_a_worker_that_takes_cancel_for_close_is_found(testee: harness.Testee, m
 
 
 def test_a_worker_that_draws_by_another_word_is_found(testee: harness.Testee, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(philox, "upper24", lambda words: words[1] >> 8)
+    monkeypatch.setattr(philox.Keys, "draw24", lambda keys, *use: keys.words(*use)[1] >> 8)
     results = harness.run(testee, harness.select(harness.Role.DRAFTER, ("RNG",)))
     found = {r.case.id for r in results if not r.good}
     assert found == {f"DSP2-RNG-{number:03}" for number in range(6, 11)}
