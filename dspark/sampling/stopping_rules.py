@@ -163,6 +163,8 @@ class EarlyStop:
         tokens: Number = load.requests
         now = tokens * speed(load.rows)
         for confidence in confidences:
+            if not 0 <= confidence <= 1:
+                raise ValueError(f"confidence {confidence} of position {depth + 1} is not in [0, 1]")
             survival *= confidence
             tokens += survival
             then = tokens * speed(load.rows + depth + 1)

@@ -419,6 +419,8 @@ def test_early_stop_is_algorithm_one(chains: list[list[Fraction]], steps: list[i
     assert admit(EarlyStop(curve), chains, Load(len(chains), len(chains))) == algorithm_1(chains, curve)
     rule, load = EarlyStop(curve), Load(len(chains), len(chains) + steps[0])
     assert [[rule.depth(chain, load)] for chain in chains] == [admit(rule, [chain], load) for chain in chains]
+    with pytest.raises(ValueError, match="is not in"):
+        rule.depth([1.5], load)
 
 
 @settings(max_examples=100, deadline=None, derandomize=True)

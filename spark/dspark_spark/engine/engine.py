@@ -236,8 +236,7 @@ class Engine:
                 turn.batch.decoding.append((sequence, within_grammar(sequence, proposal)))
             for reason in round_.reasons.values():
                 tally.target_only[reason] += 1
-            if len(proposals) < len(round_.asked):
-                tally.target_only["discarded"] += len(round_.asked) - len(proposals)
+            tally.target_only["discarded"] += len(round_.asked) - len(proposals)
         return Stage.VERIFY
 
     def _verify(self) -> Stage:
@@ -285,7 +284,7 @@ class Engine:
             if not self.rounds.under_way:  # a worker that wakes on this thread's core drafts before the send returns
                 self.stopwatch.split("send", "drafter", before_s)
         laps = self.stopwatch.end()
-        usual = turn.asked and not batch.prefilling and "discarded" not in self._tally.target_only
+        usual = turn.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
         if self.planner is not None and usual and len(batch.decoding) > 1:
             waited_s = max(0.0, waited_s - self.planner.halving_s(batch.decode_rows()))

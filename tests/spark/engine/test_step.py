@@ -68,6 +68,10 @@ def test_a_text_is_decoded_after_the_next_step_has_left(rig, reader, monkeypatch
     assert stages == [Stage.READ]
 
 
+def test_a_sound_round_reports_no_discards_so_that_their_series_exists(rig, reader):
+    assert dict(run_to(rig, Stage.ADMIT).record.target_only) == {"discarded": 0}
+
+
 def test_deltas_are_the_same_when_read_again(rig, reader):
     while (output := rig.engine.core.step((), 0)).stage is not Stage.RECORD:
         rig.link.pump()
