@@ -97,6 +97,10 @@ INLINE void scales(const int F, const char *super, const char *block, int half, 
     }
 }
 
+/* Whether the loop over a block is unrolled. Wide products have twice the code, which in all formats would fill the
+ * processor's cache of instructions; Q8_0 is that of heads, which are wide by default. */
+#define STRAIGHT(F, N) ((N) || (F) == FORMAT_Q8)
+
 /* t += the products of inputs 8 * eighth to 8 * eighth + 7 of a block. */
 INLINE void add_eight(const int R, const int F, const int N, const char *block, const coded *a, unsigned eighth,
                       ints t[][2])
@@ -105,7 +109,7 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
     int done = 0;
     const int lines = (block_bytes(F) * COLUMNS + 63) / 64, each = (lines + 3) / 4;
     UNROLLED for (int i = 0; i < each; i++)
-        if (!N || (int)eighth * each + i < lines) {
+        if (!STRAIGHT(F, N) || (int)eighth * each + i < lines) {
             fetch(block + ahead(R, F, N) + (eighth * each + i) * 64, 64);
             pace(R, F, N);
         }
@@ -152,10 +156,10 @@ INLINE void sum_run(const int R, const int F, const int N, const char *block, co
         BOTH
             t[r][h] = start;
     }
-    if (N) {
+    if (STRAIGHT(F, N)) {
         UNROLLED for (unsigned i = 0; i < eighths; i++)
             add_eight(R, F, N, block, a, run * eighths + i, t);
-    } else { /* twice the code: unrolled it would fill the processor's cache of instructions */
+    } else {
         _Pragma("GCC unroll 1") for (unsigned i = 0; i < eighths; i++)
             add_eight(R, F, N, block, a, run * eighths + i, t);
     }
