@@ -150,11 +150,35 @@ typedef struct {
     _Atomic int next_share;
 } product_task;
 
+/* A Markov head's product: one row, and panels so short that the way from one to the next would take most of the time.
+ * Its weights are used once for each draft, so they are in the cache and need no `pace`. */
+INLINE int is_short(const product *p)
+{
+    const matrix *m = &p->weight;
+    return p->rows == 1 && p->base && m->format == FORMAT_Q8 && m->narrow && !m->bias && m->inputs <= 4 * BLOCK;
+}
+
+static void multiply_short(const product *p, const activations *a, range columns)
+{
+    const matrix m = p->weight;
+    const char *codes = a->codes[form_of(FORMAT_Q8, 1)];
+    for (int64_t column = columns.begin; column < columns.end; column += COLUMNS) {
+        tile_sums y;
+        __builtin_prefetch(p->base + column + 16 * COLUMNS);
+        coded_rows(1, FORMAT_Q8, CACHED, panel_at(&m, column), codes, m.inputs / BLOCK, y);
+        BOTH
+            store(p->y + column + h * LANES, load(p->base + column + h * LANES) + y[0][h]);
+    }
+}
+
 static void product_work(void *context, int number, int members)
 {
     const product_task *task = context;
     const product *p = task->asked;
-    multiply(&(member){.number = number, .members = members}, &p->weight, &task->rows, p->rows, p->base, p->y);
+    if (is_short(p))
+        multiply_short(p, &task->rows, nth_share(number, members, p->weight.outputs, COLUMNS));
+    else
+        multiply(&(member){.number = number, .members = members}, &p->weight, &task->rows, p->rows, p->base, p->y);
 }
 
 /* A crew's threads have no numbers, and there may be fewer than were asked for. */

@@ -9,6 +9,9 @@
 /* How far ahead of the products weights are fetched: the processor's own fetching stops at every 4 KiB. */
 #define AHEAD 4096
 
+/* A value of N: narrow, for weights that do not come from memory. */
+#define CACHED 2
+
 typedef floats tile_sums[TILE][2];
 
 INLINE void fetch(const char *from, const int bytes)
@@ -22,7 +25,7 @@ INLINE void fetch(const char *from, const int bytes)
 INLINE void pace(const int R, const int F, const int N)
 {
 #if defined(STEP_X86) && LANES == 8
-    const int pauses = !N ? 0 : F == FORMAT_Q8 ? 3 - R : F == FORMAT_Q40 ? 2 - R : 0;
+    const int pauses = N != 1 ? 0 : F == FORMAT_Q8 ? 3 - R : F == FORMAT_Q40 ? 2 - R : 0;
     UNROLLED for (int i = 0; i < pauses; i++)
         __asm__ volatile(".rept 8; nop; .endr");
 #endif
@@ -114,7 +117,7 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
             pace(R, F, N);
         }
 #ifdef BYTE_MATRICES
-    UNROLLED for (; done < N * (R - 1); done += 2) {
+    UNROLLED for (; N && done < R - 1; done += 2) {
         const char *upper = a->codes + done * BLOCK + 8 * eighth;
         BOTH
             add_byte_matrix(&t[done][h], &t[done + 1][h], operand(F, N, block, 2 * eighth, h),
