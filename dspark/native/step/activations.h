@@ -5,8 +5,8 @@
  */
 #include <math.h>
 
+#include "fetching.h"
 #include "panels.h"
-#include "simd.h"
 
 /* NARROW and BOUNDED both have 8 bits. BOUNDED is for weights of 8 bits where sums have 16: see `room_needed`. */
 enum form { WIDE, NARROW, BOUNDED, FORMS };
@@ -36,6 +36,7 @@ typedef struct {
     char *codes[FORMS]; /* `coded` [tiles, inputs / BLOCK] */
     float *values;      /* [rows, stride_of(inputs)] */
     int64_t inputs;
+    trickle *meanwhile; /* what to fetch while they are encoded, or NULL */
 } activations;
 
 /* A line more than a row needs: rows a multiple of 4 KiB apart would compete for one set of the cache. */
@@ -163,6 +164,11 @@ INLINE void write_sums(const int form, coded *to, int64_t r, float scale, four t
             to->start[h][r] = start_of(totals[2 * h], totals[2 * h + 1], form == BOUNDED ? 128 : centre(FORMAT_Q6K));
 }
 
+INLINE char *coded_at(const activations *a, int form, int64_t row, int64_t input)
+{
+    return a->codes[form] + (row / TILE * a->inputs + input) / BLOCK * coded_bytes(form);
+}
+
 #define AT_ONCE 16
 _Static_assert(TILE <= AT_ONCE, "the rows of a tile are encoded at once");
 
@@ -176,15 +182,18 @@ INLINE void encode(const activations *a, int64_t row, int64_t first, const float
             continue;
         const float most = form == WIDE ? 32767.0f : 127.0f;
         const int64_t r = row % TILE, along = down ? 0 : coded_bytes(form);
-        char *to = a->codes[form] + (row / TILE * a->inputs + first) / BLOCK * coded_bytes(form);
+        char *to = coded_at(a, form, row, first);
         float tops[AT_ONCE], inverses[AT_ONCE];
         four totals[AT_ONCE];
-        for (int64_t b = 0; b < blocks; b++)
+        for (int64_t b = 0; b < blocks; b++) {
+            drip(a->meanwhile, 1);
             tops[b] = form == BOUNDED ? room_needed(x + b * BLOCK) : magnitude(x + b * BLOCK, BLOCK);
+        }
         for (int64_t b = 0; b < blocks; b++)
             inverses[b] = tops[b] > TINY ? most / tops[b] : 0;
         for (int64_t b = 0; b < blocks; b++) {
             char *codes = ((coded *)(to + b * along))->codes + (r + b * down) * row_of_codes(form);
+            drip(a->meanwhile, 1);
             totals[b] = write_codes(form, codes, x + b * BLOCK, inverses[b]);
         }
         for (int64_t b = 0; b < blocks; b++)
@@ -207,6 +216,14 @@ static void activate_tile(const activations *a, int64_t row, int64_t first, cons
     for (int64_t r = 0; a->values && r < rows; r++)
         memcpy(a->values + (row + r) * stride_of(a->inputs) + first, x + r * BLOCK, BLOCK * sizeof *x);
     encode(a, row, first, x, rows, 1);
+}
+
+/* Ask for the lines that `activate_tile` is going to write. */
+INLINE void fetch_tile(const activations *a, int64_t row, int64_t first, int64_t rows)
+{
+    UNROLLED for (int form = 0; form < FORMS; form++)
+        if (a->codes[form])
+            fetch_to_write(coded_at(a, form, row, first), (sizeof(coded) + rows * row_of_codes(form)) / 64 + 2, 64);
 }
 
 static void rms_norm(const float *x, const float *weight, int64_t width, float epsilon, float *out)

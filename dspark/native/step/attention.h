@@ -58,15 +58,22 @@ INLINE void into_column(const size_t bytes, const char *from, int64_t count, cha
         memcpy(to + bytes * i * COLUMNS, from + bytes * i, bytes);
 }
 
-/* Keep dimensions `first` to `first + count` of a key; in 8 bits that must be all of them. */
 /* Ask for the lines that `keep_key` is going to write: there are more of its stores than can wait for memory. */
 INLINE void fetch_key(const kept_head *k, int64_t position, int64_t first, int64_t count)
 {
     const int64_t bytes = COLUMNS * float_bytes(k->format);
-    for (int64_t i = 0; i < count * bytes; i += 64)
-        __builtin_prefetch(k->keys + (position / COLUMNS * k->head_dim + first) * bytes + i, 1);
+    fetch_to_write(k->keys + (position / COLUMNS * k->head_dim + first) * bytes, count * bytes / 64, 64);
 }
 
+/* The same for `keep_value`. */
+INLINE void fetch_value(const kept_head *k, int64_t position, int64_t first, int64_t count)
+{
+    const int64_t bytes = float_bytes(k->format);
+    fetch_to_write(k->values + (first * k->length + position * COLUMNS) * bytes, count / COLUMNS,
+                   COLUMNS * k->length * bytes);
+}
+
+/* Keep dimensions `first` to `first + count` of a key; in 8 bits that must be all of them. */
 static void keep_key(const kept_head *k, int64_t position, int64_t first, const float *x, int64_t count)
 {
     char small[4 * LARGEST_HEAD];
@@ -125,7 +132,7 @@ static float soften(float *w, range seen, int64_t count, const float *value_scal
  * end before those of the row before. What only other rows see adds exact zeros, and because scores are counted from
  * the start of a panel, a position has the same lane in every tile: so a row's bits do not depend on the others. */
 static void attend_rows(const kept_head *k, const float *queries, int rows, const range *seen, float *weights,
-                        float out[][LARGEST_HEAD])
+                        float out[][LARGEST_HEAD], trickle *meanwhile)
 {
     float_kernel *const times = float_kernels[k->format];
     const int64_t first = seen[0].begin, base = first - first % COLUMNS, count = seen[rows - 1].end - base;
@@ -134,6 +141,7 @@ static void attend_rows(const kept_head *k, const float *queries, int rows, cons
     float share[TILE];
     tile_sums y;
     for (int64_t i = 0; i < count; i += COLUMNS) {
+        drip(meanwhile, 4);
         times(rows, keys + i * k->head_dim * bytes, queries, k->head_dim, k->head_dim, y);
         for (int r = 0; r < rows; r++)
             BOTH
@@ -141,10 +149,13 @@ static void attend_rows(const kept_head *k, const float *queries, int rows, cons
                       k->key_scales ? y[r][h] * load(k->key_scales + base + i + h * LANES) : y[r][h]);
     }
     fetch(values, AHEAD / 4);
-    for (int r = 0; r < rows; r++)
+    for (int r = 0; r < rows; r++) {
+        drip(meanwhile, 4);
         share[r] = soften(weights + r * stride, (range){seen[r].begin - base, seen[r].end - base}, count,
                           k->value_scales ? k->value_scales + base : NULL);
+    }
     for (int64_t d = 0; d < k->head_dim; d += COLUMNS) {
+        drip(meanwhile, 4);
         times(rows, values + d * k->length * bytes, weights + first - base, stride, base + count - first, y);
         for (int r = 0; r < rows; r++)
             BOTH

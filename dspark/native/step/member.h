@@ -184,10 +184,15 @@ static int next_piece(const member *me, walk *w)
         for (int64_t column_ = at_.column, row = at_.first_row, rows; (rows = least(TILE, at_.end_row - row)) > 0;     \
              row += TILE)
 
+INLINE const char *first_panel(const member *me, const matrix *m, int64_t unit)
+{
+    return panel_at(m, share_of(me, m->outputs, unit).begin);
+}
+
 /* Memory would be idle between stages: the first weights of the next product travel meanwhile. */
 INLINE void fetch_share(const member *me, const matrix *next, int64_t unit)
 {
-    const char *from = panel_at(next, share_of(me, next->outputs, unit).begin);
+    const char *from = first_panel(me, next, unit);
     for (int i = 0; i < AHEAD; i += 64)
         __builtin_prefetch(from + i, 0, 2);
 }
@@ -199,6 +204,7 @@ static void multiply(const member *me, const matrix *m, const activations *a, in
     const int64_t width = up(m->outputs, BLOCK);
     EACH_TILE(column, row, rows, m->outputs, COLUMNS, all_rows, m->inputs) {
         tile_sums y;
+        fetch_to_write(out + row * width + column, rows, 4 * width);
         panel_product(m, column, a, row, (int)rows, y);
         for (int r = 0; r < rows; r++)
             BOTH {

@@ -164,7 +164,8 @@ static void multiply_short(const product *p, const activations *a, range columns
     const char *codes = a->codes[form_of(FORMAT_Q8, 1)];
     for (int64_t column = columns.begin; column < columns.end; column += COLUMNS) {
         tile_sums y;
-        __builtin_prefetch(p->base + column + 16 * COLUMNS);
+        fetch((const char *)(p->base + column + 16 * COLUMNS), 4 * COLUMNS);
+        fetch_to_write(p->y + column + 16 * COLUMNS, COLUMNS / 16, 64);
         coded_rows(1, FORMAT_Q8, CACHED, panel_at(&m, column), codes, m.inputs / BLOCK, y);
         BOTH
             store(p->y + column + h * LANES, load(p->base + column + h * LANES) + y[0][h]);

@@ -14,12 +14,6 @@
 
 typedef floats tile_sums[TILE][2];
 
-INLINE void fetch(const char *from, const int bytes)
-{
-    UNROLLED for (int i = 0; i < bytes; i += 64)
-        __builtin_prefetch(from + i);
-}
-
 /* Instructions that do nothing, for a loop with too little work between its fetches. AMD's Zen 3 reads memory a sixth
  * faster with about 25 instructions for each line than with 8; it seems to drop fetches that come too closely. */
 INLINE void pace(const int R, const int F, const int N)
@@ -44,6 +38,19 @@ INLINE int ahead(const int R, const int F, const int N)
 #endif
     (void)R, (void)F, (void)N;
     return AHEAD;
+}
+
+INLINE int block_lines(const int F) { return (block_bytes(F) * COLUMNS + 63) / 64; }
+
+/* Group g's part of the fetches for a later block. Spread evenly they take a percent less than in bursts. */
+INLINE void fetch_for_group(const int R, const int F, const int N, const char *block, int g)
+{
+    const int groups = BLOCK / group_size(N), first = g * block_lines(F) / groups;
+    UNROLLED for (int i = 0; i <= block_lines(F) / groups; i++)
+        if (first + i < (g + 1) * block_lines(F) / groups) {
+            fetch(block + ahead(R, F, N) + (first + i) * 64, 64);
+            pace(R, F, N);
+        }
 }
 
 /* The bits of group g in a plane of words that has B bits of each code, moved to bit `to`. */
@@ -110,12 +117,8 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
 {
     const unsigned groups = 8 / group_size(N);
     int done = 0;
-    const int lines = (block_bytes(F) * COLUMNS + 63) / 64, each = (lines + 3) / 4;
-    UNROLLED for (int i = 0; i < each; i++)
-        if (!STRAIGHT(F, N) || (int)eighth * each + i < lines) {
-            fetch(block + ahead(R, F, N) + (eighth * each + i) * 64, 64);
-            pace(R, F, N);
-        }
+    if (!STRAIGHT(F, N))
+        fetch(block + AHEAD + eighth * up(block_lines(F), 4) * 16, (int)up(block_lines(F), 4) * 16);
 #ifdef BYTE_MATRICES
     UNROLLED for (; N && done < R - 1; done += 2) {
         const char *upper = a->codes + done * BLOCK + 8 * eighth;
@@ -127,6 +130,8 @@ INLINE void add_eight(const int R, const int F, const int N, const char *block, 
     UNROLLED for (unsigned i = 0; i < groups; i++) {
         const unsigned g = groups * eighth + i;
         ints w[2];
+        if (STRAIGHT(F, N))
+            fetch_for_group(R, F, N, block, (int)g);
         BOTH
             w[h] = operand(F, N, block, g, h);
         EACH_ROW

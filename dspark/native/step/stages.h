@@ -22,13 +22,17 @@ static void normalise_many(const member *me)
     norm_rows(me, share_of(me, me->norm.count, TILE), me->norm.plain, &out);
 }
 
-/* The stage's normed rows. A few are normed by each member for itself, which is quicker than a stage more. */
-static activations normed_rows(const member *me)
+/* The stage's normed rows. A few are normed by each member for itself, which is quicker than a stage more.
+ * `weights`: the first that this member multiplies them with. */
+static activations normed_rows(const member *me, const char *weights)
 {
     if (me->norm.count > TILE)
         return me->normed;
-    const activations out = wanted(&me->few_normed, me->norm.readers);
+    trickle coming = trickle_from(weights);
+    activations out = wanted(&me->few_normed, me->norm.readers);
+    out.meanwhile = &coming;
     norm_rows(me, (range){0, me->norm.count}, me->number ? NULL : me->norm.plain, &out);
+    out.meanwhile = NULL;
     return out;
 }
 
@@ -46,12 +50,26 @@ static void rotate(const layer *at, int64_t angle, const float *x, int64_t count
         store(out + i, fused(load(x + i), load(cosine + i), neighbours(load(x + i)) * load(sine + i)) * scale);
 }
 
+/* Ask for the lines that get some dimensions of these rows' keys, or values. Keys of a request share theirs. */
+INLINE void fetch_kept(const member *me, int keys, range rows, int64_t head, int64_t first, int64_t count)
+{
+    for (const place *to = me->places + rows.begin; to < me->places + (keys ? rows.begin + 1 : rows.end); to++) {
+        const kept_head kept = head_at(me->net, me->cache, me->layer, to->slot, head);
+        keys ? fetch_key(&kept, to->position, first, count) : fetch_value(&kept, to->position, first, count);
+    }
+}
+
 /* One of the three matrices whose outputs `project` counts through, and the number that its first output has there. */
 typedef struct {
     const matrix *weight;
     const float *head_norm;
     int64_t first;
 } projection;
+
+INLINE const projection *projection_at(const projection *const in_order[3], int64_t column)
+{
+    return in_order[(column >= in_order[1]->first) + (column >= in_order[2]->first)];
+}
 
 /* Queries, keys and values; context rows have no queries. */
 static void project(const member *me)
@@ -64,20 +82,19 @@ static void project(const member *me)
     const projection values = {&at->v, NULL, keys.first + at->k.outputs};
     const int64_t unit = at->q_norm || me->cache->scales ? hd : COLUMNS; /* norms and scales need whole heads */
     const float query_scale = (float)net->query_scale / sqrtf((float)hd);
-    const activations normed = normed_rows(me);
-    EACH_TILE(column, row, rows, values.first + at->v.outputs, unit, all_rows, net->hidden) {
-        const projection *which = &queries;
-        if (column >= values.first)
-            which = &values;
-        else if (column >= keys.first)
-            which = &keys;
+    const projection *const in_order[] = {&queries, &keys, &values};
+    const int64_t outputs = values.first + at->v.outputs, own = share_of(me, outputs, unit).begin;
+    const projection *which = projection_at(in_order, own);
+    const activations normed = normed_rows(me, panel_at(which->weight, own - which->first));
+    EACH_TILE(column, row, rows, outputs, unit, all_rows, net->hidden) {
+        which = projection_at(in_order, column);
         const int64_t output = column - which->first, head = output / hd, dim = output % hd;
         const int64_t first_query = head / group * all_rows * group + head % group;
         _Alignas(64) float parts[TILE][LARGEST_HEAD];
-        if (which == &keys) {
-            const kept_head kept = head_at(net, me->cache, me->layer, me->places[row].slot, head);
-            fetch_key(&kept, me->places[row].position, dim, unit);
-        }
+        if (which == &queries)
+            fetch_to_write(me->query + (first_query + row * group) * hd + dim, rows, 4 * group * hd);
+        else
+            fetch_kept(me, which == &keys, (range){row, row + rows}, head, dim, unit);
         for (int64_t i = 0; i < unit; i += COLUMNS) {
             tile_sums y;
             panel_product(which->weight, output + i, &normed, row, (int)rows, y);
@@ -107,7 +124,7 @@ static void project(const member *me)
 }
 
 /* Some query rows of a segment and a kv head, ordered by position, then by head within the group. */
-static void attend(const member *me, const segment *s, int64_t kv, range queries)
+static void attend(const member *me, const segment *s, int64_t kv, range queries, trickle *meanwhile)
 {
     const network *net = me->net;
     const int64_t hd = net->head_dim, window = net->layers[me->layer].window;
@@ -124,7 +141,7 @@ static void attend(const member *me, const segment *s, int64_t kv, range queries
             const int64_t end = s->start + (net->whole_block ? s->count : (q + r) / group + 1);
             seen[r] = (range){window && end > window ? end - window : 0, end};
         }
-        attend_rows(&kept, first + q * hd, rows, seen, me->weights, out);
+        attend_rows(&kept, first + q * hd, rows, seen, me->weights, out, meanwhile);
         for (int r = 0; r < rows; r++)
             hand_on(me, &attended, s->first_row + (q + r) / group, (kv * group + (q + r) % group) * hd, out[r], hd);
     }
@@ -137,6 +154,7 @@ static void attend_all(const member *me)
     const network *net = me->net;
     const int64_t group = net->heads / net->kv_heads, piece = group * TILE;
     const int many = me->pass->segment_count * net->kv_heads >= 3 * me->members;
+    trickle coming = trickle_from(first_panel(me, &net->layers[me->layer].out, COLUMNS));
     int dealt = 0;
     for (const segment *s = me->pass->segments; s < me->pass->segments + me->pass->segment_count; s++) {
         const int64_t of_head = group * s->count;
@@ -145,10 +163,11 @@ static void attend_all(const member *me)
             if (many || s->count > 2 * TILE * me->members) {
                 for (int64_t q = 0; q < of_head; q += piece)
                     if (dealt++ % me->members == me->number)
-                        attend(me, s, kv, (range){q, least(of_head, q + piece)});
+                        attend(me, s, kv, (range){q, least(of_head, q + piece)}, &coming);
             } else {
                 const int64_t before = kv * of_head;
-                attend(me, s, kv, (range){mine.begin - least(mine.begin, before), least(of_head, mine.end - before)});
+                attend(me, s, kv, (range){mine.begin - least(mine.begin, before), least(of_head, mine.end - before)},
+                       &coming);
             }
     }
     fetch_share(me, &net->layers[me->layer].out, COLUMNS);
@@ -167,11 +186,12 @@ INLINE floats gelu(floats x)
 static void expand(const member *me)
 {
     const layer *at = me->net->layers + me->layer;
-    const activations normed = normed_rows(me);
+    const activations normed = normed_rows(me, first_panel(me, &at->gate, BLOCK));
     const activations between = WANTED(&me->between, &at->down);
     const int64_t by_gelu = me->net->gelu;
     EACH_TILE(column, row, rows, me->net->intermediate, BLOCK, me->pass->rows, me->net->hidden) {
         _Alignas(64) float block[TILE][BLOCK];
+        fetch_tile(&between, row, column, rows);
         for (int i = 0; i < BLOCK; i += COLUMNS) {
             tile_sums gate, value;
             panel_product(&at->gate, column + i, &normed, row, (int)rows, gate);
@@ -270,12 +290,14 @@ INLINE void raise_peak(peak *top, float logit, int64_t token)
 static void predict(const member *me)
 {
     const matrix *head = &me->net->head;
-    const activations normed = normed_rows(me);
+    const int64_t width = up(head->outputs, BLOCK);
+    const activations normed = normed_rows(me, first_panel(me, head, COLUMNS));
     EACH_TILE(column, row, rows, head->outputs, COLUMNS, me->pass->logit_count, head->inputs) {
         tile_sums y;
+        fetch_to_write(me->pass->logits + row * width + column, rows, 4 * width);
         panel_product(head, column, &normed, row, (int)rows, y);
         for (int r = 0; r < rows; r++) {
-            float *logits = me->pass->logits + (row + r) * up(head->outputs, BLOCK);
+            float *logits = me->pass->logits + (row + r) * width;
             peak *top = me->peaks + me->number * me->pass->logit_count + row + r;
             BOTH
                 store(logits + column + h * LANES, y[r][h]);

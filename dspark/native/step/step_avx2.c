@@ -2,7 +2,7 @@
 #include "step.h"
 
 #ifdef STEP_X86
-#define FEATURES "avx2,fma,f16c"
+#define FEATURES "avx2,fma,f16c,prfchw"
 #define LANES 8
 #define TILE 6
 #define INSTRUCTIONS "simd_x86.h"

@@ -2,7 +2,7 @@
 #include "step.h"
 
 #ifdef STEP_X86
-#define FEATURES "avx2,fma,f16c,avx512f,avx512bw,avx512dq,avx512vl"
+#define FEATURES "avx2,fma,f16c,prfchw,avx512f,avx512bw,avx512dq,avx512vl"
 #define LANES 16
 #define TILE 8
 #define INSTRUCTIONS "simd_x86.h"
