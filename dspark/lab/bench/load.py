@@ -24,6 +24,7 @@ import numpy as np
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, Room
 from dspark.lab.bench.streamed_completions import Answer, RequestFailed, ask
+from dspark.lab.chaos.processes import left_on_signals
 from dspark.models.files.source import open_target
 
 FEWEST_REQUESTS = 8
@@ -98,7 +99,7 @@ def run(target: str, speculative: str, options: LoadOptions, log: Callable[[str]
     configs = {"on": speculative, "off": NO_DRAFTS}
     servers = {n: DsparkServer(f"speculation {n}", target, c, room, options.arguments) for n, c in configs.items()}
     levels = {(streams, name): Level(streams) for streams in options.streams for name in servers}
-    with ExitStack() as stack:
+    with left_on_signals(), ExitStack() as stack:
         for server in servers.values():
             stack.callback(server.stop)
             server.start()

@@ -16,7 +16,7 @@ from dspark.errors import UserError
 from dspark.lab.bench.held_out import PROMPTS
 from dspark.lab.bench.peer_servers import START_TIMEOUT_S
 from dspark.lab.bench.streamed_completions import SILENCE_S, RequestFailed, call
-from dspark.lab.chaos.processes import Child, family
+from dspark.lab.chaos.processes import Child, family, left_on_signals
 
 _SAMPLING = {"greedy": 0.0, "seeded": 0.8}
 _FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}
@@ -25,7 +25,7 @@ _FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}
 def run(arguments: Sequence[str], size: int, prompts: int, tokens: int, faults: bool) -> dict[str, Any]:
     """Start `dspark serve` with these arguments twice, on one rank and on `size`, and compare the two."""
     urls = []
-    with ExitStack() as stack:
+    with left_on_signals(), ExitStack() as stack:
         for ranks in (1, size):
             command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--tp", str(ranks), *arguments]
             server, began = Child(f"--tp {ranks}", command, "ready: ", Path(os.devnull)), time.monotonic()

@@ -9,20 +9,18 @@ other programs took.
 from __future__ import annotations
 
 import os
-import signal
-import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import FrameType
 
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, Request
 from dspark.lab.bench.peer_servers import Server
 from dspark.lab.bench.record import Cores, Record, Turn
 from dspark.lab.bench.streamed_completions import Answer
+from dspark.lab.chaos.processes import left_on_signals
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +47,7 @@ class Turns:
         self._stack, self._log = stack, log
         self._servers: list[Server] = []
         self._warm: set[tuple[Server, int, bool]] = set()
-        stack.enter_context(_ended_by_sigterm())
+        stack.enter_context(left_on_signals())
 
     def start(self, server: Server) -> None:
         """Raises UserError."""
@@ -121,23 +119,6 @@ def _ask(arm: Arm, requests: Sequence[Request]) -> tuple[float, list[Answer]]:
         if answer.cached_tokens:
             raise UserError(f"{arm.server.name} took {answer.cached_tokens} prompt tokens from a cache: switch it off")
     return seconds, answers
-
-
-@contextmanager
-def _ended_by_sigterm() -> Iterator[None]:
-    """SIGTERM leaves the block as an interrupt does, so that the servers end with it."""
-
-    def leave(number: int, frame: FrameType | None) -> None:
-        raise SystemExit(128 + number)
-
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    before = signal.signal(signal.SIGTERM, leave)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, before)
 
 
 def _machine_cpu_seconds() -> float:

@@ -132,6 +132,29 @@ class Child:
             process.wait()
 
 
+def ending_signals() -> list[signal.Signals]:
+    """Those of `kill` and of a terminal that closes, unless they are ignored, as under `nohup`."""
+    return [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) != signal.SIG_IGN]
+
+
+@contextmanager
+def left_on_signals() -> Iterator[None]:
+    """The `ending_signals` leave the block as an interrupt does, so that its owner can stop the children."""
+
+    def leave(number: int, frame: object) -> None:
+        for one in numbers:  # a terminal and its shell each send one, and the second must not cut the stopping short
+            signal.signal(one, signal.SIG_IGN)
+        raise SystemExit(128 + number)
+
+    numbers = ending_signals() if threading.current_thread() is threading.main_thread() else []
+    before = {number: signal.signal(number, leave) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+
+
 @contextmanager
 def signals_held() -> Iterator[None]:
     """An interrupt that comes inside the block takes effect behind it.
@@ -142,7 +165,7 @@ def signals_held() -> Iterator[None]:
         yield
         return
     came: list[int] = []
-    numbers = (signal.SIGINT, signal.SIGTERM)
+    numbers = (signal.SIGINT, *ending_signals())
     before = {number: signal.signal(number, lambda number, frame: came.append(number)) for number in numbers}
     try:
         yield

@@ -33,6 +33,7 @@ from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
 from dspark.lab.chaos.nemesis import Nemesis
 from dspark.lab.chaos.pairs import COPIES, DRAFT_MODEL, DSPARK, PAIRS
+from dspark.lab.chaos.processes import ending_signals
 from dspark.lab.chaos.programs import LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
@@ -69,7 +70,7 @@ class Options:
 
 
 class Interrupt:
-    """Set by SIGINT or SIGTERM while the load runs; before and after that they raise KeyboardInterrupt."""
+    """Set by SIGINT, SIGTERM or SIGHUP while the load runs; before and after that they raise KeyboardInterrupt."""
 
     def __init__(self) -> None:
         self.asked = threading.Event()
@@ -86,7 +87,7 @@ class Interrupt:
 def interruptible() -> Iterator[Interrupt]:
     """Signals go to the `Interrupt` for the block's duration."""
     interrupt = Interrupt()
-    before = {number: signal.signal(number, interrupt.ask) for number in (signal.SIGINT, signal.SIGTERM)}
+    before = {number: signal.signal(number, interrupt.ask) for number in (signal.SIGINT, *ending_signals())}
     try:
         yield interrupt
     finally:

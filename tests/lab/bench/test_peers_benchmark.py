@@ -6,9 +6,11 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 from dspark.errors import UserError
@@ -227,6 +229,21 @@ def test_the_servers_end_with_the_benchmark(options: PeersOptions, number: signa
     process.communicate(timeout=60)
     assert process.returncode not in (0, None)
     assert [process_state(pid) for pid in children] == [""] * len(children)
+
+
+@pytest.mark.parametrize(("name", "number"), [("load", signal.SIGTERM), ("ranks --", signal.SIGHUP)])
+def test_the_other_benchmarks_leave_no_server_either(options: PeersOptions, name: str, number: signal.Signals) -> None:
+    start = "import signal; signal.signal(signal.SIGHUP, signal.SIG_DFL); from dspark.cli import main; main()"
+    command = [sys.executable, "-c", start, "bench", *name.split(), "--target", options.target]
+    with subprocess.Popen([*command, "--speculative-config", options.speculative]) as process:
+        while not (servers := psutil.Process(process.pid).children()):
+            assert process.poll() is None
+            time.sleep(0.02)
+        process.send_signal(number)
+    left = [server for server in servers if server.is_running()]
+    for server in left:
+        server.kill()
+    assert (process.returncode, left) == (128 + number, [])
 
 
 def _children(pid: int) -> list[int]:

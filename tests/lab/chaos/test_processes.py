@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, family, process_state, rss_kib
+from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, family, left_on_signals, process_state, rss_kib
 from tests.e2e.test_faults import wait_until
 
 SLEEPER = "print('hello'); print('ready now', flush=True); import time; time.sleep(600)"
@@ -103,3 +103,16 @@ def test_a_family_is_a_process_and_its_descendants(tmp_path: Path) -> None:
         os.kill(heir, signal.SIGKILL)
         straw.stop()
     assert (family(parent), cpu_seconds(parent)) == ([parent], 0)
+
+
+def test_a_hangup_stays_ignored_under_nohup_and_a_second_signal_is_dropped() -> None:
+    before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        with left_on_signals():
+            signal.raise_signal(signal.SIGHUP)
+            with pytest.raises(SystemExit, match="143"):
+                signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+        assert signal.getsignal(signal.SIGTERM) != signal.SIG_IGN
+    finally:
+        signal.signal(signal.SIGHUP, before)
