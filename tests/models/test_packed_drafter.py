@@ -61,6 +61,19 @@ def test_blocks_are_those_of_the_network(drafter: PackedDrafter, network: Drafte
         assert close(hidden, wanted_hidden)
 
 
+@pytest.mark.parametrize("instructions", step_library.usable_instructions() if step_library.library() else ())
+@pytest.mark.parametrize("rank", [32, 128, 160])
+def test_a_markov_head_of_any_rank_has_the_bits_of_the_general_product(instructions, rank) -> None:
+    config = drafter_config(TARGET, markov_rank=rank)
+    stored = {name: from_tensor(tensor) for name, tensor in (WEIGHTS | drafter_weights(config)).items()}
+    head = PackedDrafter(config, stored, max_positions=64, instructions=instructions)._markov
+    base = np.random.default_rng(rank).normal(size=config.draft_vocab_size).astype(np.float32)
+    for threads in (1, 2, 3):
+        head._threads = threads
+        found = head.logits(base, threads)
+        assert np.array_equal(found, base + head._panels.product(head._work.weight, head._row.array[None])[0])
+
+
 def test_the_markov_head_and_the_confidence_are_those_of_the_network(
     drafter: PackedDrafter, network: DrafterNetwork
 ) -> None:

@@ -114,7 +114,7 @@ static void run_layers(member *team)
               run_cut(team, MLP, expand, post) && run_added(team, add_expanded, at->mlp_output_norm)))
             return;
         for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
-            run(team, tap);
+            run_light(team, tap);
     }
     if (p->logit_count)
         run_head(team);
