@@ -17,7 +17,7 @@ from pathlib import Path
 from dspark.native.loader import FOLDER, Library, LibraryError
 
 # INTERFACE of rows.c.
-INTERFACE = 8
+INTERFACE = 9
 
 _POINTER, _SIZE, _REAL = ctypes.c_void_p, ctypes.c_int64, ctypes.c_double
 _ARGUMENTS = {
@@ -32,7 +32,7 @@ _ARGUMENTS = {
     "dspark_draw": (_POINTER, _SIZE, _SIZE),
     "dspark_total": (_POINTER, _SIZE),
     "dspark_philox": (ctypes.c_uint32,) * 6,
-    "dspark_repeat_draws": (*(_POINTER,) * 3, _SIZE, *(_POINTER,) * 2),
+    "dspark_repeat_draws": (*(_POINTER,) * 2, _SIZE, _SIZE, *(_POINTER,) * 2),
     "dspark_exponentials": (_POINTER, _SIZE),
     "dspark_target_row": (_POINTER, _SIZE, _REAL, *(_POINTER,) * 3, _SIZE),
     "dspark_block_shares": (_POINTER, _SIZE, *(_POINTER,) * 2, *(_SIZE,) * 2, _POINTER),

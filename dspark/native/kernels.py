@@ -15,7 +15,7 @@ No kernel raises anything of its own.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from ctypes import c_int32, c_size_t
+from ctypes import c_size_t
 from struct import pack
 from typing import Any
 
@@ -32,8 +32,6 @@ Uint64s = NDArray[np.uint64]
 # GROUP of rows.c, which refuses when this one is too small.
 _GROUP = 32
 _LONGEST = 2**31 - 1
-_LONGEST_JOINED = 8192
-_PHILOX_INPUTS = 6
 _LARGEST_MASS = 2**29
 _LARGEST_WEIGHT = 2**60
 
@@ -144,6 +142,8 @@ def sparse_row(
         address_of(counts),
         None if ids is None else address_of(ids),
     )
+    if kept == wanted:
+        return places, counts
     return None if kept < 0 else (places[:kept], counts[:kept])
 
 
@@ -242,26 +242,6 @@ def philox(inputs: Sequence[int]) -> int | None:
     return None if library is None else library.dspark_philox(*inputs) % 2**64
 
 
-def repeat_draws(ids: Sequence[Int32s], counts: Sequence[Int64s], inputs: Sequence[int]) -> list[int] | None:
-    """The token that each row draws at consecutive positions. ``inputs``: Philox's six words for the first row.
-
-    Short rows are joined, which costs less than a call for each; it declines long ones.
-    """
-    library, entries = native.choice().library, [row.size for row in counts]
-    length = sum(entries)
-    if library is None or len(inputs) != _PHILOX_INPUTS or length > _LONGEST_JOINED:
-        return None
-    all_ids, all_counts = b"".join([row.tobytes() for row in ids]), b"".join([row.tobytes() for row in counts])
-    if (len(all_ids), len(all_counts)) != (4 * length, 8 * length):
-        return None
-    depth = len(entries)
-    tokens = (c_int32 * depth)()
-    refused = library.dspark_repeat_draws(
-        all_ids, all_counts, pack(f"{depth}I", *entries), depth, pack("6I", *inputs), tokens
-    )
-    return None if refused else tokens[:]
-
-
 def chains_repeat(
     tokens: Int32s, ids: Int32s, counts: Int64s, chains: Sequence[tuple[int, int, Sequence[int]]]
 ) -> bool:
@@ -272,12 +252,12 @@ def chains_repeat(
     library, (rows, support) = native.choice().library, ids.shape
     if library is None:
         return False
-    drawn, entries = tokens.copy(), pack("I", support) * rows
+    ids, counts, drawn = _plain(ids), _plain(counts), tokens.copy()
     ids_at, counts_at, drawn_at = address_of(ids), address_of(counts), address_of(drawn)
     for first, count, inputs in chains:
         at = first * support
         if not 0 <= first <= first + count <= rows or library.dspark_repeat_draws(
-            ids_at + 4 * at, counts_at + 8 * at, entries, count, pack("6I", *inputs), drawn_at + 4 * first
+            ids_at + 4 * at, counts_at + 8 * at, support, count, pack("6I", *inputs), drawn_at + 4 * first
         ):
             return False
     return drawn.tobytes() == tokens.tobytes()

@@ -23,7 +23,7 @@
 #include "rows.h"
 
 /* Raised with every change of a signature: a library that was built before such a change is not used. */
-#define INTERFACE 8
+#define INTERFACE 9
 
 enum {
     GROUP = 32,     /* values whose largest stands for them in the first pass of top-k */
@@ -509,21 +509,21 @@ EXPORT uint64_t dspark_philox(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3
 
 /* Repeat the draws of `depth` rows at consecutive positions.
  *
- * ids, counts: the rows behind each other. entries [depth]. inputs [6]: Philox's for the first row, of which word 1 is
+ * ids, counts [depth, support], padded with zeros. inputs [6]: Philox's for the first row, of which word 1 is
  * the position. Out: tokens [depth]. Returns 0, or -1 when counts fall short or a position outgrows its word. */
-EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, const uint32_t *entries, int64_t depth,
+EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, int64_t support, int64_t depth,
                                    const uint32_t *inputs, int32_t *tokens)
 {
     if (inputs[1] + depth - 1 > UINT32_MAX)
         return REFUSED;
     for (uint32_t row = 0; row < depth; row++) {
         const uint64_t words = dspark_philox(inputs[0], inputs[1] + row, inputs[2], inputs[3], inputs[4], inputs[5]);
-        const int64_t place = dspark_draw(counts, entries[row], (int64_t)(words >> 40));
+        const int64_t place = dspark_draw(counts, support, (int64_t)(words >> 40));
         if (place < 0)
             return REFUSED;
         tokens[row] = ids[place];
-        ids += entries[row];
-        counts += entries[row];
+        ids += support;
+        counts += support;
     }
     return 0;
 }

@@ -21,8 +21,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 from dspark.native import kernels
-from dspark.sampling.dyadic import MASS, Float32s, Int32s, Row, draw
+from dspark.sampling.dyadic import MASS, Float32s, Int32s, PaddedRows, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 
 # 2**64 over the golden ratio: multiples spread evenly, so no fixed rhythm of wrong draws avoids the audited ones.
@@ -105,9 +107,9 @@ def audit_rows(
     passed = 0
     # Asked for all rows first: where the plan stands afterwards is a matter of depth, not of what was found.
     wanted = [plan.wants_next() for _ in tokens]
-    if any(wanted) and any(len(row) > 1 for row in rows):
-        inputs = keys.inputs(Domain.PROPOSAL, anchor_position + 1)
-        if kernels.repeat_draws([row.ids for row in rows], [row.counts for row in rows], inputs) == list(tokens):
+    if type(rows) is PaddedRows and any(wanted) and max(rows.entries) > 1 and len(rows) == len(tokens):
+        chain = (0, len(tokens), keys.inputs(Domain.PROPOSAL, anchor_position + 1))
+        if kernels.chains_repeat(np.array(tokens, np.int32), rows.ids, rows.counts, [chain]):
             return AuditReport(sum(wanted))
     for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
         if not wanted[index]:

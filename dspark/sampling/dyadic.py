@@ -61,6 +61,7 @@ __all__ = [
     "Int32s",
     "Int64s",
     "Mask",
+    "PaddedRows",
     "Row",
     "RowError",
     "RowFault",
@@ -84,6 +85,7 @@ _SIGN_BIT = 0x80000000
 _EXPONENT_BITS = 0x7F800000
 _SMALLEST_NORMAL_BITS = 0x00800000
 _ONE_BITS = 0x3F800000
+_ONE_COUNT = np.array(1 / MASS, np.float32)
 _ONE = pack("<I", _ONE_BITS)
 
 
@@ -203,6 +205,31 @@ class CertainRows(Sequence[Row]):
         return [1] * depth, pack(f"<{depth}i", *self.tokens), _ONE * depth
 
 
+@dataclass(frozen=True, slots=True, eq=False)
+class PaddedRows(Sequence[Row]):
+    """The rows of a valid reply. ids, counts: [depth, support], padded with zeros.
+
+    A ``Row`` is made when it is read: the audit takes them all at once, and half of them are never verified.
+    """
+
+    ids: Int32s
+    counts: Int64s
+    entries: list[int]
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    @overload
+    def __getitem__(self, index: int) -> Row: ...
+    @overload
+    def __getitem__(self, index: slice) -> PaddedRows: ...
+    def __getitem__(self, index: int | slice) -> Row | PaddedRows:
+        if isinstance(index, slice):
+            return PaddedRows(self.ids[index], self.counts[index], self.entries[index])
+        entries = self.entries[index]
+        return Row(self.ids[index, :entries], self.counts[index, :entries])
+
+
 def draw(row: Row, u24: int) -> int:
     """The token of a 24-bit uniform integer: first cumulative count strictly above it, ids ascending."""
     if not 0 <= u24 < MASS:
@@ -239,12 +266,12 @@ def pack_rows(rows: Sequence[Row], support: int, ids_out: Int32s, q_out: Float32
         ids_out[index, :entries] = row.ids
         q_out[index, :entries] = row.counts
         entries_out[index] = entries
-    q_out *= 1.0 / MASS
+    q_out *= _ONE_COUNT
 
 
 def validate_reply(
     tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int, depth: int, support: int
-) -> list[Row]:
+) -> PaddedRows:
     """Check a whole reply in one pass and return its rows; nothing of a reply is usable before this returns.
 
     The rows are copies: the staging memory behind the arguments may be leased again at once.
@@ -261,7 +288,7 @@ def validate_reply(
     _check_arrays(tokens, entries, ids, q, depth, support)
     read = kernels.sparse_reply(tokens, entries, ids, q, vocab)
     ids, counts = _read_reply(tokens, entries, ids, q, vocab) if read is None else read
-    return [Row(ids[i, :n], counts[i, :n]) for i, n in enumerate(entries.tolist())]
+    return PaddedRows(ids, counts, entries.tolist())
 
 
 def _read_reply(tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int) -> tuple[Int32s, Int64s]:

@@ -85,7 +85,7 @@ class Row:
 
     def count(self, token: int) -> int:
         """Count of a global id, 0 outside the support."""
-        place = bisect_left(range(self.ids.size), token, key=self.ids.item)  # `searchsorted` would first widen all ids
+        place = bisect_left(self.ids.data, token)  # `searchsorted` would first widen all ids
         if place < self.ids.size and self.ids.item(place) == token:
             return self.counts.item(place)
         return 0

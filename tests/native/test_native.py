@@ -480,7 +480,7 @@ def test_damaged_sparse_replies_have_the_outcome_of_numpy(seed: int) -> None:
         pack_rows(rows, SUPPORT, ids, q, entries)
         tokens = np.array([draw(row, int(rng.integers(MASS))) for row in rows], np.int32)
         damaged_words(rng, (tokens, entries, ids, q)[int(rng.integers(4))], EDGES)
-        result = same_both_ways(validate_reply, tokens, entries, ids, q, VOCAB, DEPTH, SUPPORT)
+        result = same_both_ways(lambda *a: list(validate_reply(*a)), tokens, entries, ids, q, VOCAB, DEPTH, SUPPORT)
         here = kernels.sparse_reply(tokens, entries, ids, q, VOCAB)
         assert (here is None) == isinstance(result, str), "the kernel itself judges, and rightly"
         seen.add(result.split(":")[0] if isinstance(result, str) else "accepted")
@@ -570,10 +570,13 @@ def test_repeated_draws_are_numpys_and_a_wrong_token_is_found_alike(seed: int) -
     rows = sparse_rows(rng.normal(size=(5, 900)).astype(np.float32), None, [1, 0, 0.05, 3, 1], 1 + 30 * seed)
     anchor = 2**32 - 6 if seed % 2 else seed
     tokens = [draw(row, keys.draw24(Domain.PROPOSAL, anchor + 1 + i)) for i, row in enumerate(rows)]
-    ids, counts = [row.ids for row in rows], [row.counts for row in rows]
-    assert kernels.repeat_draws(ids, counts, keys.inputs(Domain.PROPOSAL, anchor + 1)) == tokens
-    assert kernels.repeat_draws(ids, counts, keys.inputs(Domain.PROPOSAL, 2**32 - 4)) is None
-    assert kernels.repeat_draws(ids[1:], counts, keys.inputs(Domain.PROPOSAL, 0)) is None
+    sent, shape = np.array(tokens, np.int32), (5, 1 + 30 * seed)
+    ids, q, entries = np.empty(shape, np.int32), np.empty(shape, np.float32), np.empty(5, np.int32)
+    pack_rows(rows, shape[1], ids, q, entries)
+    rows = validate_reply(sent, entries, ids, q, 900, *shape)
+    for first, position, holds in ((0, anchor + 1, True), (0, 2**32 - 4, False), (1, anchor + 2, False)):
+        chain = (first, 5, keys.inputs(Domain.PROPOSAL, position))
+        assert kernels.chains_repeat(sent, rows.ids, rows.counts, [chain]) is holds
 
     def audit(rate: float) -> object:
         return audit_rows(rows, tokens, anchor, keys, AuditPlan(rate, seed))

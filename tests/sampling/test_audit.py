@@ -32,7 +32,7 @@ def draft(logits: Logits, keys: Keys, anchor: int = ANCHOR) -> tuple[list[Row], 
     return rows, [draw(row, keys.draw24(Domain.PROPOSAL, anchor + 1 + i)) for i, row in enumerate(rows)]
 
 
-def over_the_wire(rows: list[Row], tokens: list[int]) -> list[Row]:
+def over_the_wire(rows: list[Row], tokens: list[int]):
     ids, q = np.zeros((DEPTH, SUPPORT), np.int32), np.zeros((DEPTH, SUPPORT), np.float32)
     entries = np.zeros(DEPTH, np.int32)
     pack_rows(rows, SUPPORT, ids, q, entries)

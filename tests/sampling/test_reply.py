@@ -234,7 +234,7 @@ def test_memory_that_is_strided_or_unaligned_is_read_the_same(field: str) -> Non
 
 def test_a_reply_of_depth_zero_has_no_rows() -> None:
     empty, flat = np.zeros((0, 4), np.float32), np.zeros(0, np.int32)
-    assert validate_reply(flat, flat, empty.astype(np.int32), empty, VOCAB, 0, 4) == []
+    assert list(validate_reply(flat, flat, empty.astype(np.int32), empty, VOCAB, 0, 4)) == []
 
 
 def test_packing_refuses_what_does_not_fit() -> None:

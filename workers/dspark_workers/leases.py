@@ -15,6 +15,7 @@ from dspark_workers.peers import Lease, Peer
 from dspark_workers.report import WorkerCounters, logger
 from dspark_workers.slots import ContextFullError, DraftSlots
 
+_TAPS = np.dtype("<u2")
 STALE_NS = 5_000_000_000
 """A verifier silent for this long (it pings every second) loses its state slots when another one needs them."""
 
@@ -74,7 +75,7 @@ class Leases:
         if rows == 0:
             return True
         try:
-            values = np.frombuffer(taps, dtype="<u2").reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
+            values = np.frombuffer(taps, _TAPS).reshape(rows, -1) if taps else np.empty((rows, 0), np.uint16)
             self._state.extend(lease.state_slot, first, values)
             if token_ids:
                 self._state.tell(lease.state_slot, first, np.frombuffer(token_ids, dtype="<i4").tolist())

@@ -8,7 +8,7 @@ It never serves.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
@@ -19,7 +19,7 @@ from dspark.lab.proof.toys import Toy, drawn_from_the_row
 from dspark.sampling.dense import validate_dense_reply
 from dspark.sampling.dyadic import MASS, Float32s, Int32s, Row, RowError, RowFault, allocate, softmax64, validate_reply
 
-ReadSparse = Callable[[Int32s, Int32s, Int32s, Float32s, int, int, int], list[Row]]
+ReadSparse = Callable[[Int32s, Int32s, Int32s, Float32s, int, int, int], Sequence[Row]]
 ReadDense = Callable[[Int32s, Float32s, int, int], list[Row]]
 
 
@@ -63,7 +63,7 @@ class SparseReply:
     q: Float32s
     vocab: int
 
-    def read(self, reader: ReadSparse) -> list[Row]:
+    def read(self, reader: ReadSparse) -> Sequence[Row]:
         return reader(self.tokens, self.entries, self.ids, self.q, self.vocab, *self.q.shape)
 
 
@@ -118,7 +118,7 @@ FAULTY_DENSE: dict[RowFault, DenseReply] = {
 
 def zero_counts_pass(
     tokens: Int32s, entries: Int32s, ids: Int32s, q: Float32s, vocab: int, depth: int, support: int
-) -> list[Row]:
+) -> Sequence[Row]:
     """Takes a row for granted where a count is zero; such a draft is always accepted."""
     try:
         return validate_reply(tokens, entries, ids, q, vocab, depth, support)

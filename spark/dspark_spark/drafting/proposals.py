@@ -14,6 +14,8 @@ from dspark.sampling.philox import Keys
 from dspark_proto import CONFIDENCE_MAX, ProposalReady, SupportPolicy
 from dspark_proto.native import maker
 
+_IDS, _Q = np.dtype("<i4"), np.dtype("<f4")  # to parse these takes longer than to check a row
+
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
@@ -104,8 +106,8 @@ def _sparse_rows(event: ProposalReady, vocab: int) -> Sequence[Row]:
     return validate_reply(
         np.array(event.tokens, dtype=np.int32),
         np.array(event.entries, dtype=np.int32),
-        np.frombuffer(event.ids, dtype="<i4").reshape(shape),
-        np.frombuffer(event.q, dtype="<f4").reshape(shape),
+        np.ndarray(shape, _IDS, event.ids),
+        np.ndarray(shape, _Q, event.q),
         vocab,
         event.depth,
         event.support,
