@@ -168,6 +168,14 @@ class HostDrafter(DrafterSlots, Protocol):
         """The outlook of each of these chains, or None to end it. Each is valid until the next is taken."""
 
 
+@runtime_checkable
+class CompiledDrafter(HostDrafter, Protocol):
+    """A `HostDrafter` that never ends a chain early, and gives the same outlooks in C too."""
+
+    def compiled_outlook(self, chain: Chain) -> int:
+        """The address of an `Outlook` of native/chain.c for a chain that has begun. Valid until the next call."""
+
+
 class Shape(NamedTuple):
     """The static sizes of a round on a device. batch: requests, with padding. span: no context is longer. width: no row
     has more entries.

@@ -17,7 +17,7 @@ from pathlib import Path
 from dspark.native.loader import FOLDER, Library, LibraryError
 
 # INTERFACE of rows.c.
-INTERFACE = 9
+INTERFACE = 10
 
 _POINTER, _SIZE, _REAL = ctypes.c_void_p, ctypes.c_int64, ctypes.c_double
 _ARGUMENTS = {
@@ -37,6 +37,7 @@ _ARGUMENTS = {
     "dspark_target_row": (_POINTER, _SIZE, _REAL, *(_POINTER,) * 3, _SIZE),
     "dspark_block_shares": (_POINTER, _SIZE, *(_POINTER,) * 2, *(_SIZE,) * 2, _POINTER),
     "dspark_block_token": (_POINTER, _SIZE, _POINTER, *(_SIZE,) * 2, *(_POINTER,) * 2),
+    "dspark_chain": (*(_POINTER,) * 2, _SIZE, _REAL, _SIZE, *(_POINTER,) * 3),
     "dspark_phrase_candidates": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _REAL),
     "dspark_phrase_correct": (*(_POINTER,) * 3, _SIZE, _POINTER, _SIZE, _REAL, _SIZE, _REAL),
 }

@@ -16,7 +16,6 @@
 #include "rows.h"
 
 #define TOTAL ((int64_t)1 << 60)
-#define MASS (1 << 24)
 
 #ifdef __SIZEOF_INT128__
 

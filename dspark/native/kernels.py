@@ -29,8 +29,8 @@ Int32s = NDArray[np.int32]
 Int64s = NDArray[np.int64]
 Uint64s = NDArray[np.uint64]
 
-# GROUP of rows.c, which refuses when this one is too small.
-_GROUP = 32
+# GROUP and SHORT of rows.c, which refuses what does not fit its own.
+_GROUP, _SHORT = 32, 1024
 _LONGEST = 2**31 - 1
 _LARGEST_MASS = 2**29
 _LARGEST_WEIGHT = 2**60
@@ -116,6 +116,11 @@ def top(values: Array, wanted: int) -> tuple[Int64s, Int64s] | None:
     return None if refused else (chosen, found)
 
 
+def widest_sparse_row(length: int) -> int:
+    """The most entries of a row that C makes of so many logits."""
+    return min(_SHORT, length // (_GROUP + 1))
+
+
 def sparse_row(
     logits: Array, temperature: float, wanted: int, ids: Int32s | None = None
 ) -> tuple[Int32s, Int64s] | None:
@@ -123,7 +128,7 @@ def sparse_row(
     library, length = native.choice().library, logits.size
     if library is None or logits.dtype != np.float32 or logits.ndim != 1 or length > _LONGEST:
         return None
-    if not (1 <= wanted <= length // (_GROUP + 1) and 0 < temperature < np.inf):
+    if not (1 <= wanted <= widest_sparse_row(length) and 0 < temperature < np.inf):
         return None
     if ids is not None and (ids.dtype != np.int32 or ids.size != length):
         return None

@@ -1,5 +1,5 @@
 /* Corrects a draft's logits by what followed the same tokens before: in the request's text, and in the target's answers
- * of the drafter's corpus. dspark/models/drafters/phrases.py says why, owns all memory and is the only caller.
+ * of the drafter's corpus. dspark/models/drafters/phrases.py says why, and owns all memory.
  *
  * The candidates of a position are the network's best tokens and those that followed. Each gets a row of features, and
  * a perceptron turns that into a change of its logit. The trainer fits the perceptron on the rows that this file makes.
@@ -35,7 +35,7 @@ enum {
 #define LOWEST (-16.0f)   /* of a logit, relative to the best, as a feature */
 #define UNDRAFTED (-8.0f) /* the relative logit of a token outside the draft vocabulary */
 
-typedef struct {
+typedef struct Phrases {
     const uint64_t *keys;                    /* [places], ascending */
     const int32_t *followers;                /* [places]: the token that followed each key */
     const int32_t *positions;                /* [places]: where that stands in `corpus`, at least NEARBY */

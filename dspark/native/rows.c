@@ -16,14 +16,14 @@
  * - Foreign floats are judged by their bits before they are converted: no conversion can overflow, and a
  *   thread that flushes subnormals to zero still refuses them. Each one is read once.
  *
- * Called through ctypes by dspark/native/kernels.py only. There is no Python.h here: plain C functions in a
+ * Called through ctypes by dspark/native/kernels.py, and by chain.c. There is no Python.h here: plain C functions in a
  * shared object.
  */
 
 #include "rows.h"
 
 /* Raised with every change of a signature: a library that was built before such a change is not used. */
-#define INTERFACE 9
+#define INTERFACE 10
 
 enum {
     GROUP = 32,     /* values whose largest stands for them in the first pass of top-k */
@@ -346,7 +346,6 @@ EXPORT int64_t dspark_drop_zeros(int64_t *counts, int64_t length, int32_t *place
 
 #define ONE_BITS 0x3F800000u    /* 1.0f */
 #define TICKET_BITS 0x33800000u /* 2**-24, the smallest value of a count */
-#define MASS (1 << 24)
 
 /* The count of a wire value, -1 for a value that is no count / 2**24. Zero, or a pattern from 2**-24 to 1:
  * that shuts out -0.0, negative values, NaN, infinities and subnormals before any float operation. Masks instead
@@ -507,6 +506,12 @@ EXPORT uint64_t dspark_philox(uint32_t c0, uint32_t c1, uint32_t c2, uint32_t c3
     return (uint64_t)c0 << 32 | c1;
 }
 
+int64_t drawn_place(const int64_t *counts, int64_t length, const uint32_t *inputs, uint32_t row)
+{
+    const uint64_t words = dspark_philox(inputs[0], inputs[1] + row, inputs[2], inputs[3], inputs[4], inputs[5]);
+    return dspark_draw(counts, length, (int64_t)(words >> 40));
+}
+
 /* Repeat the draws of `depth` rows at consecutive positions.
  *
  * ids, counts [depth, support], padded with zeros. inputs [6]: Philox's for the first row, of which word 1 is
@@ -517,8 +522,7 @@ EXPORT int64_t dspark_repeat_draws(const int32_t *ids, const int64_t *counts, in
     if (inputs[1] + depth - 1 > UINT32_MAX)
         return REFUSED;
     for (uint32_t row = 0; row < depth; row++) {
-        const uint64_t words = dspark_philox(inputs[0], inputs[1] + row, inputs[2], inputs[3], inputs[4], inputs[5]);
-        const int64_t place = dspark_draw(counts, support, (int64_t)(words >> 40));
+        const int64_t place = drawn_place(counts, support, inputs, row);
         if (place < 0)
             return REFUSED;
         tokens[row] = ids[place];

@@ -23,6 +23,16 @@ enum {
 /* weights = the softmax of finite logits at a temperature > 0, as dspark/sampling/apportionment.py has it. */
 void softmax64(const float *logits, int64_t length, double temperature, double *weights);
 
+/* The place that the key of a chain draws from the counts of its `row`, or -1. inputs: see dspark_repeat_draws. */
+int64_t drawn_place(const int64_t *counts, int64_t length, const uint32_t *inputs, uint32_t row);
+
+struct Phrases;
+EXPORT int64_t dspark_phrase_correct(struct Phrases *p, float *logits, const int64_t *text, int64_t length,
+                                     const int64_t *chain, int64_t depth, double head, int64_t sampled, double margin);
+EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double temperature, int64_t wanted,
+                                 uint64_t *scratch, int64_t room, int32_t *places, int64_t *counts, const int32_t *ids);
+
+#define MASS (1 << 24)
 #define RANK_OF_MINUS_INF (-0x7F800001)
 #define RANK_OF_INF 0x7F800000
 

@@ -207,7 +207,7 @@ class CertainRows(Sequence[Row]):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PaddedRows(Sequence[Row]):
-    """The rows of a valid reply. ids, counts: [depth, support], padded with zeros.
+    """The rows of a reply. ids, counts: [depth, support], padded with zeros.
 
     A ``Row`` is made when it is read: the audit takes them all at once, and half of them are never verified.
     """
@@ -257,6 +257,10 @@ def pack_rows(rows: Sequence[Row], support: int, ids_out: Int32s, q_out: Float32
     wanted = (len(rows), support)
     if ids_out.shape != wanted or q_out.shape != wanted or entries_out.shape != wanted[:1]:
         raise RowError(RowFault.SHAPE, f"wire arrays must be [depth, support] = {list(wanted)}")
+    if type(rows) is PaddedRows and rows.ids.shape == wanted:
+        ids_out[...], q_out[...], entries_out[:] = rows.ids, rows.counts, rows.entries
+        q_out *= _ONE_COUNT
+        return
     ids_out.fill(0)
     q_out.fill(0)
     for index, row in enumerate(rows):

@@ -106,6 +106,11 @@ class ChainSampler:
     def sample(self, drafts: Sequence[Draft]) -> None:
         """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
         self._drafter.begin([draft.chain for draft in drafts])
+        self.finish(drafts)
+        step_library.rest()  # the reply wakes a verifier, which may share these cores
+
+    def finish(self, drafts: Sequence[Draft]) -> None:
+        """Draw all tokens of chains that the drafter has begun."""
         for draft in drafts:
             if self._drafter.stop_below and not draft.chain.policy.ids_only:
                 draft.most = max(SURE_POSITIONS, DEADLINE_SHARE * draft.deadline_s / max(self._pass_times))
@@ -116,7 +121,6 @@ class ChainSampler:
             if not is_first:
                 self._pass_times.append(time.perf_counter() - started)
             is_first = False
-        step_library.rest()  # the reply wakes a verifier, which may share these cores
 
     def extend(self, drafts: Sequence[Draft]) -> None:
         """Draw the next token of each."""

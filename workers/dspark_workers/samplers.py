@@ -6,9 +6,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dspark.drafter_kinds.kind import DeviceDrafter, Drafter
+from dspark.drafter_kinds.kind import CompiledDrafter, DeviceDrafter, Drafter
 from dspark_workers.ahead import Guesses
 from dspark_workers.chain import ChainSampler, Draft
+from dspark_workers.compiled_chain import CompiledSampler
 
 if TYPE_CHECKING:
     from dspark_workers.device_chain import DeviceSampler
@@ -22,5 +23,7 @@ def sampler_for(
         from dspark_workers.device_chain import DeviceSampler  # a worker on a CPU does without torch
 
         return DeviceSampler(drafter, most_support), None
+    if isinstance(drafter, CompiledDrafter):
+        return CompiledSampler(drafter, vocab_size), None
     sampler = ChainSampler(drafter, vocab_size)
     return sampler, partial(Guesses, drafter, sampler) if drafter.works_ahead else None

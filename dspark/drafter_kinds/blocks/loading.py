@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark.drafter_kinds.blocks.compiled import CompiledBlockDrafter
 from dspark.drafter_kinds.blocks.drafter import BlockDrafter
 from dspark.drafter_kinds.blocks.history import LONGEST
 from dspark.drafter_kinds.blocks.network import BlockNetwork
@@ -17,6 +18,7 @@ from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.models.drafters import phrases
 from dspark.models.drafters.block_sizes import BlockSizes
 from dspark.models.files.weight_files import PHRASES
+from dspark.models.packed.drafter import PackedDrafter
 
 if TYPE_CHECKING:
     from dspark.drafter_kinds.on_device.block_steps import BlockSteps
@@ -43,6 +45,8 @@ def lead(
         return DeviceBlockDrafter(_on_device(network, whole, draft_ids, loading), draft_ids, loading.length)
     if loading.group is not None:
         network = ShardedNetwork(loading.group, network, whole)
+    elif index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
+        return CompiledBlockDrafter(network, draft_ids, loading.slots, loading.length, index)
     return BlockDrafter(network, draft_ids, loading.slots, loading.length, copy=loading.copy, phrases=index)
 
 

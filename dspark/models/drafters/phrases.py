@@ -137,6 +137,10 @@ class PhraseIndex:
         self._native = _Native(*(part.ctypes.data for part in self._arrays), len(keys), vocab, len(draft_ids))
         self._address, self._shape = ctypes.addressof(self._native), (len(draft_ids),)
 
+    def addresses(self) -> tuple[int, int]:
+        """Of its `Phrases` in C, and of the belief in that."""
+        return self._address, self._address + _Native.belief.offset
+
     def candidates(self, logits: Logits, text: array[int], end: int, chain: Sequence[int], head: float) -> Candidates:
         """What the perceptron is shown."""
         count = self._library.dspark_phrase_candidates(*self._arguments(logits, text, end, chain), head)

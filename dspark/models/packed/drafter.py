@@ -6,6 +6,7 @@ loaded; what is drafted is drawn from the rows that travel, so this moves accept
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import accumulate
@@ -45,10 +46,20 @@ def is_supported(config: DrafterConfig, max_positions: int | None = None) -> boo
     )
 
 
+class NativeHeads(ctypes.Structure):
+    """`Heads` of native/chain.c."""
+
+    _fields_ = (
+        *((name, ctypes.c_void_p) for name in ("markov", "table", "product", "logits", "of_hidden", "by_token")),
+        *((name, ctypes.c_int64) for name in ("instructions", "threads", "hidden", "padded_vocab")),
+    )
+
+
 class PackedDrafter:
     """A loaded drafter. Not thread-safe. Arrays that methods return are valid until the next call.
 
-    stored: the checkpoint's tensors, and `EMBED`, the target's embedding.
+    stored: the checkpoint's tensors, and `EMBED`, the target's embedding. native_heads: None unless it has both
+    a Markov and a confidence head.
     """
 
     def __init__(
@@ -81,6 +92,9 @@ class PackedDrafter:
         self._hidden_norm = self._network.vector("hidden_norm.weight")
         self._markov = _MarkovHead(self._network) if config.markov_rank else None
         self._confidence = _confidence_parts(config, stored)
+        self.native_heads = (
+            self._markov.with_confidence(*self._confidence) if self._markov and self._confidence else None
+        )
         self._network.forget_file()
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
@@ -139,14 +153,22 @@ class _MarkovHead:
         if not 0 <= previous < self._table.outputs:
             raise ValueError("a token id is outside the vocabulary")
         if base.shape == self._whole_panels and base.dtype == np.float32 and base.flags.carray:
-            self._work.base = address_of(base)  # a copy would draw every member's share to this core
+            base_at = address_of(base)  # a copy would draw every member's share to this core
         else:
-            self._logits[:], self._work.base = base, self._work.y
+            self._logits[:], base_at = base, self._work.y
         # The team is still awake from the call before, and each member finds its share of W2 in its own cache.
         markov, code = self._panels.native.dspark_step_markov, self._panels.code
-        while needed := markov(code, self._table, previous, self._work, self._threads):
+        while needed := markov(code, self._table, previous, base_at, self._work, self._threads):
             self._scratch.lend(self._work, needed)
         return self._logits
+
+    def with_confidence(self, of_hidden: np.ndarray, by_token: np.ndarray) -> NativeHeads:
+        """Valid as long as this head and the arrays."""
+        self.logits(np.zeros_like(self._logits), 0)  # the first call gives the product its scratch
+        markov = ctypes.cast(self._panels.native.dspark_step_markov, ctypes.c_void_p)
+        own = ctypes.addressof(self._table), ctypes.addressof(self._work), self._work.y
+        sizes = self._panels.code, self._threads, len(of_hidden), *self._whole_panels
+        return NativeHeads(markov, *own, address_of(of_hidden), address_of(by_token), *sizes)
 
 
 def _confidence_parts(
@@ -158,7 +180,7 @@ def _confidence_parts(
     weight, bias = (as_floats(stored[name]).reshape(-1) for name in _CONFIDENCE)
     of_hidden, of_markov = np.split(weight, [config.hidden_size])
     by_token = as_floats(stored[_MARKOV_IN]) @ of_markov if len(of_markov) else np.zeros(config.vocab_size, np.float32)
-    return of_hidden, by_token + bias[0]
+    return of_hidden.astype(np.float64), by_token + bias[0]  # in doubles, C and numpy may add in any order
 
 
 class PackedContexts:

@@ -14,7 +14,7 @@ from functools import cache
 from dspark.native import kernels
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 8
+INTERFACE = 9
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
@@ -157,7 +157,7 @@ _SIGNATURES: Signatures = {
     "dspark_exchange_gather": ((_POINTER, _POINTER, _LONG), _INT),
     "dspark_step_only_multiply": ((_INT, _LONG, _INT), None),
     "dspark_step_read": ((_POINTER, _LONG, _INT), None),
-    "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, ctypes.POINTER(Product), _INT), _SIZE),
+    "dspark_step_markov": ((_INT, ctypes.POINTER(Matrix), _LONG, _POINTER, ctypes.POINTER(Product), _INT), _SIZE),
 }
 STEP = Library("step", INTERFACE, _SIGNATURES)
 

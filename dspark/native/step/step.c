@@ -17,7 +17,7 @@ static int has(const char *feature)
 #endif
 
 /* Raised whenever an argument or a structure changes its meaning; step_library.py asks for it. */
-#define INTERFACE 8
+#define INTERFACE 9
 
 enum { PLAIN, AVX2, AVX512, VNNI, DOTPROD, I8MM };
 extern const step_code step_plain, step_avx2, step_avx512, step_vnni, step_dotprod, step_i8mm;
@@ -72,8 +72,10 @@ EXPORT size_t dspark_step_product(int instructions, const product *p, int thread
 
 /* The Markov head: logits = base + the row of `table` for the token before, times p's weight. That row is left in p->x.
  */
-EXPORT size_t dspark_step_markov(int instructions, const matrix *table, int64_t previous, const product *p, int threads)
+EXPORT size_t dspark_step_markov(int instructions, const matrix *table, int64_t previous, const float *base, product *p,
+                                 int threads)
 {
+    p->base = base;
     step_codes[instructions]->read_column(table, previous, (float *)p->x);
     return dspark_step_product(instructions, p, threads);
 }

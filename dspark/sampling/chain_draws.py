@@ -1,0 +1,52 @@
+"""The rows and draws of a whole chain of drafts, in one call of `native/chain.c`."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Sequence
+from struct import pack
+
+import numpy as np
+
+from dspark import native
+from dspark.native.kernels import address_of, widest_sparse_row
+from dspark.sampling.dyadic import Int32s, PaddedRows
+
+
+class ChainDraws:
+    """For chains of up to `deepest` drafts. draft_ids: the target's id of each logit. Not thread-safe."""
+
+    def __init__(self, draft_ids: Int32s, deepest: int) -> None:
+        size = len(draft_ids)
+        self._deepest, self._widest = deepest, widest_sparse_row(size)
+        self._ids, self._scratch = np.array(draft_ids, np.int32), np.empty((3, size), np.uint64)
+        self._numbers = [(ctypes.c_int64 * (deepest + 1))() for _ in range(3)]
+        addresses = address_of(self._ids), address_of(self._scratch), *map(ctypes.addressof, self._numbers)
+        self._sampler = pack("5Pq", *addresses, size)
+
+    def draw(
+        self, outlook: int, anchor: int, shape: tuple[int, int], temperature: float, inputs: Sequence[int]
+    ) -> tuple[list[int], PaddedRows, list[int]] | None:
+        """Tokens, rows and confidences. None for dense and very wide rows, and where an outlook is no number.
+
+        outlook: the address of an `Outlook`. shape: depth and support. inputs: `Keys.inputs` of the first draft.
+        """
+        library, (depth, support), (chain, entries, confidences) = native.choice().library, shape, self._numbers
+        if library is None or not (0 < support <= self._widest and depth <= self._deepest and temperature > 0):
+            return None
+        # Fresh memory: the rows of all requests are held until their replies are written.
+        ids, counts = np.empty(shape, np.int32), np.empty(shape, np.int64)
+        chain[0] = anchor
+        refused = library.dspark_chain(
+            self._sampler,
+            outlook,
+            depth,
+            temperature,
+            support,
+            pack("6I", *inputs),
+            address_of(ids),
+            address_of(counts),
+        )
+        if refused:
+            return None
+        return chain[1 : depth + 1], PaddedRows(ids, counts, entries[:depth]), confidences[:depth]
