@@ -27,8 +27,7 @@ Invariants:
   numbers that an earlier round has used would bias it.
 - One draft is judged as in ``verify.verify_ratio``, up to the floor: within 2^-60.
 
-Since a <= N, w_(i+1) <= w_i M / c is known without a target row. Rows are made only while the number of some longer
-prefix is below that bound, which saves a fifth of them and changes no verdict.
+It needs every row of the proposal before it decides, where ``verify_ratio`` stops at the first rejection.
 
 Source: Sun et al., "Block verification accelerates speculative decoding" (2403.10444); the integer form and the proof
 for it are ours.
@@ -62,8 +61,11 @@ class Branch:
     row: Row
     grid: Grid
 
-    def extended(self, token: int, count: int) -> int:
-        """The weight of the prefix with a drafted token behind it, which has this count in the row."""
+    def extended(self, token: int) -> int:
+        """The weight of the prefix with a drafted token behind it. Raises RowError ``zero_at_token``."""
+        count = self.row.count(token)
+        if count == 0:
+            raise RowError(RowFault.ZERO_AT_TOKEN, f"token {token} has no count in its row")
         return self._weight_with(self._ticket(token), count)
 
     def keeps(self, u64: int) -> bool:
@@ -88,7 +90,7 @@ class Branch:
         return self._token_at(u64 * mass // self.grid.coin)
 
     def _ticket(self, token: int) -> int:
-        return self.tickets.item(token)
+        return int(self.tickets[token])
 
     @property
     def _held(self) -> int:
@@ -151,44 +153,29 @@ def verify_block(
     """
     if len(rows) != len(tokens):
         raise ValueError(f"{len(rows)} rows for {len(tokens)} drafted tokens; each token needs its own row")
-    rows = [rows[index] for index in range(len(tokens))]  # they may be made each time that they are read
-    counts = [row.count(token) for row, token in zip(rows, tokens, strict=True)]
-    if 0 in counts:
-        raise RowError(RowFault.ZERO_AT_TOKEN, f"token {tokens[counts.index(0)]} has no count in its row")
-    numbers, branches, weight = _Numbers(keys, anchor_position), [], grid.total
-    for index, row in enumerate(rows):
+    depth, branches, weight = len(rows), [], grid.total
+    for index, (row, token) in enumerate(zip(rows, tokens, strict=True)):
         branches.append(branch(weight, tickets_at(index), row, grid))
-        weight = branches[-1].extended(tokens[index], counts[index])
-        if not _may_be_kept(index + 1, weight, counts, numbers, grid):
-            break
+        weight = branches[-1].extended(token)
+        if weight == 0:
+            break  # nothing longer can be kept, so the rows behind it need not be made
     else:
-        coin = keys.draw64(Domain.BONUS, anchor_position + 1 + len(rows))
-        return Verdict(len(rows), bonus(tickets_at(len(rows)), coin, grid), Kind.BONUS)
-    kept = len(branches) - 1
-    while kept and not branches[kept].keeps(numbers[kept]):
-        kept -= 1
+        if _whole(weight, anchor_position + depth, keys, grid, depth):
+            coin = keys.draw64(Domain.BONUS, anchor_position + 1 + depth)
+            return Verdict(depth, bonus(tickets_at(depth), coin, grid), Kind.BONUS)
+    kept = _longest(branches, anchor_position, keys)
     coin = keys.draw64(Domain.CORRECTION, anchor_position + 1 + kept)
     return Verdict(kept, branches[kept].correction(coin), Kind.CORRECTION)
 
 
-class _Numbers(dict[int, int]):
-    """The number of each prefix by its length, which is that of its last draft's position. Each is drawn once."""
-
-    def __init__(self, keys: Draws, anchor_position: int) -> None:
-        self._keys, self._anchor_position = keys, anchor_position
-
-    def __missing__(self, length: int) -> int:
-        self[length] = number = self._keys.draw64(Domain.ACCEPTANCE, self._anchor_position + length)
-        return number
+def _whole(weight: int, last_position: int, keys: Draws, grid: Grid, depth: int) -> bool:
+    """Whether the whole proposal is kept, which has chance w / N; no drafts are always kept."""
+    return depth == 0 or keys.draw64(Domain.ACCEPTANCE, last_position) * grid.total < weight * grid.coin
 
 
-def _may_be_kept(length: int, weight: int, counts: Sequence[int], numbers: _Numbers, grid: Grid) -> bool:
-    """Whether the prefix of this length and weight, or a longer one, would have a chance if the target were certain of
-    all later drafts. For the whole proposal, this is whether it is kept."""
-    while weight:
-        if weight >= grid.total or numbers[length] * grid.total < weight * grid.coin:
-            return True
-        if length == len(counts):
-            break
-        length, weight = length + 1, weight * grid.mass // counts[length]
-    return False
+def _longest(branches: Sequence[Branch], anchor_position: int, keys: Draws) -> int:
+    """The longest prefix that its number keeps, short of the whole; prefix i has the number of draft i's position."""
+    for kept in range(len(branches) - 1, 0, -1):
+        if branches[kept].keeps(keys.draw64(Domain.ACCEPTANCE, anchor_position + kept)):
+            return kept
+    return 0

@@ -82,12 +82,12 @@ def test_no_drafts_are_a_plain_sample() -> None:
     assert verify_block(lambda _: one_hot_tickets(5, 4), [], [], 7, Keys(1, 0, 1)) == Verdict(0, 4, Kind.BONUS)
 
 
-def test_numbers_are_asked_only_where_they_decide() -> None:
+def test_numbers_are_asked_from_the_longest_prefix_down_and_once() -> None:
     recorder = Recorder(0)  # a coin of 0 keeps whatever has any weight
     target = [one_hot_tickets(5, 3), one_hot_tickets(5, 1), one_hot_tickets(5, 2)]
     verdict = verify_block(target.__getitem__, [greedy_row(3), greedy_row(1)], [3, 1], 10, recorder)
     assert verdict == Verdict(2, 2, Kind.BONUS)
-    assert recorder.asked == [(Domain.BONUS, 13)]
+    assert recorder.asked == [(Domain.ACCEPTANCE, 12), (Domain.BONUS, 13)]
 
     recorder = Recorder(0)
     verdict = verify_block(target.__getitem__, [greedy_row(3), greedy_row(0)], [3, 0], 10, recorder)
@@ -105,18 +105,6 @@ def test_rows_behind_a_weight_of_zero_are_not_made() -> None:
     verdict = verify_block(tickets_at, [greedy_row(1)] * 4, [1] * 4, 10, Keys(3, 0, 1))
     assert verdict == Verdict(0, 4, Kind.CORRECTION)
     assert asked == [0]
-
-
-@pytest.mark.parametrize(
-    ("number", "accepted", "rows_made"), [(2**62 - 1, 3, [0, 1, 2, 3]), (2**62, 0, [0])], ids=["below", "at"]
-)
-def test_rows_are_made_only_while_a_certain_target_could_keep_a_draft(number, accepted, rows_made) -> None:
-    """The weights are 1/16, 1/8 and 1/4: the last two are their bounds."""
-    target, asked = [np.array([TOTAL // 32, TOTAL // 32 * 31]), *[one_hot_tickets(2, 0)] * 3], []
-    row, recorder = Row(np.array([0, 1], np.int32), np.array([MASS // 2] * 2)), Recorder(number)
-    verdict = verify_block(lambda index: asked.append(index) or target[index], [row] * 3, [0] * 3, 10, recorder)
-    assert (verdict.accepted, asked) == (accepted, rows_made)
-    assert recorder.asked[:-1] == [(Domain.ACCEPTANCE, position) for position in (11, 12, 13)]
 
 
 def test_a_draft_without_a_count_is_refused() -> None:
@@ -145,7 +133,7 @@ def test_a_prefix_that_is_always_continued_has_nothing_to_correct() -> None:
     halves = np.array([TOTAL // 2, TOTAL // 2], dtype=np.int64)
     row = Row(np.array([0, 1], dtype=np.int32), np.array([MASS // 2, MASS // 2], dtype=np.int64))
     branch = Branch(TOTAL, halves, row, STANDARD)
-    assert branch.extended(0, MASS // 2) == branch.extended(1, MASS // 2) == TOTAL
+    assert branch.extended(0) == branch.extended(1) == TOTAL
     assert not branch.keeps(0)
     with pytest.raises(TicketError):
         branch.correction(0)

@@ -1,7 +1,7 @@
 """From target logits to committed tokens: judge a proposal, or sample without one.
 
 Greedy requests compare argmaxes, the others integer rows; no float crosses a decision. Rows are edited and processed
-one by one, as far as the judgement gets: token by token to the first rejection, as a block while a draft may hold.
+one by one, as far as the judgement gets: token by token to the first rejection, as a block to the last draft.
 A row that defines no distribution raises, which ends that request alone.
 """
 
