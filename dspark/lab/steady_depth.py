@@ -8,10 +8,12 @@ which it promises more tokens for its rows than the drafter. The simulator check
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from unittest import mock
 
+from dspark.sampling.stopping_rules import Load
+from dspark_proto import Lane
 from dspark_spark.engine import engine
 from dspark_spark.engine.pacing.depth import DepthPlanner, TurnTimes
 
@@ -25,6 +27,14 @@ class SteadyPlanner(DepthPlanner):
 
     def timed(self, turn: TurnTimes) -> None:
         """The machine's times are not looked at."""
+
+    def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
+        """An empty plan would stand for many turns. Whether one comes depends on how requests happen to be batched."""
+        depths = super()._depths(limits, rates, load)
+        if self._kind.planned:
+            return depths
+        self._kind.planned, self._kind.unplanned = True, 0
+        return {slot: min(limit, 1) for slot, (_, limit) in limits.items()}
 
 
 @contextmanager
