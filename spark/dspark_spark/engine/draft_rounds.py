@@ -29,6 +29,9 @@ DEAR_ROW = 0.3
 which then look for no copies."""
 DEAR_TURNS = 15
 """`PLAIN_TURNS` where rows are dear and several requests decode: a copy found late loses little there."""
+DIP_TURNS = 3
+"""Turns for which a rest outlasts a fall in the load. A client's next request often follows its last at once, and for
+the round between them a worker would have to take in the text of all the others."""
 
 
 class DraftRounds:
@@ -52,6 +55,7 @@ class DraftRounds:
         self.under_way: list[GroupRound] = []
         self.resting = self.plain = self._dear = False
         self._plain_turns = self._dear_for = 0
+        self._dip_turns = self._rested_for = 0
         self._client, self._link = client, client.link if client else None
         self.deepest, self._groups, self._planner = depth, groups, planner
 
@@ -69,8 +73,13 @@ class DraftRounds:
         self.resting = bool(lanes and self._planner and not self._planner.begin(len(decoding), frozenset(lanes)))
         if lanes and joining and not self.expected([*decoding, *joining]):
             self.resting = True
-        self.plain = self.resting and self._plain_turns > 0
         requests = len(decoding) + len(joining)
+        if lanes and self._dip_turns and requests < self._rested_for:
+            self.resting, requests = True, self._rested_for
+            self._dip_turns -= 1
+        else:
+            self._dip_turns, self._rested_for = DIP_TURNS * self.resting, requests
+        self.plain = self.resting and self._plain_turns > 0
         if self._planner is not None and requests and (requests != self._dear_for or (self.resting and not self.plain)):
             self._dear, self._dear_for = self._planner.row_share(requests) > DEAR_ROW, requests
         most = DEAR_TURNS if self._dear and requests > 1 else PLAIN_TURNS

@@ -115,6 +115,33 @@ def test_a_rest_that_ends_just_before_a_request_does_goes_on_for_it(parts, monke
     assert (rig.answer(PROMPT, max_tokens=max_tokens).last.stats.drafted > 0) is drafts
 
 
+@pytest.fixture
+def resting_for_two(parts, monkeypatch):
+    """An engine that drafts for one request, but not for two."""
+    rig = adaptive(parts, flat, monkeypatch)
+    planner = rig.engine.core.planner
+    planner.begin(2, frozenset({Lane.GREEDY}))
+    planner._kind.account._rest_left = 500
+    return rig
+
+
+@pytest.mark.parametrize(("gap", "drafts"), [(1, False), (3, False), (4, True)])
+def test_a_rest_outlasts_short_gaps_between_the_requests_of_a_client(resting_for_two, gap, drafts) -> None:
+    rig = resting_for_two
+    long = rig.ask(PROMPT, max_tokens=60)
+    for _ in range(3):
+        rig.finish(rig.ask(PROMPT[::-1], max_tokens=4))
+        rig.turns(gap)
+    rig.finish(long, rig.ask(PROMPT[::-1], max_tokens=60))
+    assert (long.last.stats.drafted > 0) is drafts
+
+
+def test_a_request_that_finds_the_server_idle_inherits_no_rest(resting_for_two) -> None:
+    rig = resting_for_two
+    rig.finish(rig.ask(PROMPT, max_tokens=8), rig.ask(PROMPT[::-1], max_tokens=8))
+    assert rig.answer(PROMPT, max_tokens=4).last.stats.drafted > 0
+
+
 def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypatch) -> None:
     rig = adaptive(parts, flat, monkeypatch)
     core = rig.engine.core
