@@ -138,8 +138,8 @@ def test_a_rest_outlasts_short_gaps_between_the_requests_of_a_client(resting_for
 
 def test_a_request_that_finds_the_server_idle_inherits_no_rest(resting_for_two) -> None:
     rig = resting_for_two
-    rig.finish(rig.ask(PROMPT, max_tokens=8), rig.ask(PROMPT[::-1], max_tokens=8))
-    assert rig.answer(PROMPT, max_tokens=4).last.stats.drafted > 0
+    rig.finish(rig.ask(PROMPT, max_tokens=8), rig.ask(PROMPT[::-1], max_tokens=9))
+    assert rig.answer(PROMPT, max_tokens=3).last.stats.drafted > 0
 
 
 def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypatch) -> None:
