@@ -1,7 +1,7 @@
 """Read a GGUF: configuration, weights (as they are stored, or dequantised to fp32) and tokenizer metadata.
 
 Some families store q and k rows as llama.cpp's interleaved rotary wants them; they are put back to the half-split
-order here. Uses the `gguf` library for the container and the dequantisation; nothing is executed from the file.
+order here. Uses the `gguf` library for the dequantisation.
 """
 
 from __future__ import annotations
@@ -10,19 +10,17 @@ import importlib.util
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import gguf
 import numpy as np
-import numpy.typing as npt
-from gguf import GGUFValueType as _Type
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.files import gguf_config
+from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.tensor_names import gguf_parts
-from dspark.models.files.weight_files import gguf_files
 from dspark.models.shapes import target_shapes
 
 if TYPE_CHECKING:
@@ -72,107 +70,17 @@ def embedded_gguf() -> Path:
     return found[0]
 
 
-class _Reader(gguf.GGUFReader):
-    """The library's reader, with a quicker way to lists: it makes arrays for each item, and a vocabulary has 150,000.
-
-    lists: by the offset that stands in a field's last part, the items: numbers, or the bytes of strings.
-    """
-
-    def __init__(self, path: str) -> None:
-        self.lists: dict[int, list[Any]] = {}
-        super().__init__(path)
-
-    def contents(self, field: gguf.ReaderField) -> Any:
-        """What `field.contents()` gives."""
-        if field.types[:1] != [_Type.ARRAY] or self.byte_order == "S":
-            return field.contents()
-        items = self.lists[int(field.parts[-1][0])]
-        return [str(item, "utf-8") for item in items] if field.types[-1] == _Type.STRING else items
-
-    def _get_field_parts(
-        self, orig_offs: int, raw_type: int
-    ) -> tuple[int, list[npt.NDArray[Any]], list[int], list[_Type]]:
-        kind = int.from_bytes(self.data[orig_offs : orig_offs + 4].tobytes(), "little")
-        if raw_type != _Type.ARRAY or kind == _Type.ARRAY or self.byte_order == "S":
-            return super()._get_field_parts(orig_offs, raw_type)
-        begin = orig_offs + 12
-        count = int.from_bytes(self.data[orig_offs + 4 : begin].tobytes(), "little")
-        if kind == _Type.STRING:
-            items, end = _strings(self.data.data, begin, count)
-        else:
-            numbers = self._get(begin, self.gguf_scalar_to_np[_Type(kind)], count)
-            items, end = numbers.tolist(), begin + numbers.nbytes
-        self.lists[orig_offs] = items
-        return end - orig_offs, [np.array([orig_offs])], [0], [_Type.ARRAY, _Type(kind)]
-
-    def _get(self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None) -> npt.NDArray[Any]:
-        if self.byte_order == "S":
-            return super()._get(offset, dtype, count, override_order)
-        return np.frombuffer(self.data, dtype, int(count), int(offset))
-
-
-def _strings(data: memoryview, begin: int, count: int) -> tuple[list[bytes], int]:
-    """`count` strings, each behind its length, and where they end. Raises ValueError where the file ends first."""
-    items = []
-    for _ in range(count):
-        text = begin + 8
-        begin = text + int.from_bytes(data[text - 8 : text], "little")
-        if begin > len(data):
-            raise ValueError("it ends in the middle of a list")
-        items.append(bytes(data[text:begin]))
-    return items, begin
-
-
-def gguf_paths(path: Path) -> list[Path]:
-    """The file, or all parts of a split one. Raises ModelConfigError where one is missing."""
-    paths = [path.with_name(name) for name in gguf_files(path.name)]
-    for part in paths:
-        if not part.is_file():
-            raise ModelConfigError(f"{part} is missing: fetch all {len(paths)} parts of the GGUF into one directory")
-    return paths
-
-
-def _read(path: Path) -> _Reader:
-    try:
-        return _Reader(str(path))
-    except ValueError as error:
-        raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
-
-
 class GgufFile:
-    """An opened GGUF file. Of a split one, the first part has the metadata and every part some of the tensors."""
+    """A GGUF as a model of one of the families."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        parts = [_read(part) for part in gguf_paths(path)]
-        self._reader, self._tensors = parts[0], [tensor for part in parts for tensor in part.tensors]
-        if (count := self._optional("split.count", 0) or 1) != len(parts):
-            raise ModelConfigError(
-                f"{path}: split.count is {count}: its parts must have their names, NAME-00001-of-{count:05}.gguf and on"
-            )
-        names = {tensor.name for tensor in self._tensors}
-        if count > 1 and not len(names) == len(self._tensors) == self._optional("split.tensors.count", len(names)):
-            raise ModelConfigError(f"{path}: the parts do not hold each tensor once: fetch all of them again")
-        self._architecture = self._text("general.architecture")
+        self._file = GgufContainer(path)
+        self._architecture = str(self._file.required("general.architecture"))
         self._family = families.of_gguf(self._architecture)
 
-    def _field(self, name: str) -> Any:
-        field = self._reader.fields.get(name)
-        if field is None:
-            raise ModelConfigError(f"the GGUF metadata lacks {name}")
-        return self._reader.contents(field)
-
-    def _text(self, name: str) -> str:
-        return str(self._field(name))
-
-    def _optional(self, name: str, default: Any) -> Any:
-        field = self._reader.fields.get(name)
-        return default if field is None else self._reader.contents(field)
-
     def config(self) -> DecoderConfig:
-        prefix = f"{self._architecture}."
-        metadata = {key.removeprefix(prefix): self._field(key) for key in self._reader.fields if key.startswith(prefix)}
-        config = gguf_config.read(self._family, metadata, {tensor.name: tensor for tensor in self._tensors})
+        config = gguf_config.read(self._family, self._file.under(f"{self._architecture}."), self._file.tensors)
         # Further biases and experts change the arithmetic: a model without them is another model.
         known = target_shapes(config)
         for name, tensor, _ in self._parts(config):
@@ -180,13 +88,13 @@ class GgufFile:
                 raise ModelConfigError(f"the GGUF's tensor {tensor.name} is not supported in {self._architecture}")
         return replace(
             config,
-            bos_id=self._optional("tokenizer.ggml.bos_token_id", None),
-            eos_ids=(int(self._field("tokenizer.ggml.eos_token_id")), *self._other_eos_ids()),
+            bos_id=self._file.optional("tokenizer.ggml.bos_token_id", None),
+            eos_ids=(int(self._file.required("tokenizer.ggml.eos_token_id")), *self._other_eos_ids()),
         )
 
     def _token_ids(self, names: dict[str, str]) -> dict[str, int]:
         """Ids that the file has under `tokenizer.ggml.KEY_token_id`; `names` gives each KEY the name that comes out."""
-        found = {name: self._optional(f"tokenizer.ggml.{key}_token_id", None) for key, name in names.items()}
+        found = {name: self._file.optional(f"tokenizer.ggml.{key}_token_id", None) for key, name in names.items()}
         return {name: int(token) for name, token in found.items() if token is not None}
 
     def _other_eos_ids(self) -> tuple[int, ...]:
@@ -194,27 +102,27 @@ class GgufFile:
 
     def tokenizer(self) -> GgufTokenizer:
         """Tokenizer metadata."""
-        model = self._text("tokenizer.ggml.model")
+        model = str(self._file.required("tokenizer.ggml.model"))
         return GgufTokenizer(
-            tokens=list(self._field("tokenizer.ggml.tokens")),
-            merges=list(self._field("tokenizer.ggml.merges")) if model == "gpt2" else [],
-            scores=list(self._field("tokenizer.ggml.scores")) if model == "llama" else [],
-            token_types=list(self._field("tokenizer.ggml.token_type")),
-            pre=str(self._optional("tokenizer.ggml.pre", "default")),
-            chat_template=str(self._optional("tokenizer.chat_template", "")),
-            bos_id=self._optional("tokenizer.ggml.bos_token_id", None),
-            eos_id=int(self._field("tokenizer.ggml.eos_token_id")),
+            tokens=list(self._file.required("tokenizer.ggml.tokens")),
+            merges=list(self._file.required("tokenizer.ggml.merges")) if model == "gpt2" else [],
+            scores=list(self._file.required("tokenizer.ggml.scores")) if model == "llama" else [],
+            token_types=list(self._file.required("tokenizer.ggml.token_type")),
+            pre=str(self._file.optional("tokenizer.ggml.pre", "default")),
+            chat_template=str(self._file.optional("tokenizer.chat_template", "")),
+            bos_id=self._file.optional("tokenizer.ggml.bos_token_id", None),
+            eos_id=int(self._file.required("tokenizer.ggml.eos_token_id")),
             other_eos_ids=self._other_eos_ids(),
             other_tokens=self._token_ids(_NAMED_TOKENS),
             model=model,
-            add_bos=self._optional("tokenizer.ggml.add_bos_token", None),
-            add_eos=self._optional("tokenizer.ggml.add_eos_token", False),
-            add_space_prefix=self._optional("tokenizer.ggml.add_space_prefix", True),
+            add_bos=self._file.optional("tokenizer.ggml.add_bos_token", None),
+            add_eos=self._file.optional("tokenizer.ggml.add_eos_token", False),
+            add_space_prefix=self._file.optional("tokenizer.ggml.add_space_prefix", True),
             architecture=self._architecture,
         )
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, slice]]:
-        for tensor in self._tensors:
+        for tensor in self._file.tensors.values():
             if tensor.name not in gguf_config.ROPE_TENSORS:
                 for name, rows in gguf_parts(tensor.name, config, self._family.gguf_renamed).items():
                     yield name, tensor, rows
@@ -223,8 +131,7 @@ class GgufFile:
         """(Hugging Face name, tensor as it lies in the file) pairs."""
         for name, tensor, rows in self._parts(self.config()):
             if only is None or name in only:
-                shape = tuple(int(n) for n in reversed(tensor.shape))
-                whole = StoredTensor(int(tensor.tensor_type), _bytes(tensor.data), shape, self._family.gguf_paired)
+                whole = replace(self._file.stored(tensor.name), paired=self._family.gguf_paired)
                 yield name, whole.rows(rows)
 
     def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
@@ -250,10 +157,6 @@ def _dequantised(tensor: StoredTensor) -> np.ndarray:
         rows = slice(first, first + _ROWS_AT_ONCE)
         values[rows] = as_floats(tensor.rows(rows))
     return values
-
-
-def _bytes(data: np.ndarray) -> np.ndarray:
-    return data.reshape(len(data), -1).view(np.uint8) if data.ndim > 1 else data.view(np.uint8)
 
 
 def _half_split(weight: Tensor, heads: int) -> Tensor:

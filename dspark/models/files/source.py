@@ -20,7 +20,8 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, read_json
 from dspark.models.families.family import Family
 from dspark.models.files import hub, safetensors_file, tensor_names
-from dspark.models.files.gguf_source import GgufFile, embedded_gguf, gguf_paths
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, weight_files
 from dspark.models.text import tokenizer as tokenizers
