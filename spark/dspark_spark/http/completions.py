@@ -33,7 +33,7 @@ from dspark_spark.http.reading import Reading
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, prompt_room, sampling_params
+from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, sampling_params
 from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, frames
@@ -78,7 +78,7 @@ class CompletionRoutes:
         job = await self._prepared(fields, conversation)
         last = conversation.messages[-1]
         echo = last["content"] if fields.echo and last["role"] == "assistant" else ""
-        return await self._answer(request, fields, head, ChatReply(head, fields, job.reading, echo), job)
+        return await self._answer(request, fields, head, ChatReply(head, fields, job.params, job.reading, echo), job)
 
     async def respond(self, request: Request) -> Response:
         """Answer a conversation in the form of the Responses API; nothing is stored."""
@@ -137,7 +137,7 @@ class CompletionRoutes:
         params, constraint = await self._params(fields, self.engine.max_context), constraint_of(fields)
         if constraint is not None:
             conversation = replace(conversation, answer_schema=constraint.schema)
-        prompt = await asyncio.to_thread(self._prompt, fields, conversation, params.max_tokens)
+        prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
         offer, thinking = conversation.offer, self._thinking(conversation, prompt)
         grammar, form, shown = None, None, dict(params.shown_tokens)
         unenforced: Sequence[str] = ()
@@ -156,10 +156,10 @@ class CompletionRoutes:
         params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope)
         return _Job([prompt], params, [*conversation.passed_over, *unenforced], reading)
 
-    def _prompt(self, fields: GenerationFields, conversation: Conversation, budget: int) -> Ids:
+    def _prompt(self, fields: GenerationFields, conversation: Conversation, params: SamplingParams) -> Ids:
         context = self.engine.max_context
         if conversation.drops_oldest:
-            conversation = conversation.latest(self.tokenizer, self.dialect, context, prompt_room(budget, context))
+            conversation = conversation.latest(self.tokenizer, self.dialect, context, params)
         return conversation.prompt(self.tokenizer, self.dialect, context, fields.truncate_prompt_tokens is not None)
 
     def _thinking(self, conversation: Conversation, prompt: Ids) -> Thinking | None:

@@ -8,9 +8,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from dspark_spark.engine.api import SamplingParams
 from dspark_spark.http.errors import ApiError, bad_request, clip
-from dspark_spark.http.messages import PlainMessage, plain_messages, present
+from dspark_spark.http.messages import PlainMessage, joined, plain_messages, present
 from dspark_spark.http.prompts import Ids, check_size, most_bytes, not_empty, text_end
+from dspark_spark.http.sampling_parameters import prompt_room
 from dspark_spark.http.schema import Message, TemplateFields, ToolChoice
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
@@ -39,8 +41,10 @@ class Conversation:
     drops_oldest: bool = False
     passed_over: Sequence[str] = ()
 
-    def latest(self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, room: int) -> Conversation:
-        """Without as many of its oldest messages as it takes to fit `room` tokens, or without all that can go.
+    def latest(
+        self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, params: SamplingParams
+    ) -> Conversation:
+        """Without as many of its oldest messages as it takes to leave room for an answer, or without all that can go.
 
         System messages stay, a result goes with its call, and what is left begins with a question.
         """
@@ -52,18 +56,21 @@ class Conversation:
             system = [one for one in earlier if one["role"] == "system"]
             return replace(self, messages=[*system, *question, *messages[start:]])
 
-        def fits(start: int) -> bool:
+        def length(start: int) -> int:
             try:
-                return len(since(start).prompt(tokenizer, dialect, max_context)) <= room
+                return len(since(start).prompt(tokenizer, dialect, max_context))
             except ApiError as error:
                 if error.body.error.code != "context_length_exceeded":
                     raise
-                return False
+                return max_context
 
         starts = [index for index, one in enumerate(messages) if one["role"] in ("user", "assistant")]
-        if not starts or fits(0):
+        if not starts or (whole := length(0)) <= prompt_room(params, max_context):
             return self
-        return since(starts[bisect_left(starts, True, hi=len(starts) - 1, key=fits)])
+        room = prompt_room(params, max_context, fixed=length(starts[-1]))
+        if whole <= room:
+            return self
+        return since(starts[bisect_left(starts, True, hi=len(starts) - 1, key=lambda start: length(start) <= room)])
 
     def prompt(self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, truncated: bool = False) -> Ids:
         """truncated: only the end will be used, so that a text of any length will do. Raises ApiError 400."""
@@ -108,7 +115,7 @@ def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Co
             box.passed_over.append(f"tools[{index}]")
     effort = fields.reasoning_effort
     return Conversation(
-        plain_messages(messages),
+        joined(plain_messages(messages), ("assistant",)),
         box.offer(*_chosen(choice), fields.parallel_tool_calls),
         fields.chat_template_kwargs or {},
         add_generation_prompt=fields.add_generation_prompt is not False and not continues,

@@ -1,9 +1,11 @@
-"""The engine's log probabilities in the shapes of the routes: one entry for each token that counts in usage."""
+"""The engine's log probabilities in the shapes of the routes, and which of them belong to a message."""
 
 from __future__ import annotations
 
 import codecs
-from collections.abc import Sequence
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from dspark_spark.engine.api import TokenLogprob
@@ -22,6 +24,36 @@ class TextOffsets:
         before = self._count
         self._count += len(self._decoder.decode(piece))
         return before
+
+    @property
+    def reach(self) -> int:
+        """The characters so far, with one that has only begun."""
+        return self._count + bool(self._decoder.getstate()[0])
+
+
+class PlacedLogprobs:
+    """One choice's logprobs, each kept until the parser knows which part of the answer its token's text is in."""
+
+    def __init__(self, tokenizer: ChatTokenizer, shown: Mapping[int, bytes]) -> None:
+        self._tokenizer, self._shown = tokenizer, shown
+        self._offsets = TextOffsets()
+        self._waiting: deque[tuple[int, int, TokenLogprob]] = deque()
+
+    def add(self, entries: Sequence[TokenLogprob]) -> None:
+        for entry in entries:
+            piece = self._shown.get(entry.token_id) or self._tokenizer.decode_bytes((entry.token_id,))
+            start = self._offsets.take(piece)
+            # A token without text, such as EOS, goes with the character that would come next.
+            self._waiting.append((start, max(start + 1, self._offsets.reach), entry))
+
+    def take(self, start: int, end: float = math.inf) -> list[TokenLogprob]:
+        """Those not yet taken whose tokens overlap these characters of the text. Earlier ones are dropped."""
+        taken = []
+        while self._waiting and self._waiting[0][0] < end:
+            _, token_end, entry = self._waiting.popleft()
+            if token_end > start:
+                taken.append(entry)
+        return taken
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
+from itertools import groupby
 from typing import Any, TypeVar
 
 from pydantic_core import from_json
@@ -44,9 +45,32 @@ def _plain(message: Message, path: str) -> PlainMessage:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
         plain["tool_calls"] = [_earlier(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)]
-    if thought := message.reasoning or message.reasoning_content:
+    # Clients send one thought back under each name that they know.
+    if thought := lines(dict.fromkeys([message.reasoning, message.reasoning_content, plain.get(THOUGHT)])):
         plain[THOUGHT] = thought
     return plain
+
+
+def joined(messages: Iterable[PlainMessage], roles: Container[str]) -> list[PlainMessage]:
+    """Neighbours that share one of these roles become one message, with all their texts, thoughts and calls."""
+    turns: list[PlainMessage] = []
+    for role, group in groupby(messages, lambda message: message["role"]):
+        run = list(group)
+        if role not in roles:
+            turns += run
+            continue
+        turn: PlainMessage = {"role": role, "content": lines(message["content"] for message in run)}
+        if calls := [call for message in run for call in message.get("tool_calls", ())]:
+            turn["tool_calls"] = calls
+        if thought := lines(message.get(THOUGHT) for message in run):
+            turn[THOUGHT] = thought
+        turns.append(turn)
+    return turns
+
+
+def lines(texts: Iterable[str | None]) -> str:
+    """Those that are not empty, each on a line of its own."""
+    return "\n".join(filter(None, texts))
 
 
 def _earlier(call: EarlierCall, path: str) -> dict[str, Any]:

@@ -38,14 +38,20 @@ class Reading:
 
 
 class AnswerParser:
-    """One choice's text, however it is cut."""
+    """One choice's text, however it is cut. answer_start: the characters so far of thought, marks and gap."""
 
     def __init__(self, reading: Reading) -> None:
         self.calls = CallParser(reading.calls)
+        self.answer_start = 0
         self._place = reading.thinking.start if reading.thinking else ANSWER
+
+    @property
+    def phase(self) -> Phase:
+        return self._place.phase
 
     def push(self, text: str, is_last: bool) -> Parsed:
         before, answer = self._split(text, is_last)
+        self.answer_start += sum(len(stretch) for _, stretch in before)
         thought = "".join(stretch for phase, stretch in before if phase is Phase.THOUGHT)
         return Parsed(thought, *self.calls.push(answer, is_last))
 

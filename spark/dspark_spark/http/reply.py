@@ -13,16 +13,17 @@ from dataclasses import dataclass
 
 from msgspec import UNSET, UnsetType
 
-from dspark_spark.engine.api import Delta, TokenLogprob
+from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http import chunks
 from dspark_spark.http.chunks import Answer, Choice
 from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
-from dspark_spark.http.logprobs import LogprobShapes, TextOffsets
+from dspark_spark.http.logprobs import LogprobShapes, PlacedLogprobs, TextOffsets
 from dspark_spark.http.messages import custom_input
 from dspark_spark.http.reading import AnswerParser, Reading
 from dspark_spark.http.schema import ChatRequest, ChoiceFields, CompletionRequest
 from dspark_spark.http.stream import DONE, event
+from dspark_spark.http.thinking import Phase
 from dspark_spark.http.tokenizer import spelled
 from dspark_spark.http.tools.parser import Call, CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
@@ -135,11 +136,16 @@ class ChatReply(ChoicesReply):
     whole_object = "chat.completion"
     chunk_object = "chat.completion.chunk"
 
-    def __init__(self, head: ReplyHead, fields: ChatRequest, reading: Reading, echo: str) -> None:
+    def __init__(
+        self, head: ReplyHead, fields: ChatRequest, params: SamplingParams, reading: Reading, echo: str
+    ) -> None:
         super().__init__(head, fields)
         self._parsers: dict[int, AnswerParser] = defaultdict(lambda: AnswerParser(reading))
         self._reading, self._shows_thought = reading, fields.include_reasoning is not False
         self._echo = echo
+        self._logprobs: dict[int, PlacedLogprobs] = defaultdict(
+            lambda: PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
+        )
 
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         parser, is_last = self._parsers[state.index], delta.finish_reason is not None
@@ -161,8 +167,17 @@ class ChatReply(ChoicesReply):
             new.reasoning = new.reasoning_content = thought
         choice.finish_reason = parser.calls.finish_reason(delta.finish_reason)
         if self._with_logprobs:
-            choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(delta.logprobs))
+            choice.logprobs = chunks.ChatLogprobs(self.head.shapes.chat(self._scored(state.index, delta)))
         return choice, bool(text or calls or new.reasoning)
+
+    def _scored(self, index: int, delta: Delta) -> Sequence[TokenLogprob]:
+        """The logprobs behind the thought; but a client that gets the ids of all tokens pairs them with these."""
+        if self._reading.thinking is None or self.fields.return_token_ids or self.fields.dspark_token_origins:
+            return delta.logprobs
+        parser, logprobs = self._parsers[index], self._logprobs[index]
+        logprobs.add(delta.logprobs)
+        is_known = parser.phase is Phase.ANSWER or delta.finish_reason is not None
+        return logprobs.take(parser.answer_start) if is_known else ()
 
     def _calls(self, pieces: list[CallPiece], latest: list[Call], is_last: bool) -> list[chunks.ToolCall]:
         """A custom tool's text is known when its call is complete, or cut off."""

@@ -132,15 +132,19 @@ def _logprob_count(request: GenerateRequest) -> int:
     return sum(tokens * (top + 1) for tokens, top in scored if top is not None)
 
 
-def prompt_room(budget: int, max_context: int) -> int:
-    """How long a prompt that is cut to fit may be. A budget of the whole context says nothing about the answer."""
-    return max_context - (max(1, budget) if budget < max_context else max_context // 4)
+def prompt_room(params: SamplingParams, max_context: int, fixed: int = 0) -> int:
+    """How long a prompt that is cut to fit may be. fixed: how many of its tokens cannot be cut.
+
+    `max_tokens` is only a limit, which clients set as high as they may, so it must not crowd out the history.
+    """
+    reserve = min(params.max_tokens, max_context // 4, (max_context - fixed) // 2)
+    return max(1, max_context - max(1, reserve, params.min_tokens))
 
 
 def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_context: int) -> Ids:
     count = fields.truncate_prompt_tokens
     if count == -1:
-        count = prompt_room(params.max_tokens, max_context)
+        count = prompt_room(params, max_context)
     return ids if count is None else ids[-count:]
 
 

@@ -21,7 +21,7 @@ import httpx
 import pytest
 
 from dspark.sampling.guidance import GrammarCompiler
-from dspark_spark.engine.api import Delta, GenerateRequest, SpeculationStats
+from dspark_spark.engine.api import Delta, GenerateRequest, SpeculationStats, TokenLogprob
 from dspark_spark.engine.text import TextStream
 from dspark_spark.http import EndpointSettings, build_app, make_server
 from dspark_spark.monitoring.metrics import Metrics
@@ -100,7 +100,7 @@ class ScriptedEngine:
         prompt = ByteChatTokenizer().decode_bytes(request.prompt_ids).decode()
         try:
             for step in self.scripts.get(prompt, self.script):
-                delta = await self._play(step, stream)
+                delta = await self._play(step, stream, request.params.logprobs is not None)
                 if delta is not None:
                     finished = delta.finish_reason is not None
                     yield delta
@@ -111,7 +111,7 @@ class ScriptedEngine:
                 self.aborted.append(request.request_id)
             self.running -= 1  # last, since tests wait for it
 
-    async def _play(self, step: Step, stream: TextStream) -> Delta | None:
+    async def _play(self, step: Step, stream: TextStream, scores: bool) -> Delta | None:
         if isinstance(step, float):
             await asyncio.sleep(step)
             return None
@@ -127,7 +127,9 @@ class ScriptedEngine:
         kept = tuple(step)[: pushed.kept_count]
         # The last token of a round is the target's own, those before it were drafted.
         origins = tuple(index < len(step) - 1 for index in range(len(kept)))
-        return Delta(pushed.text, kept, origins, pushed.finish_reason, pushed.stop_reason, stats=self.stats)
+        logprobs = tuple(TokenLogprob(token, -1.0, 1, ()) for token in kept if scores)
+        end = pushed.finish_reason, pushed.stop_reason
+        return Delta(pushed.text, kept, origins, *end, stats=self.stats, logprobs=logprobs)
 
 
 @dataclass(frozen=True)

@@ -153,7 +153,7 @@ def test_truncation_takes_a_text_of_any_length(endpoint):
     text = "é" * 5000 + "end"
     endpoint.complete(prompt=text, truncate_prompt_tokens=3)
     assert last_prompt(endpoint) == "end"
-    endpoint.chat(messages=[{"role": "user", "content": text}] * 2, truncate_prompt_tokens=-1, max_tokens=186)
+    endpoint.chat(messages=[{"role": "user", "content": text}] * 2, truncate_prompt_tokens=14)
     assert last_prompt(endpoint) == "end<assistant>"
 
 

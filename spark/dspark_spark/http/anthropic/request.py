@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
@@ -10,7 +11,7 @@ from pydantic import BeforeValidator, Field
 from dspark_spark.http import schema
 from dspark_spark.http.conversation import Conversation
 from dspark_spark.http.errors import bad_request
-from dspark_spark.http.messages import THOUGHT, PlainMessage, plain_call, plain_message, present
+from dspark_spark.http.messages import THOUGHT, PlainMessage, joined, plain_call, plain_message, present
 from dspark_spark.http.schema import StrictModel, optional
 from dspark_spark.http.tools.offer import Offered, Toolbox
 
@@ -116,9 +117,11 @@ class CountRequest(StrictModel):
     def as_conversation(self, sets_thoughts_apart: bool) -> Conversation:
         """A last message of the assistant is continued. Raises ApiError 400."""
         messages = _plain("system", self.system, "system") if self.system else []
-        for index, turn in enumerate(self.messages):
-            for message in _plain(turn.role, turn.content, f"messages[{index}].content"):
-                _append(messages, message)
+        # Messages of one role that follow each other are one turn in this API.
+        for role, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
+            parts = (part for index, turn in run for part in _plain(role, turn.content, f"messages[{index}].content"))
+            messages += sorted(parts, key=lambda part: part["role"] != "tool")
+        messages = joined(messages, ("system", "user", "assistant"))
         box = Toolbox()
         for index, tool in enumerate(self.tools or ()):
             path = f"tools[{index}]"
@@ -183,12 +186,3 @@ def _plain(role: str, blocks: Sequence[Block], path: str) -> list[PlainMessage]:
     message |= {"tool_calls": calls} if calls else {}
     message |= {THOUGHT: "\n".join(thoughts)} if thoughts else {}
     return results if results and not texts else [*results, message]
-
-
-def _append(messages: list[PlainMessage], message: PlainMessage) -> None:
-    """Messages of one role that follow each other are one turn in this API, and many templates want them so."""
-    last = messages[-1] if messages else None
-    if last is None or last["role"] != message["role"] or message["role"] == "tool" or "tool_calls" in last:
-        messages.append(message)
-    else:
-        last |= message | {"content": "\n".join(filter(None, [last["content"], message["content"]]))}

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import math
 import uuid
 from collections.abc import Sequence
 
 from msgspec import UNSET
 
 from dspark.finish_reasons import FINISH_LENGTH
-from dspark_spark.engine.api import Delta, SamplingParams
-from dspark_spark.http.chunks import TokenEntry
+from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
+from dspark_spark.http.logprobs import PlacedLogprobs
 from dspark_spark.http.messages import custom_input
 from dspark_spark.http.reading import AnswerParser, Reading
 from dspark_spark.http.reply import ReplyHead
@@ -29,6 +30,7 @@ from dspark_spark.http.responses.objects import (
 )
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.stream import event
+from dspark_spark.http.thinking import Phase
 from dspark_spark.http.tools.parser import CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 
@@ -43,7 +45,7 @@ class ResponseReply:
         self._numbers = itertools.count()
         self._text, self._thought = OutputText(), ReasoningText()
         self._arguments = ""  # of the latest call
-        self._unsent: list[TokenEntry] = []  # logprobs of tokens whose text is held back
+        self._logprobs = PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
         given = fields.model_dump(include={"text", "tools", "tool_choice"}, by_alias=True, exclude_none=True)
         choice = given.get("tool_choice", {"type": "auto"})
         self._response = ResponseObject(
@@ -68,11 +70,16 @@ class ResponseReply:
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
         is_last = delta.finish_reason is not None
         thought, text, pieces = self._parser.push(delta.text, is_last)
-        self._unsent += self._head.shapes.chat(delta.logprobs)
+        self._logprobs.add(delta.logprobs)
         events = self._add_thought(thought) if thought else b""
-        ends_message = is_last and not self._parser.calls.calls and (self._unsent or not self._response.output)
-        events += self._add_text(text) if text or ends_message else b""
-        return events + b"".join(map(self._add_call, pieces))
+        if text or (is_last and self._text.text):
+            logprobs = self._take_logprobs(len(text), is_last)
+            events += self._add_text(text, logprobs) if text or logprobs else b""
+        events += b"".join(map(self._add_call, pieces))
+        if is_last and not self._response.output:
+            has_thought = self._parser.answer_start or self._parser.phase is Phase.THOUGHT
+            events += self._add_thought("") if has_thought else self._add_text("", self._take_logprobs(0, is_last))
+        return events
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
         response, usage = self._response, usage_of(choices)
@@ -87,8 +94,7 @@ class ResponseReply:
             total_tokens=usage.total_tokens,
         )
         response.speculation, response.metrics = speculation_of(choices), metrics_of(choices, self._head.depth)
-        calls = self._parser.calls.calls
-        complete = calls[-1].complete if calls else response.status == "completed"
+        complete = self._is_complete(was_cut=response.status == "incomplete")
         return self._end_item(complete) + self._event(response.status, response=response)
 
     def failure(self, error: ApiError) -> bytes:
@@ -96,13 +102,28 @@ class ResponseReply:
         response.status = "failed"
         response.error = {"code": "server_error" if error.status >= 500 else "invalid_prompt", "message": str(error)}
         if response.output:
-            response.output[-1].status = "incomplete"
+            response.output[-1].status = "completed" if self._is_complete(was_cut=True) else "incomplete"
         return self._event("failed", response=response)
 
     def whole(self, choices: Sequence[ChoiceState]) -> ResponseObject:
         self.events(choices[0], choices[0].as_one_delta())
         self.closing(choices)
         return self._response
+
+    def _is_complete(self, was_cut: bool) -> bool:
+        """Whether the last item is. A text that was cut may have been cut behind it, in a mark or a call's frame."""
+        calls = self._parser.calls
+        if calls.calls:
+            return calls.calls[-1].complete
+        if isinstance(self._response.output[-1], OutputReasoning):
+            return not was_cut or self._parser.phase is not Phase.THOUGHT
+        return not was_cut or (calls.in_calls and bool(self._text.text))
+
+    def _take_logprobs(self, count: int, is_last: bool) -> list[TokenLogprob]:
+        """Those of the message's next `count` characters, and of the tokens that end it unless a call follows."""
+        start = self._parser.answer_start
+        is_all = is_last and not self._parser.calls.in_calls
+        return self._logprobs.take(start, math.inf if is_all else start + len(self._text.text) + count)
 
     def _add_thought(self, text: str) -> bytes:
         events = b""
@@ -113,13 +134,13 @@ class ResponseReply:
         self._thought.text += text
         return events + self._of_item("reasoning_text.delta", content_index=0, delta=text)
 
-    def _add_text(self, text: str) -> bytes:
+    def _add_text(self, text: str, entries: Sequence[TokenLogprob]) -> bytes:
         events, output = b"", self._response.output
         if not (output and isinstance(output[-1], OutputMessage)):
             message = OutputMessage(f"msg_{uuid.uuid4().hex}")
             events = self._begin_item(message) + self._of_item("content_part.added", content_index=0, part=self._text)
             message.content.append(self._text)
-        logprobs, self._unsent = self._unsent, []
+        logprobs = self._head.shapes.chat(entries)
         self._text.text += text
         self._text.logprobs += logprobs
         return events + self._of_item("output_text.delta", content_index=0, delta=text, logprobs=logprobs)
@@ -135,6 +156,8 @@ class ResponseReply:
         if isinstance(item, OutputCall) and piece.arguments:
             item.arguments = self._arguments
             events += self._of_item("function_call_arguments.delta", delta=piece.arguments)
+        elif isinstance(item, OutputCustomCall) and piece.call.complete:
+            item.input = custom_input(self._arguments)
         return events
 
     def _begin_item(self, item: OutputItem) -> bytes:

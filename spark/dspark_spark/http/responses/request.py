@@ -9,7 +9,16 @@ from pydantic import BeforeValidator, Field
 from dspark_spark.http import schema
 from dspark_spark.http.conversation import Conversation, unheard
 from dspark_spark.http.errors import unsupported_parameter
-from dspark_spark.http.messages import THOUGHT, PlainMessage, arguments_of, plain_call, plain_message, present
+from dspark_spark.http.messages import (
+    THOUGHT,
+    PlainMessage,
+    arguments_of,
+    joined,
+    lines,
+    plain_call,
+    plain_message,
+    present,
+)
 from dspark_spark.http.schema import StrictModel, optional
 from dspark_spark.http.tools.offer import CUSTOM_INPUT, Toolbox, full_name
 
@@ -151,15 +160,16 @@ class ResponseRequest(schema.GenerationFields):
         for index, item in enumerate(self.input):
             if item.type in _HOSTED:
                 box.passed_over.append(f"input[{index}]")
-            else:
-                _add(messages, item, f"input[{index}]")
+            elif message := _plain(item, f"input[{index}]"):
+                messages.append(message)
         present(messages or None, "input", "at least one message")
         effort, verbosity = (
             self.reasoning.effort if self.reasoning else None,
             self.text.verbosity if self.text else None,
         )
         return Conversation(
-            messages,
+            # Thoughts and calls are items of their own here; for a template they belong to the assistant's message.
+            joined(messages, ("assistant",)),
             box.offer(*(self.tool_choice or ResponseToolChoice(type="auto")).chosen(), self.parallel_tool_calls),
             self.chat_template_kwargs or {},
             "input",
@@ -175,7 +185,7 @@ def _offer(box: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = N
         box.passed_over.append(path)
         return
     name, namespace = present(tool.name, f"{path}.name", schema.NAMING), group.name if group else None
-    text = "\n".join(filter(None, [group.description if group else None, tool.description]))
+    text = lines([group.description if group else None, tool.description])
     if is_group and isinstance(tool, ResponseTool):
         for index, inner in enumerate(present(tool.tools, f"{path}.tools", schema.TOOLS)):
             _offer(box, inner, f"{path}.tools[{index}]", tool)
@@ -186,28 +196,21 @@ def _offer(box: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = N
         box.add_function(path, function, namespace)
 
 
-def _add(messages: list[PlainMessage], item: InputItem, path: str) -> None:
-    """Thoughts and calls are items of their own here; for a template they belong to the assistant's message."""
-    last = messages[-1] if messages else {}
+def _plain(item: InputItem, path: str) -> PlainMessage | None:
+    """None for a thought without text, such as one that another server has encrypted."""
     if item.type in (None, "message"):
-        message = plain_message(present(item.role, f"{path}.role"), item.content, f"{path}.content")
-        if item.role == "assistant" and THOUGHT in last and not last["content"] and "tool_calls" not in last:
-            last |= message
-        else:
-            messages.append(message)
-    elif item.type in ("reasoning", "thinking"):
-        if thought := plain_message("assistant", item.content, f"{path}.content")["content"]:
-            messages.append({"role": "assistant", "content": "", THOUGHT: thought})
-    elif item.type in _RESULTS:
+        return plain_message(present(item.role, f"{path}.role"), item.content, f"{path}.content")
+    if item.type in ("reasoning", "thinking"):
+        parts = plain_message("assistant", item.content, f"{path}.content")
+        thought = lines([parts.get(THOUGHT), parts["content"]])
+        return {"role": "assistant", "content": "", THOUGHT: thought} if thought else None
+    if item.type in _RESULTS:
         call_id = present(item.call_id, f"{path}.call_id")
-        messages.append(plain_message("tool", item.output, f"{path}.output") | {"tool_call_id": call_id})
-    elif item.type in _CALLS:
-        if last.get("role") != "assistant":
-            messages.append({"role": "assistant", "content": ""})
+        return plain_message("tool", item.output, f"{path}.output") | {"tool_call_id": call_id}
+    if item.type in _CALLS:
         name = full_name(item.namespace, present(item.name, f"{path}.name"))
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
         call = plain_call(present(item.call_id, f"{path}.call_id"), name, values)
-        messages[-1].setdefault("tool_calls", []).append(call)
-    else:
-        remedy = "send messages, reasoning, calls and their outputs, each whole: nothing is stored"
-        raise unsupported_parameter(f"{path}.type", remedy=remedy)
+        return {"role": "assistant", "content": "", "tool_calls": [call]}
+    remedy = "send messages, reasoning, calls and their outputs, each whole: nothing is stored"
+    raise unsupported_parameter(f"{path}.type", remedy=remedy)

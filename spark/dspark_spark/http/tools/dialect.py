@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Any
 
-from dspark_spark.http.messages import THOUGHT, PlainMessage
+from dspark_spark.http.messages import THOUGHT, PlainMessage, joined, lines
 from dspark_spark.http.tokenizer import ChatTokenizer, spelled
 from dspark_spark.http.tools.formats import FORMATS, HERMES, CallFormat
 from dspark_spark.http.tools.offer import Offered
@@ -35,12 +35,16 @@ _BEHIND_RESULTS = "Explain the result, unless you need more."
 
 @dataclass(frozen=True, slots=True)
 class ToolDialect:
-    """lists_tools, writes_calls, takes_system: what the template does. special: the format's special tokens."""
+    """lists_tools, writes_calls, takes_system: what the template does. special: the format's special tokens.
+
+    alternates: the template refuses two messages of the user in a row.
+    """
 
     form: CallFormat = HERMES
     lists_tools: bool = False
     writes_calls: bool = False
     takes_system: bool = True
+    alternates: bool = False
     special: Mapping[str, int] = field(default_factory=dict)
 
     @property
@@ -57,7 +61,9 @@ class ToolDialect:
         elif self.form.short_ids:
             messages = [_with_short_ids(message) for message in messages]
         elif self.form.between is None:
-            messages = [single for message in messages for single in _single_calls(message)]
+            messages = _single_calls(messages)
+        if self.alternates:
+            messages = joined(messages, ("user",))
         if not functions:
             return messages, {}
         text, variables = "" if answer is None else _IN_JSON.format(schema=_json(answer)), {}
@@ -89,15 +95,16 @@ def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = rendered(user, tools=tools)
     history = rendered(user, {"role": "assistant", "content": "", "tool_calls": [call]}, result, tools=tools)
+    alternates = not rendered(user, user)
     for form in FORMATS:
         if name in listing and name in form.first_head.findall(history):
             texts = {*form.literals, form.lead}
             special = {text: token for token, text in tokenizer.special_texts.items() if text in texts}
-            return ToolDialect(form, lists_tools=True, writes_calls=True, special=special)
+            return ToolDialect(form, lists_tools=True, writes_calls=True, alternates=alternates, special=special)
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     lists_tools = name in listing and '<tool_call>\n{"name"' in listing
     takes_system = name in rendered({"role": "system", "content": name}, user)
-    return ToolDialect(lists_tools=lists_tools, takes_system=takes_system)
+    return ToolDialect(lists_tools=lists_tools, takes_system=takes_system, alternates=alternates)
 
 
 def _listed(function: Offered) -> dict[str, Any]:
@@ -122,14 +129,28 @@ def _calls_as_text(messages: list[PlainMessage], behind_results: str) -> list[Pl
             text += f"\n{behind_results}" if behind_results and following not in ("tool", "user") else ""
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         before = written.pop()["content"] if previous == "tool" and role == "user" else ""
-        written.append({"role": role, "content": "\n".join(filter(None, [before, text, *calls]))})
+        written.append({"role": role, "content": lines([before, text, *calls])})
         written[-1] |= {THOUGHT: message[THOUGHT]} if THOUGHT in message else {}
         previous = message["role"]
     return written
 
 
-def _single_calls(message: PlainMessage) -> list[PlainMessage]:
-    return [{**message, "tool_calls": [call]} for call in message.get("tool_calls", ())] or [message]
+def _single_calls(messages: list[PlainMessage]) -> list[PlainMessage]:
+    """For a template that takes one call in a turn: each call is followed by its result, and the first has the text."""
+    exchanges: list[list[PlainMessage]] = []
+    unanswered: dict[str, list[list[PlainMessage]]] = {}
+    for message in messages:
+        if "tool_calls" in message:
+            unanswered = {}
+            for index, call in enumerate(message["tool_calls"]):
+                said = {"role": "assistant", "content": ""} if index else message
+                exchanges.append([said | {"tool_calls": [call]}])
+                unanswered.setdefault(call["id"], []).append(exchanges[-1])
+        elif message["role"] == "tool" and (waiting := unanswered.get(message["tool_call_id"])):
+            waiting.pop(0).append(message)
+        else:
+            exchanges.append([message])
+    return [message for exchange in exchanges for message in exchange]
 
 
 def _with_short_ids(message: PlainMessage) -> PlainMessage:

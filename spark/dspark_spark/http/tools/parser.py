@@ -63,7 +63,7 @@ class CallParser:
         self.calls: list[Call] = []
         self._form = form
         self._held = ""
-        self._in_calls = False
+        self.in_calls = False
         self._end = _ObjectEnd()
         self._taken: list[tuple[str, bool]] = []
 
@@ -73,8 +73,8 @@ class CallParser:
         self._held += text
         if form is None:
             return self._take(len(self._held)), []
-        message = "" if self._in_calls else self._message(form, is_last)
-        return message, self._pieces(form) if self._in_calls else []
+        message = "" if self.in_calls else self._message(form, is_last)
+        return message, self._pieces(form) if self.in_calls else []
 
     def stretches(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
         """Instead of `push`: the text itself, as far as it is known whether it is message or arguments, or frame."""
@@ -91,7 +91,7 @@ class CallParser:
         held = self._held
         find = re.match if form.first_only else re.search
         if found := find("|".join(map(re.escape, form.markers)), held):
-            self._in_calls = True
+            self.in_calls = True
             message = self._take(len(held[: found.start()].rstrip()))
             self._take(found.start() - len(message), is_frame=True)
             return message
