@@ -107,12 +107,8 @@ def test_the_checkpoint_holds_the_trained_weights(finished: TrainOptions) -> Non
 def test_the_report_has_its_four_plots(finished: TrainOptions) -> None:
     page = (finished.output / "report.html").read_text("utf-8")
     images = re.findall(r'<img alt="([^"]+)" src="data:image/png;base64,([^"]+)">', page)
-    assert [label for label, _ in images] == [
-        "loss",
-        "tokens per step",
-        "acceptance per position",
-        "calibration of the confidence head",
-    ]
+    titles = ["Loss", "Tokens per step", "Acceptance per position", "Confidence against acceptance"]
+    assert [label.removesuffix(", held out") for label, _ in images] == titles
     assert all(base64.b64decode(data).startswith(b"\x89PNG") for _, data in images)
     assert "Qwen3DSparkModel" in page
     assert page.count("<tr>") == 3

@@ -10,6 +10,7 @@ from typing import Annotated
 
 import typer
 
+from dspark import plots
 from dspark.app.commands.bench import Cases, Prompts, PromptSet
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
 
@@ -59,7 +60,7 @@ def peers(
     from dspark.lab.bench.peer_servers import Room, physical_cores
 
     if plot:
-        peers_plot.check_output(plot, "--plot")
+        plots.check_output(plot, "--plot")
     options = peers_benchmark.PeersOptions(
         llama_server,
         model,
@@ -88,7 +89,7 @@ def plot(
     """Draw saved results of `dspark bench peers` into one picture, with a panel for each."""
     from dspark.lab.bench import peers_plot
 
-    peers_plot.check_output(output, "--output")
+    plots.check_output(output, "--output")
     peers_plot.draw([peers_plot.read(file) for file in results], output)
 
 

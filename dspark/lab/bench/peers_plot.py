@@ -1,7 +1,7 @@
 """The picture of `dspark bench peers`: a panel for each result, and in it a pair of bars for each case.
 
 Prompts are read many times as fast as answers are written, so bars are scaled to the peer's and labelled with their
-rates. The picture has a ground of its own, and so reads the same on a light page and on a dark one.
+rates.
 """
 
 from __future__ import annotations
@@ -10,21 +10,20 @@ import json
 import textwrap
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from dspark import plots
 from dspark.errors import UserError
 from dspark.lab.bench.peers import chosen_cases
 from dspark.lab.bench.peers_report import OWN, OWN_ALONE
 from dspark.lab.bench.record import NOTABLE_CORES
 from dspark.lab.bench.report import three_quartiles
 
-FORMATS = (".svg", ".png")
-_OURS, _THEIRS, _INK, _FAINT = "#0969da", "#afb8c1", "#1f2328", "#59636e"
+_OURS, _THEIRS, _INK, _FAINT = plots.BLUE, plots.GREY, "#1f2328", "#59636e"
 _WIDTH, _LABELS, _ROW, _TITLE, _HEAD, _LINE = 9.0, 1.75, 0.52, 0.5, 0.5, 0.19
 """Inches: of the picture, the cases' names, a case, a panel's title, the heading, and a line of the caption."""
-_STYLE: Any = {"font.size": 10, "text.color": _INK, "svg.hashsalt": "dspark"}
+_STYLE: Any = {"font.size": 10, "text.color": _INK}
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,20 +68,9 @@ def read(file: Path) -> Panel:
         raise UserError(f"{file} is not what `dspark bench peers --json` prints ({error!r})") from None
 
 
-def check_output(file: Path, option: str) -> None:
-    """Before anything is measured. Raises UserError."""
-    if file.suffix.lower() not in FORMATS:
-        raise UserError(f"{option} {file}: give a file that ends in {' or '.join(FORMATS)}")
-    if not file.parent.is_dir():
-        raise UserError(f"{option} {file}: there is no folder {file.parent}")
-    if find_spec("matplotlib") is None:
-        raise UserError("the picture needs matplotlib: pip install 'dspark[train]'")
-
-
 def draw(panels: Sequence[Panel], file: Path) -> None:
     """Two panels stand side by side. Raises UserError."""
     import matplotlib
-    from matplotlib.figure import Figure
     from matplotlib.patches import Patch
 
     cases = list(dict.fromkeys(case for panel in panels for case in panel.pairs))
@@ -91,7 +79,7 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
     total = _HEAD + -(-len(panels) // columns) * (_TITLE + height) + _LINE * (len(caption) + 1.5)
     longest = max(max(pair.ours[2], pair.theirs[2]) / pair.theirs[1] for one in panels for pair in one.pairs.values())
     with matplotlib.rc_context(_STYLE):
-        figure = Figure(figsize=(_WIDTH, total), facecolor="white")
+        figure = plots.new_figure(_WIDTH, total, layout=None)
         inches = figure.dpi_scale_trans
         for number, panel in enumerate(panels):
             row, column = divmod(number, columns)
@@ -104,10 +92,7 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
         sides = [Patch(color=_OURS, label="dspark"), Patch(color=_THEIRS, label="llama.cpp")]
         figure.legend(handles=sides, loc="upper right", ncols=2, frameon=False, borderaxespad=1.0)
         figure.text(0.2, 0.15, "\n".join(caption), size=8.5, color=_FAINT, linespacing=1.5, transform=inches)
-        try:
-            figure.savefig(file, dpi=160, metadata={"Date": None})
-        except OSError as error:
-            raise UserError(f"{file}: {error.strerror}") from None
+        plots.save(figure, file)
 
 
 def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> None:

@@ -6,24 +6,16 @@ extra ``train``) and left out where it is not.
 
 from __future__ import annotations
 
-import base64
 import html
-import importlib.util
-import io
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from dspark import plots, tables
 from dspark.lab.proof.verdicts import ALPHA, Proof
 
 MARKDOWN, PAGE = "losslessness.md", "losslessness.html"
 Rows = list[tuple[str, ...]]
 Table = tuple[str, tuple[str, ...], Rows]
-_STYLE = (
-    "body{font:15px/1.5 system-ui,sans-serif;max-width:72rem;margin:2rem auto;padding:0 1rem;color:#222}"
-    "table{border-collapse:collapse;margin:1rem 0}td,th{border:1px solid #ccc;padding:.25rem .6rem;text-align:left;"
-    "vertical-align:top}th{background:#f3f3f3}h1 small{font-weight:400;color:#666}img{max-width:100%}"
-)
 
 
 def write(proof: Proof, directory: Path) -> list[Path]:
@@ -140,67 +132,45 @@ def as_markdown(proof: Proof) -> str:
     """The summary as markdown."""
     parts = ["# Losslessness", *_intro(proof)]
     for title, head, rows in _tables(proof):
-        lines = [_markdown_row(head), _markdown_row(["---"] * len(head)), *map(_markdown_row, rows)]
-        parts += [f"## {title}", "\n".join(lines)]
+        parts += [f"## {title}", tables.as_markdown([head, *rows])]
     return "\n\n".join(parts) + "\n"
-
-
-def _markdown_row(cells: Sequence[str]) -> str:
-    return "| " + " | ".join(cell.replace("|", "\\|").replace("\n", " ") for cell in cells) + " |"
 
 
 def as_page(proof: Proof) -> str:
     """The report as one HTML page, plots inside."""
     intro = "".join(f"<p>{html.escape(text).replace('**', '').replace('`', '')}</p>" for text in _intro(proof))
-    tables = "".join(_html_table(*table) for table in _tables(proof))
-    plots = "".join(f'<img alt="{name}" src="data:image/png;base64,{data}">' for name, data in _plots(proof))
-    title = "Losslessness of dspark"
-    return (
-        f'<!doctype html><html lang="en"><meta charset="utf-8"><title>{title}</title><style>{_STYLE}</style>'
-        f"<h1>{title} <small>{html.escape(proof.version)}</small></h1>{intro}{plots}{tables}</html>\n"
-    )
-
-
-def _html_table(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    def row(cells: Sequence[str], tag: str) -> str:
-        return "<tr>" + "".join(f"<{tag}>{html.escape(cell)}</{tag}>" for cell in cells) + "</tr>"
-
-    return f"<h2>{html.escape(title)}</h2><table>{row(head, 'th')}{''.join(row(r, 'td') for r in rows)}</table>"
+    sections = [(title, tables.as_html([head, *rows])) for title, head, rows in _tables(proof)]
+    return tables.html_page(f"Losslessness of dspark {proof.version}", intro + _plots(proof), sections)
 
 
 # --- plots -----------------------------------------------------------------------------------------------------------
 
 
-def _plots(proof: Proof) -> list[tuple[str, str]]:
-    """(what it shows, PNG in base64), none without matplotlib or without figures."""
-    if importlib.util.find_spec("matplotlib") is None or not proof.tests:
-        return []
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(11, 4), layout="constrained")
+def _plots(proof: Proof) -> str:
+    """As HTML; nothing without matplotlib or without figures."""
+    if not plots.available() or not proof.tests:
+        return ""
+    figure = plots.new_figure(11, 4)
     left, right = figure.subplots(1, 2)
     _plot_p_values(left, [test.trial.p for test in proof.tests])
     _plot_rates(right, proof)
-    buffer = io.BytesIO()
-    figure.savefig(buffer, format="png", dpi=110)
-    name = "p-values of all tests in order, and acceptance against sum min(p, q)"
-    return [(name, base64.b64encode(buffer.getvalue()).decode())]
+    return plots.inline(figure, "p-values of all tests in order, and acceptance against sum min(p, q)")
 
 
 def _plot_p_values(axes: Any, p_values: list[float]) -> None:
     """Ordered p-values against the uniform distribution that they have when everything is exact."""
     count = len(p_values)
-    axes.plot([0, 1], [0, 1], color="#999", linewidth=1)
-    axes.plot([(rank + 0.5) / count for rank in range(count)], sorted(p_values), "o", color="#1f6feb", markersize=4)
+    axes.plot([0, 1], [0, 1], color=plots.GREY, linewidth=1)
+    axes.plot([(rank + 0.5) / count for rank in range(count)], sorted(p_values), "o", color=plots.BLUE, markersize=4)
     axes.set(title="p-values of all tests", xlabel="expected quantile", ylabel="p-value", xlim=(0, 1), ylim=(0, 1))
 
 
 def _plot_rates(axes: Any, proof: Proof) -> None:
     places = [rate.place for rate in proof.rates]
     spread = [2 * (r.expected * (1 - r.expected) / r.drafts) ** 0.5 for r in proof.rates]
-    axes.errorbar(places, [rate.seen for rate in proof.rates], yerr=spread, fmt="o", color="#1f6feb", label="accepted")
+    axes.errorbar(places, [rate.seen for rate in proof.rates], yerr=spread, fmt="o", color=plots.BLUE, label="accepted")
     axes.plot(
-        places, [rate.expected for rate in proof.rates], "_", color="#d1242f", markersize=18, label="sum min(p, q)"
+        places, [rate.expected for rate in proof.rates], "_", color=plots.RED, markersize=18, label="sum min(p, q)"
     )
     axes.set(title="acceptance by place in the round", xlabel="draft", xticks=places, ylim=(0, 1))
     axes.legend()

@@ -1,0 +1,60 @@
+"""What all plots share. They need matplotlib (the extra `train`), which is imported only when one is drawn."""
+
+from __future__ import annotations
+
+import base64
+import html
+import importlib.util
+import io
+from pathlib import Path
+from typing import Any
+
+from dspark.errors import UserError
+
+FORMATS = (".svg", ".png")
+BLUE, RED, GREY = "#0969da", "#d1242f", "#afb8c1"
+
+
+def available() -> bool:
+    return importlib.util.find_spec("matplotlib") is not None
+
+
+def require(what: str) -> None:
+    """Raises UserError."""
+    if not available():
+        raise UserError(f"{what} needs matplotlib: pip install 'dspark[train]', then run again")
+
+
+def check_output(file: Path, option: str) -> None:
+    """Whether a picture can be written there; ask before anything is measured. Raises UserError."""
+    if file.suffix.lower() not in FORMATS:
+        raise UserError(f"{option} {file}: give a file that ends in {' or '.join(FORMATS)}")
+    if not file.parent.is_dir():
+        raise UserError(f"{option} {file}: there is no folder {file.parent}")
+    require("the picture")
+
+
+def new_figure(width: float, height: float, layout: Any = "constrained") -> Any:
+    """Sizes in inches. It has a ground of its own, and so reads the same on a light page and on a dark one."""
+    from matplotlib.figure import Figure
+
+    return Figure(figsize=(width, height), facecolor="white", layout=layout)
+
+
+def save(figure: Any, file: Path) -> None:
+    """The same figure gives the same bytes, so a committed picture changes only with its data. Raises UserError."""
+    import matplotlib
+
+    try:
+        with matplotlib.rc_context({"svg.hashsalt": "dspark"}):
+            figure.savefig(file, dpi=160, metadata={"Date": None})
+    except OSError as error:
+        raise UserError(f"{file}: {error.strerror}") from None
+
+
+def inline(figure: Any, description: str) -> str:
+    """An HTML image that needs no other file."""
+    buffer = io.BytesIO()
+    figure.savefig(buffer, format="png", dpi=110)
+    data = base64.b64encode(buffer.getvalue()).decode()
+    return f'<img alt="{html.escape(description)}" src="data:image/png;base64,{data}">'
