@@ -12,7 +12,7 @@ from typing import Annotated
 import typer
 
 from dspark.app import roles
-from dspark.app.commands.serving_bench import bench_features, bench_load
+from dspark.app.commands.serving_bench import AdaptiveDepth, bench_features, bench_load
 from dspark.app.options import (
     DEFAULT_SPECULATIVE,
     Copy,
@@ -64,6 +64,17 @@ Prompts = Annotated[
         "new code, and 'edit' ask to change a given text."
     ),
 ]
+_LinkMs = Annotated[
+    str,
+    typer.Option(help="Also measure remote workers, with and without work ahead, at these round trips in ms: 0,1,5."),
+]
+_Against = Annotated[
+    Path | None,
+    typer.Option(
+        help="Compare this build with another one instead, both with drafts: give its executable `dspark`, or an "
+        "environment or a checkout that has one."
+    ),
+]
 LONGEST_DELAY_MS = 500
 
 
@@ -94,32 +105,25 @@ def bench_spec(
     turns: Annotated[
         int, typer.Option(min=1, help="How often to measure a case with several requests or a long prompt.")
     ] = 3,
-    link_ms: Annotated[
-        str,
-        typer.Option(
-            help="Also measure remote workers, with and without work ahead, at these round trips in ms: 0,1,5."
-        ),
-    ] = "",
+    link_ms: _LinkMs = "",
+    against: _Against = None,
     max_tokens: Annotated[int, typer.Option(min=8, help="The tokens of each answer.")] = 128,
     max_context: MaxContext = 1024,
     copy: Copy = True,
-    adaptive_depth: Annotated[
-        bool,
-        typer.Option(
-            "--adaptive-depth/--fixed-depth",
-            help="Choose the number of drafts as `dspark serve` does, or always draft the most.",
-        ),
-    ] = True,
+    adaptive_depth: AdaptiveDepth = True,
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve` and `spark`, in one string.")] = "",
     as_json: Json = False,
 ) -> None:
     """Compare decoding with and without drafts on one server, through HTTP, by default at T = 0 and 1."""
+    from dspark.lab.bench import against as two_builds
     from dspark.lab.bench import speculation, speculation_report
     from dspark.lab.bench.cases import named_case
     from dspark.speculative import parse
 
     cases, delays_ms = [named_case(name) for name in dict.fromkeys(case or ())], _delays_ms(link_ms)
-    if not parse(speculative).enabled:
+    if against and delays_ms:
+        raise typer.BadParameter("two builds are compared with local drafters: leave it out", param_hint="--link-ms")
+    if not parse(speculative).enabled and not against:
         raise typer.BadParameter("without a drafter there is nothing to compare")
     every_role = ["--device", device, "--dtype", dtype, "--copy" if copy else "--no-copy"]
     depth = "--adaptive-depth" if adaptive_depth else "--fixed-depth"
@@ -137,8 +141,11 @@ def bench_spec(
         delays_ms=delays_ms,
         worker_arguments=[*every_role, *([] if adaptive_depth else ["--stop-below", "0"])],
     )
-    result = speculation.run(options, _progress)
-    typer.echo(json.dumps(result, indent=1) if as_json else speculation_report.as_table(result))
+    if against:
+        result, as_table = two_builds.run(options, two_builds.other_build(against), _progress), two_builds.as_table
+    else:
+        result, as_table = speculation.run(options, _progress), speculation_report.as_table
+    typer.echo(json.dumps(result, indent=1) if as_json else as_table(result))
 
 
 def bench_step(

@@ -13,6 +13,13 @@ from dspark.app.options import DEFAULT_SPECULATIVE, Json, Quantization, Speculat
 from dspark.app.settings import Decoding, Machine
 
 MaxTokens = Annotated[int, typer.Option(min=8, help="The tokens of each answer.")]
+AdaptiveDepth = Annotated[
+    bool,
+    typer.Option(
+        "--adaptive-depth/--fixed-depth",
+        help="Choose the number of drafts as `dspark serve` does, or always draft the most.",
+    ),
+]
 
 
 def _log(text: str) -> None:
@@ -30,13 +37,7 @@ def bench_features(
         int, typer.Option(min=256, help="The tokens of the prompt that tests the prefix cache.")
     ] = 1500,
     abandoned: Annotated[int, typer.Option(min=5, help="How many requests disconnect after their first token.")] = 1000,
-    adaptive_depth: Annotated[
-        bool,
-        typer.Option(
-            "--adaptive-depth/--fixed-depth",
-            help="Choose the number of drafts as `dspark serve` does, or always draft the most.",
-        ),
-    ] = True,
+    adaptive_depth: AdaptiveDepth = True,
     as_json: Json = False,
 ) -> None:
     """Measure what grammars and logprobs cost, what the prefix cache gains, and memory under abandoned requests."""

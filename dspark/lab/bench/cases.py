@@ -34,6 +34,11 @@ class Case:
     alone: bool = False
     prompt_set: str | None = None
 
+    @property
+    def one_by_one(self) -> bool:
+        """A turn is one prompt of a set."""
+        return self.streams == 1 and not self.prefill
+
 
 def named_case(name: str) -> Case:
     """`[SET_][REQUESTS_]tTEMPERATURE` or `prefill_TOKENS`. Raises UserError."""

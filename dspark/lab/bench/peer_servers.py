@@ -14,6 +14,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from dspark.app import cores
 from dspark.app.local_worker import free_port
@@ -35,6 +36,10 @@ class Room:
 
     slots: int
     context: int
+
+    def arguments(self, target: str) -> list[str]:
+        """For any role of ours."""
+        return ["--target", target, "--slots", str(self.slots), "--max-context", str(self.context)]
 
 
 class Server:
@@ -91,9 +96,18 @@ class DsparkServer(Server):
 
     ROLE = "serve"
 
-    def __init__(self, name: str, target: str, speculative: str, room: Room, arguments: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        name: str,
+        target: str,
+        speculative: str,
+        room: Room,
+        arguments: Sequence[str] = (),
+        program: Path | None = None,
+    ) -> None:
+        """program: the executable of another build."""
         words = [self.ROLE, "--port", "0", "--speculative-config", speculative, "--no-enable-prefix-caching"]
-        super().__init__(name, dspark_child(name, [*words, *arguments], target, room, "ready: "))
+        super().__init__(name, dspark_child(name, [*words, *room.arguments(target), *arguments], "ready: ", program))
 
     def _adapted(self, body: Mapping[str, object]) -> Mapping[str, object]:
         """With a salt of its own, a request gets nothing from an earlier one, in the drafter either."""
@@ -102,16 +116,20 @@ class DsparkServer(Server):
     def counters(self) -> dict[str, float]:
         return counters_at(self.url)
 
-    def dtype(self) -> str:
-        """What it really computes in: without its compiled pass, it falls back to fp32."""
-        return str(call(self.url, "/version")["engine"]["dtype"])
+    def facts(self) -> dict[str, Any]:
+        """Its version and model, and what it really computes in: without its compiled pass, it falls back to fp32."""
+        about, models = call(self.url, "/version"), call(self.url, "/v1/models")
+        return {**about["engine"], "version": about["version"], "model": models["data"][0]["id"]}
 
 
-def dspark_child(name: str, words: Sequence[str], target: str, room: Room, ready_prefix: str) -> Child:
-    """A role of ours. words: its command and further options."""
-    command = [sys.executable, "-m", "dspark.cli", words[0], "--target", target]
-    command += ["--slots", str(room.slots), "--max-context", str(room.context), *words[1:]]
-    return Child(name, command, ready_prefix, Path(os.devnull))
+def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Path | None = None) -> Child:
+    """A role of this build, or of the one whose executable is `program`.
+
+    Neither it nor its worker may import the other build: not from the working directory, nor through our PYTHONPATH.
+    """
+    command = [str(program)] if program else [sys.executable, "-m", "dspark.cli"]
+    environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
+    return Child(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
 
 
 def counters_at(url: str) -> dict[str, float]:

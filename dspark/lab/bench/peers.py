@@ -128,7 +128,7 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
                 continue
             own = DsparkServer(name, options.target, speculative, options.room, options.serve_arguments)
             turns.start(own)
-            dtype = own.dtype()
+            dtype = own.facts()["dtype"]
             prompts = Prompts(own.url, options.prompts, options.max_tokens, ignore_eos=True)
             for case in cases:
                 arms = [Arm(name, own), *(Arm(server.name, server) for server in plain)]

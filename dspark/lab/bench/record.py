@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,6 +13,8 @@ from dspark.lab.bench.streamed_completions import Answer
 
 NOTABLE_CORES = 0.1
 """Cores that an idle server, or other programs, may take before the table says so."""
+Shares = Sequence[tuple[float, float]]
+"""What each turn adds to the numerator and to the denominator of a figure, such as tokens and seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +39,19 @@ class Turn:
         rate = sum(answer.prompt_tokens for answer in answers) / max(firsts) if prefill else written / seconds
         decode_rate = (written - len(answers)) / (seconds - min(firsts))
         return Turn(rate, statistics.median(firsts), decode_rate, seconds, answers, counts)
+
+    def said(self, key: str) -> int:
+        """What the answers of a dspark server say of their drafts, in sum."""
+        return sum(answer.speculation[key] for answer in self.answers)
+
+    @property
+    def decoded(self) -> int:
+        """Tokens that steps brought: an answer's first one comes from its prefill."""
+        return sum(answer.completion_tokens - 1 for answer in self.answers)
+
+    @property
+    def steps(self) -> int:
+        return self.said("rounds") + self.said("target_only_steps")
 
 
 @dataclass
@@ -104,6 +120,27 @@ def ratios(ours: Sequence[Turn], theirs: Sequence[Turn], figure: str) -> list[fl
     """Of a field of `Turn`, inside each turn in which both sides have one."""
     pairs = ((getattr(a, figure), getattr(b, figure)) for a, b in zip(ours, theirs, strict=True))
     return [a / b for a, b in pairs if a and b]
+
+
+def pooled(shares: Shares) -> float | None:
+    """The figure of all turns together, rounded for a report; None without a denominator."""
+    above, below = map(sum, zip(*shares, strict=True))
+    return round(above / below, 3) if below else None
+
+
+def pooled_ratio(ours: Shares, theirs: Shares) -> tuple[float | None, float | None]:
+    """One pooled figure over another of the same turns, and the standard error of that; None where there is none.
+
+    The error is the delta method's. What a turn does to both sides alike, by its prompt or the machine, cancels in it.
+    """
+    turns = [(*own, *other) for own, other in zip(ours, theirs, strict=True)]
+    sums = [sum(column) for column in zip(*turns, strict=True)]
+    if not all(sums):
+        return None, None
+    ratio = sums[0] / sums[1] / (sums[2] / sums[3])
+    pulls = [a / sums[0] - b / sums[1] - c / sums[2] + d / sums[3] for a, b, c, d in turns]
+    error = round(ratio * statistics.stdev(pulls) * math.sqrt(len(turns)), 3) if len(turns) > 1 else None
+    return round(ratio, 3), error
 
 
 def median(values: Sequence[float]) -> float | None:

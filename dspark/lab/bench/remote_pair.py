@@ -55,9 +55,9 @@ class RemotePair(DsparkServer):
         self._metrics_port = ReservedPort()
         self._stack.callback(self._metrics_port.close)
         words = ["worker", "--listen", "plain+tcp://127.0.0.1:0", "--http-port", str(self._metrics_port.number)]
-        words += ["--threads", str(len(cores.worker)), *worker_arguments]
+        words += ["--threads", str(len(cores.worker)), *room.arguments(target), *worker_arguments]
         name = f"the worker of {name}"
-        self._worker = Server(name, dspark_child(name, words, target, room, READY_PREFIX))
+        self._worker = Server(name, dspark_child(name, words, READY_PREFIX))
 
     def start(self) -> None:
         self._stack.callback(self._worker.stop)

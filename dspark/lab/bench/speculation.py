@@ -20,7 +20,6 @@ from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.peer_servers import DsparkServer, Room
 from dspark.lab.bench.remote_pair import RemotePair, split_cores
 from dspark.lab.bench.speculation_report import ALONE, SPECULATIVE, result_of
-from dspark.lab.bench.streamed_completions import call
 from dspark.lab.bench.turns import Arm, Turns
 
 TARGET_ONLY = {"dspark_speculate": False}
@@ -54,6 +53,16 @@ class BenchOptions:
         context = max(self.max_context, *(case.prefill + WARM_UP_TOKENS for case in self.cases))
         return Room(max(case.streams for case in self.cases), context)
 
+    @property
+    def facts(self) -> dict[str, object]:
+        sizes = {"prompt_set": self.prompt_set, "prompts": self.prompts, "max_tokens": self.max_tokens}
+        return {"speculative_config": self.speculative, **sizes}
+
+    def prompts_for(self, server: DsparkServer) -> Prompts:
+        """A long prompt is answered: for a single token, no drafter would have to take it in."""
+        texts = PROMPT_SETS[self.prompt_set]
+        return Prompts(server.url, texts, self.max_tokens, ignore_eos=False, after_prefill=WARM_UP_TOKENS)
+
 
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
@@ -66,17 +75,12 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
         turns = Turns(stack, log)
         for server in dict.fromkeys(arm.server for arm in arms):
             turns.start(server)
-        facts = call(local.url, "/version")["engine"] | {"model": call(local.url, "/v1/models")["data"][0]["id"]}
-        texts = PROMPT_SETS[options.prompt_set]
-        # A long prompt is answered: for a single token, no drafter would have to take it in.
-        prompts = Prompts(local.url, texts, options.max_tokens, ignore_eos=False, after_prefill=WARM_UP_TOKENS)
+        facts, prompts = local.facts(), options.prompts_for(local)
         for case in options.cases:
-            one_by_one = case.streams == 1 and not case.prefill
-            count = min(options.prompts, len(prompts.texts(case))) if one_by_one else options.turns
+            count = min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.turns
             turns.measure(case, arms, prompts, count)
-    sizes = {"prompt_set": options.prompt_set, "prompts": options.prompts, "max_tokens": options.max_tokens}
     versus = {arm.name: arm.versus for arm in arms if arm.versus}
-    return {**facts, "speculative_config": options.speculative, **sizes, **result_of(turns.record, versus)}
+    return {**facts, **options.facts, **result_of(turns.record, versus)}
 
 
 def _remote_arms(options: BenchOptions) -> list[Arm]:

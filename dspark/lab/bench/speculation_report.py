@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from dspark.lab.bench.record import Record, Turn, median, ratios, remarks, shown
+from dspark.lab.bench.record import Record, Turn, median, pooled, ratios, remarks, shown
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.chaos.endpoint_view import Metrics
 
@@ -66,10 +66,9 @@ def _pooled_rate(turns: Sequence[Turn]) -> float:
 
 
 def _drafts(turns: Sequence[Turn]) -> dict[str, Any]:
-    """What the answers and the server's metrics say of speculation. An answer's first token comes from its prefill."""
+    """What the answers and the server's metrics say of speculation."""
     answers = [answer for turn in turns for answer in turn.answers]
-    said = {key: sum(a.speculation[key] for a in answers) for key in (*DRAFT_COUNTS, "rounds", "target_only_steps")}
-    steps = said["rounds"] + said["target_only_steps"]
+    said = {key: sum(turn.said(key) for turn in turns) for key in (*DRAFT_COUNTS, "rounds")}
     counts: Counter[str] = Counter()
     for turn in turns:
         counts.update(turn.counts)
@@ -80,7 +79,7 @@ def _drafts(turns: Sequence[Turn]) -> dict[str, Any]:
     hits, misses = grown.total("worker_ahead_hits_total"), grown.total("worker_ahead_misses_total")
     return {
         **{key: said[key] for key in DRAFT_COUNTS},
-        "tokens_per_step": round(sum(a.completion_tokens - 1 for a in answers) / max(1, steps), 3),
+        "tokens_per_step": pooled([(turn.decoded, turn.steps) for turn in turns]) or 0.0,
         "acceptance_per_position": accepted_at,
         "accepted_prediction_tokens": sum(answer.predicted_tokens for answer in answers),
         "ahead_hit_share": round(hits / (hits + misses), 3) if hits + misses else None,

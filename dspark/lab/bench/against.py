@@ -1,0 +1,86 @@
+"""`dspark bench spec --against`: this build over another one, both as served, with the same options and prompts.
+
+Sampled texts differ between the two, and their luck in acceptance is most of the error. So the speed is also split
+into its two factors, tokens a step and the time of a step, each with an error of its own. All turns are pooled, since
+a build's rests and lucky copies fall into few of them and a median would hide those.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from dspark import tables
+from dspark.errors import UserError
+from dspark.lab.bench.peer_servers import DsparkServer
+from dspark.lab.bench.record import Turn, pooled, pooled_ratio, remarks, shown
+from dspark.lab.bench.speculation import BenchOptions
+from dspark.lab.bench.turns import Arm, Turns
+
+THIS, OTHER = "this", "other"
+_FIGURES: dict[str, tuple[str, Callable[[Turn], tuple[float, float]]]] = {
+    "tok_s": ("tokens/s, whole request", lambda turn: (turn.rate * turn.seconds, turn.seconds)),
+    "decode_tok_s": ("tokens/s after the first", lambda turn: (turn.decoded, turn.decoded / (turn.decode_rate or 1))),
+    "tokens_per_step": ("tokens a step", lambda turn: (turn.decoded, turn.steps)),
+    "step_ms": ("ms a step", lambda turn: (1000 * sum(a.total_s - a.first_s for a in turn.answers), turn.steps)),
+    "drafted_per_step": ("drafts a step", lambda turn: (turn.said("drafted"), turn.steps)),
+    "ttft_ms": ("ms to the first token", lambda turn: (1000 * turn.first_s, 1)),
+}
+"""By key: what people read, and a turn's share of the numerator and of the denominator."""
+
+
+def other_build(path: Path) -> Path:
+    """The executable that is meant. Raises UserError."""
+    path = path.expanduser().absolute()
+    for file in (path, path / "bin/dspark", path / ".venv/bin/dspark"):
+        if os.path.isfile(file) and os.access(file, os.X_OK):
+            return file
+    raise UserError(
+        f"--against {path}: no dspark there that can be run: give the executable, an environment with bin/dspark, "
+        "or a checkout in which `make setup` has run"
+    )
+
+
+def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[str, Any]:
+    """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
+    served = options.target, options.speculative, options.room, [*options.arguments, *options.local_arguments]
+    ours, theirs = DsparkServer("this build", *served), DsparkServer(f"the other build ({other})", *served, other)
+    with ExitStack() as stack:
+        turns = Turns(stack, log)
+        turns.start(theirs)  # first, for it is the one that may refuse an option
+        turns.start(ours)
+        builds = {THIS: ours.facts(), OTHER: theirs.facts() | {"program": str(other)}}
+        prompts = options.prompts_for(ours)
+        for case in options.cases:
+            count = options.prompts if case.one_by_one else options.turns
+            turns.measure(case, [Arm(THIS, ours), Arm(OTHER, theirs)], prompts, count)
+    cases = {case: compared(arms[THIS], arms[OTHER]) for case, arms in turns.record.turns.items()}
+    return {"builds": builds, **options.facts, "cases": cases, **turns.record.shared_keys()}
+
+
+def compared(ours: Sequence[Turn], theirs: Sequence[Turn]) -> dict[str, dict[str, float | None]]:
+    """Every figure of both builds, and ours over theirs with its standard error."""
+    found = {}
+    for key, (_, shares) in _FIGURES.items():
+        this, other = [shares(turn) for turn in ours], [shares(turn) for turn in theirs]
+        ratio, error = pooled_ratio(this, other)
+        found[key] = {THIS: pooled(this), OTHER: pooled(other), "ratio": ratio, "error": error}
+    return found
+
+
+def as_table(result: Mapping[str, Any]) -> str:
+    """The same figures for people."""
+    lines = [f"{result['speculative_config']}, answers of up to {result['max_tokens']} tokens, through HTTP"]
+    for name, build in result["builds"].items():
+        where = f", {build['program']}" if "program" in build else ""
+        lines.append("{}: dspark {version}{}; {model} ({dtype}, {device})".format(name, where, **build))
+    for case, figures in result["cases"].items():
+        rows = [[f"{case}, {len(result['raw'][case][THIS]['tok_s'])} turns", THIS, OTHER, "ratio", "standard error"]]
+        for key, one in figures.items():
+            ratio = shown(one["ratio"], 3), shown(one["error"], 3)
+            rows.append([f"  {_FIGURES[key][0]}", shown(one[THIS]), shown(one[OTHER]), *ratio])
+        lines += ["", tables.as_columns(rows)]
+    return "\n".join([*lines, "", *remarks(result)])
