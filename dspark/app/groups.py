@@ -70,6 +70,7 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         roles.run_worker(settings)
         return
     from dspark import context_length
+    from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
     from dspark.identity import tokenizer_hash
     from dspark.models.shares import check_ranks
     from dspark_workers.server import find_drafter, follow
@@ -81,9 +82,10 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         memory = context_length.free_memory(machine.device, steady=not place.owns_group)
         length = context_length.of_drafter(kind, spec, loading, memory * place.memories(machine.device)).tokens
         machine, settings = replace(machine, max_context=length), replace(settings, length=length)
+    weights = spec.weights_digest(source.digest_whole_files) if isinstance(spec, CheckpointSpec) else None
     facts = {
         "--target (digest of its weights)": identity.target_identity,
-        "--drafter (digest of its weights)": identity.draft_identity,
+        "--drafter (digest of its weights)": weights or identity.draft_identity,
         "--drafter (digest of its config)": _digest(sizes),
         "--max-context": str(machine.max_context),
         "--draft-block-size": str(loading.block_size),

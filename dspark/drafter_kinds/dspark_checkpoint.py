@@ -7,8 +7,8 @@ from pathlib import Path
 
 from dspark.drafter_kinds.blocks import loading as blocks
 from dspark.drafter_kinds.blocks.network import BlockNetwork
+from dspark.drafter_kinds.handshake_name import handshake_name
 from dspark.drafter_kinds.kind import Drafter, Loading
-from dspark.identity import token_map_hash
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafters import drafter_config
 from dspark.models.drafters.drafter_config import DrafterConfig
@@ -21,23 +21,6 @@ from dspark.models.shares import Share
 from dspark_proto import Compatibility, Dtype
 
 METHOD = "dspark"
-
-_FIRST_MAP = bytes.fromhex("57bdeed392d255615d82b506e887d9a2daf4997f3d88287726108bb525c6c765")
-_PREDECESSORS = {
-    "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279": (
-        "3885fba2afc62036e04db2b79643bff7d63ab47bf21eea42e255d8020983d5d4",
-        _FIRST_MAP,
-    ),
-    "digest-whole-files:3f40807fc3884ea74c5a94495acbe58c": (
-        "digest-whole-files:cc59fb6c38eb67689fee62ecf905b68b",
-        _FIRST_MAP,
-    ),
-}
-"""By the digest of SmolLM2-360M's shipped drafter: the identity and token map of the one that earlier releases ship.
-
-HELLO names that one, so that a default verifier and a default worker can be upgraded one after the other. Either
-drafter serves either verifier: they read the same taps, and the wire has the target's token ids.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,14 +64,16 @@ class CheckpointSpec:
     def max_context(self) -> int:
         return self.network.max_context
 
+    def weights_digest(self, whole_files: bool) -> str:
+        """What ranks must agree on. Two checkpoints may have one name in HELLO, but their parts do not mix."""
+        return file_digest(StoredDrafter(self.location).files, whole_files)
+
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
-        stored = StoredDrafter(self.location)
-        digest = file_digest(stored.files, target.digest_whole_files)
-        identity, token_map = _PREDECESSORS.get(digest) or (digest, token_map_hash(stored.draft_ids))
+        name = handshake_name(StoredDrafter(self.location), target.digest_whole_files)
         return Compatibility(
             vocab_size=self.vocab_size,
-            token_map_hash=token_map,
-            draft_identity=identity,
+            token_map_hash=name.token_map_hash,
+            draft_identity=name.draft_identity,
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
             tap_layers=self.target_layer_ids,
