@@ -14,7 +14,7 @@
 /* --- the sampler: dspark/sampling/chain_draws.py ---------------------------------------------------------- */
 
 /* How a drafter's own structure begins. `look` writes the other fields for what may follow chain [length], and returns
- * a token to draft outright, or -1. */
+ * a token to draft outright, or -1. Where it cannot look, its belief is no number. */
 typedef struct Outlook {
     int64_t (*look)(struct Outlook *, const int64_t *chain, int64_t length);
     const float *logits;
@@ -39,13 +39,15 @@ EXPORT int64_t dspark_chain(const Sampler *s, Outlook *outlook, int64_t depth, d
         return REFUSED;
     for (uint32_t i = 0; i < depth; i++, ids += support, counts += support) {
         const int64_t outright = outlook->look(outlook, s->chain, i + 1);
+        if (isnan(outlook->belief))
+            return REFUSED;
         int64_t entries = 1;
         if (outright >= 0)
             ids[0] = (int32_t)outright, counts[0] = MASS;
         else
             entries = dspark_sparse_row(outlook->logits, s->draft_vocab, temperature, support, s->scratch,
                                         s->draft_vocab, ids, counts, s->draft_ids);
-        if (entries < 1 || isnan(outlook->belief))
+        if (entries < 1)
             return REFUSED;
         for (int64_t j = entries; j < support; j++)
             ids[j] = 0, counts[j] = 0;
@@ -86,6 +88,10 @@ EXPORT int64_t dspark_block_outlook(Outlook *outlook, const int64_t *chain, int6
     const BlockOutlook *b = (const BlockOutlook *)outlook;
     const Heads *h = &b->heads;
     const int64_t row = length - 1, previous = chain[row];
+    if (previous < 0 || previous >= phrase_vocabulary(b->phrases)) {
+        outlook->belief = NAN;
+        return -1;
+    }
     double head = 0;
     for (int64_t i = 0; i < h->hidden; i++)
         head += b->hidden[row * h->hidden + i] * h->of_hidden[i];

@@ -70,6 +70,8 @@ typedef struct {
     int32_t count;
 } Evidence;
 
+int64_t phrase_vocabulary(const Phrases *p) { return p->vocab; }
+
 static Tally *tally_of(Phrases *p, Evidence *e, int32_t token)
 {
     if (!p->slots[token]) {

@@ -27,6 +27,8 @@ void softmax64(const float *logits, int64_t length, double temperature, double *
 int64_t drawn_place(const int64_t *counts, int64_t length, const uint32_t *inputs, uint32_t row);
 
 struct Phrases;
+/* The number of the target's tokens. */
+int64_t phrase_vocabulary(const struct Phrases *p);
 EXPORT int64_t dspark_phrase_correct(struct Phrases *p, float *logits, const int64_t *text, int64_t length,
                                      const int64_t *chain, int64_t depth, double head, int64_t sampled, double margin);
 EXPORT int64_t dspark_sparse_row(const float *logits, int64_t length, double temperature, int64_t wanted,

@@ -99,6 +99,22 @@ def test_taps_that_are_no_numbers_fail_their_own_request(network, slot):
     assert list(map(on_wire, found)) == list(map(on_wire, sound))
 
 
+@pytest.mark.parametrize("token", [-1, VOCAB, 1 << 40])
+def test_a_token_outside_the_vocabulary_is_left_to_python_which_names_it(network, token):
+    def after_the_pass(drafter, vocab):
+        begin = drafter.begin
+
+        def begin_and_change(chains):
+            begin(chains)
+            chains[0].tokens[0] = token
+
+        drafter.begin = begin_and_change
+        return CompiledSampler(drafter, vocab)
+
+    with pytest.raises((ValueError, IndexError), match=r"outside the vocabulary|out of bounds"):
+        drafted(network, after_the_pass, 0)
+
+
 @pytest.mark.parametrize(
     ("dtype", "confidence_head", "wanted"),
     [("packed", True, CompiledSampler), ("packed", False, ChainSampler), ("fp32", True, ChainSampler)],
