@@ -7,7 +7,6 @@ import shutil
 from pathlib import Path
 from types import SimpleNamespace
 
-import huggingface_hub
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -63,8 +62,6 @@ def test_ctrl_c_keeps_what_has_come_and_a_cut_connection_goes_on(served, monkeyp
 
 
 def test_a_mirror_that_tells_no_digests_is_left_to_the_client(hub, monkeypatch):  # noqa: F811
-    client = huggingface_hub.HfApi(f"http://127.0.0.1:{hub.server_port}", token=False)
-    monkeypatch.setattr(huggingface_hub, "hf_hub_download", client.hf_hub_download)
     monkeypatch.setattr(download, "_LARGEST_IN_GIT", 100_000)
     assert download.listing("org/Tiny").files[WEIGHTS].digest == ""
     assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == hub.files[WEIGHTS]

@@ -6,18 +6,21 @@ import socket
 import threading
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 
 import huggingface_hub
 import pytest
 
 from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
+from dspark.models.files import cache_digests, download
 from dspark.models.files.generation_config import generation_config
-from dspark.models.files.hub import locate_drafter
+from dspark.models.files.hub import cached_snapshot, locate_drafter
 from dspark.models.files.source import open_target
-from dspark.models.files.weight_files import PHRASES
+from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
 
 COMMIT = "c" * 40
+INDEX_OF_TWO = json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode()
 
 
 class Hub(BaseHTTPRequestHandler):
@@ -36,6 +39,8 @@ class Hub(BaseHTTPRequestHandler):
             body = files[self.path.rpartition("/")[2]]
         else:
             info = {"id": "org/Tiny", "sha": COMMIT, "siblings": listing}
+            if "blobs=" in self.path:
+                self.server.edit_listing(info)
             body = json.dumps(listing if "/tree/" in self.path else info).encode()
         status, code = self.server.status
         self.send_response(status)
@@ -56,11 +61,11 @@ class Hub(BaseHTTPRequestHandler):
 def hub(tmp_path, monkeypatch):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Hub)
     server.files = {file.name: file.read_bytes() for file in write_target(tmp_path / "original").iterdir()}
-    server.asked, server.status = [], (200, "")
+    server.asked, server.status, server.edit_listing = [], (200, ""), lambda info: None
     client = huggingface_hub.HfApi(f"http://127.0.0.1:{server.server_port}", token=False)
     monkeypatch.setattr(huggingface_hub, "hf_hub_url", partial(huggingface_hub.hf_hub_url, endpoint=client.endpoint))
-    monkeypatch.setattr(huggingface_hub, "model_info", client.model_info)
-    monkeypatch.setattr(huggingface_hub, "snapshot_download", client.snapshot_download)
+    for call in ("model_info", "snapshot_download", "hf_hub_download"):
+        monkeypatch.setattr(huggingface_hub, call, getattr(client, call))
 
     def only_this_hub(address, *rest, connect=socket.create_connection, **options):
         if address != server.server_address:
@@ -104,9 +109,8 @@ def test_a_drafters_phrases_come_with_it(hub, tiny_pair):
 
 
 def test_an_interrupted_download_goes_on(hub):
-    index = json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode()
     del hub.files["model.safetensors"]
-    hub.files |= {"model.safetensors.index.json": index, "1.safetensors": b"1", "2.safetensors": b"2"}
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1", "2.safetensors": b"2"}
     source = open_target("org/Tiny")
     (source.path / "2.safetensors").unlink()
     with pytest.raises(ModelConfigError, match=r"2\.safetensors is missing"):
@@ -162,3 +166,107 @@ def test_paths_never_go_to_the_hub(hub, tmp_path, monkeypatch):
         with pytest.raises(ModelConfigError, match="neither"):
             open_target(missing)
     assert hub.asked == []
+
+
+def test_an_index_that_outlived_its_shards_is_not_obeyed(hub, tmp_path):
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1"}
+    assert open_target("org/Tiny").identity() == open_target(str(tmp_path / "original")).identity()
+
+
+def test_a_repository_with_both_layouts_gives_the_shards(hub):
+    """As in earlier releases, whose identity of the target must match."""
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1", "2.safetensors": b"2"}
+    assert sorted(file.name for file in open_target("org/Tiny").path.glob("*.safetensors")) == [
+        "1.safetensors",
+        "2.safetensors",
+    ]
+
+
+def test_a_gguf_is_offered_beside_the_config_and_index_of_its_original(hub):
+    hub.files = {"config.json": hub.files["config.json"], INDEX: INDEX_OF_TWO, "tiny-f16.gguf": b"b"}
+    with pytest.raises(ModelConfigError, match="name one file or its ending, as in org/Tiny:tiny-f16"):
+        open_target("org/Tiny")
+
+
+def test_weights_that_another_tool_has_put_into_the_snapshot_do_not_count(hub):
+    source = open_target("org/Tiny")
+    identity = source.identity()
+    (source.path / "consolidated.safetensors").write_bytes(b"a copy in another layout")
+    assert open_target("org/Tiny").identity() == identity
+
+
+@pytest.mark.parametrize("places", [[], {"a": 1}, {"a": ["x"]}, {"a": "x" * 300}], ids=lambda places: str(places)[:12])
+def test_an_index_without_names_of_files_is_refused(hub, places):
+    hub.files = {"config.json": hub.files["config.json"], "1.safetensors": b"1"}
+    hub.files[INDEX] = json.dumps({"weight_map": places}).encode()
+    with pytest.raises(ModelConfigError, match=r"index\.json: weight_map does not name a file"):
+        open_target("org/Tiny")
+
+
+MIRRORS = {
+    "size only in lfs": lambda entry: entry.pop("size"),
+    "size of the pointer": lambda entry: entry.update(size=134),
+    "no size": lambda entry: (entry.pop("size"), entry["lfs"].update(size=None)),
+    "no digest": lambda entry: entry["lfs"].update(sha256=None),
+    "lfs without a field": lambda entry: entry["lfs"].pop("pointerSize"),
+    "name only": lambda entry: [entry.pop(field) for field in ("size", "lfs", "blobId")],
+}
+
+
+@pytest.mark.parametrize("mirror", MIRRORS)
+def test_a_mirror_may_leave_out_any_field_of_a_file(hub, mirror):
+    weights = hub.files[SINGLE]
+
+    def edit(info):
+        entry = next(entry for entry in info["siblings"] if entry["rfilename"] == SINGLE)
+        entry["lfs"] = {"size": len(weights), "sha256": hashlib.sha256(weights).hexdigest(), "pointerSize": 134}
+        MIRRORS[mirror](entry)
+
+    hub.edit_listing = edit
+    assert (open_target("org/Tiny").path / SINGLE).read_bytes() == weights
+
+
+@pytest.mark.parametrize("field", ["sha", "siblings"])
+def test_a_listing_without_commit_or_files_is_named_as_the_cause(hub, field):
+    hub.edit_listing = lambda info: info.pop(field)
+    with pytest.raises(ModelConfigError, match=r"listing lacks the commit or the files.*hf download"):
+        open_target("org/Tiny")
+
+
+def test_an_empty_reference_names_no_snapshot(hub):
+    snapshot = open_target("org/Tiny").path
+    (download.folder_of("org/Tiny") / "refs" / "main").write_text("")
+    assert cached_snapshot("org/Tiny") is None
+    assert open_target("org/Tiny").path == snapshot
+
+
+def test_a_rank_that_has_opened_reference_or_note_reads_them_whole(hub):
+    blob = cache_digests.blob_of(open_target("org/Tiny").path / SINGLE)
+    reference, note = blob.parent.parent / "refs" / "main", blob.parent.parent / "dspark-checked" / blob.name
+    reference.write_text("an older commit")
+    before = reference.read_text(), note.read_text()
+    with reference.open() as opened_reference, note.open() as opened_note:
+        open_target("org/Tiny")
+        cache_digests.remember(blob, False)
+        assert (opened_reference.read(), opened_note.read()) == before
+    assert (reference.read_text(), note.read_text()) == (COMMIT, "damaged")
+    assert list(reference.parent.iterdir()) == [reference]
+
+
+def test_a_file_never_vanishes_while_its_link_is_renewed(hub, monkeypatch):
+    file = open_target("org/Tiny").path / "config.json"
+    hub.files[file.name] += b" "
+    cache_digests.blob_of(file).write_bytes(b"cut")
+    seen, link = [], Path.symlink_to
+    monkeypatch.setattr(Path, "symlink_to", lambda *paths: (seen.append(file.is_symlink()), link(*paths)))
+    open_target("org/Tiny")
+    assert (seen, file.read_bytes()) == ([True], hub.files[file.name])
+
+
+def test_a_slower_rank_does_not_overwrite_the_copy_of_an_edited_file(hub):
+    file = open_target("org/Tiny").path / "config.json"
+    file.write_bytes(b"{ an edit with a slip")
+    copy = cache_digests.set_aside(file)
+    open_target("org/Tiny")
+    cache_digests.set_aside(file)
+    assert copy.read_bytes() == b"{ an edit with a slip"

@@ -6,14 +6,14 @@ import hashlib
 import json
 import os
 import re
-import shutil
 import sys
 from contextlib import suppress
 from pathlib import Path
 
 from dspark.models.config import ModelConfigError
+from dspark.models.files.shared_files import put_bytes
 
-_DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _NOTES, _DAMAGED = "dspark-checked", "damaged"
 _SMALL, _LARGE = 64 << 20, 2 << 30
 
@@ -35,7 +35,7 @@ def matches(file: Path, digest: str) -> bool:
 def blob_of(file: Path) -> Path | None:
     """What a file of a snapshot links to; None for any other file."""
     blob = Path(os.path.normpath(file.parent / file.readlink())) if file.is_symlink() else None
-    return blob if blob and blob.parent.name == "blobs" and _DIGEST.fullmatch(blob.name) else None
+    return blob if blob and blob.parent.name == "blobs" and DIGEST.fullmatch(blob.name) else None
 
 
 def recorded_digest(file: Path) -> str | None:
@@ -44,7 +44,7 @@ def recorded_digest(file: Path) -> str | None:
         return blob.name
     with suppress(OSError, ValueError, IndexError):
         digest = (file.parent / ".cache/huggingface/download" / f"{file.name}.metadata").read_text("ascii").split()[1]
-        return digest if _DIGEST.fullmatch(digest) else None
+        return digest if DIGEST.fullmatch(digest) else None
     return None
 
 
@@ -88,14 +88,18 @@ def set_aside(file: Path) -> Path | None:
     """A copy of a text file that is about to be fetched again: it may be an edit with a slip in it."""
     if file.suffix in (".json", ".jinja") and (blob := blob_of(file)):
         with suppress(OSError):  # it is missing, or the cache is full or read-only
-            return Path(shutil.copyfile(blob, _note(blob).with_name(file.name)))
+            content, copy = blob.read_bytes(), _note(blob).with_name(file.name)
+            digest = hasher(blob.name, len(content))
+            digest.update(content)
+            if digest.hexdigest() != blob.name:  # else a quicker rank has made the copy, and fetched the file
+                put_bytes(copy, content)
+                return copy
     return None
 
 
 def remember(blob: Path, is_whole: bool) -> None:
     with suppress(OSError):  # a cache may be full or read-only
-        _note(blob).parent.mkdir(exist_ok=True)
-        _note(blob).write_text(_stamp(blob) if is_whole else _DAMAGED, "ascii")
+        put_bytes(_note(blob), (_stamp(blob) if is_whole else _DAMAGED).encode())
 
 
 def _note(blob: Path) -> Path:

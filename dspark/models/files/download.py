@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple
 
-from dspark.models.files import cache_digests
+from dspark.models.files import cache_digests, shared_files
 
 RETRIES, RETRY_S = 5, 1.0
 _LARGEST_IN_GIT = 10 << 20
@@ -25,7 +25,7 @@ _PART = ".dspark.incomplete"
 
 
 class HubFile(NamedTuple):
-    """digest: empty where a mirror does not tell it."""
+    """size: 0, and digest: empty, where a mirror does not tell them."""
 
     name: str
     size: int
@@ -51,18 +51,26 @@ def folder_of(repository: str) -> Path:
 def listing(repository: str, revision: str | None = None) -> Listing:
     import huggingface_hub
 
-    info = huggingface_hub.model_info(repository, revision=revision, files_metadata=True, timeout=30)
-    files = {one.rfilename: HubFile(one.rfilename, one.size or 0, _digest(one)) for one in info.siblings or []}
-    # All three become parts of paths.
-    safe = {n: f for n, f in files.items() if ".." not in Path(n).parts and n[0] != "/" and "/" not in f.digest}
-    return Listing(repository, Path(str(info.sha)).name, safe)
+    try:
+        info = huggingface_hub.model_info(repository, revision=revision, files_metadata=True, timeout=30)
+    except KeyError:  # the client insists on every field of `lfs`
+        info = huggingface_hub.model_info(repository, revision=revision, timeout=30)
+    if not info.sha or info.siblings is None:
+        raise OSError("the hub's listing lacks the commit or the files")
+    files = {one.rfilename: _file(one) for one in info.siblings if one.rfilename}
+    # Names and commit become parts of paths.
+    safe = {name: file for name, file in files.items() if ".." not in Path(name).parts and name[0] != "/"}
+    return Listing(repository, Path(info.sha).name, safe)
 
 
-def _digest(entry: Any) -> str:
+def _file(entry: Any) -> HubFile:
+    """A mirror may leave out any field. Without size or digest, the client fetches the file."""
     if entry.lfs:
-        return str(entry.lfs.sha256)
-    # Git keeps no larger file itself: its id would be that of the pointer to the content.
-    return (entry.blob_id or "") if entry.size is not None and entry.size <= _LARGEST_IN_GIT else ""
+        size, digest = entry.lfs.size or entry.size, entry.lfs.sha256
+    else:  # git keeps no larger file itself: its id would be that of the pointer to the content
+        size, digest = entry.size, entry.blob_id if (entry.size or 0) <= _LARGEST_IN_GIT else None
+    is_known = size and cache_digests.DIGEST.fullmatch(digest or "")
+    return HubFile(entry.rfilename, size or 0, digest if is_known else "")
 
 
 @contextmanager
@@ -144,14 +152,11 @@ def _bring(listed: Listing, file: HubFile, blobs: Path, on_progress: Callable[[i
             part.replace(blob)
         part.unlink(missing_ok=True)
         cache_digests.remember(blob, True)
-        link.parent.mkdir(parents=True, exist_ok=True)
         if cache_digests.blob_of(link) != blob:
-            link.unlink(missing_ok=True)
             try:
-                link.symlink_to(os.path.relpath(blob, link.parent))
-            except OSError:  # a file system without links, or a rank that was quicker
-                if not link.exists():
-                    blob.replace(link)
+                shared_files.put(link, lambda own: own.symlink_to(os.path.relpath(blob, link.parent)))
+            except OSError:  # a file system without links
+                blob.replace(link)
 
 
 def _complete(url: str, out: BinaryIO, size: int, on_progress: Callable[[int], None]) -> None:

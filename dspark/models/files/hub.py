@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.drafters import drafter_config
 from dspark.models.families import from_hf
-from dspark.models.files import cache_digests, download
-from dspark.models.files.weight_files import GGUF_PART, INDEX, PHRASES, SINGLE, gguf_files, listed_weights
+from dspark.models.files import cache_digests, download, shared_files
+from dspark.models.files.weight_files import GGUF_PART, INDEX, PHRASES, SINGLE, gguf_files, listed_weights, shards
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
 DESCRIPTIONS = [
@@ -114,7 +114,7 @@ def cached_snapshot(repository: str, revision: str | None = None) -> Path | None
     with suppress(OSError, ValueError):  # a commit has no file in refs
         commit = (root / "refs" / commit).read_text("ascii").strip()
     folder = root / "snapshots" / commit
-    return folder if folder.is_dir() else None
+    return folder if commit and folder.is_dir() else None  # other tools write `refs` in place
 
 
 def _cached(repository: str, tag: str, role: _Role) -> Path | None:
@@ -137,18 +137,25 @@ def _download(repository: str, tag: str, role: _Role) -> Path:
         size = sum(listed.files[name].size for name in names if name in listed.files)
         print(f"downloading {repository}" + (f" ({size / 1e6:,.0f} MB)" if size else ""), file=sys.stderr, flush=True)
         download.fetch(listed, names)
-        refs = download.folder_of(repository) / "refs"
         if cached_snapshot(repository) != listed.snapshot:
-            refs.mkdir(exist_ok=True)
-            (refs / "main").write_text(listed.commit, "ascii")
+            shared_files.put_bytes(download.folder_of(repository) / "refs" / "main", listed.commit.encode())
         return listed.snapshot
 
-    if tag or not ("config.json" in listed.files and {SINGLE, INDEX} & listed.files.keys()):
+    # Repositories of GGUFs often keep the config.json and the index of the model that they were made from.
+    has_weights = {SINGLE, INDEX} & listed.files.keys() and any(name.endswith(".safetensors") for name in listed.files)
+    if tag or not ("config.json" in listed.files and has_weights):
         name = _one_gguf(repository, list(listed.files), tag, role)
         return fetch_weights(gguf_files(name)) / name
     folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files])
     role.check(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
-    return fetch_weights(listed_weights(folder))
+    return fetch_weights(weights_in(listed))
+
+
+def weights_in(listed: download.Listing) -> list[str]:
+    """The shards of the snapshot's index, unless the repository lacks some: an index often outlives its shards."""
+    names = shards(listed.snapshot) if INDEX in listed.files else []
+    is_stale = SINGLE in listed.files and not listed.files.keys() >= set(names)
+    return names if names and not is_stale else [SINGLE]
 
 
 def _tagged(names: Sequence[str], tag: str) -> list[str]:

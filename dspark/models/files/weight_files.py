@@ -14,6 +14,7 @@ DRAFTER_PREFIX = "mtp."
 """Of the tensors of a drafter that lies in its target's files."""
 GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")
 """In the name of each file of a split GGUF."""
+_LONGEST_NAME = 255
 
 
 def gguf_files(name: str) -> list[str]:
@@ -23,16 +24,31 @@ def gguf_files(name: str) -> list[str]:
     return [GGUF_PART.sub(f"-{number:05}-of-{part[1]}", name) for number in range(1, int(part[1]) + 1)]
 
 
+def shards(directory: Path) -> list[str]:
+    """The files that the index names, whether they are there or not. Raises ModelConfigError."""
+    places = read_json(directory / INDEX).get("weight_map", {})
+    if not isinstance(places, dict) or not all(map(_is_name, places.values())):
+        raise ModelConfigError(f"{directory / INDEX}: weight_map does not name a file for each tensor: fetch it again")
+    return sorted(set(places.values()))
+
+
+def _is_name(name: object) -> bool:
+    return isinstance(name, str) and name.isprintable() and len(name.encode()) <= _LONGEST_NAME
+
+
 def listed_weights(directory: Path) -> list[str]:
     """The names that transformers would load, whether the files are there or not."""
     if (directory / SINGLE).is_file() or not (directory / INDEX).is_file():
         return [SINGLE]
-    return sorted(set(read_json(directory / INDEX).get("weight_map", {}).values())) or [SINGLE]
+    return shards(directory) or [SINGLE]
 
 
 def weight_files(directory: Path) -> list[Path]:
-    """Those of the index, for some models bring a second copy in another layout; without one, all that are there."""
-    if (directory / INDEX).is_file():
+    """Those of the index, for some models bring a second copy in another layout; without one, all that are there.
+
+    In the hub's cache, what other tools have fetched beside `SINGLE` does not count.
+    """
+    if (directory / INDEX).is_file() or (directory.parent.name == "snapshots" and (directory / SINGLE).is_file()):
         files = [directory / name for name in listed_weights(directory)]
     else:
         files = sorted(directory.glob("*.safetensors"))
