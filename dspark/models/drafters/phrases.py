@@ -16,15 +16,15 @@ from array import array
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import safetensors.numpy
 from numpy.typing import NDArray
-from safetensors import SafetensorError
 
 from dspark import native
 from dspark.models.config import ModelConfigError
+from dspark.models.files import safetensors_file
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.segments import Logits
 from dspark.native.kernels import address_of
@@ -38,6 +38,12 @@ UNDRAFTED, LOWEST = -8.0, -16.0
 BREAK = -1
 """Stands between two stretches of text."""
 MOST_TOKENS = 1 << 23
+_DECODER_BYTES = 1 << 27
+"""Twice what `xz -9` needs. A header can ask for 4 GiB."""
+_ARRAYS_IN_FILE = {
+    "corpus": ("I32", np.int32),
+    **dict.fromkeys(("first", "second", "leads"), ("F32", np.float32)),
+}
 COLD_COPY_BIAS = {2: 4.0, 3: 10.0}
 SAMPLED_COPY_BIAS = {2: 1.0, 3: 3.0}
 """What a drafter without phrases adds to the logit of a repetition's next token, by the length of the match, before the
@@ -71,12 +77,31 @@ def read(directory: Path, vocab_size: int) -> Phrases | None:
     if not (file := directory / PHRASES).is_file():
         return None
     try:
-        with lzma.open(file) as opened:
-            found = Phrases(**safetensors.numpy.load(opened.read(4 * MOST_TOKENS + (1 << 16))))
+        found = Phrases(**_arrays(_unpacked(file)))
         _check(found, vocab_size)
-    except (OSError, EOFError, TypeError, KeyError, ValueError, lzma.LZMAError, SafetensorError) as error:
+    except (OSError, ValueError, lzma.LZMAError) as error:
         raise ModelConfigError(f"{file} cannot be read ({error}): copy it again, or delete it to do without") from None
     return found
+
+
+def _unpacked(file: Path) -> bytes:
+    decoder, most = lzma.LZMADecompressor(memlimit=_DECODER_BYTES), 4 * MOST_TOKENS + (1 << 16)
+    with file.open("rb") as opened:
+        content = decoder.decompress(opened.read(most), most)
+    if not decoder.eof:
+        raise ValueError(f"it is cut off, or has more than {MOST_TOKENS:,} tokens")
+    return content
+
+
+def _arrays(content: bytes) -> dict[str, NDArray[Any]]:
+    tensors, arrays = safetensors_file.parsed(np.frombuffer(content, np.uint8)), {}
+    for name, (dtype, kind) in _ARRAYS_IN_FILE.items():
+        if (tensor := tensors.pop(name, None)) is None or tensor.dtype != dtype:
+            raise ValueError(f"it has no tensor {name} in {dtype}")
+        arrays[name] = tensor.data.reshape(-1).view(kind).reshape(tensor.shape).copy()
+    if tensors:
+        raise ValueError(f"its tensor {min(tensors)} is unknown")
+    return arrays
 
 
 def _check(found: Phrases, vocab_size: int) -> None:

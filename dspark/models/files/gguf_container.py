@@ -5,6 +5,9 @@ The `gguf` library reads the header; nothing is executed from the file.
 
 from __future__ import annotations
 
+import re
+import struct
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -14,46 +17,104 @@ import numpy.typing as npt
 from gguf import GGUFValueType as _Type
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import StoredTensor, stored_bytes
 from dspark.models.files.weight_files import gguf_files
+
+# Far above any model's. Without them, a damaged count in a file of gigabytes takes minutes and all memory.
+_MOST_ENTRIES, _MOST_ITEMS, _LONGEST_HEADER = 1 << 17, 1 << 23, 1 << 28
+_MOST_DIMENSIONS = 4
+_PREFIX = struct.Struct("<4sIQQ")
+_TYPES = {
+    r"general\.architecture|tokenizer\.chat_template|tokenizer\.ggml\.(model|pre)": "text",
+    r"split\.(tensors\.)?count|tokenizer\.ggml\.\w+_token_id": "integer",
+    r"tokenizer\.ggml\.(tokens|merges)": "list of text",
+    r"tokenizer\.ggml\.token_type": "list of integer",
+    r"tokenizer\.ggml\.scores": "list of float",
+}
+"""What the format prescribes for these keys in every architecture."""
+_WORDS = {
+    _Type.ARRAY: "list of",
+    _Type.STRING: "text",
+    _Type.FLOAT32: "float",
+    _Type.FLOAT64: "float",
+    _Type.BOOL: "bool",
+}
 
 
 class _Reader(gguf.GGUFReader):
-    """The library's reader, with a quicker way to lists: it makes arrays for each item, and a vocabulary has 150,000.
+    """The library's reader, which trusts a file, with bounds. Raises ValueError that says what is damaged.
 
-    lists: by the offset that stands in a field's last part, the items: numbers, or the bytes of strings.
+    It also has a quicker way to lists: the library makes arrays for each item, and a vocabulary has 150,000.
+    lists: by the offset that stands in a field's last part, an array of numbers or the bytes of strings.
     """
 
-    def __init__(self, path: str) -> None:
-        self.lists: dict[int, list[Any]] = {}
+    def __init__(self, path: Path) -> None:
+        with path.open("rb") as file:
+            magic, version, *counts = _PREFIX.unpack(file.read(_PREFIX.size).ljust(_PREFIX.size, b"\0"))
+        if magic != b"GGUF":
+            raise ValueError("it does not begin with GGUF")
+        if not version & 0xFFFF:
+            raise ValueError("it is big-endian, or has no version")
+        if max(counts) > _MOST_ENTRIES:
+            raise ValueError(f"it claims {counts[0]} tensors and {counts[1]} keys")
+        self.lists: dict[int, npt.NDArray[Any] | list[bytes]] = {}
+        self._end = min(path.stat().st_size, _LONGEST_HEADER)
         super().__init__(path)
 
     def contents(self, field: gguf.ReaderField) -> Any:
         """What `field.contents()` gives."""
-        if field.types[:1] != [_Type.ARRAY] or self.byte_order == "S":
+        if field.types[0] != _Type.ARRAY:
             return field.contents()
         items = self.lists[int(field.parts[-1][0])]
-        return [str(item, "utf-8") for item in items] if field.types[-1] == _Type.STRING else items
+        return [str(item, "utf-8") for item in items] if isinstance(items, list) else items.tolist()
+
+    def _push_field(self, field: gguf.ReaderField, skip_sum: bool = False) -> int:
+        if field.name in self.fields:
+            raise ValueError(f"it has the key {field.name!r} twice")
+        found = " ".join(_WORDS.get(kind, "integer") for kind in field.types)
+        for keys, wanted in _TYPES.items():
+            if found != wanted and re.fullmatch(keys, field.name):
+                raise ValueError(f"{field.name} has the type {found}, not {wanted}")
+        return int(super()._push_field(field, skip_sum))
 
     def _get_field_parts(
         self, orig_offs: int, raw_type: int
     ) -> tuple[int, list[npt.NDArray[Any]], list[int], list[_Type]]:
-        kind = int.from_bytes(self.data[orig_offs : orig_offs + 4].tobytes(), "little")
-        if raw_type != _Type.ARRAY or kind == _Type.ARRAY or self.byte_order == "S":
+        if raw_type != _Type.ARRAY:
             return super()._get_field_parts(orig_offs, raw_type)
+        kind, count = struct.unpack("<IQ", self._get(orig_offs, np.uint8, 12))
         begin = orig_offs + 12
-        count = int.from_bytes(self.data[orig_offs + 4 : begin].tobytes(), "little")
+        if count > _MOST_ITEMS:
+            raise ValueError(f"it claims a list of {count} items")
         if kind == _Type.STRING:
-            items, end = _strings(self.data.data, begin, count)
-        else:
-            numbers = self._get(begin, self.gguf_scalar_to_np[_Type(kind)], count)
-            items, end = numbers.tolist(), begin + numbers.nbytes
-        self.lists[orig_offs] = items
+            self.lists[orig_offs], end = _strings(self.data.data[: self._end], begin, count)
+        elif kind in self.gguf_scalar_to_np:
+            self.lists[orig_offs] = numbers = self._get(begin, self.gguf_scalar_to_np[kind], count)
+            end = begin + numbers.nbytes
+        else:  # llama.cpp takes no lists of lists either
+            raise ValueError(f"it has a list of type {kind}")
         return end - orig_offs, [np.array([orig_offs])], [0], [_Type.ARRAY, _Type(kind)]
 
+    def _build_tensors(self, start_offs: int, fields: list[gguf.ReaderField]) -> None:
+        self._end, spans = len(self.data), []
+        for field in fields:
+            *_, dimensions, (kind,), (offset,) = field.parts
+            if not 1 <= len(dimensions) <= _MOST_DIMENSIONS:
+                raise ValueError(f"{field.name} has {len(dimensions)} dimensions")
+            shape = tuple(dimensions[::-1].tolist())
+            if not (size := stored_bytes(int(kind), shape)):
+                raise ValueError(f"{field.name} cannot have the shape {list(shape)} in format {kind}")
+            if int(start_offs) + int(offset) + size > self._end:
+                raise ValueError(f"{field.name} lies outside it")
+            spans.append((int(offset), int(offset) + size, field.name))
+        for (_, end, before), (begin, _, name) in pairwise(sorted(spans)):
+            if begin < end:
+                raise ValueError(f"{name} shares bytes with {before}")
+        super()._build_tensors(start_offs, fields)
+
     def _get(self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None) -> npt.NDArray[Any]:
-        if self.byte_order == "S":
-            return super()._get(offset, dtype, count, override_order)
+        if int(offset) + int(count) * np.dtype(dtype).itemsize > self._end:
+            raise ValueError("its header is cut off")
         return np.frombuffer(self.data, dtype, int(count), int(offset))
 
 
@@ -80,7 +141,9 @@ def gguf_paths(path: Path) -> list[Path]:
 
 def _read(path: Path) -> _Reader:
     try:
-        return _Reader(str(path))
+        return _Reader(path)
+    except OSError as error:
+        raise ModelConfigError(f"{path} cannot be read ({error.strerror}): check its path and permissions") from None
     except ValueError as error:
         raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
 
@@ -106,13 +169,16 @@ class GgufContainer:
     def required(self, key: str) -> Any:
         """A value of the metadata. Raises ModelConfigError where the file lacks it."""
         if key not in self._reader.fields:
-            raise ModelConfigError(f"the GGUF metadata lacks {key}")
+            raise ModelConfigError(f"the GGUF metadata lacks {key}: fetch {self.path} again")
         return self.optional(key, None)
 
     def optional(self, key: str, default: Any) -> Any:
         """A value of the metadata."""
         field = self._reader.fields.get(key)
-        return default if field is None else self._reader.contents(field)
+        try:
+            return default if field is None else self._reader.contents(field)
+        except UnicodeDecodeError:
+            raise ModelConfigError(f"{self.path}: {key} is not in UTF-8: fetch it again") from None
 
     def under(self, prefix: str) -> dict[str, Any]:
         """The metadata whose keys begin with `prefix`, without it."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterator, Mapping
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,7 +27,14 @@ _INTEGERS: dict[str, type[np.integer[Any]]] = {"I64": np.int64, "I32": np.int32}
 _LONGEST_HEADER = 100_000_000
 """The bound of the library."""
 FLOATS = frozenset(_KINDS)
-_ITEM_BYTES = {"F32": 4, "F16": 2, "BF16": 2, "F8_E4M3": 1, "F8_E8M0": 1, "I8": 1, "U8": 1}
+_ITEM_BYTES = {
+    **dict.fromkeys(("BOOL", "I8", "U8", "F8_E4M3", "F8_E5M2", "F8_E8M0"), 1),
+    **dict.fromkeys(("I16", "U16", "F16", "BF16"), 2),
+    **dict.fromkeys(("I32", "U32", "F32"), 4),
+    **dict.fromkeys(("I64", "U64", "F64"), 8),
+}
+"""A tensor of another type is handed on as bytes, and nothing computes with it."""
+_MOST_DIMENSIONS = 16
 
 
 class RawTensor(NamedTuple):
@@ -51,37 +59,40 @@ class RawTensor(NamedTuple):
 
 
 def raw(file: Path) -> dict[str, RawTensor]:
-    """Every tensor, whatever its type. Raises ModelConfigError for one whose bytes do not fit its shape."""
-    data, entries = _open(file)
-    tensors = {}
-    for name, entry in entries.items():
-        dtype, shape, part = entry["dtype"], tuple(entry["shape"]), np.asarray(_bytes(data, entry, file))
-        if dtype in _ITEM_BYTES and len(part) != math.prod(shape) * _ITEM_BYTES[dtype]:
-            raise ModelConfigError(f"{file}: {name} has {len(part)} bytes for {dtype} {list(shape)}: download it again")
-        rows = shape[0] if shape and len(part) and dtype in _ITEM_BYTES else 1
-        tensors[name] = RawTensor(dtype, shape, part.reshape(rows, len(part) // rows))
-    return tensors
+    """Every tensor, whatever its type. Raises ModelConfigError that names the file, and the tensor that is damaged."""
+    try:
+        content = np.memmap(file, np.uint8, "r") if file.stat().st_size else np.empty(0, np.uint8)
+    except OSError as error:
+        raise ModelConfigError(f"{file} cannot be read ({error.strerror}): check its path and permissions") from None
+    try:
+        return parsed(np.asarray(content))
+    except ValueError as error:
+        raise ModelConfigError(f"{file} is not a whole safetensors file ({error}): download it again") from None
 
 
 def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
     """(name, tensor) of every tensor in floats, or of those named. Raises ModelConfigError for other types."""
-    data, tensors = _open(file)
-    for name, entry in tensors.items():
+    tensors = raw(file)
+    if lacking := sorted((only or set()) - tensors.keys()):
+        raise ModelConfigError(f"{file} lacks the tensor {lacking[0]}: download it again")
+    for name, tensor in tensors.items():
         if only is not None and name not in only:
             continue
         matrix, _, code = name.partition(":")
-        if code in _CODED and entry["dtype"] == "U8":
-            shape = gguf.quant_shape_from_byte_shape(entry["shape"], _CODED[code])
-            yield matrix, StoredTensor(int(_CODED[code]), _bytes(data, entry, file).reshape(shape[0], -1), shape)
-            continue
-        kind, values = entry["dtype"], _bytes(data, entry, file)
-        if kind == "F64":
-            kind, values = "F32", values.view(np.float64).astype(np.float32).view(np.uint8)
-        if kind not in _KINDS:
-            raise ModelConfigError(f"{file}: {name} is stored as {entry['dtype']}: convert the weights to bf16")
-        shape = tuple(entry["shape"])
-        rows = shape[0] if shape else 1
-        yield name, StoredTensor(int(_KINDS[kind]), values.reshape(rows, -1), shape)
+        if not tensor.data.size:
+            raise ModelConfigError(f"{file}: {name} is empty: download it again")
+        if code in _CODED and tensor.dtype == "U8":
+            numbers, block_bytes = gguf.GGML_QUANT_SIZES[_CODED[code]]
+            if len(tensor.shape) != 2 or tensor.shape[1] % block_bytes:
+                raise ModelConfigError(f"{file}: {name} is no matrix of whole blocks: download it again")
+            shape = tensor.shape[0], tensor.shape[1] // block_bytes * numbers
+            yield matrix, StoredTensor(int(_CODED[code]), tensor.data, shape)
+        elif tensor.dtype == "F64":
+            yield name, RawTensor("F32", tensor.shape, tensor.data.view("<f8").astype("<f4").view(np.uint8)).floats()
+        elif tensor.dtype in FLOATS:
+            yield name, tensor.floats()
+        else:
+            raise ModelConfigError(f"{file}: {name} is stored as {tensor.dtype}: convert the weights to bf16")
 
 
 def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
@@ -102,40 +113,53 @@ def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:
 
 def names(file: Path) -> list[str]:
     """Names of all tensors."""
-    return list(_open(file)[1])
+    return list(raw(file))
 
 
 def integers(file: Path, name: str) -> np.ndarray | None:
     """A tensor of integers; None when the file has no such tensor."""
-    data, tensors = _open(file)
-    if name not in tensors:
+    if (tensor := raw(file).get(name)) is None:
         return None
-    entry = tensors[name]
-    if entry["dtype"] not in _INTEGERS:
-        raise ModelConfigError(f"{file}: {name} is stored as {entry['dtype']}, not as integers")
-    numbers: np.ndarray = _bytes(data, entry, file).view(_INTEGERS[entry["dtype"]])
-    return numbers.reshape(entry["shape"])
+    if tensor.dtype not in _INTEGERS:
+        raise ModelConfigError(f"{file}: {name} is stored as {tensor.dtype}, not as integers: download it again")
+    return tensor.data.reshape(-1).view(_INTEGERS[tensor.dtype]).reshape(tensor.shape)
 
 
-def _open(file: Path) -> tuple[np.ndarray, dict[str, Any]]:
-    """The bytes behind the header, and what it says of each tensor."""
-    broken = ModelConfigError(f"{file} is not a whole safetensors file: download it again")
-    if file.stat().st_size < 8:
-        raise broken
-    everything = np.memmap(file, np.uint8, "r")
-    length = int(everything[:8].view("<u8")[0])
-    if length > min(len(everything) - 8, _LONGEST_HEADER):
-        raise broken
+def parsed(content: np.ndarray) -> dict[str, RawTensor]:
+    """The tensors of a file. Raises ValueError unless each has bytes of its own, as many as its shape needs."""
+    length = int.from_bytes(content[:8].tobytes(), "little")
+    if length > min(len(content) - 8, _LONGEST_HEADER):
+        raise ValueError("its header is cut off")
     try:
-        tensors = json.loads(everything[8 : 8 + length].tobytes())
-    except ValueError:
-        raise broken from None
-    tensors.pop("__metadata__", None)
-    return everything[8 + length :], tensors
+        header = json.loads(content[8 : 8 + length].tobytes())
+    except (ValueError, RecursionError):
+        header = None
+    if not isinstance(header, dict):
+        raise ValueError("its header is no JSON object")
+    header.pop("__metadata__", None)
+    tensors = {name: _tensor(name, entry, content[8 + length :]) for name, entry in header.items()}
+    spans = sorted((*header[name]["data_offsets"], name) for name, tensor in tensors.items() if tensor.data.size)
+    for (_, end, before), (begin, _, name) in pairwise(spans):
+        if begin < end:
+            raise ValueError(f"{name} shares bytes with {before}")
+    return tensors
 
 
-def _bytes(data: np.ndarray, entry: dict[str, Any], file: Path) -> np.ndarray:
-    begin, end = entry["data_offsets"]
-    if not 0 <= begin <= end <= len(data):
-        raise ModelConfigError(f"{file} is not a whole safetensors file: download it again")
-    return data[begin:end]
+def _tensor(name: str, entry: Any, data: np.ndarray) -> RawTensor:
+    match entry:
+        case {"dtype": str(dtype), "shape": [*shape], "data_offsets": [begin, end]} if _are_sizes(begin, end, *shape):
+            if not begin <= end <= len(data):
+                raise ValueError(f"{name} lies outside it")
+        case _:
+            raise ValueError(f"{name} has no valid dtype, shape and data_offsets")
+    if len(shape) > _MOST_DIMENSIONS or math.prod(filter(None, shape)) >= 1 << 56:
+        raise ValueError(f"{name} has a shape that no array can have")
+    size = end - begin
+    if dtype in _ITEM_BYTES and size != math.prod(shape) * _ITEM_BYTES[dtype]:
+        raise ValueError(f"{name} has {size} bytes for {dtype} {shape}")
+    rows = shape[0] if shape and size and dtype in _ITEM_BYTES else 1
+    return RawTensor(dtype, tuple(shape), data[begin:end].reshape(rows, size // rows))
+
+
+def _are_sizes(*values: object) -> bool:
+    return all(type(value) is int and value >= 0 for value in values)

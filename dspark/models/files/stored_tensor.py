@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 import gguf
 import numpy as np
 
+from dspark.models.config import ModelConfigError
+
 
 @dataclass(frozen=True, slots=True)
 class StoredTensor:
@@ -15,6 +17,8 @@ class StoredTensor:
 
     paired: rows of rotary heads have the two numbers that are rotated together as neighbours. packed_kind: another
     format that the matrix gets when it is packed.
+
+    Compiled code reads as many bytes as format and shape call for, so there is no tensor that has another number.
     """
 
     kind: int
@@ -23,12 +27,27 @@ class StoredTensor:
     paired: bool = False
     packed_kind: int | None = None
 
+    def __post_init__(self) -> None:
+        in_rows = len(self.shape) != 2 or self.data.shape[:-1] == self.shape[:1]
+        if self.data.dtype != np.uint8 or self.data.size != stored_bytes(self.kind, self.shape) or not in_rows:
+            raise ModelConfigError(
+                f"{self.data.dtype} {list(self.data.shape)} is no tensor {list(self.shape)} in GGUF format {self.kind}"
+            )
+
     def rows(self, rows: slice) -> StoredTensor:
         """Some rows of a matrix, without a copy."""
         if len(self.shape) != 2:
             return self
         data = self.data[rows]
         return replace(self, data=data, shape=(len(data), self.shape[1]))
+
+
+def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
+    """Of a tensor in one of GGUF's formats. None for an unknown format, and for rows that are no whole blocks of it."""
+    numbers, block_bytes = gguf.GGML_QUANT_SIZES.get(kind, (0, 0))
+    if not numbers or (shape[-1] if shape else 1) % numbers:
+        return None
+    return int(math.prod(shape) // numbers * block_bytes)
 
 
 def as_floats(tensor: StoredTensor) -> np.ndarray:

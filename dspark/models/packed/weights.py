@@ -117,7 +117,7 @@ class Panels:
 def _to_be_expanded(name: str, tensor: StoredTensor) -> StoredTensor:
     """A matrix in a format without code of its own runs in fp32. Raises ModelConfigError where nobody can read it."""
     try:
-        as_floats(replace(tensor, data=tensor.data[:1]))
+        as_floats(tensor.rows(slice(1)))
     except (NotImplementedError, ValueError):
         raise ModelConfigError(f"{name} is stored in GGUF format {tensor.kind}, which is not supported") from None
     _warn_once(gguf.GGMLQuantizationType(tensor.kind).name)
