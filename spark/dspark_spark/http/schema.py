@@ -154,7 +154,7 @@ class Structure(StrictModel):
 
 
 class GenerationFields(StrictModel):
-    """What all generating routes accept; the meaning of each field is in docs/reference/http.md."""
+    """What all generating routes accept; docs/reference/http-parameters.md has the meaning of each field."""
 
     model: ModelName | None = optional(MODEL)
     temperature: Annotated[float, Field(ge=0, le=2)] | None = optional("a number from 0 to 2")

@@ -1,29 +1,48 @@
-"""docs/reference/http.md names everything that the code knows, so that neither can move without the other."""
-
-from __future__ import annotations
+"""The reference names everything that the code knows, on the page where a reader looks for it."""
 
 import re
 from pathlib import Path
 
 import pytest
 
-from dspark_spark.http.refusals import CHAT, COMPLETION, RESPONSE
+from dspark_spark.http.anthropic.request import MessageRequest
+from dspark_spark.http.refusals import CHAT, COMPLETION, MESSAGES, RESPONSE
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.schema import ChatRequest, CompletionRequest
 from dspark_spark.monitoring.metrics import Metrics
 
-PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "http.md").read_text(encoding="utf-8")
 
-FIELDS = {name for model in (ChatRequest, CompletionRequest, ResponseRequest) for name in model.model_fields}
-PARAMETERS = sorted({*CHAT, *COMPLETION, *RESPONSE, *FIELDS})
-SERIES = sorted(set(re.findall(r"^# TYPE dspark:(\S+) ", Metrics(1).render().decode(), re.MULTILINE)))
+def page(name):
+    return (Path(__file__).parents[3] / "docs" / "reference" / name).read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("name", PARAMETERS)
-def test_parameter_is_documented(name: str) -> None:
-    assert f"`{name}`" in PAGE
+def section(name, heading):
+    return page(name).partition(f"# {heading}\n")[2].partition("\n#")[0]
 
 
-@pytest.mark.parametrize("name", [name for name in SERIES if not name.endswith("_created")])
-def test_series_is_documented(name: str) -> None:
-    assert re.search(rf"`{re.escape(name)}[`{{]", PAGE)
+def missing(names, text):
+    assert names
+    return sorted(name for name in names if not re.search(rf"`{re.escape(name)}[`{{:]", text))
+
+
+@pytest.mark.parametrize(
+    ("model", "own_page"),
+    [
+        (ChatRequest, "http-openai.md"),
+        (CompletionRequest, "http-openai.md"),
+        (ResponseRequest, "http-responses.md"),
+        (MessageRequest, "http-anthropic.md"),
+    ],
+)
+def test_parameters_are_documented(model, own_page):
+    text = page(own_page) + page("http-parameters.md") + section("http.md", "Ignored parameters")
+    assert missing(model.model_fields, text) == []
+
+
+def test_refused_parameters_are_documented():
+    assert missing({*CHAT, *COMPLETION, *RESPONSE, *MESSAGES}, section("http.md", "Refused parameters")) == []
+
+
+def test_series_are_documented():
+    series = re.findall(r"^# TYPE dspark:(\S+) ", Metrics(1).render().decode(), re.MULTILINE)
+    assert missing([name for name in series if not name.endswith("_created")], page("metrics.md")) == []
