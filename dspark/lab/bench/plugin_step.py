@@ -43,7 +43,7 @@ class _InstantLink:
         self.discards: Counter[str] = Counter()
         self.spent_s = 0.0
         self.up = True
-        self.pump = self.pace = self.lease = self.refusal = lambda *_: ""
+        self.pump = self.pace = self.lease = self.feed = self.refusal = lambda *_: ""
         self.depth_limit, self.proposal_keys = lambda _: DEPTH, lambda _: KEYS
         self.collect = lambda round_: round_.ready
 

@@ -161,6 +161,9 @@ class DraftClient:
             if self.taps is None:
                 self.contexts.extend(lease)
             self._place(lease)
+            if self.taps is not None and accepted is None:
+                # A STEP's taps come without token ids: the worker knows those only if it has drafted them itself.
+                self.link.feed(lease)
             if refusal := self.link.refusal(lease, leases):
                 reasons[lease.slot] = refusal
                 continue

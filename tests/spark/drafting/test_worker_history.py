@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from itertools import cycle
+
 import pytest
 
+from dspark_spark.engine.draft_rounds import DraftRounds
 from tests.drafts import known_text, tamper
 from tests.rig import Rig
 
@@ -32,6 +35,25 @@ def test_the_worker_knows_the_whole_text(rig: Rig, monkeypatch: pytest.MonkeyPat
     assert reader.last.stats.accepted > 0
     for worker, verifier in seen:
         assert worker == verifier
+
+
+@pytest.mark.parametrize("pause", [1, 2, 3, 9])
+def test_rounds_without_the_worker_leave_no_gap(rig: Rig, monkeypatch: pytest.MonkeyPatch, pause: int) -> None:
+    """As copies and rests make them. The few rows of such a pause would fit into the next STEP, which has no ids."""
+    seen, asked = watch(rig, monkeypatch), cycle([True, True, *[False] * pause])
+    plan = DraftRounds._plan
+    monkeypatch.setattr(DraftRounds, "_plan", lambda *its: plan(*its) if next(asked) else dict.fromkeys(its[2], 0))
+    rig.answer(PROMPT, max_tokens=60)
+    assert len(seen) > 4
+    for worker, verifier in seen:
+        assert worker == verifier
+
+
+@pytest.mark.parametrize("last_chunk", [1, 3])
+def test_a_short_last_chunk_of_a_prompt_leaves_no_gap(rig: Rig, monkeypatch, last_chunk: int) -> None:
+    seen = watch(rig, monkeypatch)
+    rig.answer(range(rig.engine.settings.prefill_chunk + last_chunk), max_tokens=4)
+    assert seen[0][0] == seen[0][1]
 
 
 def test_without_copying_the_worker_keeps_no_text(rig: Rig) -> None:
