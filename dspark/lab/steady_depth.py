@@ -31,9 +31,10 @@ class SteadyPlanner(DepthPlanner):
     def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
         """An empty plan would stand for many turns. Whether one comes depends on how requests happen to be batched."""
         depths = super()._depths(limits, rates, load)
-        if self._kind.planned:
+        if any(depths.values()):
             return depths
-        self._kind.planned, self._kind.unplanned = True, 0
+        self._kind.account.planned(1)
+        self._kind.account.rest_left = 0
         return {slot: min(limit, 1) for slot, (_, limit) in limits.items()}
 
 

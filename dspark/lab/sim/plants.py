@@ -41,7 +41,7 @@ from dspark_spark.engine.copies import choice
 from dspark_spark.engine.copies.copier import Prediction
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
-from dspark_spark.engine.pacing.rest import DraftAccount
+from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.prefix_cache import PrefixCache, _Prefix
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.plans import CopyRows

@@ -49,7 +49,7 @@ from dspark_spark.drafting.leases import LOSS_PAUSE_MAX_S
 from dspark_spark.drafting.link.handshake import QUARANTINE_MAX_S, RETRY_MAX_S
 from dspark_spark.drafting.pool_members import REST_MAX_S, Member
 from dspark_spark.drafting.tap_store import BLOCK
-from dspark_spark.engine.pacing import rest
+from dspark_spark.engine.pacing import account
 
 RANK_DELAY_US = (20, 300)
 RESTS: dict[str, Any] = {"FIRST_REST": 2, "LONGEST_REST": 8}
@@ -283,7 +283,7 @@ class World:
     def run(self) -> Result:
         """Run to the end, or to the first violation."""
         try:
-            with mock.patch.multiple(rest, **RESTS):
+            with mock.patch.multiple(account, **RESTS):
                 self._run()
         except Exception:
             self.ledger.violate("crashes", traceback.format_exc(limit=-6))

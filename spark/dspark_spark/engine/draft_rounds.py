@@ -18,28 +18,13 @@ from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.request_groups import GroupRound, next_groups
+from dspark_spark.engine.pacing.rest import Rest, State
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.tally import Tally
 
-PLAIN_TURNS = 5
-"""Turns that put their bookkeeping off, after one in which drafting rested and no copy paid either. Its code has left
-the processor's caches each time, so it takes 5 % of a small model's step."""
-DEAR_ROW = 0.3
-"""Where a further row costs more than this share of a token's time, only long matches pay. They outlast those turns,
-which then look for no copies."""
-DEAR_TURNS = 15
-"""`PLAIN_TURNS` where rows are dear and several requests decode: a copy found late loses little there."""
-DIP_TURNS = 3
-"""Turns for which a rest outlasts a fall in the load. A client's next request often follows its last at once, and for
-the round between them a worker would have to take in the text of all the others."""
-
 
 class DraftRounds:
-    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client only copies draft.
-
-    resting: whether the planner asked no worker in the last turn, though it could have. plain: whether that was one
-    of the `PLAIN_TURNS`.
-    """
+    """depth: the drafter's deepest proposal. planner: None for fixed depths. Without a client only copies draft."""
 
     def __init__(
         self,
@@ -53,9 +38,7 @@ class DraftRounds:
         # A drafter without taps may end a chain early, so its drafts are counted when they come.
         self._counts_late = client is not None and client.taps is None
         self.under_way: list[GroupRound] = []
-        self.resting = self.plain = self._dear = False
-        self._plain_turns = self._dear_for = 0
-        self._dip_turns = self._rested_for = 0
+        self.rest = Rest(self._rows_are_dear)
         self._client, self._link = client, client.link if client else None
         self.deepest, self._groups, self._planner = depth, groups, planner
 
@@ -70,21 +53,13 @@ class DraftRounds:
             everyone.decoding.append((sequence, None))
             if limit:
                 lanes.append(sequence.lane)
-        self.resting = bool(lanes and self._planner and not self._planner.begin(len(decoding), frozenset(lanes)))
-        if lanes and joining and not self.expected([*decoding, *joining]):
-            self.resting = True
         requests = len(decoding) + len(joining)
-        if lanes and self._dip_turns and requests < self._rested_for:
-            self.resting, requests = True, self._rested_for
-            self._dip_turns -= 1
+        if lanes and self._planner is not None:
+            pay = self._planner.begin(len(decoding), frozenset(lanes))
+            self.rest.begin(requests, drafts_pay=pay and (not joining or self.expected([*decoding, *joining])))
         else:
-            self._dip_turns, self._rested_for = DIP_TURNS * self.resting, requests
-        self.plain = self.resting and self._plain_turns > 0
-        if self._planner is not None and requests and (requests != self._dear_for or (self.resting and not self.plain)):
-            self._dear, self._dear_for = self._planner.row_share(requests) > DEAR_ROW, requests
-        most = DEAR_TURNS if self._dear and requests > 1 else PLAIN_TURNS
-        self._plain_turns = min(most, self._plain_turns - 1) if self.plain else most * self.resting
-        groups = self._groups.choose(0 if self.resting else len(lanes))  # two would only read the weights twice
+            self.rest.end(requests)
+        groups = self._groups.choose(0 if self.rest.rests else len(lanes))  # two would only read the weights twice
         if groups == 1 and decoding and not self.under_way:
             return [self._ask(everyone, limits, tally)]
         busy = {s.slot for round_ in self.under_way for s, _ in round_.batch.decoding}
@@ -136,9 +111,9 @@ class DraftRounds:
         asks: list[Ask] = []
         reasons: dict[int, str] = {}
         planned = self._plan(batch, limits)
-        copies = {} if self.plain and self._dear else self._copy(batch, planned)
+        copies = {} if self.rest.state is State.BARE else self._copy(batch, planned)
         if copies:
-            self.plain, self._plain_turns = False, 0
+            self.rest.copied()
             batch.decoding = [(sequence, copies.get(sequence.slot)) for sequence, _ in batch.decoding]
         for sequence, copy in batch.decoding:
             sequence.round += 1
@@ -169,10 +144,12 @@ class DraftRounds:
     def _copy(self, batch: Batch, planned: dict[int, int]) -> dict[int, Proposal]:
         """The copies that take the place of a worker's drafts, or of none, by slot."""
         offers: dict[int, Offer] = {}
+        # A plain turn follows only where rows are cheap, and one in which everyone drafts need not know.
+        dear = self.rest.is_timed and not all(planned.values()) and self._rows_are_dear(self.rest.load)
         for sequence, _ in batch.decoding:
             copier = sequence.copier
             # Only a long copy pays for dear rows, or beats a worker, which copies too.
-            if copier is None or ((planned[sequence.slot] or self._dear) and not copier.repeats()):
+            if copier is None or ((planned[sequence.slot] or dear) and not copier.repeats()):
                 continue
             if offer := copier.offer(sequence.depth_limit()):
                 offers[sequence.slot] = offer
@@ -189,10 +166,13 @@ class DraftRounds:
         """Depths by slot: fixed before any draw, from budgets, link and earlier rounds only."""
         if self._planner is None:
             return limits
-        if self.resting:
+        if self.rest.rests:
             return dict.fromkeys(limits, 0)
         wanted = {s.slot: (s.lane, 0 if self._is_too_late(s) else limits[s.slot]) for s, _ in batch.decoding}
         return self._planner.plan(wanted, len(batch.decoding))
+
+    def _rows_are_dear(self, requests: int) -> bool:
+        return self._planner is not None and self._planner.rows_are_dear(requests)
 
     def _depth_limit(self, sequence: Sequence) -> int:
         """Drafts that drafter, worker and the request's budgets allow."""

@@ -185,8 +185,8 @@ class Engine:
             else:
                 self._submit(event)
             self._arrived.popleft()
-        now_s = self.stopwatch.now_s()
-        if self.link is not None and not (self.rounds.resting and self.scheduler.running and now_s < self._next_pump_s):
+        now_s, rests = self.stopwatch.now_s(), self.rounds.rest.rests and self.scheduler.running
+        if self.link is not None and not (rests and now_s < self._next_pump_s):
             self._next_pump_s = now_s + RESTING_PUMP_S
             self.link.pump()
         self.scheduler.admit()
@@ -289,7 +289,7 @@ class Engine:
         if self.planner is not None and usual and len(batch.decoding) > 1:
             waited_s = max(0.0, waited_s - self.planner.halving_s(batch.decode_rows()))
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
-        if self.planner is not None and turn.outcomes and batch.decoding and not self.rounds.plain:
+        if self.planner is not None and turn.outcomes and batch.decoding and self.rounds.rest.is_timed:
             refused = self.link is not None and "draft_failed" in self.link.discards
             self.planner.timed(turn.times(laps, refused=refused))
         self._report(laps)
@@ -360,7 +360,7 @@ class Engine:
             self._finish(sequence, delta)
             return
         if self.contexts is not None and outcome.taps is not None:
-            keep = self.contexts.put_aside if self.rounds.resting else self.contexts.extend
+            keep = self.contexts.put_aside if self.rounds.rest.rests else self.contexts.extend
             keep(sequence, outcome.taps[: accepted + 1])
         sequence.last_accepted = accepted if proposal and not proposal.copied else None
         sequence.computed = before + accepted

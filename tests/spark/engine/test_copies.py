@@ -15,9 +15,9 @@ from dspark_spark.engine.copies import copier as copiers
 from dspark_spark.engine.copies.choice import Plan, by_gain
 from dspark_spark.engine.copies.copier import LOOKS_AFTER_A_COPY, Copier, Offer, Prediction
 from dspark_spark.engine.copies.matches import TRUSTED, Substrings
-from dspark_spark.engine.draft_rounds import PLAIN_TURNS
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.pacing.depth import DepthPlanner
+from dspark_spark.engine.pacing.rest import PLAIN_TURNS
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import CopyCounts, Metrics, RoundRecord
 from tests.rig import LENGTH, Rig, build_rig, plain_settings
@@ -269,7 +269,7 @@ def resting(packed, monkeypatch, row_s=0.0):
 
     def begin_or_rest(self, decoding, lanes):
         begin(self, decoding, lanes)
-        self._kind.unplanned = int(not drafts())
+        self._kind.account.rest_left = int(not drafts())
         return drafts()
 
     monkeypatch.setattr(DepthPlanner, "begin", begin_or_rest)

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from dspark_proto import Lane
+from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.pacing.depth import (
     KEEP,
     LANE_WEIGHT,
@@ -20,7 +21,6 @@ from dspark_spark.engine.pacing.depth import (
     TurnTimes,
 )
 from dspark_spark.engine.pacing.draft_times import DraftTimes
-from dspark_spark.engine.pacing.rest import DraftAccount
 from dspark_spark.engine.pacing.step_times import StepTimes
 
 DEPTH = 4
@@ -184,6 +184,28 @@ def test_a_plan_stands_for_some_turns_while_the_same_requests_decode(monkeypatch
     made.forget(0)  # the slot's next request gets a plan of its own
     made.plan({0: (Lane.RATIO, 2)}, 1)
     assert made._depths.call_count == 7
+
+
+def test_two_groups_that_take_turns_keep_a_plan_each(monkeypatch) -> None:
+    made, groups = planner(dear), [{0: (Lane.RATIO, DEPTH)}, {1: (Lane.RATIO, 2)}]
+    turns(made, 20)
+    made.forget(0)
+    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
+    for limits in groups * 2 * LONGEST_STANDING:
+        ((slot, (_, depth)),) = limits.items()
+        assert made.plan(limits, 1) == {slot: depth}
+        assert 2 < made.expected_tokens(slot, depth) <= 1 + depth
+    assert made._depths.call_count == 4
+
+
+def test_a_plan_for_other_requests_ends_that_of_those_among_them(monkeypatch) -> None:
+    made, alone = planner(dear), {0: (Lane.RATIO, DEPTH)}
+    turns(made, 20)
+    made.forget(0)
+    monkeypatch.setattr(made, "_depths", Mock(wraps=made._depths))
+    for limits in (alone, {**alone, 1: (Lane.RATIO, DEPTH)}, alone):
+        made.plan(limits, len(limits))
+    assert made._depths.call_count == 3
 
 
 def test_plans_that_are_made_ahead_follow_acceptance_and_hold_no_step_up(monkeypatch) -> None:

@@ -64,12 +64,19 @@ def test_a_prompt_in_the_same_pass_does_not_make_drafts_look_cheap(parts, monkey
 def test_prompts_are_held_back_while_nothing_is_drafted_and_draft_as_well_later(parts, monkeypatch) -> None:
     rig = adaptive(parts, flat, monkeypatch)
     monkeypatch.setattr(rig.link, "feed", Mock(wraps=rig.link.feed))
-    sent_ahead = rig.answer(range(60), max_tokens=30)
-    assert rig.link.feed.called
-    rig.link.feed.reset_mock()
-    rig.engine.core.planner._kind.account._rest_left = 1
-    held_back = rig.answer(range(60), max_tokens=30)
-    assert not rig.link.feed.called
+
+    def answer(*, fed_during_the_prompt):
+        rig.link.feed.reset_mock()
+        reader = rig.ask(range(60), max_tokens=30)
+        while not reader.ids:
+            rig.turns(1)
+        assert rig.link.feed.called is fed_during_the_prompt
+        rig.finish(reader)
+        return reader
+
+    sent_ahead = answer(fed_during_the_prompt=True)
+    rig.engine.core.planner._kind.account.rest_left = 1
+    held_back = answer(fed_during_the_prompt=False)
     assert held_back.ids == sent_ahead.ids
     assert held_back.last.stats.accepted == sent_ahead.last.stats.accepted > 0
 
@@ -99,7 +106,7 @@ def test_drafting_does_not_begin_beside_prompts_that_will_make_it_rest(parts, mo
     rig = adaptive(parts, flat, monkeypatch)
     planner = rig.engine.core.planner
     planner.begin(2, frozenset({Lane.GREEDY}))
-    planner._kind.account._rest_left = rest
+    planner._kind.account.rest_left = rest
     first = rig.ask(PROMPT)
     rig.turns(1)
     rig.finish(first, rig.ask(PROMPT[::-1], max_tokens=40))
@@ -111,7 +118,7 @@ def test_a_rest_that_ends_just_before_a_request_does_goes_on_for_it(parts, monke
     rig = adaptive(parts, flat, monkeypatch)
     planner = rig.engine.core.planner
     planner.begin(1, frozenset({Lane.GREEDY}))
-    planner._kind.account._rest_left = 10
+    planner._kind.account.rest_left = 10
     assert (rig.answer(PROMPT, max_tokens=max_tokens).last.stats.drafted > 0) is drafts
 
 
@@ -121,7 +128,7 @@ def resting_for_two(parts, monkeypatch):
     rig = adaptive(parts, flat, monkeypatch)
     planner = rig.engine.core.planner
     planner.begin(2, frozenset({Lane.GREEDY}))
-    planner._kind.account._rest_left = 500
+    planner._kind.account.rest_left = 500
     return rig
 
 
@@ -150,7 +157,7 @@ def test_while_drafting_rests_the_link_is_looked_at_by_the_clock(parts, monkeypa
     reader = rig.ask(PROMPT, max_tokens=100)
     rig.turns(4)
     assert rig.link.pump.call_count == 4
-    core.planner._kind.account._rest_left = 22
+    core.planner._kind.account.rest_left = 22
     rig.turns(21)
     assert rig.link.pump.call_count == 4 + 1 + 4
     drafted = core.scheduler.sequences()[0].counters.drafted

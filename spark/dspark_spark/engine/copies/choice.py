@@ -28,7 +28,7 @@ class Plan:
 
     curve: the target's time by rows. rows, tokens, seconds: of the whole round. drafts: for each request that would ask
     a worker, its depth and the drafts that are expected to survive. draft_s: the part of `seconds` that is drafting.
-    toll: tokens that all copies together must gain, for making requests end unevenly (`pacing.rest`).
+    toll: tokens that all copies together must gain, for making requests end unevenly (`pacing.account`).
     """
 
     curve: StepCurve

@@ -10,7 +10,7 @@ Because times of this machine enter, the depths of two runs differ: a seeded tex
 the same twice, its law is. Texts of the match and greedy lanes do not depend on depth.
 
 Acceptance estimates fade towards an optimistic prior, so that a depth that was given up is tried again. Whether to
-draft at all is not estimated but measured (`rest`).
+draft at all is not estimated but measured (`account`).
 
 It never sees a token or a row of the round at hand.
 
@@ -29,8 +29,8 @@ from statistics import median
 from dspark.sampling.stopping_rules import FixedBudget, Load, StepCurve, admit, best_budget, survivals
 from dspark_proto import Lane
 from dspark_spark.engine.copies.choice import Plan
+from dspark_spark.engine.pacing.account import DraftAccount, toll
 from dspark_spark.engine.pacing.draft_times import RECENT, DraftLine, DraftTimes
-from dspark_spark.engine.pacing.rest import DraftAccount, toll
 from dspark_spark.engine.pacing.step_times import StepTimes
 
 logger = logging.getLogger(__name__)
@@ -45,9 +45,11 @@ TRIAL_KEEP = 0.1
 """What is left of older observations when a trial begins."""
 LONGEST_STANDING = 8
 """Turns for which a plan stands: one turn changes the estimates little, and planning takes 3 % of a small model's step.
-A plan with drafts stands only while the same requests decode."""
-LONGEST_EMPTY = 64
-"""A plan without drafts stands twice as long as the one before it, if that had none either, up to so many turns."""
+It stands only for the same requests."""
+STANDING_PLANS = 2
+"""One for each of the request groups that take turns."""
+DEAR_ROW = 0.3
+"""Where a further row costs more than this share of a token's time, only long copies pay."""
 
 
 @dataclass
@@ -125,15 +127,10 @@ class StandingPlan:
 class LoadKind:
     """What is known of one kind of load: of about so many requests, in these lanes.
 
-    planned: whether its last plan had any drafts. unplanned: turns for which an empty plan still stands.
-    next_unplanned: the same of the next empty plan. row_times: sampling, per row. rounds: how many with drafts have
-    been timed.
+    row_times: sampling, per row. rounds: how many with drafts have been timed.
     """
 
     account: DraftAccount
-    planned: bool = True
-    unplanned: int = 0
-    next_unplanned: int = LONGEST_STANDING
     draft_times: DraftTimes = field(default_factory=DraftTimes)
     row_times: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=RECENT))
     rounds: int = 0
@@ -154,7 +151,7 @@ class DepthPlanner:
         self._requests: dict[int, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
         self._kinds: dict[tuple[int, frozenset[Lane]], LoadKind] = {}
         self._kind, self._decoding = LoadKind(DraftAccount(1)), 1
-        self._standing: StandingPlan | None = None
+        self._standing: list[StandingPlan] = []  # the one that was last asked for comes first
         self._outcomes: list[tuple[int, Lane, int, int]] = []
 
     def begin(self, decoding: int, lanes: frozenset[Lane]) -> bool:
@@ -169,13 +166,12 @@ class DepthPlanner:
             self._take_outcomes()
             for history in (*(self._lanes[lane] for lane in lanes), *self._requests.values()):
                 history.fade(TRIAL_KEEP)
-        self._kind.unplanned = max(0, self._kind.unplanned - 1)
-        return not (account.resting or self._kind.unplanned)
+        return not account.resting
 
     def will_draft(self, decoding: int, lanes: frozenset[Lane]) -> bool:
         """Whether such a load is likely to ask for drafts."""
         kind = self._kinds.get((decoding.bit_length(), lanes))
-        return kind is None or (kind.planned and not kind.account.resting)
+        return kind is None or (kind.account.promising and not kind.account.resting)
 
     def plan(self, limits: Mapping[int, tuple[Lane, int]], rows: int) -> dict[int, int]:
         """Depth by slot.
@@ -185,27 +181,35 @@ class DepthPlanner:
             rows: decode rows of the step without drafts. A prompt in the same pass does not count: it would make
                 drafts look cheap, and they save none of its time.
         """
-        rests = self._kind.account.resting or self._kind.unplanned
-        last, longest = self._standing, min(self._kind.rounds, LONGEST_STANDING)  # each of the first rounds is news
-        if not rests and last and last.turns < longest and last.rows == rows and last.limits == limits:
-            last.turns += 1
-            return last.depths
-        if rests or not any(limit for _, limit in limits.values()):
-            self._standing = None
+        plans, account = self._standing, self._kind.account
+        if account.resting or not any(limit for _, limit in limits.values()):
+            plans.clear()
             return dict.fromkeys(limits, 0)
-        self._fade(limits, last.turns if last else 1)
-        rates = {slot: self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
-        depths = self._depths(limits, list(rates.values()), Load(len(limits), rows))
-        tokens = {slot: list(accumulate(map(float, survivals(r)), initial=1.0)) for slot, r in rates.items()}
-        self._standing = StandingPlan(limits, rows, depths, tokens) if self._kind.planned else None
-        return depths
+        if len(plans) > 1 and plans[1].limits.keys() == limits.keys():
+            plans.reverse()
+        last = plans.pop(0) if plans and plans[0].limits.keys() == limits.keys() else None
+        longest = min(self._kind.rounds, LONGEST_STANDING)  # each of the first rounds is news
+        if last and last.turns < longest and last.rows == rows and last.limits == limits:
+            last.turns += 1
+        else:
+            self._fade(limits, last.turns if last else 1)
+            last = self._new_plan(limits, rows)
+            plans = [other for other in plans[: STANDING_PLANS - 1] if other.limits.keys().isdisjoint(limits)]
+        self._standing = [] if account.resting else [last, *plans]
+        return last.depths
 
     def plan_ahead(self) -> None:
         """Renew a plan whose time is over. Call it while a worker drafts: the next STEP then need not wait for that."""
-        if (last := self._standing) is not None and last.turns >= LONGEST_STANDING:
+        if self._standing and (last := self._standing[0]).turns >= LONGEST_STANDING:
             self.plan(last.limits, last.rows)
-            if self._standing is not None:
-                self._standing.turns = 0
+            if self._standing:
+                self._standing[0].turns = 0
+
+    def _new_plan(self, limits: Mapping[int, tuple[Lane, int]], rows: int) -> StandingPlan:
+        rates = {slot: self._rates(slot, lane)[:limit] for slot, (lane, limit) in limits.items()}
+        depths = self._depths(limits, list(rates.values()), Load(len(limits), rows))
+        tokens = {slot: list(accumulate(map(float, survivals(r)), initial=1.0)) for slot, r in rates.items()}
+        return StandingPlan(limits, rows, depths, tokens)
 
     def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
         costs = self._costs
@@ -213,12 +217,7 @@ class DepthPlanner:
         curve = costs.target.plus(costs.drafting.seconds(1), 0.0)
         toll_s = toll(load.requests) * costs.target.seconds(load.rows)  # a trial that expects less is bound to fail
         budget = best_budget([survivals(r) for r in rates], load, curve, toll_s, costs.drafting.each_s)
-        kind = self._kind
-        kind.planned = budget > 0
-        if not budget:
-            kind.unplanned, kind.next_unplanned = kind.next_unplanned, min(2 * kind.next_unplanned, LONGEST_EMPTY)
-            return dict.fromkeys(limits, 0)
-        kind.next_unplanned = LONGEST_STANDING
+        self._kind.account.planned(budget)
         depths = zip(limits.items(), admit(FixedBudget(budget), rates, load), strict=True)
         return {slot: min(limit, self._with_spares(lane, paid)) for (slot, (lane, limit)), paid in depths}
 
@@ -254,13 +253,13 @@ class DepthPlanner:
         seconds = float(costs.target.seconds(rows)) + draft_s
         return Plan(costs.target, rows, tokens, seconds, kept, draft_s, 0.0 if kept else requests * toll(requests))
 
-    def row_share(self, requests: int) -> float:
-        """What a further row costs a step of so many requests, over the time of one of its tokens.
+    def rows_are_dear(self, requests: int) -> bool:
+        """Whether a further row costs a step of so many requests more than `DEAR_ROW`.
 
         It is the mean of one for each request: between neighbouring sizes the curve has mostly noise.
         """
         seconds = self._costs.target.seconds
-        return float(seconds(2 * requests)) / float(seconds(requests)) - 1
+        return float(seconds(2 * requests)) / float(seconds(requests)) - 1 > DEAR_ROW
 
     def halving_s(self, rows: int) -> float:
         """How much longer so many rows take in two passes than in one."""
@@ -269,7 +268,7 @@ class DepthPlanner:
 
     def expected_tokens(self, slot: int, depth: int) -> float:
         """Tokens that a round is expected to commit. depth: at most that of the last plan."""
-        return self._standing.tokens[slot][depth] if self._standing and depth else 1.0
+        return self._standing[0].tokens[slot][depth] if self._standing and depth else 1.0
 
     def judged(self, slot: int, lane: Lane, verified: int, accepted: int) -> None:
         """The outcome of a request's round. It is only noted: nothing reads it while a plan stands."""
@@ -285,7 +284,7 @@ class DepthPlanner:
         """The slot's request is over."""
         self._take_outcomes()
         self._requests.pop(slot, None)
-        self._standing = None
+        self._standing = [plan for plan in self._standing if slot not in plan.limits]
 
     def timed(self, turn: TurnTimes) -> None:
         """Learn from the turn's times, and book what its drafts have gained."""

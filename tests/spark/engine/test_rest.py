@@ -1,0 +1,53 @@
+"""The states of resting, turn by turn."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from dspark_spark.engine.pacing.rest import Rest, State
+
+PAGE = Path(__file__).parents[3] / "docs" / "concepts" / "rounds-and-rows.md"
+LETTERS = {State.DRAFTING: "D", State.WATCHING: "W", State.PLAIN: "p", State.BARE: "b", State.DIP: "v"}
+
+
+def states(turns, *, dear=False):
+    """turns: a digit is a load at which drafts do not pay, `+` before it one at which they do, `c` behind it a copy."""
+    rest, seen = Rest(lambda requests: dear), ""
+    for pay, requests, copied in re.findall(r"(\+?)(\d)(c?)", turns):
+        rest.begin(int(requests), drafts_pay=bool(pay))
+        if copied:
+            rest.copied()
+        seen += LETTERS[rest.state]
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("turns", "dear", "wanted"),
+    [
+        ("+1" + "1" * 8 + "+1", False, "DWpppppWpD"),
+        ("1" * 8, True, "WbbbbbWb"),
+        ("4" * 18, True, "W" + "b" * 15 + "Wb"),
+        ("1 1 1c 1 1 1", False, "WpWWpp"),
+        ("1c 1c 1 1", True, "WWWb"),
+        ("2 2 +1 +1 +1 +1", False, "WpvvvD"),
+        ("2 +1 +1c 2 +1 +1 +1 2", False, "WvvWvvvW"),
+        ("2 +1 +2", False, "WvD"),
+        ("2 +3", False, "WD"),
+        ("+2 +1", False, "DD"),
+    ],
+)
+def test_transitions(turns, dear, wanted):
+    assert states(turns, dear=dear) == wanted
+
+
+def test_a_turn_in_which_nobody_can_draft_ends_a_rest():
+    rest = Rest(lambda requests: False)
+    rest.begin(2, drafts_pay=False)
+    rest.end(0)
+    rest.begin(1, drafts_pay=True)
+    assert not rest.rests
+
+
+def test_the_manual_has_a_row_for_each_state():
+    assert re.findall(r"^\| `([A-Z]+)` \|", PAGE.read_text(), re.MULTILINE) == [state.name for state in State]
