@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-import sys
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -12,7 +11,7 @@ from typing import Annotated
 import typer
 
 from dspark.app import roles
-from dspark.app.commands.serving_bench import AdaptiveDepth, bench_features, bench_load
+from dspark.app.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, progress
 from dspark.app.options import (
     DEFAULT_SPECULATIVE,
     Copy,
@@ -88,10 +87,6 @@ def _delays_ms(text: str) -> list[float]:
     return list(dict.fromkeys(delays))
 
 
-def _progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
 def bench_spec(
     target: Target = "embedded",
     speculative: Speculative = DEFAULT_SPECULATIVE,
@@ -142,9 +137,9 @@ def bench_spec(
         worker_arguments=[*every_role, *([] if adaptive_depth else ["--stop-below", "0"])],
     )
     if against:
-        result, as_table = two_builds.run(options, two_builds.other_build(against), _progress), two_builds.as_table
+        result, as_table = two_builds.run(options, two_builds.other_build(against), progress), two_builds.as_table
     else:
-        result, as_table = speculation.run(options, _progress), speculation_report.as_table
+        result, as_table = speculation.run(options, progress), speculation_report.as_table
     typer.echo(json.dumps(result, indent=1) if as_json else as_table(result))
 
 
@@ -192,8 +187,8 @@ def bench_deepseek_v4(
     from dspark.lab.bench import deepseek_v4, random_v4, step
 
     if not (directory / "config.json").is_file():
-        random_v4.write(directory, random_v4.SMALL if small else random_v4.FLASH, _progress)
-    typer.echo(step.shown(deepseek_v4.run(directory, rounds, machine.threads or 1, _progress), as_json=as_json))
+        random_v4.write(directory, random_v4.SMALL if small else random_v4.FLASH, progress)
+    typer.echo(step.shown(deepseek_v4.run(directory, rounds, machine.threads or 1, progress), as_json=as_json))
 
 
 def bench_rows(
@@ -229,7 +224,7 @@ def bench_wire(
     chosen = transports.split(",")
     if set(chosen) - set(wire_benchmark.SCHEMES):
         raise typer.BadParameter("use zmq, tcp, ucx, memory", param_hint="--transports")
-    result = wire_benchmark.run(turns, chosen, trace=trace_allocations, log=_progress, evict_mb=evict_mb)
+    result = wire_benchmark.run(turns, chosen, trace=trace_allocations, log=progress, evict_mb=evict_mb)
     typer.echo(json.dumps(result, indent=1) if as_json else wire_benchmark.as_table(result))
 
 
@@ -245,13 +240,13 @@ def bench_overlap(
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 8, 512)
     from dspark.lab.bench import overlap
 
-    with roles.one_local_worker(machine, speculative, restart=False, log=_progress) as worker:
+    with roles.one_local_worker(machine, speculative, restart=False, log=progress) as worker:
         if worker is None:
             raise typer.BadParameter("without a drafter in a worker there is nothing to overlap")
         worker.wait_ready()
         options = overlap.OverlapOptions(repetitions=repetitions, max_tokens=max_tokens)
         result = overlap.run(
-            lambda address: roles.build_spark(machine, speculative, address, 5000), worker.endpoint, options, _progress
+            lambda address: roles.build_spark(machine, speculative, address, 5000), worker.endpoint, options, progress
         )
     typer.echo(json.dumps(result, indent=1) if as_json else overlap.as_table(result))
 
@@ -269,7 +264,7 @@ def bench_acceptance(
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 1, 16)
     from dspark.lab.bench import acceptance as acceptance_curve
 
-    log = _progress if as_json else roles.say
+    log = progress if as_json else roles.say
     options = acceptance_curve.CurveOptions(prompts, max_tokens, prompt_set.value)
     result = acceptance_curve.run(acceptance_curve.load_pair(machine.target, speculative), options, log)
     typer.echo(json.dumps(result, indent=1) if as_json else acceptance_curve.as_table(result))

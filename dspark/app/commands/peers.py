@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shlex
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -12,6 +11,7 @@ import typer
 
 from dspark import plots
 from dspark.app.commands.bench import Cases, Prompts, PromptSet
+from dspark.app.commands.serving_bench import progress
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
 
 _PeerModels = Annotated[
@@ -76,7 +76,7 @@ def peers(
         peer_arguments=shlex.split(peer_args),
         peer_modes=peers_benchmark.peer_modes(peer_spec or (), peer_draft_model),
     )
-    result = peers_benchmark.run(options, lambda text: print(text, file=sys.stderr, flush=True))
+    result = peers_benchmark.run(options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))
     if plot:
         peers_plot.draw([peers_plot.Panel.of(result)], plot)

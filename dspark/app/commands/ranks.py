@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from dspark.app.commands.serving_bench import progress
 from dspark.app.options import Json
 
 
@@ -31,11 +32,12 @@ def ranks(
     if url and (len(url) != 2 or faults or options):
         raise typer.BadParameter("give it twice, without --faults or options of serve", param_hint="--url")
     from dspark.lab.bench import ranks as measure
+    from dspark.lab.bench.peer_servers import Server
 
     if url:
-        result = measure.compare(url, prompts, max_tokens)
+        result = measure.compare([Server(one, one) for one in url], prompts, max_tokens, progress)
     else:
-        result = measure.run(options or [], tp, prompts, max_tokens, faults)
+        result = measure.run(options or [], tp, prompts, max_tokens, faults, progress)
     typer.echo(json.dumps(result, indent=2) if as_json else measure.as_table(result))
 
 

@@ -8,9 +8,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app import roles
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Quantization, Speculative, Target, Threads
-from dspark.app.settings import Decoding, Machine
 
 MaxTokens = Annotated[int, typer.Option(min=8, help="The tokens of each answer.")]
 AdaptiveDepth = Annotated[
@@ -22,8 +20,12 @@ AdaptiveDepth = Annotated[
 ]
 
 
-def _log(text: str) -> None:
+def progress(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
+
+
+def _arguments(quantization: str, threads: int | None) -> list[str]:
+    return ["--quantization", quantization, *(["--threads", str(threads)] if threads else [])]
 
 
 def bench_features(
@@ -41,17 +43,14 @@ def bench_features(
     as_json: Json = False,
 ) -> None:
     """Measure what grammars and logprobs cost, what the prefix cache gains, and memory under abandoned requests."""
-    context = long_prompt + max_tokens
-    machine = roles.prepare(Machine(target, threads=threads, max_context=context, quantization=quantization))
     from dspark.lab.bench import features
+    from dspark.speculative import parse
 
-    with roles.one_local_worker(machine, speculative, restart=False, log=_log) as worker:
-        if worker is None:
-            raise typer.BadParameter("without a drafter there is nothing to compare")
-        decoding = Decoding(speculative, 5000, adaptive_depth=adaptive_depth)
-        spark = roles.load_spark(machine, decoding, worker=worker.endpoint)
-        worker.wait_ready()
-        result = features.run(spark, features.FeatureOptions(prompts, max_tokens, long_prompt, abandoned), _log)
+    if not parse(speculative).enabled:
+        raise typer.BadParameter("without a drafter there is nothing to compare")
+    arguments = [*_arguments(quantization, threads), "--adaptive-depth" if adaptive_depth else "--fixed-depth"]
+    options = features.FeatureOptions(prompts, max_tokens, long_prompt, abandoned, arguments)
+    result = features.run(target, speculative, options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else features.as_table(result))
 
 
@@ -74,9 +73,8 @@ def bench_load(
         raise typer.BadParameter("give numbers from 1 to 256, such as 1,4,16", param_hint="--streams")
     from dspark.lab.bench import load
 
-    arguments = ["--quantization", quantization, *(["--threads", str(threads)] if threads else [])]
-    options = load.LoadOptions(counts, repetitions, max_tokens, temperature, arguments)
-    rows = load.run(target, speculative, options, _log)
+    options = load.LoadOptions(counts, repetitions, max_tokens, temperature, _arguments(quantization, threads))
+    rows = load.run(target, speculative, options, progress)
     typer.echo(json.dumps(rows, indent=1) if as_json else load.as_table(rows))
     if any(row["failures"] for row in rows):
         raise typer.Exit(1)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,7 @@ from dspark.lab.bench.turns import Arm, Turns
 
 THIS, OTHER = "this", "other"
 _FIGURES: dict[str, tuple[str, Callable[[Turn], tuple[float, float]]]] = {
-    "tok_s": ("tokens/s, whole request", lambda turn: (turn.rate * turn.seconds, turn.seconds)),
+    "tok_s": ("tokens/s, whole request", lambda turn: turn.work),
     "decode_tok_s": ("tokens/s after the first", lambda turn: (turn.decoded, turn.decoded / (turn.decode_rate or 1))),
     "tokens_per_step": ("tokens a step", lambda turn: (turn.decoded, turn.steps)),
     "step_ms": ("ms a step", lambda turn: (1000 * sum(a.total_s - a.first_s for a in turn.answers), turn.steps)),
@@ -48,10 +47,8 @@ def run(options: BenchOptions, other: Path, log: Callable[[str], None]) -> dict[
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
     served = options.target, options.speculative, options.room, [*options.arguments, *options.local_arguments]
     ours, theirs = DsparkServer("this build", *served), DsparkServer(f"the other build ({other})", *served, other)
-    with ExitStack() as stack:
-        turns = Turns(stack, log)
-        turns.start(theirs)  # first, for it is the one that may refuse an option
-        turns.start(ours)
+    with Turns(log) as turns:
+        turns.start(theirs, ours)  # first the one that may refuse an option
         builds = {THIS: ours.facts(), OTHER: theirs.facts() | {"program": str(other)}}
         prompts = options.prompts_for(ours)
         for case in options.cases:

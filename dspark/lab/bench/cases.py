@@ -1,18 +1,18 @@
-"""What `dspark bench spec` and `dspark bench peers` ask for: the names of cases, and the requests of each turn."""
+"""What the benchmarks on `turns` ask for: the names of cases, and the requests of each turn."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 
 from dspark.errors import UserError
 from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS
-from dspark.lab.bench.streamed_completions import call
 
 WHOLE_LAW = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """No server may put the model's recommended defaults in place of what is compared."""
+TARGET_ONLY: dict[str, object] = {"dspark_speculate": False}
 WARM_UP_TOKENS = 16
 """Of a warm-up's prompt, and of its answer."""
 MOST_STREAMS, HOTTEST = 256, 2.0
@@ -25,6 +25,7 @@ class Case:
     """Requests at once, and what they ask for.
 
     prefill: tokens of a prompt whose reading is what counts; 0 for answers. prompt_set: None is the run's own.
+    requests: of a turn, where each stream sends several. seeded: they have the number of their turn as a seed.
     """
 
     name: str
@@ -33,6 +34,8 @@ class Case:
     prefill: int = 0
     alone: bool = False
     prompt_set: str | None = None
+    requests: int | None = None
+    seeded: bool = False
 
     @property
     def one_by_one(self) -> bool:
@@ -63,28 +66,36 @@ class Request:
     temperature: float
     ignore_eos: bool
     question: str = ""
+    seed: int | None = None
 
-    def body(self, predicted: bool) -> dict[str, object]:
+    def body(self, predicted: bool = False) -> dict[str, object]:
         """A completion; with its prediction a chat, the route that has the field."""
         prompt: dict[str, object] = {"prompt": self.tokens}
         if predicted:
-            prompt = {**_chat(self.question), "prediction": {"type": "content", "content": PREDICTIONS[self.question]}}
+            prediction = {"type": "content", "content": PREDICTIONS[self.question]}
+            prompt = {"messages": [{"role": "user", "content": self.question}], "prediction": prediction}
         sampling = {"max_tokens": self.max_tokens, "temperature": self.temperature, "ignore_eos": self.ignore_eos}
-        return {**prompt, **sampling, **WHOLE_LAW}
+        return {**prompt, **sampling, **WHOLE_LAW, **({} if self.seed is None else {"seed": self.seed})}
 
 
 class Prompts:
     """The requests of a run."""
 
     def __init__(
-        self, url: str, texts: Sequence[str], max_tokens: int, *, ignore_eos: bool, after_prefill: int = 1
+        self,
+        tokenize: Callable[[str], list[int]],
+        texts: Sequence[str],
+        max_tokens: int,
+        *,
+        ignore_eos: bool,
+        after_prefill: int = 1,
     ) -> None:
-        """url: the dspark server that tokenizes, with its chat template. texts: for cases that name no set.
+        """tokenize: makes a chat of a question. texts: for cases that name no set.
         after_prefill: tokens that answer a prompt whose reading is measured.
         """
         self._texts, self._max_tokens, self._ignore_eos = texts, max_tokens, ignore_eos
         self._after_prefill = after_prefill
-        self._tokens = cache(partial(_tokenize, url))
+        self._tokens = cache(tokenize)
 
     def texts(self, case: Case) -> Sequence[str]:
         return PROMPT_SETS[case.prompt_set] if case.prompt_set else self._texts
@@ -99,19 +110,12 @@ class Prompts:
             whole = [token for text in texts for token in self._tokens(text)]
             excerpt = [whole[at % len(whole)] for at in range(61 * turn, 61 * turn + case.prefill)]
             return [Request(excerpt, self._after_prefill, case.temperature, ignore_eos=True)]
-        chosen = [texts[number % len(texts)] for number in range(turn * case.streams, (turn + 1) * case.streams)]
-        return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t) for t in chosen]
+        count, seed = case.requests or case.streams, turn if case.seeded else None
+        chosen = [texts[number % len(texts)] for number in range(turn * count, (turn + 1) * count)]
+        return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t, seed) for t in chosen]
 
     def warm_up(self, case: Case) -> list[Request]:
         """The ends of the chat prompts that are measured last: a large model takes long over whole ones."""
         texts, tokens = PROMPT_SETS["people"], min(WARM_UP_TOKENS, self._max_tokens)
         ends = [self._tokens(texts[-1 - number % len(texts)])[-WARM_UP_TOKENS:] for number in range(case.streams)]
         return [Request(end, tokens, case.temperature, ignore_eos=True) for end in ends]
-
-
-def _chat(question: str) -> dict[str, object]:
-    return {"messages": [{"role": "user", "content": question}]}
-
-
-def _tokenize(url: str, question: str) -> list[int]:
-    return list(call(url, "/tokenize", _chat(question))["tokens"])

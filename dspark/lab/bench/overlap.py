@@ -1,13 +1,10 @@
 """`dspark bench overlap`: one group of requests against two, over links of different length.
 
 One engine, one worker process, and between them a relay process that adds a delay to every round trip
-(`dspark.lab.relay`). For each delay and each number of concurrent requests: warm-ups with each arrangement,
-in which the choosing one also learns, then repetitions in which one group, two groups and the choice take turns, each
-answering the same prompts to the same length at temperature 0. Texts are the same in all arrangements, which is
-checked, so that times alone differ. Ratios are taken inside a repetition, in which drift of the machine cancels;
-medians are over repetitions. Times are wall-clock from the first submission to the last token, prefill included.
+(`dspark.lab.relay`). For each delay and each number of concurrent requests, one group, two groups and the engine's
+choice take turns at temperature 0 (see `turns`). Their texts must be the same, so that times alone differ.
 
-It changes the arrangement between answers, while no request runs.
+The engine runs in this process, since no route changes the arrangement of a server or says what it has settled on.
 """
 
 from __future__ import annotations
@@ -17,11 +14,20 @@ import socket
 import statistics
 import threading
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
 
+from dspark import tables
+from dspark.errors import UserError
 from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
-from dspark.lab.bench.held_out import PROMPT_SETS
+from dspark.lab.bench.cases import Case, Prompts
+from dspark.lab.bench.held_out import SELF_WRITTEN
+from dspark.lab.bench.peer_servers import Server
+from dspark.lab.bench.record import Turn, median, ratios, remarks
+from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed
+from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.relay import DelayedLink
 from dspark_spark.build import Spark
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
@@ -31,7 +37,7 @@ ARRANGEMENTS: dict[str, int | None] = {"1_group": 1, "2_groups": 2, "auto": None
 COLUMNS = ("added ms", "requests", "1 group", "2 groups", "auto", "2 : 1", "auto : 1", "chosen")
 ECHOES = 200
 WARM_UPS = 2
-"""Rounds of answers before the measured ones; the choice takes some twenty steps of each request to settle."""
+"""Turns before the measured ones; the choice takes some twenty steps of each request to settle."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,30 +50,28 @@ class OverlapOptions:
     max_tokens: int = 64
 
 
-@dataclass(slots=True)
-class Cell:
-    """One delay and one number of requests: tokens per second of each repetition, by arrangement."""
+class _Engine(Server):
+    """Answers without HTTP."""
 
-    delay_ms: float
-    requests: int
-    rates: dict[str, list[float]] = field(default_factory=lambda: {name: [] for name in ARRANGEMENTS})
-    groups_chosen: int = 1
+    def __init__(self, spark: Spark) -> None:
+        super().__init__("the engine")
+        self._spark = spark
 
-    def ratios(self, name: str) -> list[float]:
-        """Rates relative to one group of the same repetition."""
-        return [a / b for a, b in zip(self.rates[name], self.rates["1_group"], strict=True)]
+    def tokenize(self, question: str) -> list[int]:
+        return self._spark.tokenizer.encode_chat([{"role": "user", "content": question}])
 
-
-@dataclass(slots=True)
-class Answers:
-    """What a set of concurrent requests got, and how long it took together."""
-
-    seconds: float
-    texts: list[tuple[int, ...]]
-
-    @property
-    def tok_s(self) -> float:
-        return sum(map(len, self.texts)) / self.seconds
+    def _answer(self, body: Body) -> Answer:
+        params = SamplingParams(temperature=0.0, max_tokens=body["max_tokens"], ignore_eos=True)
+        sink: queue.SimpleQueue[Delta] = queue.SimpleQueue()
+        began, salt = time.perf_counter(), body["cache_salt"]
+        self._spark.engine.submit(GenerateRequest(salt, tuple(body["prompt"]), params, cache_salt=salt), sink.put)
+        deltas, first_s = [sink.get()], time.perf_counter() - began
+        while deltas[-1].finish_reason is None:
+            deltas.append(sink.get())
+        if deltas[-1].finish_reason in (FINISH_ERROR, FINISH_ABORT):
+            raise RequestFailed(str(deltas[-1].error))
+        ids = [token for delta in deltas for token in delta.token_ids]
+        return Answer(first_s, time.perf_counter() - began, len(body["prompt"]), len(ids), 0, text=str(ids))
 
 
 def run(
@@ -75,81 +79,50 @@ def run(
 ) -> dict[str, object]:
     """Measure; returns the result object (see docs/reference/benchmark-methods.md for the keys).
 
-    Args:
-        build: makes a Spark rank, not started, whose worker is at the address that it is given.
-        worker: tcp:// address of a worker that is ready.
+    build: makes a Spark rank, not started, whose worker is at the address that it is given. worker: the tcp:// address
+    of one that is ready.
     """
-    with DelayedLink(worker) as link:
+    result: dict[str, object] = {}
+    with Turns(log) as turns:
+        link = turns.enter_context(DelayedLink(worker))
         spark = build(link.endpoint)
-        spark.engine.start()
-        try:
-            await_link(spark)
-            cells = [
-                _measure(spark, link, Cell(delay, requests), options, log)
-                for delay in options.delays_ms
-                for requests in options.concurrency
-            ]
-        finally:
-            spark.engine.stop()
-    return _result(spark, cells, options, relay_hop_us())
+        engine, server = spark.engine, _Engine(spark)
+        engine.start()
+        turns.callback(engine.stop)
+        if engine.link is not None and not engine.link.wait_up(LINK_TIMEOUT_S):
+            raise UserError(f"the drafter worker did not come up in {LINK_TIMEOUT_S:.0f} s: {engine.link.last_error}")
+        arms = [Arm(n, server, prepare=partial(setattr, engine.groups, "fixed", g)) for n, g in ARRANGEMENTS.items()]
+        prompts = Prompts(server.tokenize, SELF_WRITTEN, options.max_tokens, ignore_eos=True)
+        for delay in options.delays_ms:
+            link.delay(delay)
+            cells = {}
+            for requests in options.concurrency:
+                engine.groups.forget()
+                case = Case(f"{delay:g}ms_n{requests}", requests)
+                cells[case.name] = turns.measure(case, arms, prompts, WARM_UPS + options.repetitions)
+                result[f"groups_chosen_{case.name}"] = engine.groups.settled(requests)
+                if turns.record.differences:
+                    raise UserError("\n".join(remarks(turns.record.shared_keys())))
+            result |= figures(delay, cells)
+    sizes = {"delays_ms": list(options.delays_ms), "concurrency": list(options.concurrency)}
+    counts = {"repetitions": options.repetitions, "max_tokens": options.max_tokens}
+    hop_us = round(relay_hop_us(), 1)
+    return {"model": spark.model_name, **spark.facts, **sizes, **counts, "relay_adds_us": hop_us, **result}
 
 
-def await_link(spark: Spark) -> None:
-    """Wait for the worker, where the drafts come from one."""
-    link = spark.engine.link
-    if link is not None and not link.wait_up(LINK_TIMEOUT_S):
-        raise RuntimeError(f"the drafter worker did not come up in {LINK_TIMEOUT_S:.0f} s: {link.last_error}")
-
-
-def _measure(spark: Spark, link: DelayedLink, cell: Cell, options: OverlapOptions, log: Callable[[str], None]) -> Cell:
-    link.delay(cell.delay_ms)
-    spark.engine.groups.forget()
-    expected = None
-    names = list(ARRANGEMENTS)
-    for repetition in range(-WARM_UPS, options.repetitions):
-        turn = repetition % len(names)
-        for name in names[turn:] + names[:turn]:
-            spark.engine.groups.fixed = ARRANGEMENTS[name]
-            answers = _answer(spark, cell.requests, options.max_tokens)
-            expected = expected or answers.texts
-            if answers.texts != expected:
-                raise RuntimeError(f"{name}: another text than before, at temperature 0")
-            if repetition >= 0:
-                cell.rates[name].append(answers.tok_s)
-    cell.groups_chosen = spark.engine.groups.settled(cell.requests)
-    log(f"{cell.delay_ms:g} ms, {cell.requests} requests: {_progress(cell)}")
-    return cell
-
-
-def _progress(cell: Cell) -> str:
-    medians = ", ".join(f"{name} {statistics.median(rates):.1f}" for name, rates in cell.rates.items())
-    ratios = ", ".join(f"{name} {statistics.median(cell.ratios(name)):.3f}x" for name in ("2_groups", "auto"))
-    return f"{medians} tok/s; {ratios}"
-
-
-def _answer(spark: Spark, requests: int, max_tokens: int) -> Answers:
-    """Submit that many prompts at once and wait for all answers."""
-    prompts = PROMPT_SETS["self"][:requests]
-    sinks: list[queue.SimpleQueue[Delta]] = [queue.SimpleQueue() for _ in prompts]
-    started = time.perf_counter()
-    for number, (prompt, sink) in enumerate(zip(prompts, sinks, strict=True)):
-        text = spark.tokenizer.apply_chat_template([{"role": "user", "content": prompt}])
-        params = SamplingParams(temperature=0.0, max_tokens=max_tokens, ignore_eos=True, seed=number)
-        ids = tuple(spark.tokenizer.encode(text))
-        spark.engine.submit(GenerateRequest(f"overlap-{number}", ids, params), sink.put)
-    texts = [_text(sink) for sink in sinks]
-    return Answers(time.perf_counter() - started, texts)
-
-
-def _text(sink: queue.SimpleQueue[Delta]) -> tuple[int, ...]:
-    ids: list[int] = []
-    while True:
-        delta = sink.get()
-        ids += delta.token_ids
-        if delta.finish_reason in (FINISH_ERROR, FINISH_ABORT):
-            raise RuntimeError(f"the engine failed: {delta.error}")
-        if delta.finish_reason is not None:
-            return tuple(ids)
+def figures(delay_ms: float, cells: Mapping[str, Mapping[str, Sequence[Turn]]]) -> dict[str, object]:
+    """The keys of one delay, from the turns of each case and arrangement."""
+    result: dict[str, object] = {}
+    for name in ARRANGEMENTS:
+        everywhere = []
+        for place, arms in cells.items():
+            result[f"tok_s_{name}_{place}"] = median([turn.rate for turn in arms[name][WARM_UPS:]])
+            if name != "1_group":
+                everywhere += (here := ratios(arms[name], arms["1_group"], "rate")[WARM_UPS:])
+                result[f"speedup_{name}_{place}"] = median(here)
+                result[f"speedup_range_{name}_{place}"] = [round(min(here), 3), round(max(here), 3)]
+                result[f"speedup_{name}_{delay_ms:g}ms"] = median(everywhere)
+    return result
 
 
 def relay_hop_us() -> float:
@@ -187,48 +160,12 @@ def _echo_us(port: int) -> float:
     return statistics.median(times) * 1e6
 
 
-def _result(spark: Spark, cells: list[Cell], options: OverlapOptions, hop_us: float) -> dict[str, object]:
-    result: dict[str, object] = {
-        "model": spark.model_name,
-        **spark.facts,
-        "delays_ms": list(options.delays_ms),
-        "concurrency": list(options.concurrency),
-        "repetitions": options.repetitions,
-        "max_tokens": options.max_tokens,
-        "relay_adds_us": round(hop_us, 1),
-    }
-    for cell in cells:
-        place = f"{cell.delay_ms:g}ms_n{cell.requests}"
-        for name, rates in cell.rates.items():
-            result[f"tok_s_{name}_{place}"] = round(statistics.median(rates), 2)
-        for name in ("2_groups", "auto"):
-            ratios = cell.ratios(name)
-            result[f"speedup_{name}_{place}"] = round(statistics.median(ratios), 3)
-            result[f"speedup_range_{name}_{place}"] = [round(min(ratios), 3), round(max(ratios), 3)]
-        result[f"groups_chosen_{place}"] = cell.groups_chosen
-    for delay in options.delays_ms:
-        for name in ("2_groups", "auto"):
-            here = [ratio for cell in cells if cell.delay_ms == delay for ratio in cell.ratios(name)]
-            result[f"speedup_{name}_{delay:g}ms"] = round(statistics.median(here), 3)
-    return result
-
-
-def as_table(result: dict[str, object]) -> str:
+def as_table(result: Mapping[str, Any]) -> str:
     """The same figures for people."""
-    lines = [
-        f"{result['model']} ({result['dtype']}, {result['device']}), depth {result['num_speculative_tokens']}, "
-        f"{result['repetitions']} repetitions x {result['max_tokens']} tokens, T = 0",
-        f"the relay itself adds {result['relay_adds_us']} us to a round trip",
-        "",
-        "".join(title.rjust(9) for title in COLUMNS),
-    ]
-    delays: list[float] = result["delays_ms"]  # type: ignore[assignment]
-    concurrency: list[int] = result["concurrency"]  # type: ignore[assignment]
-    for delay in delays:
-        for requests in concurrency:
-            place = f"{delay:g}ms_n{requests}"
-            rates = [f"{result[f'tok_s_{name}_{place}']:>9}" for name in ARRANGEMENTS]
-            two, auto = (result[f"speedup_{name}_{place}"] for name in ("2_groups", "auto"))
-            chosen = result[f"groups_chosen_{place}"]
-            lines.append(f"{delay:>9g}{requests:>9}{''.join(rates)}{two:>9}{auto:>9}{chosen:>9}")
-    return "\n".join(lines)
+    keys = [*(f"tok_s_{name}" for name in ARRANGEMENTS), "speedup_2_groups", "speedup_auto", "groups_chosen"]
+    places = [(f"{delay:g}", requests) for delay in result["delays_ms"] for requests in result["concurrency"]]
+    rows = [[delay, n, *(result[f"{key}_{delay}ms_n{n}"] for key in keys)] for delay, n in places]
+    return (
+        "{model} ({dtype}, {device}), depth {num_speculative_tokens}, {repetitions} repetitions x {max_tokens} tokens, "
+        "T = 0\nthe relay itself adds {relay_adds_us} us to a round trip\n\n"
+    ).format(**result) + tables.as_columns([COLUMNS, *rows])

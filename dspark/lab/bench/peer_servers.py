@@ -11,7 +11,7 @@ import shutil
 import sys
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ from typing import Any
 from dspark.app import cores
 from dspark.app.local_worker import free_port
 from dspark.errors import UserError
-from dspark.lab.bench.streamed_completions import Answer, RequestFailed, ask_together, call
+from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.processes import Child, cpu_seconds, family, rss_kib
 
@@ -43,55 +43,75 @@ class Room:
 
 
 class Server:
+    """A dspark server that runs already, and the parent of those that a benchmark starts."""
+
+    def __init__(self, name: str, url: str = "") -> None:
+        self.name, self.url = name, url
+
+    def ask(self, bodies: Sequence[Body], streams: int = 1) -> tuple[float, list[Answer], list[str]]:
+        """Seconds until the last request has ended, answers and failures. Raises UserError if none is answered."""
+        seconds, answers, failures = ask_together(self._answer, [self._adapted(body) for body in bodies], streams)
+        if not answers:
+            raise self.failed(failures[0])
+        return seconds, answers, failures
+
+    def _answer(self, body: Body) -> Answer:
+        return ask(self.url, body)
+
+    def _adapted(self, body: Body) -> Body:
+        """With a salt of its own, a request gets nothing from an earlier one, in the drafter either."""
+        return {"cache_salt": uuid.uuid4().hex, **body}
+
+    def failed(self, failure: str) -> UserError:
+        return UserError(f"{self.name} failed: {failure}")
+
+    def tokenize(self, question: str) -> list[int]:
+        """As a chat, with the model's template."""
+        return list(call(self.url, "/tokenize", {"messages": [{"role": "user", "content": question}]})["tokens"])
+
+    def counters(self) -> dict[str, float]:
+        """The series of its `/metrics`, where a report needs them. Raises UserError."""
+        return {}
+
+
+class ChildServer(Server):
     """One server process with its descendants."""
 
     def __init__(self, name: str, child: Child) -> None:
-        self.name, self.url = name, ""
-        self._child = child
+        super().__init__(name)
+        self.child = child
 
     def start(self) -> None:
         """Start, and wait until it answers. Raises UserError."""
         try:
-            self._child.start()
+            self.child.start()
         except OSError as error:
             raise UserError(f"{self.name} cannot be started: {error}") from None
         self._wait()
 
     def _wait(self) -> None:
         """Until the process has named its address."""
-        self.url = self._child.wait_ready(START_TIMEOUT_S).split()[0]
+        self.url = self.child.wait_ready(START_TIMEOUT_S).split()[0]
 
-    def ask(self, bodies: Sequence[Mapping[str, object]]) -> tuple[float, list[Answer]]:
-        """All requests at once: seconds to the end of the last, and the answers. Raises UserError."""
-        try:
-            return ask_together(self.url, [self._adapted(body) for body in bodies])
-        except RequestFailed as error:
-            status = self._child.ended(1.0)
-            what = f"failed: {error}" if status is None else f"ended with {status} while it answered"
-            raise UserError(self._child.with_last_lines(what)) from None
-
-    def _adapted(self, body: Mapping[str, object]) -> Mapping[str, object]:
-        """The request in this server's own terms."""
-        return body
-
-    def counters(self) -> dict[str, float]:
-        """The series of its `/metrics`, where it is ours. Raises UserError."""
-        return {}
+    def failed(self, failure: str) -> UserError:
+        status = self.child.ended(1.0)
+        what = f"failed: {failure}" if status is None else f"ended with {status} while it answered"
+        return UserError(self.child.with_last_lines(what))
 
     def resident_mib(self) -> list[float]:
         """Resident memory of the process that listens, then of its descendants."""
-        return [round(rss_kib(pid) / 1024, 1) for pid in family(self._child.pid)]
+        return [round(rss_kib(pid) / 1024, 1) for pid in family(self.child.pid)]
 
     def cpu_seconds(self) -> float:
         """Processor time used so far, descendants included."""
-        return sum(cpu_seconds(pid) for pid in family(self._child.pid))
+        return sum(cpu_seconds(pid) for pid in family(self.child.pid))
 
     def stop(self) -> None:
         """End it, whatever state it is in."""
-        self._child.stop()
+        self.child.stop()
 
 
-class DsparkServer(Server):
+class DsparkServer(ChildServer):
     """`dspark serve` with its defaults, but for the room, no prefix cache, and `arguments`, which come last and win."""
 
     ROLE = "serve"
@@ -108,10 +128,6 @@ class DsparkServer(Server):
         """program: the executable of another build."""
         words = [self.ROLE, "--port", "0", "--speculative-config", speculative, "--no-enable-prefix-caching"]
         super().__init__(name, dspark_child(name, [*words, *room.arguments(target), *arguments], "ready: ", program))
-
-    def _adapted(self, body: Mapping[str, object]) -> Mapping[str, object]:
-        """With a salt of its own, a request gets nothing from an earlier one, in the drafter either."""
-        return {**body, "cache_salt": uuid.uuid4().hex}
 
     def counters(self) -> dict[str, float]:
         return counters_at(self.url)
@@ -140,7 +156,7 @@ def counters_at(url: str) -> dict[str, float]:
         raise RequestFailed(f"{url}/metrics: {error}") from None
 
 
-class LlamaServer(Server):
+class LlamaServer(ChildServer):
     """llama.cpp's server with one model file, set up for speed; `arguments` come last and win.
 
     mode: what tells it from others with the same file, in its name.
@@ -160,7 +176,7 @@ class LlamaServer(Server):
         self.url = f"http://127.0.0.1:{port}"
 
     def _wait(self) -> None:
-        self._child.wait_until(self._healthy, START_TIMEOUT_S)
+        self.child.wait_until(self._healthy, START_TIMEOUT_S)
 
     def _healthy(self) -> bool:
         try:
@@ -170,7 +186,7 @@ class LlamaServer(Server):
             return False
         return True
 
-    def _adapted(self, body: Mapping[str, object]) -> Mapping[str, object]:
+    def _adapted(self, body: Body) -> Body:
         """The shortest chain of samplers that has the law asked for, and no prompt of before."""
         chain = {"samplers": ["temperature"]} if body["temperature"] else {"samplers": ["top_k"], "top_k": 1}
         return {**body, **chain, "cache_prompt": False}

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -117,10 +116,8 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
 
     plain = [peer(model) for model in options.peer_models]
     drafting = [peer(model, mode) for model in options.peer_models for mode in options.peer_modes]
-    with ExitStack() as stack:
-        turns = Turns(stack, log)
-        for server in (*plain, *drafting):
-            turns.start(server)
+    with Turns(log) as turns:
+        turns.start(*plain, *drafting)
         version, dtype = plain[0].version(), ""
         for name, speculative in ((OWN, options.speculative), (OWN_ALONE, NO_DRAFTS)):
             cases = [case for case in options.cases if case.alone == (name == OWN_ALONE)]
@@ -129,7 +126,7 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
             own = DsparkServer(name, options.target, speculative, options.room, options.serve_arguments)
             turns.start(own)
             dtype = own.facts()["dtype"]
-            prompts = Prompts(own.url, options.prompts, options.max_tokens, ignore_eos=True)
+            prompts = Prompts(own.tokenize, options.prompts, options.max_tokens, ignore_eos=True)
             for case in cases:
                 arms = [Arm(name, own), *(Arm(server.name, server) for server in plain)]
                 if not (case.alone or case.prefill):

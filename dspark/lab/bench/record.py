@@ -23,7 +23,7 @@ class Turn:
 
     rate: tokens a second from sending to the end; in a prefill, tokens read until the first was written.
     first_s: median seconds to the first token. decode_rate: tokens a second behind the first; 0 without any.
-    counts: by how much the series of the server's `/metrics` grew.
+    counts: by how much the series of the server's `/metrics` grew. failures: of requests without an answer.
     """
 
     rate: float
@@ -32,13 +32,26 @@ class Turn:
     seconds: float = 0.0
     answers: Sequence[Answer] = ()
     counts: Mapping[str, float] = field(default_factory=dict)
+    failures: Sequence[str] = ()
 
     @staticmethod
-    def of(seconds: float, answers: Sequence[Answer], counts: Mapping[str, float], *, prefill: bool) -> Turn:
+    def of(
+        seconds: float,
+        answers: Sequence[Answer],
+        failures: Sequence[str] = (),
+        counts: Mapping[str, float] | None = None,
+        *,
+        prefill: bool = False,
+    ) -> Turn:
         written, firsts = sum(answer.completion_tokens for answer in answers), [answer.first_s for answer in answers]
         rate = sum(answer.prompt_tokens for answer in answers) / max(firsts) if prefill else written / seconds
         decode_rate = (written - len(answers)) / (seconds - min(firsts))
-        return Turn(rate, statistics.median(firsts), decode_rate, seconds, answers, counts)
+        return Turn(rate, statistics.median(firsts), decode_rate, seconds, answers, counts or {}, failures)
+
+    @property
+    def work(self) -> tuple[float, float]:
+        """Its share of a pooled rate."""
+        return self.rate * self.seconds, self.seconds
 
     def said(self, key: str) -> int:
         """What the answers of a dspark server say of their drafts, in sum."""

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from dspark.app.local_worker import READY_PREFIX, ReservedPort
 from dspark.errors import UserError
-from dspark.lab.bench.peer_servers import DsparkServer, Room, Server, cores_by_siblings, counters_at, dspark_child
+from dspark.lab.bench.peer_servers import ChildServer, DsparkServer, Room, cores_by_siblings, counters_at, dspark_child
 from dspark.lab.bench.wire_peers import bound_to
 from dspark.lab.relay import DelayedLink
 
@@ -57,7 +57,7 @@ class RemotePair(DsparkServer):
         words = ["worker", "--listen", "plain+tcp://127.0.0.1:0", "--http-port", str(self._metrics_port.number)]
         words += ["--threads", str(len(cores.worker)), *room.arguments(target), *worker_arguments]
         name = f"the worker of {name}"
-        self._worker = Server(name, dspark_child(name, words, READY_PREFIX))
+        self._worker = ChildServer(name, dspark_child(name, words, READY_PREFIX))
 
     def start(self) -> None:
         self._stack.callback(self._worker.stop)
@@ -66,7 +66,7 @@ class RemotePair(DsparkServer):
         # The relay has work only while the target waits, and must not queue behind a worker that works ahead.
         with bound_to(self._cores.target):
             self._link = self._stack.enter_context(DelayedLink(self._worker.url))
-            self._child.command += ["--worker", self._link.endpoint]
+            self.child.command += ["--worker", self._link.endpoint]
             super().start()
 
     def delay(self, round_trip_ms: float) -> None:

@@ -8,21 +8,19 @@ their own, once drafting in turn and once working ahead. The target then has few
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from dspark.app import roles
 from dspark.errors import UserError
-from dspark.lab.bench.cases import WARM_UP_TOKENS, Case, Prompts
+from dspark.lab.bench.cases import TARGET_ONLY, WARM_UP_TOKENS, Case, Prompts
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.bench.peer_servers import DsparkServer, Room
 from dspark.lab.bench.remote_pair import RemotePair, split_cores
 from dspark.lab.bench.speculation_report import ALONE, SPECULATIVE, result_of
 from dspark.lab.bench.turns import Arm, Turns
 
-TARGET_ONLY = {"dspark_speculate": False}
 CASES = (Case("t0", 1), Case("t1", 1, temperature=1.0))
 
 
@@ -61,7 +59,7 @@ class BenchOptions:
     def prompts_for(self, server: DsparkServer) -> Prompts:
         """A long prompt is answered: for a single token, no drafter would have to take it in."""
         texts = PROMPT_SETS[self.prompt_set]
-        return Prompts(server.url, texts, self.max_tokens, ignore_eos=False, after_prefill=WARM_UP_TOKENS)
+        return Prompts(server.tokenize, texts, self.max_tokens, ignore_eos=False, after_prefill=WARM_UP_TOKENS)
 
 
 def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
@@ -71,10 +69,8 @@ def run(options: BenchOptions, log: Callable[[str], None]) -> dict[str, Any]:
     arms = [Arm(ALONE, local, TARGET_ONLY), Arm(SPECULATIVE, local), Arm("with prediction", local, predicts=True)]
     if options.delays_ms:
         arms += _remote_arms(options)
-    with ExitStack() as stack:
-        turns = Turns(stack, log)
-        for server in dict.fromkeys(arm.server for arm in arms):
-            turns.start(server)
+    with Turns(log) as turns:
+        turns.start(*(arm.server for arm in arms))
         facts, prompts = local.facts(), options.prompts_for(local)
         for case in options.cases:
             count = min(options.prompts, len(prompts.texts(case))) if case.one_by_one else options.turns

@@ -10,7 +10,8 @@ import http.client
 import json
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
@@ -20,6 +21,7 @@ from dspark.errors import UserError
 
 SILENCE_S = 300.0
 """Longest silence of a connection before the request counts as failed."""
+Body = Mapping[str, Any]
 
 
 class RequestFailed(UserError):
@@ -31,7 +33,7 @@ class Answer:
     """Seconds from the request to the first token and to the end; tokens as the server counts them.
 
     gaps_s: between the arrivals of tokens. predicted_tokens: accepted from the request's `prediction`.
-    speculation: what a dspark server says of its drafts.
+    speculation: what a dspark server says of its drafts. token_ids: of a request with `dspark_token_origins`.
     """
 
     first_s: float
@@ -43,80 +45,78 @@ class Answer:
     text: str = ""
     predicted_tokens: int = 0
     speculation: Mapping[str, Any] = field(default_factory=dict)
+    token_ids: tuple[int, ...] = ()
 
 
-def call(url: str, path: str, body: Mapping[str, object] | None = None, timeout_s: float = 10.0) -> Any:
+def call(url: str, path: str, body: Body | None = None, timeout_s: float = 10.0) -> Any:
     """The JSON that a server answers to a GET, or to a POST of `body`. Raises RequestFailed."""
-    connection = _connection(url, timeout_s)
-    try:
-        _send(connection, path, body)
-        return json.loads(_accepted(connection.getresponse(), path).read())
-    except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
-        raise RequestFailed(f"{path}: {type(error).__name__}: {error}") from None
-    finally:
-        connection.close()
+    with _response(url, path, body, timeout_s) as response:
+        return json.loads(response.read())
 
 
-def ask_together(url: str, bodies: Sequence[Mapping[str, object]]) -> tuple[float, list[Answer]]:
-    """Send all requests at once; seconds until the last one has ended, and the answers. Raises RequestFailed."""
-    found: list[Answer | RequestFailed | None] = [None] * len(bodies)
+def ask_together(
+    ask_one: Callable[[Body], Answer], bodies: Sequence[Body], streams: int
+) -> tuple[float, list[Answer], list[str]]:
+    """Each stream sends the next request when its last has ended. Seconds until all have, answers, and failures."""
+    found: list[Answer | str] = ["a request ended without an answer"] * len(bodies)
+    waiting = iter(range(len(bodies)))
 
-    def work(index: int) -> None:
-        try:
-            found[index] = ask(url, bodies[index])
-        except RequestFailed as error:
-            found[index] = error
+    def work() -> None:
+        for index in waiting:
+            try:
+                found[index] = ask_one(bodies[index])
+            except RequestFailed as error:
+                found[index] = str(error)
 
     # Daemons: an interrupt of the benchmark does not wait for answers.
-    threads = [threading.Thread(target=work, args=(index,), daemon=True) for index in range(len(bodies))]
+    threads = [threading.Thread(target=work, daemon=True) for _ in range(streams)]
     began = time.perf_counter()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
     seconds = time.perf_counter() - began
-    answers = []
-    for one in found:
-        if not isinstance(one, Answer):
-            raise one or RequestFailed("a request ended without an answer")
-        answers.append(one)
-    return seconds, answers
+    return seconds, [one for one in found if isinstance(one, Answer)], [one for one in found if isinstance(one, str)]
 
 
-def ask(url: str, body: Mapping[str, object]) -> Answer:
+def ask(url: str, body: Body) -> Answer:
     """One completion, or one chat where `body` has messages, streamed. Raises RequestFailed."""
-    path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
-    connection = _connection(url, SILENCE_S)
     pieces: list[tuple[float, bytes]] = []
     began = time.perf_counter()
-    try:
-        _send(connection, path, {**body, "stream": True, "stream_options": {"include_usage": True}})
-        response = _accepted(connection.getresponse(), path)
+    with _stream(url, body) as response:
         while piece := response.read1(65536):
             pieces.append((time.perf_counter(), piece))
-    except (OSError, http.client.HTTPException) as error:
-        raise RequestFailed(f"{path}: {type(error).__name__}: {error}") from None
-    finally:
-        connection.close()
     return _read(began, pieces)
 
 
-def _connection(url: str, timeout_s: float) -> http.client.HTTPConnection:
+def abandon(url: str, body: Body) -> None:
+    """Hang up behind the first piece of the answer. Raises RequestFailed."""
+    with _stream(url, body) as response:
+        response.read1(65536)
+
+
+def _stream(url: str, body: Body) -> AbstractContextManager[http.client.HTTPResponse]:
+    path = "/v1/chat/completions" if "messages" in body else "/v1/completions"
+    return _response(url, path, {**body, "stream": True, "stream_options": {"include_usage": True}}, SILENCE_S)
+
+
+@contextmanager
+def _response(url: str, path: str, body: Body | None, timeout_s: float) -> Iterator[http.client.HTTPResponse]:
     parts = urlsplit(url)
-    return http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
-
-
-def _send(connection: http.client.HTTPConnection, path: str, body: Mapping[str, object] | None) -> None:
-    if body is None:
-        connection.request("GET", path)
-    else:
-        connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
-
-
-def _accepted(response: http.client.HTTPResponse, path: str) -> http.client.HTTPResponse:
-    if response.status != 200:
-        raise RequestFailed(f"{path}: {response.status}: {response.read(2000).decode('utf-8', 'replace')}")
-    return response
+    connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=timeout_s)
+    try:
+        if body is None:
+            connection.request("GET", path)
+        else:
+            connection.request("POST", path, json.dumps(body), {"Content-Type": "application/json"})
+        with connection.getresponse() as response:
+            if response.status != 200:
+                raise RequestFailed(f"{path}: {response.status}: {response.read(2000).decode('utf-8', 'replace')}")
+            yield response
+    except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
+        raise RequestFailed(f"{path}: {type(error).__name__}: {error}") from None
+    finally:
+        connection.close()
 
 
 def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
@@ -132,6 +132,7 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
     failure = next((event["error"] for event in events if "error" in event), None)
     if failure is not None or usage is None or not arrivals:
         raise RequestFailed(f"the stream ended without its tokens and usage: {failure or text[-500:]!r}")
+    choices = [choice for event in events for choice in event.get("choices") or ()]
     return Answer(
         first_s=arrivals[0] - began,
         total_s=pieces[-1][0] - began,
@@ -139,9 +140,10 @@ def _read(began: float, pieces: Sequence[tuple[float, bytes]]) -> Answer:
         completion_tokens=usage["completion_tokens"],
         cached_tokens=(usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0),
         gaps_s=tuple(later - earlier for earlier, later in pairwise(arrivals)),
-        text="".join(_text(choice) for event in events for choice in event.get("choices") or ()),
+        text="".join(map(_text, choices)),
         predicted_tokens=(usage.get("completion_tokens_details") or {}).get("accepted_prediction_tokens", 0),
         speculation=events[-1].get("speculation") or {},
+        token_ids=tuple(token for choice in choices for token in choice.get("dspark", {}).get("token_ids", ())),
     )
 
 

@@ -1,4 +1,4 @@
-"""How benchmarks through HTTP measure: the arms of a comparison get the same requests, in turns.
+"""How benchmarks of whole requests measure: the arms of a comparison get the same requests, in turns.
 
 In every turn each arm answers, one after the other, in an order that rotates from turn to turn: ratios are taken inside
 a turn, so that drift of the machine cancels. Arms may share a server, and then differ in their requests alone. A server
@@ -14,10 +14,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Self
 
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, Request
-from dspark.lab.bench.peer_servers import Server
+from dspark.lab.bench.peer_servers import ChildServer, Server
 from dspark.lab.bench.record import Cores, Record, Turn
 from dspark.lab.bench.streamed_completions import Answer
 from dspark.lab.chaos.processes import left_on_signals
@@ -39,42 +40,52 @@ class Arm:
     versus: str | None = None
 
 
-class Turns:
-    """Starts servers, which end with `stack`, and measures their arms into `record`."""
+class Turns(ExitStack):
+    """Starts servers, which end with its `with` block whatever ends that, and measures their arms into `record`.
 
-    def __init__(self, stack: ExitStack, log: Callable[[str], None]) -> None:
+    counts_failures: a request that fails is a result, as long as another of its turn is answered.
+    """
+
+    def __init__(self, log: Callable[[str], None], *, counts_failures: bool = False) -> None:
+        super().__init__()
         self.record = Record()
-        self._stack, self._log = stack, log
-        self._servers: list[Server] = []
+        self._log, self._counts_failures = log, counts_failures
+        self._servers: list[ChildServer] = []
         self._warm: set[tuple[Server, int, bool]] = set()
-        stack.enter_context(left_on_signals())
 
-    def start(self, server: Server) -> None:
-        """Raises UserError."""
-        self._log(f"starting {server.name}")
-        self._stack.callback(server.stop)
-        server.start()
-        self._servers.append(server)
+    def __enter__(self) -> Self:
+        self.enter_context(left_on_signals())
+        return self
 
-    def stop(self, server: Server) -> None:
+    def start(self, *servers: Server) -> None:
+        """Those that do not run yet. Raises UserError."""
+        for server in servers:
+            if isinstance(server, ChildServer) and server not in self._servers:
+                self._log(f"starting {server.name}")
+                self.callback(server.stop)
+                server.start()
+                self._servers.append(server)
+
+    def stop(self, server: ChildServer) -> None:
         """End a server, and note its memory."""
         self.record.memory[server.name] = server.resident_mib()
         self._servers.remove(server)
         server.stop()
 
-    def measure(self, case: Case, arms: Sequence[Arm], prompts: Prompts, turns: int) -> None:
-        """Raises UserError for a server that fails, and for answers that cannot be compared."""
+    def measure(self, case: Case, arms: Sequence[Arm], prompts: Prompts, turns: int) -> dict[str, list[Turn]]:
+        """The turns of each arm. Raises UserError for a server that fails, and for answers that cannot be compared."""
         arms = [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
         self._warm_up(case, arms, prompts)
-        found = self.record.turns[case.name] = {arm.name: [] for arm in arms}
+        found = self.record.turns[case.name] = {arm.name: list[Turn]() for arm in arms}
         for turn in range(turns):
             requests, first = prompts.requests(case, turn), turn % len(arms)
             for arm in (*arms[first:], *arms[:first]):
                 found[arm.name].append(self._turn(case, arm, requests))
-            if not case.temperature:
+            if not case.temperature and not any(of_arm[-1].failures for of_arm in found.values()):
                 self.record.compare_texts(case.name)
             rates = ", ".join(f"{name} {of_arm[-1].rate:.1f}" for name, of_arm in found.items())
             self._log(f"{case.name}, turn {turn + 1}/{turns}, tokens/s: {rates}")
+        return found
 
     def _warm_up(self, case: Case, arms: Sequence[Arm], prompts: Prompts) -> None:
         """Each server answers once, with drafts, under every kind of load that its planner tells apart."""
@@ -82,15 +93,24 @@ class Turns:
             kind = (server, case.streams, bool(case.temperature))
             if kind not in self._warm:
                 self._warm.add(kind)
-                _ask(Arm("warm-up", server), prompts.warm_up(case))
+                self._ask(Arm("warm-up", server), prompts.warm_up(case), case.streams)
 
     def _turn(self, case: Case, arm: Arm, requests: Sequence[Request]) -> Turn:
         arm.prepare()
         before = arm.server.counters()
         with self._cores_watched(arm.server):
-            seconds, answers = _ask(arm, requests)
+            asked = self._ask(arm, requests, case.streams)
         counts = {name: value - before.get(name, 0.0) for name, value in arm.server.counters().items()}
-        return Turn.of(seconds, answers, counts, prefill=bool(case.prefill))
+        return Turn.of(*asked, counts, prefill=bool(case.prefill))
+
+    def _ask(self, arm: Arm, requests: Sequence[Request], streams: int) -> tuple[float, list[Answer], list[str]]:
+        bodies = [{**one.body(arm.predicts), **arm.fields} for one in requests]
+        seconds, answers, failures = arm.server.ask(bodies, streams)
+        if not failures:
+            _check(arm, requests, answers)
+        elif not self._counts_failures:
+            raise arm.server.failed(failures[0])
+        return seconds, answers, failures
 
     @contextmanager
     def _cores_watched(self, working: Server) -> Iterator[None]:
@@ -106,9 +126,8 @@ class Turns:
                 self.record.idle.setdefault(server.name, Cores()).add(cpu_s, seconds)
 
 
-def _ask(arm: Arm, requests: Sequence[Request]) -> tuple[float, list[Answer]]:
+def _check(arm: Arm, requests: Sequence[Request], answers: Sequence[Answer]) -> None:
     """Raises UserError for answers that cannot be compared."""
-    seconds, answers = arm.server.ask([{**one.body(arm.predicts), **arm.fields} for one in requests])
     for request, answer in zip(requests, answers, strict=True):
         too_short = request.ignore_eos and answer.completion_tokens != request.max_tokens
         if too_short or answer.prompt_tokens != len(request.tokens):
@@ -118,7 +137,6 @@ def _ask(arm: Arm, requests: Sequence[Request]) -> tuple[float, list[Answer]]:
             )
         if answer.cached_tokens:
             raise UserError(f"{arm.server.name} took {answer.cached_tokens} prompt tokens from a cache: switch it off")
-    return seconds, answers
 
 
 def _machine_cpu_seconds() -> float:

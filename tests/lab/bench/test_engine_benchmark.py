@@ -63,7 +63,7 @@ def test_remote_drafters_have_their_own_cores_and_their_link(packed_pair, monkey
     placed, stop, before = [], RemotePair.stop, os.sched_getaffinity(0)
 
     def look_and_stop(pair):
-        placed.append(Split(*(tuple(sorted(os.sched_getaffinity(s._child.pid))) for s in (pair, pair._worker))))
+        placed.append(Split(*(tuple(sorted(os.sched_getaffinity(s.child.pid))) for s in (pair, pair._worker))))
         stop(pair)
 
     monkeypatch.setattr(RemotePair, "stop", look_and_stop)
@@ -104,9 +104,7 @@ def turn(seconds, text="abc", rounds=0, accepted=0, counts=None, first_s=1.0):
     """One answer of seven tokens."""
     said = {"rounds": rounds, "drafted": 4 * rounds, "verified": 4 * rounds, "accepted": accepted}
     said["target_only_steps"] = 6 - rounds - accepted
-    return Turn.of(
-        seconds, [Answer(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts or {}, prefill=False
-    )
+    return Turn.of(seconds, [Answer(first_s, seconds, 9, 7, 0, text=text, speculation=said)], counts=counts)
 
 
 def test_figures_count_decode_steps_only() -> None:
@@ -150,9 +148,8 @@ def test_the_names_of_cases() -> None:
             named_case(name)
 
 
-def test_only_edits_have_a_prediction_and_it_is_their_file(monkeypatch) -> None:
-    monkeypatch.setattr("dspark.lab.bench.cases._tokenize", lambda url, text: list(text.encode()))
-    prompts = Prompts("", PROMPT_SETS["edit"], 8, ignore_eos=False)
+def test_only_edits_have_a_prediction_and_it_is_their_file() -> None:
+    prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["edit"], 8, ignore_eos=False)
     names = ("t0", "edit_t0", "code_t0", "prefill_9")
     assert [prompts.have_predictions(named_case(name)) for name in names] == [True, True, False, False]
     body = prompts.requests(named_case("edit_t0"), 1)[0].body(predicted=True)

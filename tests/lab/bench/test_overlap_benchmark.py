@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import json
 import socket
-import statistics
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
 from dspark.app import roles
 from dspark.app.local_worker import LocalWorker, ReservedPort
+from dspark.errors import UserError
 from dspark.lab.bench import overlap
-from dspark.lab.bench.overlap import ARRANGEMENTS, Answers, Cell, OverlapOptions
+from dspark.lab.bench.overlap import ARRANGEMENTS, OverlapOptions
+from dspark.lab.bench.record import Turn
 from dspark.lab.relay import CHUNK_BYTES, READY_PREFIX, DelayedLink, Relay
 from tests.conftest import TinyPair
 
@@ -172,7 +174,7 @@ def test_two_delays(tiny_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: 
     def build(endpoint: str) -> roles.Spark:
         assert endpoint != tiny_worker.endpoint
         engines.append(roles.build_spark(machine, tiny_pair.speculative(), endpoint, 5000))
-        return engines[0]
+        return engines[-1]
 
     result = overlap.run(build, tiny_worker.endpoint, options, log.append)
     assert json.loads(json.dumps(result)) == result
@@ -185,28 +187,23 @@ def test_two_delays(tiny_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: 
             low, high = result[f"speedup_range_{name}_{place}"]  # type: ignore[misc]
             assert low <= result[f"speedup_{name}_{place}"] <= high  # type: ignore[operator]
     assert {f"speedup_{name}_{delay}ms" for name in ("2_groups", "auto") for delay in (0, 5)} <= set(result)
-    assert [line.partition(":")[0] for line in log] == [f"{delay} ms, {n} requests" for delay in (0, 5) for n in (1, 3)]
+    assert [line.partition(",")[0] for line in log[::2]] == places
     table = overlap.as_table(result).splitlines()
     assert [line.split()[:2] for line in table[-4:]] == [["0", "1"], ["0", "3"], ["5", "1"], ["5", "3"]]
     assert not engines[0].engine.alive
 
+    answer = overlap._Engine._answer
 
-def test_ratios_are_taken_inside_a_repetition() -> None:
-    cell = Cell(0.0, 4)
-    cell.rates = {"1_group": [10.0, 20.0], "2_groups": [15.0, 20.0], "auto": [20.0, 10.0]}
-    assert cell.ratios("2_groups") == [1.5, 1.0]
-    assert statistics.median(cell.ratios("auto")) == 1.25
-    assert Answers(2.0, [(1, 2, 3), (4, 5, 6)]).tok_s == 3.0
+    def by_arrangement(server, body):
+        return replace(answer(server, body), text=str(engines[-1].engine.groups.fixed))
+
+    monkeypatch.setattr(overlap._Engine, "_answer", by_arrangement)
+    with pytest.raises(UserError, match="'2_groups' leaves '1_group'"):
+        overlap.run(build, tiny_worker.endpoint, options, log.append)
 
 
-def test_another_text_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    from types import SimpleNamespace
-    from typing import Any, cast
-
-    answers = iter([Answers(1.0, [(1, 2)]), Answers(1.0, [(1, 3)])])
-    monkeypatch.setattr(overlap, "_answer", lambda *_: next(answers))
-    groups = SimpleNamespace(fixed=1, forget=lambda: None)
-    spark = cast(Any, SimpleNamespace(engine=SimpleNamespace(groups=groups)))
-    link = cast(Any, SimpleNamespace(delay=lambda ms: None))
-    with pytest.raises(RuntimeError, match="another text"):
-        overlap._measure(spark, link, Cell(0.0, 1), OverlapOptions(), lambda text: None)
+def test_ratios_are_taken_inside_a_repetition_and_without_the_warm_ups() -> None:
+    rates = {"1_group": [1, 1, 10, 20], "2_groups": [9, 9, 15, 20], "auto": [9, 9, 20, 10]}
+    found = overlap.figures(0.1, {"0.1ms_n4": {name: [Turn(rate, 1) for rate in of] for name, of in rates.items()}})
+    assert (found["tok_s_1_group_0.1ms_n4"], found["speedup_range_2_groups_0.1ms_n4"]) == (15, [1.0, 1.5])
+    assert found["speedup_auto_0.1ms_n4"] == found["speedup_auto_0.1ms"] == 1.25

@@ -173,9 +173,10 @@ def test_a_peer_that_cannot_be_compared(
     started: list[int] = []
     original = Turns.start
 
-    def start(turns, server):
-        original(turns, server)
-        started.append(server._child.pid)
+    def start(turns, *servers):
+        for server in servers:
+            original(turns, server)
+            started.append(server.child.pid)
 
     monkeypatch.setattr(Turns, "start", start)
     with pytest.raises(UserError, match=message):
@@ -252,9 +253,10 @@ def _children(pid: int) -> list[int]:
 
 def test_the_first_token_is_no_keepalive_and_no_half_event() -> None:
     usage = {"prompt_tokens": 3, "completion_tokens": 2}
-    first, last = ({"choices": [{"text": text, "finish_reason": None}], "usage": None} for text in ("a", "b"))
+    choices = ({"text": text, "finish_reason": None, "dspark": {"token_ids": [ord(text)]}} for text in "ab")
+    first, last = ({"choices": [choice], "usage": None} for choice in choices)
     events = [f"data: {json.dumps(event)}\n\n".encode() for event in (first, last, {"choices": [], "usage": usage})]
     pieces = [b": keepalive\n\n", events[0][:9], events[0][9:], events[1] + events[2], b"data: [DONE]\n\n"]
     answer = _read(10.0, [(11.0 + at, piece) for at, piece in enumerate(pieces)])
-    assert (answer.first_s, answer.total_s) == (3.0, 5.0)
+    assert (answer.first_s, answer.total_s, answer.token_ids) == (3.0, 5.0, (97, 98))
     assert (answer.prompt_tokens, answer.completion_tokens, answer.cached_tokens) == (3, 2, 0)

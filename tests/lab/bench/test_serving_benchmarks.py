@@ -1,4 +1,4 @@
-"""`dspark bench features` and `dspark bench load` on a tiny pair: what they count, not how quick it is."""
+"""`dspark bench features`, `load` and `ranks` on a tiny pair: what they count, not how quick it is."""
 
 import json
 import subprocess
@@ -6,7 +6,13 @@ import sys
 
 import pytest
 
-from dspark.lab.bench import features, load
+from dspark.errors import UserError
+from dspark.lab.bench import features, load, ranks
+from dspark.lab.bench.cases import Case, Prompts
+from dspark.lab.bench.peer_servers import Server
+from dspark.lab.bench.record import Turn
+from dspark.lab.bench.streamed_completions import Answer, RequestFailed
+from dspark.lab.bench.turns import Arm, Turns
 
 
 @pytest.fixture(scope="module")
@@ -46,22 +52,54 @@ def test_load_answers_every_request_at_every_level(bench):
     assert "16/16" in load.as_table(rows)
 
 
-def test_a_request_that_fails_is_counted(monkeypatch):
-    def ask(url, body):
-        if not body:
-            raise load.RequestFailed("503")
-        return load.Answer(0.1, 0.5, 3, 5, 0, (0.1, 0.3))
+@pytest.mark.slow
+def test_two_ranks_write_the_tokens_of_one_and_come_back_after_faults(packed_pair):
+    arguments = ["--target", str(packed_pair.target), "--speculative-config", packed_pair.speculative()]
+    result = ranks.run([*arguments, "--threads", "1"], 2, 2, 12, True, print)
+    assert [result[name]["identical"] for name in ("greedy", "seeded")] == [2, 2]
+    assert all(0 < result[name]["error_s"] < result[name]["ready_s"] for name in ("killed", "stopped"))
+    assert "2 of 2" in ranks.as_table(result)
 
-    monkeypatch.setattr(load, "ask", ask)
-    level = load.Level(2)
-    level.load("", [{}, {"prompt": "a"}])
-    found = level.figures()
-    assert (found["answered"], found["requests"], found["failures"]) == (1, 2, ["503"])
-    assert [found[name]["p50"] for name in ("first_token_ms", "gap_ms", "per_token_ms")] == [100, 200, 100]
+
+class Scripted(Server):
+    """Answers with the tokens that `tokens` makes of a request."""
+
+    def __init__(self, tokens):
+        super().__init__("scripted")
+        self.tokens = tokens
+
+    def tokenize(self, question):
+        return list(question.encode())
+
+    def _answer(self, body):
+        ids = self.tokens(body)
+        return Answer(0.0, 0.4, len(body["prompt"]), body["max_tokens"], 0, (0.1, 0.3), token_ids=ids)
+
+
+def test_ranks_compares_tokens_under_the_same_seed():
+    one, group = Scripted(lambda body: (body.get("seed"),)), Scripted(lambda body: (body.get("seed") and 1,))
+    result = ranks.compare([one, group], 3, 5, print)
+    assert [result[name]["identical"] for name in ("greedy", "seeded")] == [3, 2]
+
+
+def test_a_request_that_fails_is_counted_under_load_and_ends_any_other_benchmark():
+    def tokens(body):
+        if body["prompt"] == list(b"b"):
+            raise RequestFailed("503")
+        return ()
+
+    arms = [Arm("on", Scripted(tokens)), Arm("off", Scripted(lambda body: ()))]
+    measured = Case("2", 2, requests=3), arms, Prompts(arms[0].server.tokenize, "abc", 5, ignore_eos=True), 1
+    on, off = load.rows_of({2: Turns(print, counts_failures=True).measure(*measured)})
+    assert (on["answered"], on["requests"], on["failures"], off["answered"]) == (2, 3, ["503"], 3)
+    assert [on[name]["p50"] for name in ("gap_ms", "per_token_ms")] == [200, 100]
+    with pytest.raises(UserError, match="scripted failed: 503"):
+        Turns(print).measure(*measured)
 
 
 def test_the_worst_load_is_found_by_all_turns_together_and_a_drift_of_the_machine_is_no_error():
-    turns = {(1, "on"): [1, 2, 4], (1, "off"): [1.5, 3, 6], (4, "on"): [1, 1, 3], (4, "off"): [1, 1, 1]}
-    rows = load.rows_of({key: load.Level(key[0], seconds) for key, seconds in turns.items()})
+    seconds = {1: {"on": [1, 2, 4], "off": [1.5, 3, 6]}, 4: {"on": [1, 1, 3], "off": [1, 1, 1]}}
+    turns = {n: {k: [Turn(8 / s, 0, seconds=s) for s in of] for k, of in arms.items()} for n, arms in seconds.items()}
+    rows = load.rows_of(turns)
     assert [(r["speedup"], r["speedup_error"], r["worst"]) for r in rows[::2]] == [(1.5, 0, False), (0.6, 0.24, True)]
-    assert load.as_table(rows).endswith("4   0.600 ± 0.240  the worst load")
+    assert load.as_table(rows).splitlines()[-2].split()[-5:] == ["0.600", "0.240", "the", "worst", "load"]
