@@ -1,6 +1,6 @@
 """What a version makes of files and requests, as plain data.
 
-`record_4975fc1.py` runs this in that release and the tests in the present one, so it imports only what both have.
+`recording.py` runs this in a release and the tests in the present version, so it imports only what all of them have.
 """
 
 import dataclasses
@@ -29,6 +29,8 @@ BODIES = {
     },
     "/v1/completions": {"prompt": "hello", "max_tokens": 16, "ignore_eos": True, "temperature": 0},
     "/v1/responses": {"input": "hello", "max_output_tokens": 16, "temperature": 0},
+    "/v1/messages": {"messages": CHAT, "max_tokens": 16, "temperature": 0},
+    "/v1/messages/count_tokens": {"messages": CHAT},
     "/tokenize": {"prompt": "hello"},
     "/detokenize": {"tokens": [1, 2]},
 }
@@ -38,7 +40,7 @@ def plain(value):
     return json.loads(json.dumps(value, default=str))
 
 
-def request_fields():
+def request_fields(*more):
     def below(annotation, path):
         if isinstance(annotation, type) and issubclass(annotation, BaseModel):
             for name, field in annotation.model_fields.items():
@@ -48,7 +50,7 @@ def request_fields():
             yield from below(part, path)
 
     models = (schema.ChatRequest, schema.CompletionRequest, schema.TokenizeRequest, schema.DetokenizeRequest)
-    return sorted({path for model in (*models, ResponseRequest) for path in below(model, model.__name__)})
+    return sorted({path for model in (*models, ResponseRequest, *more) for path in below(model, model.__name__)})
 
 
 def field_paths(value, path=""):
@@ -60,10 +62,14 @@ def field_paths(value, path=""):
 
 
 def answer(client, route):
-    """The media type of a route's answer, and its fields."""
-    method, path = route.split()
-    answered = client.request(method, path, json=BODIES.get(path)).raise_for_status()
+    """The media type of a route's answer, and its fields. route: `METHOD PATH`, or `POST PATH streamed`."""
+    method, path, *streamed = route.split()
+    body = BODIES[path] | {"stream": True} if streamed else BODIES.get(path)
+    answered = client.request(method, path, json=body).raise_for_status()
     kind = answered.headers["content-type"].partition(";")[0]
+    if streamed:
+        events = [json.loads(line) for line in re.findall(r"^data: (\{.*)", answered.text, re.M)]
+        return [kind, *sorted({field for event in events for field in field_paths(event, event.get("type", ""))})]
     has_fields = kind == "application/json" and path not in ("/openapi.json", "/trace")
     return [kind, *sorted(set(field_paths(answered.json() if has_fields else None)))]
 
@@ -104,3 +110,8 @@ def launcher_view(state: Path):
 def weighted_sum(tensor):
     """Changes with every value, and with their order."""
     return sum(place * value for place, value in enumerate(tensor.flatten().tolist(), 1))
+
+
+def keys_of(model):
+    """Of a JSON option, such as `--speculative-config`."""
+    return sorted(field.alias or name for name, field in model.model_fields.items())

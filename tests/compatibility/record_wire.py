@@ -16,7 +16,7 @@ import httpx
 
 from tests.conftest import TinyPair
 
-RELEASES = ("83edc55", "4975fc1")
+RELEASES = ("83edc55", "4975fc1", "debe3e8")
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).parent / "0.1.0"
 PAIR = TinyPair(RELEASED / "target", RELEASED / "run" / "checkpoint")

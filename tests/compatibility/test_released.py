@@ -8,20 +8,17 @@ from pathlib import Path
 
 import httpx
 import pytest
-import torch
 import zmq
-from safetensors.torch import load_file
 
 from dspark.api_keys import read_key_digests
 from dspark.app.local_worker import LocalWorker
-from dspark.training.run import TrainOptions, train
-from dspark.training.trainer import read_state
 from dspark_proto.capture import OwnDrafter, read_frames, replay
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.transports.curve import read_public_keys, read_secret_key
 from dspark_proto.transports.security import read_secret
 from dspark_spark.drafting import workers_file
 from tests.compatibility import surface
+from tests.compatibility.resuming import check_resumes
 from tests.conftest import TinyPair, run_endpoint, worker_arguments
 
 RELEASED = Path(__file__).parent / "0.1.0"
@@ -38,7 +35,7 @@ BODIES = {
 @pytest.fixture(scope="module")
 def client():
     """A client of today's endpoint and worker, which serve the released checkpoint."""
-    worker = LocalWorker(worker_arguments(PAIR), restart=False, log=lambda line: None)
+    worker = LocalWorker(worker_arguments(PAIR, dtype="fp32"), restart=False, log=lambda line: None)
     worker.start()
     try:
         worker.wait_ready()
@@ -86,15 +83,7 @@ def test_hello_names_models_as_a_released_peer_does():
 
 
 def test_a_training_run_exports_the_same_weights_and_goes_on(tmp_path):
-    run = shutil.copytree(RELEASED / "run", tmp_path / "run", ignore=shutil.ignore_patterns("checkpoint"))
-    before = read_state(run / "training")
-    train(TrainOptions(output=run, target=str(PAIR.target), **surface.TRAINING))
-    exported, released = (load_file(folder / "model.safetensors") for folder in (run / "checkpoint", PAIR.drafter))
-    torch.testing.assert_close(exported, released, rtol=0, atol=0)
-
-    train(TrainOptions(output=run, target=str(PAIR.target), **surface.TRAINING | {"blocks": 960}))
-    after = read_state(run / "training")
-    assert (after["step"], after["log"][:-1]) == (before["step"] + 1, before["log"])
+    check_resumes(RELEASED / "run", PAIR.target, surface.TRAINING, tmp_path)
 
 
 def test_the_codec_testee_passes_the_golden_vectors(tmp_path):

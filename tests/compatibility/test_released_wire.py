@@ -3,6 +3,7 @@
 import subprocess
 from contextlib import closing
 from dataclasses import asdict, replace
+from itertools import product
 
 import pytest
 
@@ -108,7 +109,7 @@ def test_the_default_drafter_is_called_as_in_4975fc1(whole, identity):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("commit", "target"), [*((commit, None) for commit in RELEASES), (RELEASES[1], TARGET)])
+@pytest.mark.parametrize(("commit", "target"), [*product(RELEASES, [None]), *product(RELEASES[1:], [TARGET])])
 def test_released_processes_and_todays_serve_together(tmp_path, commit, target):
     try:
         release = unpack_release(tmp_path, commit)

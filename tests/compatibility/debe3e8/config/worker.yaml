@@ -1,0 +1,9 @@
+target: target
+threads: 1
+slots: 4
+max-context: 128
+log_format: json
+drafter: run/checkpoint
+listen: tcp://127.0.0.1:7777
+http-port: 9000
+allow-v1: yes

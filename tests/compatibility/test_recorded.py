@@ -1,0 +1,245 @@
+"""The promise of docs/reference/compatibility.md, held against what releases since 4975fc1 wrote (`recording.py`)."""
+
+import fcntl
+import json
+import pkgutil
+import re
+import runpy
+import shutil
+import socket
+import subprocess
+import sys
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+import httpx
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from dspark.app.cli import app
+from dspark.models.drafters import drafter_config, phrases
+from dspark.models.files.source import open_target
+from dspark.models.on_torch.drafter import DrafterCheckpoint
+from dspark.models.outline import open_outline
+from dspark.speculative import DEFAULT_DRAFTER, SpeculativeConfig
+from dspark.training.dataset import Corpus
+from dspark_proto import Lane
+from dspark_proto.conformance import facts_from_file, facts_to_json
+from dspark_spark.http.anthropic.request import MessageRequest
+from tests.app.offered import offered
+from tests.compatibility import meanings, surface
+from tests.compatibility.record_wire import RELEASES, ROOT, started
+from tests.compatibility.resuming import check_resumes
+from tests.conftest import TinyPair
+from tests.drafts import compatibility
+
+
+class Release:
+    def __init__(self, commit):
+        self.folder = Path(__file__).parent / commit
+        self.offered = json.loads((self.folder / "offered.json").read_text())
+        self.pair = TinyPair(self.folder / "target", self.folder / "run" / "checkpoint")
+
+
+RECORDED = {commit: Release(commit) for commit in RELEASES[1:]}
+MACHINE = ("--threads", "1", "--max-context", "128")
+
+
+def known_part(today, released):
+    """Today's data without the keys that were added since."""
+    if isinstance(today, dict) and isinstance(released, dict):
+        return {key: known_part(value, released[key]) for key, value in today.items() if key in released}
+    if isinstance(today, list) and isinstance(released, list) and len(today) == len(released):
+        return list(map(known_part, today, released))
+    return today
+
+
+@pytest.fixture(scope="module", params=RECORDED)
+def release(request):
+    return RECORDED[request.param]
+
+
+@pytest.fixture(scope="module")
+def worker(release):
+    """The addresses of today's worker, which has only the released outline and compact checkpoint."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    files = ("--target", release.folder / "outline", "--drafter", release.pair.drafter)
+    with started(ROOT, "worker", *MACHINE, *files, "--listen", "tcp://127.0.0.1:0", "--http-port", port) as address:
+        yield address, f"http://127.0.0.1:{port}"
+
+
+@pytest.fixture(scope="module")
+def clients(release, worker):
+    """Of that worker, and of today's verifier, which knows the drafter from the released facts file alone."""
+    speculative = TinyPair(release.pair.target, release.folder / "facts.json").speculative(3)
+    drafting = ("--worker", worker[0], "--speculative-config", speculative, "--draft-deadline-ms", "60000")
+    with (
+        started(
+            ROOT, "spark", *MACHINE, "--target", release.pair.target, "--port", "0", "--fixed-depth", *drafting
+        ) as url,
+        httpx.Client(base_url=url, timeout=120, trust_env=False) as of_spark,
+        httpx.Client(base_url=worker[1], timeout=120, trust_env=False) as of_worker,
+    ):
+        yield {"spark": of_spark, "worker": of_worker}
+
+
+def test_commands_and_options_stay_and_no_further_one_is_required(release):
+    released, today = set(release.offered["options"]), set(offered(app))
+    optional = {line.removesuffix(" required") for line in released - today}
+    assert optional - today == set()
+    required = {line for line in today - released if line.endswith(" required")}
+    assert {line for line in required if line.rsplit(" ", 3)[0] in released} == set()
+
+
+def test_exported_names_stay(release):
+    for name in release.offered["exports"]:
+        package, _, member = name.rpartition(".")
+        module = pkgutil.resolve_name(package)
+        assert member in module.__all__
+        assert hasattr(module, member)
+
+
+def test_request_fields_stay(release):
+    assert set(release.offered["request_fields"]) - set(meanings.request_fields(MessageRequest)) == set()
+
+
+@pytest.mark.parametrize("role", ["spark", "worker"])
+def test_routes_keep_their_fields_and_metrics_their_names_types_and_labels(release, clients, role):
+    for route, fields in release.offered[role]["routes"].items():
+        assert set(fields) - set(meanings.answer(clients[role], route)) == set(), route
+    assert set(release.offered[role]["metrics"]) - set(meanings.metrics(clients[role].get("/metrics").text)) == set()
+
+
+def test_outline_compact_checkpoint_and_facts_file_draft_together(clients):
+    answer = clients["spark"].post("/v1/completions", json=meanings.BODIES["/v1/completions"]).json()
+    assert answer["speculation"]["accepted"] > 0
+
+
+def test_a_cluster_file_describes_the_same_cluster(release):
+    for name, released in release.offered["clusters"].items():
+        assert known_part(meanings.cluster(release.folder / name), released) == released, name
+
+
+def test_a_config_file_sets_the_same_values(release):
+    for command, released in release.offered["configs"].items():
+        assert meanings.options(command, release.folder / "config" / f"{command}.yaml") == released, command
+
+
+def test_a_facts_file_is_read_whole_and_names_the_same_models(release):
+    facts, released = (
+        facts_from_file(release.folder / "facts.json"),
+        json.loads((release.folder / "facts.json").read_text()),
+    )
+    assert known_part(json.loads(facts_to_json(facts)), released) == released
+    read = {name: repr(value) for name, value in asdict(facts.compatibility).items()}
+    for today in (read, surface.hello_fields(release.pair.target, release.pair.drafter)):
+        assert known_part(today, release.offered["hello"]) == release.offered["hello"]
+
+
+@pytest.mark.parametrize("whole_files", [False, True])
+def test_an_outline_stands_for_its_target(release, whole_files):
+    outline, target = (open_outline(str(release.folder / name), whole_files) for name in ("outline", "target"))
+    assert (outline.identity(), outline.config) == (target.identity(), target.config)
+
+
+def test_a_compact_checkpoint_has_the_same_weights(release):
+    assert any(name.endswith(":Q8_0") for name in load_file(release.pair.drafter / "model.safetensors"))
+    tensors = DrafterCheckpoint(release.pair.drafter).tensors
+    assert {name: meanings.weighted_sum(one) for name, one in tensors.items()} == pytest.approx(
+        release.offered["weights"]
+    )
+
+
+def test_a_finished_training_run_of_4975fc1_exports_the_same_checkpoint(tmp_path):
+    release = RECORDED["4975fc1"]
+    copy = shutil.copytree(release.folder, tmp_path / "copy", ignore=shutil.ignore_patterns("checkpoint"))
+    subprocess.run([sys.executable, "-m", "dspark.cli", "train", "--config", "config/train.yaml"], cwd=copy, check=True)
+    exported, released = (load_file(one / "run" / "checkpoint" / "model.safetensors") for one in (copy, release.folder))
+    torch.testing.assert_close(exported, released, rtol=0, atol=0)
+
+
+def test_status_and_logs_show_a_cluster_that_the_released_launcher_runs(release, tmp_path):
+    copy = shutil.copytree(release.folder / "state", tmp_path / "state")
+    with (copy / "dspark" / "tiny" / "launcher.lock").open("a+b") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # as that launcher does while it lives
+        shown = meanings.launcher_view(copy)
+    assert shown["status"]["healthy"]
+    assert known_part(shown, release.offered["launcher"]) == release.offered["launcher"]
+
+
+def test_the_released_guide_to_the_drafting_client_holds(release, worker, tmp_path):
+    guide = (release.folder / "drafting-client.txt").read_text("utf-8")
+    (tmp_path / "example.py").write_text(re.search(r"```python\n(.*?)```", guide, re.S)[1])
+    example, widths = runpy.run_path(str(tmp_path / "example.py")), []
+
+    def taps(rows):
+        return np.zeros((rows, 32 * len(client.drafter.config.target_layer_ids)), np.uint16)
+
+    def count_up(position, tokens):
+        widths.append(len(tokens))
+        return [token + 1 for token in tokens], taps(len(tokens))
+
+    names = example["open_client"].__globals__
+    names["connect"] = partial(names["connect"], deadline_ms=60_000)  # no reply is late on a busy machine
+    with example["open_client"](str(release.pair.target), str(release.pair.drafter), [worker[0]]) as client:
+        assert (client.drafter.depth, tuple(client.drafter.config.target_layer_ids)) == (3, (0,))
+        assert any(client.link.pump() or client.link.wait_up(0.05) for _ in range(2000))
+        assert example["generate"](client, count_up, [1, 2], 40) == list(range(1, 41))
+        assert max(widths) == 1 + client.drafter.depth, "drafts were verified"
+
+        # What the text names beside the example.
+        lease = client.begin(1, [5, 6, 7], lane=Lane.RATIO, temperature=1.0, seed=3, computed=0, salt="adapter")
+        client.context(lease, taps(2), send=True)
+        pending = client.ask([example["Ask"](lease, 2, None)])
+        proposal = client.collect(pending).proposals[1]
+        assert pending.reasons == {}
+        assert all(len(row.ids) == len(row.counts) and row.counts.sum() == 2**24 for row in proposal.rows)
+        assert len(proposal.rows) == len(proposal.tokens) > 0
+        client.end(lease)
+
+        # What it names since debe3e8.
+        lease = client.begin(2, [5, 6, 7], lane=Lane.RATIO, temperature=1.0, seed=3, held_back=True)
+        client.context(lease, taps(2))
+        client.link.pace(64)
+        client.link.feed(lease)
+        assert client.taps is not None
+        assert client.collect(client.ask([example["Ask"](lease, 2, None)]), tables=True).proposals[2].tokens
+        client.end(lease)
+
+
+class TestDebe3e8:
+    """What no earlier release offered or stored."""
+
+    release = RECORDED["debe3e8"]
+
+    def test_keys_of_the_speculative_config_stay(self):
+        assert set(self.release.offered["speculative_keys"]) - set(meanings.keys_of(SpeculativeConfig)) == set()
+
+    def test_hello_names_the_shipped_drafters_alike(self):
+        for name, whole_files, *released in self.release.offered["shipped_drafters"]:
+            source, drafter = open_target(str(self.release.pair.target), whole_files), DEFAULT_DRAFTER.with_name(name)
+            said = compatibility(source, source.tokenizer(), drafter, drafter_config.read(drafter))
+            assert [said.draft_identity, said.token_map_hash.hex()] == released, name
+
+    def test_phrases_are_read_whole(self):
+        read = asdict(
+            phrases.read(self.release.pair.drafter, drafter_config.read(self.release.pair.drafter).vocab_size)
+        )
+        assert {name: meanings.weighted_sum(one) for name, one in read.items()} == self.release.offered["phrases"]
+
+    def test_a_corpus_gives_the_teachers_entries_that_it_stores(self):
+        folder = self.release.folder / "small-run" / "corpus"
+        corpus = Corpus(folder, (0,), lambda: pytest.fail("the entries were computed anew"))
+        stored = load_file(folder / "shard-00000.safetensors")
+        answers = sorted((*corpus.training, *corpus.held_out), key=lambda answer: answer.tokens.storage_offset())
+        ids, probabilities = map(torch.cat, zip(*(answer.best() for answer in answers), strict=True))
+        assert torch.equal(ids, stored["best_ids"])
+        assert torch.equal(probabilities, stored["best_probabilities"])
+
+    def test_a_training_run_exports_the_same_weights_and_goes_on(self, tmp_path):
+        folder = self.release.folder
+        check_resumes(folder / "small-run", folder / "small-target", self.release.offered["small_run"], tmp_path)
