@@ -1,22 +1,25 @@
-"""Fixtures that more than one folder uses. Every server listens on loopback and is ended by its own process id."""
+"""Fixtures that more than one folder uses. Every server listens on loopback and is ended by its own process id.
+
+They import what they need when they run, so that tests without a model do not wait for torch.
+"""
 
 from __future__ import annotations
 
 import gc
+import json
 import shutil
 import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
-import torch
 
-from dspark.app.local_worker import LocalWorker
-from dspark.lab.proof.tiny_pair import write_drafter, write_target
+if TYPE_CHECKING:
+    from dspark.app.local_worker import LocalWorker
 
-torch.set_num_threads(1)
 pytest_plugins = ["tests.required", "tests.ucx"]
 
 
@@ -48,10 +51,24 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.system)
 
 
-def pytest_collection_finish() -> None:
-    """Modules and test items live to the end: every full collection would walk them, and stop the servers' threads."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Modules and test items live to the end, so the garbage collector would walk them in vain: while they are made,
+    and later in every full collection, which stops the servers' threads."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
+        keep_torch_to_one_thread()
+
+
+def keep_torch_to_one_thread() -> None:
+    """The other core runs other tests."""
+    if "torch" in sys.modules:
+        sys.modules["torch"].set_num_threads(1)
 
 
 def pytest_unconfigure() -> None:
@@ -68,32 +85,36 @@ class TinyPair:
     drafter: Path
 
     def speculative(self, depth: int | None = None, **fields: object) -> str:
-        import json
-
         value: dict[str, object] = {"method": "dspark", "model": str(self.drafter), **fields}
         if depth is not None:
             value["num_speculative_tokens"] = depth
         return json.dumps(value)
 
 
+def write_pair(folder: Path, **sizes: int) -> TinyPair:
+    from dspark.lab.proof.tiny_pair import write_drafter, write_target
+
+    keep_torch_to_one_thread()
+    target = write_target(folder / "target", scale=0.04, **sizes)
+    return TinyPair(target, write_drafter(folder / "drafter", target))
+
+
 @pytest.fixture(scope="session")
 def tiny_pair(tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
-    root = tmp_path_factory.mktemp("tiny")
-    target = write_target(root / "target", scale=0.04)
-    return TinyPair(target, write_drafter(root / "drafter", target))
+    """A pair that only torch runs. A process needs seconds to import that, so start processes on `packed_pair`."""
+    return write_pair(tmp_path_factory.mktemp("tiny"))
 
 
 @pytest.fixture(scope="session")
 def packed_pair(tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
     """A pair that the compiled pass runs, as it does users' models: its processes start without importing torch."""
-    root = tmp_path_factory.mktemp("packed")
-    target = write_target(root / "target", scale=0.04, head_dim=32, max_position_embeddings=2048)
-    return TinyPair(target, write_drafter(root / "drafter", target))
+    return write_pair(tmp_path_factory.mktemp("packed"), head_dim=32, max_position_embeddings=2048)
 
 
 @pytest.fixture(scope="session")
 def sibling_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
     """The packed target, and a draft model that is the target with some noise: often right, and not always."""
+    import torch
     from safetensors.torch import load_file, save_file
 
     sibling = shutil.copytree(packed_pair.target, tmp_path_factory.mktemp("small") / "sibling")
@@ -104,14 +125,16 @@ def sibling_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory
 
 
 def worker_arguments(pair: TinyPair, **options: object) -> list[str]:
-    values = {"target": pair.target, "drafter": pair.drafter, "dtype": "fp32", "threads": 1, "slots": 4, **options}
+    values = {"target": pair.target, "drafter": pair.drafter, "threads": 1, "slots": 4, **options}
     return [text for name, value in values.items() for text in (f"--{name.replace('_', '-')}", str(value))]
 
 
 @pytest.fixture(scope="session")
-def tiny_worker(tiny_pair: TinyPair) -> Iterator[LocalWorker]:
-    """One worker process for every test that does not hurt it."""
-    worker = LocalWorker(worker_arguments(tiny_pair), restart=False, log=lambda line: None)
+def tiny_worker(packed_pair: TinyPair) -> Iterator[LocalWorker]:
+    """One worker process, of `packed_pair`, for every test that does not hurt it."""
+    from dspark.app.local_worker import LocalWorker
+
+    worker = LocalWorker(worker_arguments(packed_pair), restart=False, log=lambda line: None)
     worker.start()
     worker.wait_ready()
     yield worker
@@ -127,9 +150,9 @@ class RunningEndpoint:
 
 
 @pytest.fixture(scope="module")
-def tiny_endpoint(tiny_pair: TinyPair, tiny_worker: LocalWorker) -> Iterator[RunningEndpoint]:
+def tiny_endpoint(packed_pair: TinyPair, tiny_worker: LocalWorker) -> Iterator[RunningEndpoint]:
     """Spark rank and endpoint in this process (so that tests may plant bugs), worker in its own."""
-    yield from run_endpoint(tiny_pair, tiny_worker.endpoint, tiny_pair.speculative())
+    yield from run_endpoint(packed_pair, tiny_worker.endpoint, packed_pair.speculative())
 
 
 def run_endpoint(pair: TinyPair, worker: str | None, speculative: str) -> Iterator[RunningEndpoint]:

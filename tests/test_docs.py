@@ -20,11 +20,10 @@ from pathlib import Path
 import pytest
 
 from tests.conftest import RunningEndpoint, TinyPair, worker_arguments
-from tests.e2e.test_secure_links import child
 from tests.e2e.test_two_machines import PAGE as TWO_MACHINES
+from tests.processes import ROOT, child, until_ready
 from tests.stand_in_peer import stand_in
 
-ROOT = Path(__file__).resolve().parent.parent
 DOCUMENTS = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 DSPARK = [sys.executable, "-m", "dspark.cli"]
 
@@ -57,17 +56,6 @@ def replaced(line: str, **values: object) -> list[str]:
         if value is not None:
             options += [flag, str(value)]
     return [*DSPARK, *words, *options]
-
-
-def until_ready(command: list[str], prefix: str) -> tuple[subprocess.Popen[str], str]:
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT)
-    assert process.stdout is not None
-    seen = []
-    for line in process.stdout:
-        seen.append(line)
-        if line.startswith(prefix):
-            return process, line
-    raise AssertionError("".join(seen))
 
 
 def end(process: subprocess.Popen[str]) -> None:
@@ -129,7 +117,7 @@ def run_worker(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) 
 
 
 def run_spark(line: str, pair: TinyPair, endpoint: RunningEndpoint, tmp: Path) -> None:
-    with child("worker", "--listen", "tcp://127.0.0.1:0", *worker_arguments(pair, dtype="auto")) as worker:
+    with child("worker", "--listen", "tcp://127.0.0.1:0", *worker_arguments(pair)) as worker:
         address, workers = worker.wait_for("worker ready (.*)"), tmp / "workers.txt"
         workers.write_text(f"{address}\n", "utf-8")
         named = {"workers_file": workers} if "--workers-file" in line else {"worker": address}

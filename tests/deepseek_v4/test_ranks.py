@@ -10,7 +10,7 @@ from dspark.errors import UserError
 from dspark.models.deepseek_v4 import config
 from dspark.models.deepseek_v4.network import V4Network
 from tests.deepseek_v4.checkpoints import CODED, as_published, in_floats
-from tests.parallel.test_sharded_worker import drafts
+from tests.parallel.drafting import drafts
 from tests.parallel.threads import leading
 
 SIZES = replace(config.from_json(CODED, 3), vocab_size=288, draft_vocab_size=288, noise_token_id=287, tail=4)

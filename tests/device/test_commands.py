@@ -10,7 +10,8 @@ import pytest
 
 from dspark.lab.fake_cuda import REPORT
 from dspark.lab.proof.tiny_pair import write_target
-from tests.test_docs import until_ready
+from tests.conftest import run_endpoint
+from tests.processes import until_ready
 
 pytestmark = pytest.mark.system
 ON_STAND_IN = [sys.executable, "-m", "dspark.lab.fake_cuda"]
@@ -29,7 +30,7 @@ def completion(url, model):
         return json.load(response)["choices"][0]["text"]
 
 
-def test_two_ranks_and_their_worker_serve_the_text_of_the_cpu(tiny_pair, tiny_endpoint):
+def test_two_ranks_and_their_worker_serve_the_text_of_the_cpu(tiny_pair):
     options = (
         "--device cuda --dtype fp32 --tp 2 --distributed-backend shm --port 0 --threads 1 --max-context 64 --slots 2"
     )
@@ -40,7 +41,8 @@ def test_two_ranks_and_their_worker_serve_the_text_of_the_cpu(tiny_pair, tiny_en
     finally:
         process.send_signal(signal.SIGTERM)
         log, _ = process.communicate(timeout=120)
-    assert text == completion(tiny_endpoint.url, "target")
+    on_cpu = [completion(one.url, "target") for one in run_endpoint(tiny_pair, None, tiny_pair.speculative(0))]
+    assert [text] == on_cpu
     assert process.returncode == 0
     assert sum(report["launches"] > 0 and report["peak"] > 0 for report in reports(log)) >= 2, log
 

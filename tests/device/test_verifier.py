@@ -16,7 +16,7 @@ from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import LogitsError
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.ranks import group_target
-from tests.parallel.test_engine_on_ranks import ODD_THEN_EVEN, PENALTIES
+from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
 from tests.parallel.threads import leading
 from tests.rig import build_rig, load_parts, plain_settings
 

@@ -10,7 +10,7 @@ from dspark.app import cli, roles
 from dspark.app.default_pair import EARLIER_NAME, TARGET, choose
 from dspark.app.settings import Http, Machine
 from dspark.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
-from tests.e2e.test_embedded import serving
+from tests.e2e.served_model import serving
 
 
 @pytest.mark.parametrize(

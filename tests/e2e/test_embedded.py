@@ -4,60 +4,28 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
 import pytest
-from openai import OpenAI
 
 from dspark.app.cores import choose_dtype
 from dspark.lab.bench.held_out import PROMPTS
 from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
+from tests.e2e.served_model import Served, serving
 
-ROOT = Path(__file__).resolve().parent.parent.parent
 MODEL = "smollm2-135m-instruct"
-
-
-@dataclass(frozen=True)
-class Served:
-    url: str
-    client: OpenAI
-    pid: int
 
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Served]:
     with serving() as running:
         yield running
-
-
-@contextmanager
-def serving(*options: str, target: tuple[str, ...] = ("--target", "embedded")) -> Iterator[Served]:
-    command = [sys.executable, "-m", "dspark.cli", "serve", "--port", "0", "--fixed-depth", *target, *options]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, cwd=ROOT)
-    assert process.stdout is not None
-    lines = []
-    for line in process.stdout:
-        lines.append(line)
-        if line.startswith("ready: "):
-            break
-    else:
-        raise AssertionError("".join(lines))
-    url = lines[-1].split()[1]
-    try:
-        yield Served(url, OpenAI(base_url=f"{url}/v1", api_key="none", timeout=300, max_retries=0), process.pid)
-    finally:
-        process.terminate()
-        process.communicate(timeout=30)
 
 
 def metric(served: Served, name: str) -> float:

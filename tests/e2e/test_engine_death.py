@@ -24,9 +24,9 @@ cli.main()
 """
 
 
-def test_a_process_whose_engine_has_died_exits_with_a_code(tiny_pair: TinyPair) -> None:
-    options = ["--target", str(tiny_pair.target), "--port", "0", "--threads", "1", "--max-context", "64"]
-    command = [sys.executable, "-c", PROGRAM, "serve", *options, "--speculative-config", tiny_pair.speculative(0)]
+def test_a_process_whose_engine_has_died_exits_with_a_code(packed_pair: TinyPair) -> None:
+    options = ["--target", str(packed_pair.target), "--port", "0", "--threads", "1", "--max-context", "64"]
+    command = [sys.executable, "-c", PROGRAM, "serve", *options, "--speculative-config", packed_pair.speculative(0)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

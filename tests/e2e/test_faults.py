@@ -14,7 +14,7 @@ import sys
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
@@ -33,6 +33,7 @@ from dspark.lab.proof.tiny_pair import write_drafter
 from dspark_spark.build import Spark
 from dspark_spark.engine.runner import EngineRunner
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
+from tests.processes import wait_until
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 240
@@ -95,13 +96,6 @@ class Stream:
         return self.ids
 
 
-def wait_until(condition: Callable[[], object], timeout_s: float = 60.0) -> None:
-    until = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < until, "it never came"
-        time.sleep(0.02)
-
-
 def metrics(url: str) -> dict[str, float]:
     with urllib.request.urlopen(url + "/metrics", timeout=10) as response:
         lines = response.read().decode().splitlines()
@@ -117,9 +111,9 @@ def gone(pid: int) -> bool:
 
 
 @pytest.fixture(scope="module")
-def worker(tiny_pair: TinyPair) -> Iterator[LocalWorker]:
+def worker(packed_pair: TinyPair) -> Iterator[LocalWorker]:
     """A worker for these tests alone, which is started again when it dies."""
-    worker = LocalWorker(worker_arguments(tiny_pair), restart=True, log=lambda line: None)
+    worker = LocalWorker(worker_arguments(packed_pair), restart=True, log=lambda line: None)
     worker.start()
     worker.wait_ready()
     yield worker
@@ -127,13 +121,13 @@ def worker(tiny_pair: TinyPair) -> Iterator[LocalWorker]:
 
 
 @pytest.fixture(scope="module")
-def endpoint(tiny_pair: TinyPair, worker: LocalWorker) -> Iterator[RunningEndpoint]:
+def endpoint(packed_pair: TinyPair, worker: LocalWorker) -> Iterator[RunningEndpoint]:
     def build_hasty(machine: roles.Machine, speculative: str, worker: str | None, _deadline_ms: int) -> Spark:
         return BUILD(machine, speculative, worker, DEADLINE_MS)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(roles, "build_spark", build_hasty)
-        yield from run_endpoint(tiny_pair, worker.endpoint, tiny_pair.speculative())
+        yield from run_endpoint(packed_pair, worker.endpoint, packed_pair.speculative())
 
 
 @pytest.fixture(scope="module")
@@ -265,10 +259,10 @@ class Pool:
 
 
 @pytest.fixture(scope="module")
-def pool(tiny_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pool]:
+def pool(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pool]:
     root = tmp_path_factory.mktemp("pool")
-    second = TinyPair(tiny_pair.target, write_drafter(root / "v2", tiny_pair.target, seed=8))
-    pairs = {"a": tiny_pair, "b": tiny_pair, "v2": second}
+    second = TinyPair(packed_pair.target, write_drafter(root / "v2", packed_pair.target, seed=8))
+    pairs = {"a": packed_pair, "b": packed_pair, "v2": second}
     workers = {
         name: LocalWorker(worker_arguments(pair), restart=False, log=lambda line: None) for name, pair in pairs.items()
     }
@@ -285,7 +279,7 @@ def pool(tiny_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> Itera
             worker.wait_ready()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(roles, "build_spark", build_pool)
-            for endpoint in run_endpoint(tiny_pair, None, tiny_pair.speculative()):
+            for endpoint in run_endpoint(packed_pair, None, packed_pair.speculative()):
                 yield Pool(endpoint, Pace(endpoint.spark.engine), file, workers)  # type: ignore[attr-defined]
     finally:
         stop_all(list(workers.values()))

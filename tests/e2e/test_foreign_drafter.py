@@ -31,9 +31,9 @@ def machine(pair):
 
 
 @pytest.fixture(scope="module")
-def facts(tiny_pair, tmp_path_factory):
+def facts(packed_pair, tmp_path_factory):
     path = tmp_path_factory.mktemp("facts") / "facts.json"
-    path.write_text(facts_command(tiny_pair, "--draft-identity", "plain@1", "--taps", "0,2").stdout)
+    path.write_text(facts_command(packed_pair, "--draft-identity", "plain@1", "--taps", "0,2").stdout)
     return path
 
 
@@ -53,22 +53,22 @@ def answers(pair, worker, speculative):
     return found
 
 
-def test_the_example_peer_drafts_and_the_greedy_text_stays(tiny_pair, facts, peer):
-    greedy, sampled = answers(tiny_pair, peer, naming(facts))
-    alone, _ = answers(tiny_pair, None, tiny_pair.speculative(0))
+def test_the_example_peer_drafts_and_the_greedy_text_stays(packed_pair, facts, peer):
+    greedy, sampled = answers(packed_pair, peer, naming(facts))
+    alone, _ = answers(packed_pair, None, packed_pair.speculative(0))
     assert greedy["choices"][0]["text"] == alone["choices"][0]["text"]
     assert greedy["speculation"]["verified"] > 0
     assert sampled["speculation"]["verified"] > 0
 
 
-def test_the_facts_of_a_checkpoint_stand_in_for_it(tiny_pair, tiny_worker, tmp_path):
+def test_the_facts_of_a_checkpoint_stand_in_for_it(packed_pair, tiny_worker, tmp_path):
     path = tmp_path / "ours.json"
-    path.write_text(facts_command(tiny_pair, "--drafter", str(tiny_pair.drafter)).stdout)
-    assert answers(tiny_pair, tiny_worker.endpoint, naming(path))[0]["speculation"]["verified"] > 0
+    path.write_text(facts_command(packed_pair, "--drafter", str(packed_pair.drafter)).stdout)
+    assert answers(packed_pair, tiny_worker.endpoint, naming(path))[0]["speculation"]["verified"] > 0
 
 
 @pytest.mark.system
-def test_a_verifier_reads_a_facts_file_without_the_conformance_harness(tiny_pair, facts):
+def test_a_verifier_reads_a_facts_file_without_the_conformance_harness(packed_pair, facts):
     verifier = """
 import sys
 from dspark.app import roles
@@ -78,14 +78,14 @@ import dspark_spark.drafting.connect
 drafter = resolve(parse(sys.argv[1]), "tiny", open_target(sys.argv[2]).config)
 print(drafter.config.target_layer_ids, [name for name in sys.modules if "conformance" in name])
 """
-    said = subprocess.check_output([sys.executable, "-c", verifier, naming(facts), tiny_pair.target], text=True)
+    said = subprocess.check_output([sys.executable, "-c", verifier, naming(facts), packed_pair.target], text=True)
     assert said == "(0, 2) []\n"
 
 
-def test_a_workers_file_names_a_facts_file(tiny_pair, facts, peer):
+def test_a_workers_file_names_a_facts_file(packed_pair, facts, peer):
     listed = facts.with_name("workers.txt")
     listed.write_text(f"{peer} facts.json\n")
-    engine = roles.build_spark(machine(tiny_pair), tiny_pair.speculative(), None, 2000, workers_file=listed).engine
+    engine = roles.build_spark(machine(packed_pair), packed_pair.speculative(), None, 2000, workers_file=listed).engine
     engine.start()
     try:
         assert engine.link.wait_up(60)
@@ -111,12 +111,12 @@ def test_a_workers_file_names_a_facts_file(tiny_pair, facts, peer):
         ("vocabsize", 1, "vocabsize: no such field: use vocab_size"),
     ],
 )
-def test_a_wrong_field_is_named_at_the_start(tiny_pair, facts, peer, tmp_path, field, value, said):
+def test_a_wrong_field_is_named_at_the_start(packed_pair, facts, peer, tmp_path, field, value, said):
     document = json.loads(facts.read_text())
     document["compatibility"][field] = value
     (path := tmp_path / "wrong.json").write_text(json.dumps(document))
     with pytest.raises(UserError, match=f"wrong.json: .*{said}"):
-        roles.build_spark(machine(tiny_pair), naming(path), peer, 2000)
+        roles.build_spark(machine(packed_pair), naming(path), peer, 2000)
 
 
 @pytest.mark.parametrize(
@@ -141,15 +141,15 @@ def test_a_file_saved_on_windows_reads_the_same(facts, tmp_path):
     assert facts_from_file(path) == facts_from_file(facts)
 
 
-def test_serve_says_that_it_cannot_start_such_a_drafter(tiny_pair, facts):
-    starting = roles.one_local_worker(machine(tiny_pair), naming(facts), restart=False)
+def test_serve_says_that_it_cannot_start_such_a_drafter(packed_pair, facts):
+    starting = roles.one_local_worker(machine(packed_pair), naming(facts), restart=False)
     with pytest.raises(UserError, match="dspark spark --worker"), starting:
         pass
 
 
-def test_facts_without_taps(tiny_pair, tmp_path):
+def test_facts_without_taps(packed_pair, tmp_path):
     path = tmp_path / "facts.json"
-    path.write_text(facts_command(tiny_pair, "--draft-identity", "plain@1", "--taps", "none").stdout)
+    path.write_text(facts_command(packed_pair, "--draft-identity", "plain@1", "--taps", "none").stdout)
     assert not facts_from_file(path).compatibility.reads_taps
     path.write_text(path.read_text().replace('"version_1": false', '"version_1": true'))
     with pytest.raises(ValueError, match="version_1: must be false without tap layers"):
@@ -157,7 +157,7 @@ def test_facts_without_taps(tiny_pair, tmp_path):
 
 
 @pytest.mark.parametrize("options", ["--taps x", "--taps -1", "--taps 99", "--drafter run", "--draft-identity é"])
-def test_wrong_options_are_named(tiny_pair, options):
-    result = facts_command(tiny_pair, "--draft-identity", "mine", *options.split())
+def test_wrong_options_are_named(packed_pair, options):
+    result = facts_command(packed_pair, "--draft-identity", "mine", *options.split())
     assert result.exit_code == 5
     assert options.split()[0] in result.output

@@ -49,13 +49,12 @@ def long_stream(url: str) -> IO[bytes]:
     return stream  # type: ignore[no-any-return]
 
 
-def test_pressed_three_times_during_a_stream_it_ends_with_one_line(tiny_pair: TinyPair) -> None:
-    options = ["--target", str(tiny_pair.target), "--port", "0", "--threads", "1", "--max-context", "500"]
+def test_pressed_three_times_during_a_stream_it_ends_with_one_line(packed_pair: TinyPair) -> None:
+    options = ["--target", str(packed_pair.target), "--port", "0", "--threads", "1", "--max-context", "500"]
     options += ["--fixed-depth"]  # which depth is best is another thing to log
     options += ["--log-level", "warning"]  # so is a worker that joins
-    options += ["--dtype", "fp32"]  # and so is that the tiny target cannot be packed
     options += ["--draft-deadline-ms", "60000"]  # and a late round
-    command = [sys.executable, "-c", PROGRAM, "serve", *options, "--speculative-config", tiny_pair.speculative()]
+    command = [sys.executable, "-c", PROGRAM, "serve", *options, "--speculative-config", packed_pair.speculative()]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None

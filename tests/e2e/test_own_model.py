@@ -6,10 +6,10 @@ import sys
 import httpx
 
 
-def test_a_target_without_a_drafter_serves_alone(tiny_pair, tmp_path):
+def test_a_target_without_a_drafter_serves_alone(packed_pair, tmp_path):
     config = tmp_path / "dspark.yaml"
     config.write_text("port: 0\nthreads: 1\nmax-context: 64\nserved-model-name: [mine, other]\n")
-    command = [sys.executable, "-m", "dspark.cli", "serve", str(tiny_pair.target), "--config", str(config)]
+    command = [sys.executable, "-m", "dspark.cli", "serve", str(packed_pair.target), "--config", str(config)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server:
         try:
             lines = []
@@ -17,7 +17,7 @@ def test_a_target_without_a_drafter_serves_alone(tiny_pair, tmp_path):
                 lines.append(line)
                 if line.startswith("ready: "):
                     break
-            assert sum(f"dspark train --target {tiny_pair.target}" in line for line in lines) == 1, lines
+            assert sum(f"dspark train --target {packed_pair.target}" in line for line in lines) == 1, lines
             with httpx.Client(base_url=lines[-1].split()[1], timeout=60) as client:
                 assert client.get("/v1/models").json()["data"][0]["id"] == "mine"
                 for name, status in (("mine", 200), ("other", 200), ("target", 404)):

@@ -3,14 +3,9 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
-import threading
-import time
 import urllib.request
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
@@ -19,52 +14,9 @@ from openai import OpenAI
 from dspark.app.local_worker import READY_PREFIX
 from tests.conftest import TinyPair, worker_arguments
 from tests.link_keys import make_keys
+from tests.processes import Child, child
 
-START_S = 90.0
 SECRET = "--secret-file"
-
-
-@dataclass
-class Child:
-    """A `dspark` process; `lines` is what it has said."""
-
-    process: subprocess.Popen[str]
-    lines: list[str] = field(default_factory=list)
-
-    def read(self) -> None:
-        assert self.process.stdout is not None
-        for line in self.process.stdout:
-            self.lines.append(line.rstrip())
-
-    def wait_for(self, pattern: str) -> str:
-        """The first group of the first line that matches."""
-        until = time.monotonic() + START_S
-        while time.monotonic() < until and self.process.poll() is None:
-            for line in list(self.lines):
-                if found := re.search(pattern, line):
-                    return found.group(1)
-            time.sleep(0.05)
-        raise AssertionError("\n".join(self.lines))
-
-
-@contextmanager
-def child(*arguments: str) -> Iterator[Child]:
-    process = subprocess.Popen(
-        [sys.executable, "-m", "dspark.cli", *arguments], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
-    )
-    started = Child(process)
-    reader = threading.Thread(target=started.read, daemon=True)
-    reader.start()
-    try:
-        yield started
-    finally:
-        process.terminate()
-        try:
-            process.wait(20)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.wait()
-        reader.join(5)
 
 
 @contextmanager
@@ -74,7 +26,7 @@ def served(
     """The endpoint's URL, once the verifier listens, and the verifier."""
     with ExitStack() as stack:
         listen = ["--listen", f"{scheme}://127.0.0.1:0"]
-        drafter = stack.enter_context(child("worker", *listen, *worker_arguments(pair, dtype="auto"), *worker))
+        drafter = stack.enter_context(child("worker", *listen, *worker_arguments(pair), *worker))
         address = drafter.wait_for(f"{READY_PREFIX}(.*)")
         options = ["--target", str(pair.target), "--threads", "1", "--slots", "4"]
         options += ["--max-context", "256", "--port", "0", "--speculative-config", speculative, "--fixed-depth"]

@@ -20,7 +20,8 @@ from dspark.models.segments import Segment
 from dspark.sampling.block_verification import Branch
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL, pick
-from tests.conftest import RunningEndpoint, TinyPair, run_endpoint
+from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
+from tests.processes import child
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 
@@ -52,6 +53,15 @@ def test_greedy_text_does_not_change_with_speculation(tiny_endpoint: RunningEndp
         off = tokens(tiny_endpoint.url, prompt=prompt, max_tokens=40, dspark_speculate=False)
         assert on == off
         assert len(on) == 40
+
+
+def test_nor_does_it_change_where_torch_runs_target_and_drafter(tiny_pair: TinyPair) -> None:
+    with child("worker", "--listen", "tcp://127.0.0.1:0", *worker_arguments(tiny_pair, dtype="fp32")) as worker:
+        for endpoint in run_endpoint(tiny_pair, worker.wait_for("worker ready (.*)"), tiny_pair.speculative()):
+            on, off = (tokens(endpoint.url, dspark_speculate=speculate) for speculate in (True, False))
+            accepted = metrics(endpoint.url)["dspark:spec_decode_num_accepted_tokens_total"]
+    assert on == off
+    assert accepted > 0
 
 
 def test_drafts_are_drafted_verified_and_accepted(tiny_endpoint: RunningEndpoint) -> None:
@@ -181,25 +191,25 @@ SAMPLES = 700
 
 @pytest.fixture(scope="module", params=["block", "standard"])
 def cold_endpoint(
-    request: pytest.FixtureRequest, tiny_pair: TinyPair, tiny_worker: LocalWorker
+    request: pytest.FixtureRequest, packed_pair: TinyPair, tiny_worker: LocalWorker
 ) -> Iterator[RunningEndpoint]:
     """Drafts at another temperature than the target's: q is far from p, so that corrections matter."""
-    config = tiny_pair.speculative(draft_temperature=0.4, rejection_sample_method=request.param)
-    yield from run_endpoint(tiny_pair, tiny_worker.endpoint, config)
+    config = packed_pair.speculative(draft_temperature=0.4, rejection_sample_method=request.param)
+    yield from run_endpoint(packed_pair, tiny_worker.endpoint, config)
 
 
-def test_the_joint_law_of_three_tokens_is_the_targets(cold_endpoint: RunningEndpoint, tiny_pair: TinyPair) -> None:
-    law = target_law(tiny_pair, SamplingPolicy(1.0, top_k=3), 3)
+def test_the_joint_law_of_three_tokens_is_the_targets(cold_endpoint: RunningEndpoint, packed_pair: TinyPair) -> None:
+    law = target_law(packed_pair, SamplingPolicy(1.0, top_k=3), 3)
     statistic, df = chi_square(sample_law(cold_endpoint.url, SAMPLES, 3), law, SAMPLES)
     assert df >= 8
     assert statistic < chi_square_limit(df)
 
 
 def test_a_planted_wrong_residual_is_caught(
-    cold_endpoint: RunningEndpoint, tiny_pair: TinyPair, monkeypatch: pytest.MonkeyPatch
+    cold_endpoint: RunningEndpoint, packed_pair: TinyPair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test above can fail: with the correction drawn from p instead of what q leaves of it, it does."""
-    law = target_law(tiny_pair, SamplingPolicy(1.0, top_k=3), 3)
+    law = target_law(packed_pair, SamplingPolicy(1.0, top_k=3), 3)
     monkeypatch.setattr("dspark.sampling.verify.residual", lambda tickets, row, grid: tickets)
     monkeypatch.setattr(Branch, "correction", lambda branch, u64: pick(branch.tickets, u64))
     statistic, df = chi_square(sample_law(cold_endpoint.url, SAMPLES, 3), law, SAMPLES)

@@ -20,8 +20,8 @@ import pytest
 
 from dspark.app.local_worker import free_port
 from tests.conftest import TinyPair
-from tests.e2e.test_secure_links import Child
 from tests.launcher.hosts import Host
+from tests.processes import Child
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "guides" / "two-machines.md"

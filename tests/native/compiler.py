@@ -8,6 +8,8 @@ import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
+from dspark.models.packed.step_library import INSTRUCTIONS
+
 ROOT = Path(__file__).resolve().parents[2]
 NATIVE = ROOT / "dspark" / "native"
 COMPILER = shutil.which("cc") or shutil.which("gcc")
@@ -38,3 +40,14 @@ def compiled(folder: Path, *options: str, sources: Sequence[Path] | None = None)
     result = subprocess.run(command, capture_output=True, text=True, timeout=120)
     assert result.returncode == 0, result.stderr
     return target
+
+
+def digests(*command):
+    """Of a run of step_check.c, by instructions, format and narrowness; all must agree with the plain code."""
+    found = {}
+    for line in subprocess.check_output(command, text=True).splitlines():
+        code, stored, narrow, distance, same_bits, digest = line.split()
+        assert float(distance) < (0.03 if narrow == "1" else 0.001), line
+        assert same_bits == "1", line
+        found[INSTRUCTIONS[int(code)], stored, narrow] = digest
+    return found

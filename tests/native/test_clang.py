@@ -8,24 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from dspark.models.packed.step_library import INSTRUCTIONS, STEP, usable_instructions
-from tests.native.compiler import NATIVE, ROOT, extension
+from dspark.models.packed.step_library import STEP, usable_instructions
+from tests.native.compiler import NATIVE, ROOT, digests, extension
 
 pytestmark = [
     pytest.mark.system,
     pytest.mark.skipif(not (shutil.which("clang") and usable_instructions()), reason="needs clang and the library"),
 ]
-
-
-def digests(*command):
-    """Of a run of step_check.c, by instructions, format and narrowness; all must agree with the plain code."""
-    found = {}
-    for line in subprocess.check_output(command, text=True).splitlines():
-        code, stored, narrow, distance, same_bits, digest = line.split()
-        assert float(distance) < (0.03 if narrow == "1" else 0.001), line
-        assert same_bits == "1", line
-        found[INSTRUCTIONS[int(code)], stored, narrow] = digest
-    return found
 
 
 def by_clang(name, folder):

@@ -7,8 +7,7 @@ from pathlib import Path
 import pytest
 
 from dspark.models.packed.step_library import usable_instructions
-from tests.native.compiler import NATIVE
-from tests.native.test_clang import digests
+from tests.native.compiler import NATIVE, digests
 
 pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent

@@ -8,8 +8,8 @@ import httpx
 import pytest
 
 from tests.conftest import worker_arguments
-from tests.e2e.test_secure_links import child
 from tests.link_keys import make_keys
+from tests.processes import child
 from tests.spark.conftest import parts, retry_at_once  # noqa: F401
 
 API_KEY = "key-of-the-tests"
@@ -45,7 +45,7 @@ def deployment(packed_pair, tmp_path_factory):
     key_file = tmp_path_factory.mktemp("api") / "keys"
     key_file.write_text(API_KEY)
     listening = ["--listen", "tcp://127.0.0.1:0", "--http-port", "0", "--log-format", "json"]
-    with child("worker", *worker_arguments(packed_pair, dtype="auto"), *listening) as worker:
+    with child("worker", *worker_arguments(packed_pair), *listening) as worker:
         address = worker.wait_for(r'worker ready ([^"]+)')
         options = ["--log-format", "json", "--access-log", "--draft-deadline-ms", "60000"]
         with child(*spark_arguments(packed_pair, address), *options, "--api-key-file", str(key_file)) as spark:

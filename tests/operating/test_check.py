@@ -18,8 +18,8 @@ from dspark_proto.transports import Security, open_client, open_server, zmq, zmq
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.server import turn
-from tests.e2e.test_faults import wait_until
 from tests.link_keys import Keys
+from tests.processes import wait_until
 
 OPEN = Security()
 PATIENCE_S = 60

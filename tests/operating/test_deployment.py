@@ -15,9 +15,9 @@ from dspark.app import pool_table
 from dspark.errors import UserError
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark_workers import health
-from tests.e2e.test_secure_links import child
 from tests.operating.conftest import spark_arguments
 from tests.pool_helpers import start
+from tests.processes import child
 from tests.rig import build_pool_rig
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"

@@ -10,14 +10,12 @@ from dspark.errors import GroupBrokenError
 from dspark.models.files.source import open_target
 from dspark.models.serving import load_for_serving
 from dspark.parallel.heartbeats import STOPPED
-from dspark.sampling.grammar import TokenAutomaton
 from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
+from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
 from tests.parallel.threads import last_to_finish, leading
 from tests.rig import build_rig, load_parts, plain_settings
 
-ODD_THEN_EVEN = TokenAutomaton([dict.fromkeys(range(1, 250, 2), 1), dict.fromkeys(range(0, 250, 2), 0)], 288)
-PENALTIES = {"repetition_penalty": 1.5, "frequency_penalty": 0.7, "logit_bias": {3: 1.5, 250: 1.5}}
 REQUESTS = [
     {},
     {"temperature": 0.3},

@@ -114,7 +114,7 @@ def in_rig(command, port, worker=None):
 
 @contextmanager
 def with_plugin(pair, *options, method="greedy", depth=3, plugin=None, **of_worker):
-    worker = LocalWorker([*worker_arguments(pair, **of_worker), "--no-copy"], restart=True)
+    worker = LocalWorker([*worker_arguments(pair, **{"dtype": "fp32"} | of_worker), "--no-copy"], restart=True)
     worker.start()
     own = {"workers": [worker.endpoint], "drafter": str(pair.drafter), "draft_deadline_ms": 20_000}
     speculative = {

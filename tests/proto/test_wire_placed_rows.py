@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_wire_dense import dense_arrays
+from dense_pairs import dense_arrays
 from wire_pairs import reply_arrays, write_reply
 
 from dspark_proto import Checksum

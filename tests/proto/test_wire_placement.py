@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from dense_pairs import LARGE, dense_arrays, dense_pair, offers
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from test_wire_dense import LARGE, dense_arrays, dense_pair, offers
 from wire_pairs import MS, STEP_DEADLINE, Pair, connect, corrupted, counted, parameters, rebuilt, reply_arrays
 
 from dspark_proto import (

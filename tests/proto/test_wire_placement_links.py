@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_wire_dense import LARGE, dense_arrays, offers
+from dense_pairs import LARGE, dense_arrays, offers
 from transport_ends import KINDS, Kind, wait_until
 from wire_pairs import MS, Pair, counted
 

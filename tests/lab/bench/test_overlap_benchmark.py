@@ -164,16 +164,16 @@ def test_the_hop_is_measured() -> None:
     assert overlap.relay_hop_us() > 0
 
 
-def test_two_delays(tiny_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_two_delays(packed_pair: TinyPair, tiny_worker: LocalWorker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overlap, "WARM_UPS", 1)
-    machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 4, 256)
+    machine = roles.Machine(str(packed_pair.target), "cpu", "fp32", 1, 4, 256)
     log: list[str] = []
     options = OverlapOptions(delays_ms=(0.0, 5.0), concurrency=(1, 3), repetitions=1, max_tokens=10)
     engines = []
 
     def build(endpoint: str) -> roles.Spark:
         assert endpoint != tiny_worker.endpoint
-        engines.append(roles.build_spark(machine, tiny_pair.speculative(), endpoint, 5000))
+        engines.append(roles.build_spark(machine, packed_pair.speculative(), endpoint, 5000))
         return engines[-1]
 
     result = overlap.run(build, tiny_worker.endpoint, options, log.append)

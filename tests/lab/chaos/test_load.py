@@ -18,7 +18,7 @@ from dspark.lab.chaos.law import LawOutcome
 from dspark.lab.chaos.load import Load, Mix
 from dspark.lab.chaos.nemesis import Injected
 from dspark.lab.chaos.schedule import Planned
-from tests.e2e.test_faults import wait_until
+from tests.processes import wait_until
 
 CASE = Case("greedy-0", Lane.GREEDY, "abc", 4)
 REFERENCES = {"greedy-0": Reference((5, 6, 7, 8), "wxyz", 3)}

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from dspark.lab.chaos.processes import Child, StartError, cpu_seconds, family, left_on_signals, process_state, rss_kib
-from tests.e2e.test_faults import wait_until
+from tests.processes import wait_until
 
 SLEEPER = "print('hello'); print('ready now', flush=True); import time; time.sleep(600)"
 

@@ -13,7 +13,7 @@ from dspark_proto import Lane, prefix_digest
 from dspark_spark.drafting.client import Ask, DraftClient
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.tap_store import BLOCK, TapStore
-from tests.rig import CLOCK, Wire, check_link_idle
+from tests.rig import CLOCK, Wire, build_rig, check_link_idle, load_parts
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
 
@@ -139,7 +139,8 @@ def test_every_request_keeps_its_own_taps_whatever_is_shared_and_evicted(parts, 
     assert client.contexts.positions["restored"] > 0
 
 
-def test_the_guides_example_writes_the_greedy_text_in_fewer_passes(parts, rig, tiny_pair, tiny_worker, tmp_path):
+def test_the_guides_example_writes_the_greedy_text_in_fewer_passes(packed_pair, tiny_worker, tmp_path):
+    parts = load_parts(packed_pair.target, packed_pair.drafter)
     guide = (Path(__file__).parents[3] / "docs/guides/drafting-client.md").read_text("utf-8")
     (tmp_path / "example.py").write_text(guide.split("```")[1].removeprefix("python"))
     example, cache, passes = runpy.run_path(str(tmp_path / "example.py")), parts.model.new_cache(1, 128), []
@@ -150,8 +151,8 @@ def test_the_guides_example_writes_the_greedy_text_in_fewer_passes(parts, rig, t
         result = parts.model.forward(cache, [Segment(0, position, tokens)], tap_layers=layers, logit_rows=rows)
         return result.logits.argmax(-1).tolist(), result.taps
 
-    with example["open_client"](str(tiny_pair.target), str(tiny_pair.drafter), [tiny_worker.endpoint]) as client:
+    with example["open_client"](str(packed_pair.target), str(packed_pair.drafter), [tiny_worker.endpoint]) as client:
         assert any(client.link.pump() or client.link.wait_up(0.05) for _ in range(1000))
         text = example["generate"](client, forward, TEXT[:20], 60)
-    assert text[20:] == rig.answer(TEXT[:20], max_tokens=40, speculate=False).ids
+    assert text[20:] == build_rig(parts).answer(TEXT[:20], max_tokens=40, speculate=False).ids
     assert len(passes) < 40
