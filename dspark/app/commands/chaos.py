@@ -6,11 +6,12 @@ import sys
 import time
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, NoReturn
 
 import typer
 
 from dspark.app.options import Json
+from dspark.errors import UserError
 
 SOAK_MINUTES, SOAK_CONCURRENCY, SOAK_FAULT_EVERY_S = 30.0, 16, 10.0
 
@@ -36,6 +37,28 @@ class Scenario(StrEnum):
     MIXED = "mixed"
     TAKEOVER = "takeover"
     SWAP = "swap"
+    ENDURANCE = "endurance"
+
+
+PairOption = Annotated[
+    PairName,
+    typer.Option(help="The models: 'tiny' has random weights, and 'embedded' has real ones."),
+]
+MethodOption = Annotated[
+    Method,
+    typer.Option(help="Where drafts come from. 'draft_model' works ahead; 'suffix' copies, and has no workers."),
+]
+ScenarioOption = Annotated[
+    Scenario,
+    typer.Option(
+        help="'mixed' injects all kinds of faults, 'takeover' kills workers while answers stream, 'swap' "
+        "replaces them one by one under load, and 'endurance' looks for slow leaks."
+    ),
+]
+JudgeOption = Annotated[
+    Path | None, typer.Option(help="Start nothing, and judge the --report of an endurance run, which may still go on.")
+]
+PlotOption = Annotated[Path | None, typer.Option(help="With --judge: draw the run into this .svg or .png file.")]
 
 
 def chaos(
@@ -43,39 +66,33 @@ def chaos(
     seed: Annotated[int, typer.Option(min=0, help="The seed of the faults and of the mix of requests.")] = 1,
     concurrency: Annotated[int | None, typer.Option(min=1, max=64, help="How many requests run at once.")] = None,
     fault_every: Annotated[float, typer.Option(min=0.5, help="How many seconds lie between two faults.")] = 10.0,
-    pair: Annotated[
-        PairName,
-        typer.Option(help="The models: 'tiny' has random weights, and 'embedded' has real ones."),
-    ] = PairName.EMBEDDED,
-    method: Annotated[
-        Method,
-        typer.Option(help="Where drafts come from. 'draft_model' works ahead; 'suffix' copies, and has no workers."),
-    ] = Method.DSPARK,
+    pause: Annotated[
+        float, typer.Option(min=0, max=600, help="How many seconds a client pauses between requests, on average.")
+    ] = 0.0,
+    pair: PairOption = PairName.EMBEDDED,
+    method: MethodOption = Method.DSPARK,
     workers: Annotated[
         int, typer.Option(min=1, max=8, help="How many workers to start. Each gets a proxy that injects the faults.")
     ] = 2,
-    scenario: Annotated[
-        Scenario,
-        typer.Option(
-            help="'mixed' injects all kinds of faults, 'takeover' kills workers while answers stream, and 'swap' "
-            "replaces them one by one under load."
-        ),
-    ] = Scenario.MIXED,
+    scenario: ScenarioOption = Scenario.MIXED,
     soak: Annotated[
         bool, typer.Option("--soak", help="Run for 30 minutes with 16 requests at once and a fault every 10 s.")
     ] = False,
     deadline: Annotated[float, typer.Option(min=1, help="After how many seconds a request counts as hung.")] = 120.0,
     report: Annotated[Path | None, typer.Option(help="A directory for the history, the result and the logs.")] = None,
+    judge: JudgeOption = None,
+    plot: PlotOption = None,
     as_json: Json = False,
 ) -> None:
     """Kill and disturb real processes under load.
 
     The exit code is 0 if each fault took effect and no answer suffered.
     """
+    if judge or plot:
+        _finish(_judged_again(judge, plot), as_json)
     from dspark.app import cores
 
     cores.prepare(cores.choose(threads=1))
-    from dspark.lab.chaos import report as reports
     from dspark.lab.chaos import run as runs
 
     usual = 8 if scenario is Scenario.TAKEOVER else SOAK_CONCURRENCY
@@ -92,9 +109,28 @@ def chaos(
         deadline_s=deadline,
         program=scenario.value,
         method=method.value,
+        pause_s=pause,
     )
     with runs.interruptible() as interrupt:
         values = runs.run(options, interrupt, lambda text: print(text, file=sys.stderr, flush=True))
+    _finish(values, as_json)
+
+
+def _judged_again(report: Path | None, plot: Path | None) -> dict[str, Any]:
+    from dspark import plots
+    from dspark.lab.chaos import folder
+
+    if report is None:
+        raise UserError(f"--plot needs --judge FOLDER: a run draws itself into {folder.PLOT} of its --report")
+    if plot:
+        plots.check_output(plot, "--plot")
+        folder.plot(report, plot)
+    return folder.judge_again(report)
+
+
+def _finish(values: dict[str, Any], as_json: bool) -> NoReturn:
+    from dspark.lab.chaos import report as reports
+
     typer.echo(reports.as_json(values) if as_json else reports.as_text(values))
     raise typer.Exit(0 if values["ok"] else 1)
 

@@ -458,7 +458,17 @@ class Swap(Fault):
     def heal(self) -> None:
         for link in self.links:
             _start_again(link.worker)
-        self.cluster.list_workers({link.number for link in self.links})
+        self.cluster.list_workers({link.number for link in self.cluster.links})
+
+
+class SwapOne(Swap):
+    """The same for one link alone."""
+
+    kind = "swap_one"
+
+    @property
+    def links(self) -> list[Link]:
+        return [self.link]
 
 
 class Disconnect(Fault):
@@ -505,6 +515,7 @@ FAULTS: dict[str, type[Fault]] = {
         Disconnect,
         KillAll,
         Swap,
+        SwapOne,
         Takeover,
     )
 }

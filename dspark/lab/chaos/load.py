@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
@@ -23,15 +23,22 @@ RETRY_S = 0.5
 
 @dataclass(frozen=True)
 class Mix:
-    """Shares of all requests: judged by law; streamed; streams whose client leaves in the middle unasked."""
+    """Shares of all requests: judged by law; streamed; streams whose client leaves in the middle unasked.
+
+    uncached: with a cache salt of their own, so that the prefix cache must keep evicting.
+    """
 
     law: float = 0.5
     stream: float = 0.7
     leave: float = 0.05
+    uncached: float = 0.0
 
 
 class Load:
-    """`clients` threads, which begin at `start`. `on_end` gets every answer, in the thread that asked."""
+    """`clients` threads, which begin at `start`. `on_end` gets every answer, in the thread that asked.
+
+    pause_s: the mean of a client's pauses between two requests.
+    """
 
     def __init__(
         self,
@@ -41,12 +48,13 @@ class Load:
         seed: int,
         on_end: Callable[[Answer], None],
         mix: Mix,
+        pause_s: float = 0.0,
     ) -> None:
         self.answers: list[Answer] = []
-        self._cases, self._on_end, self._mix = list(cases), on_end, mix
-        self._lock = threading.Lock()
+        self._cases, self._on_end, self._mix, self._pause_s = list(cases), on_end, mix, pause_s
+        self._lock = threading.Condition()
         self._stop = threading.Event()
-        self._to_leave = self._left = self._laws = 0
+        self._to_leave = self._left = self._laws = self._hurries = 0
         self._threads = [
             threading.Thread(target=self._run, args=(make_client, Random(f"{seed}/{number}")), daemon=True)
             for number in range(clients)
@@ -67,6 +75,12 @@ class Load:
         with self._lock:
             self._to_leave += count
 
+    def hurry(self, on: bool) -> None:
+        """No client pauses until each call with True has had one with False: a fault needs requests to hit."""
+        with self._lock:
+            self._hurries += 1 if on else -1
+            self._lock.notify_all()
+
     @property
     def left(self) -> int:
         """Streams that were left so far."""
@@ -75,14 +89,17 @@ class Load:
     def finish(self, deadline_s: float) -> None:
         """Ask no more, and wait for what runs, each request for its deadline at most."""
         self._stop.set()
+        self.hurry(True)
         until = time.monotonic() + deadline_s
         for thread in self._threads:
             thread.join(max(0.0, until - time.monotonic()))
 
     def _run(self, make_client: Callable[[], Client], random: Random) -> None:
-        client = make_client()
+        client, cases = make_client(), self._dealt(random)
         while not self._stop.is_set():
-            case = self._next_case(random)
+            case = next(cases) if random.random() >= self._mix.law else self._next_law()
+            if random.random() < self._mix.uncached:
+                case = replace(case, cache_salt=f"once-{random.getrandbits(64)}")
             answer = Answer(case, random.random() < self._mix.stream, time.monotonic())
             with self._lock:
                 self.answers.append(answer)
@@ -91,10 +108,15 @@ class Load:
             self._on_end(answer)
             if answer.error is not None:
                 self._stop.wait(RETRY_S)
+            with self._lock:
+                self._lock.wait_for(lambda: self._hurries, random.uniform(0, 2 * self._pause_s))
 
-    def _next_case(self, random: Random) -> Case:
-        if random.random() >= self._mix.law:
-            return random.choice(self._cases)
+    def _dealt(self, random: Random) -> Iterator[Case]:
+        """Every case once before any comes twice, so that all parts of a run have the same mix."""
+        while True:
+            yield from random.sample(self._cases, len(self._cases))
+
+    def _next_law(self) -> Case:
         with self._lock:
             self._laws += 1
             return law_case(self._laws)

@@ -188,6 +188,14 @@ def rss_kib(pid: int) -> int:
     return int(fields[21]) * PAGE_KIB if fields else 0
 
 
+def open_files(pid: int) -> int:
+    """Descriptors of every kind, sockets among them; 0 when there is no such process."""
+    try:
+        return len(os.listdir(f"/proc/{pid}/fd"))
+    except (FileNotFoundError, ProcessLookupError, PermissionError):  # the last is what an ended process answers
+        return 0
+
+
 def cpu_seconds(pid: int) -> float:
     """Processor time that a process has used, all threads together; 0 when there is no such process."""
     fields = _stat_fields(pid)

@@ -2,18 +2,20 @@
 
 ``mixed`` is chaos proper. ``takeover`` kills one worker after another under streams alone and measures how long the
 affected requests go without drafts; ``swap`` replaces every worker by another checkpoint version under load.
+``endurance`` never ends the first worker, so that it lives as long as the endpoint and a slow leak has time to show.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from dspark.lab.chaos.faults import FAULTS, Disconnect, Swap, Takeover
+from dspark.lab.chaos.faults import FAULTS, Disconnect, Drain, KillAll, KillWorker, Swap, SwapOne, Takeover
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.schedule import Planned, plan
 
 LEAD_S, APART_S, KILLS = 5.0, 20.0, 3
+ENDURANCE = "endurance"
 
 
 @dataclass(frozen=True)
@@ -33,12 +35,21 @@ Make = Callable[[int, float, float, int], Program]
 
 
 def mixed(links: int, seconds: float, every_s: float, seed: int) -> Program:
-    """Every kind of fault but `Takeover`, which wants all others to be well; one every `every_s` seconds.
+    """Every kind of fault but `Takeover`, which wants all others to be well, and `SwapOne`; one every `every_s` s.
 
     Without links only clients are left to do harm.
     """
-    kinds = [kind for kind in FAULTS if kind != Takeover.kind] if links else [Disconnect.kind]
+    kinds = [kind for kind in FAULTS if kind not in (Takeover.kind, SwapOne.kind)] if links else [Disconnect.kind]
     return Program(plan(kinds, links or 1, seconds, every_s, seed), Mix(), seconds)
+
+
+def endurance(links: int, seconds: float, every_s: float, seed: int) -> Program:
+    """The faults of `mixed`, but those that end a worker hit the last one, and none ends all of them."""
+    ending = (KillWorker.kind, Drain.kind, SwapOne.kind)
+    left_out = (KillAll.kind, Swap.kind, Takeover.kind, *(ending if links == 1 else ()))
+    faults = plan([kind for kind in FAULTS if kind not in left_out], links, seconds, every_s, seed)
+    aimed = [replace(fault, link=links - 1) if fault.kind in ending else fault for fault in faults]
+    return Program(aimed, Mix(law=0.3, leave=0.2, uncached=0.2), seconds)
 
 
 def takeover(links: int, _seconds: float, _every_s: float, seed: int) -> Program:
@@ -53,4 +64,4 @@ def swap(_links: int, _seconds: float, _every_s: float, seed: int) -> Program:
     return Program(faults, Mix(leave=0.0), None)
 
 
-PROGRAMS: Mapping[str, Make] = {"mixed": mixed, "takeover": takeover, "swap": swap}
+PROGRAMS: Mapping[str, Make] = {"mixed": mixed, "takeover": takeover, "swap": swap, ENDURANCE: endurance}

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from dspark.lab.chaos.endurance import endurance_lines
 from dspark.lab.chaos.judge import COPIED, COUNTS, EXERCISED, GUESSES, SHOWN_PROBLEMS, Findings, Verdict
 from dspark.lab.chaos.latency import Window, inter_token_s, percentile, respeculation_s
 from dspark.lab.chaos.nemesis import Injected
@@ -91,6 +92,13 @@ def as_json(values: Mapping[str, Any]) -> str:
 
 def as_text(values: Mapping[str, Any]) -> str:
     """Tables for people."""
+    lines = _tables(values) if "requests" in values else []
+    lines += ["", *endurance_lines(values["endurance"])] if "endurance" in values else []
+    lines += [f"PROBLEM {problem}" for problem in values["problems"]]
+    return "\n".join([*lines, "all right" if values["ok"] else "NOT all right"]).lstrip()
+
+
+def _tables(values: Mapping[str, Any]) -> list[str]:
     names = (*COUNTS, *EXERCISED, "accepted_from_workers", *COPIED, *GUESSES, "predictions")
     lines = [f"{name:22} {values[name]:>10,}" for name in names if name in values]
     lines += ["", f"{'fault':16}{'injected':>10}{'verified':>10}{'longest, s':>12}"]
@@ -115,5 +123,4 @@ def as_text(values: Mapping[str, Any]) -> str:
         "",
         f"distribution of the ratio lane: {law['samples']} texts, p = {law['p']}; acceptance alarm: {values['alarm']}",
     ]
-    lines += [f"PROBLEM {problem}" for problem in values["problems"]]
-    return "\n".join([*lines, "all right" if values["ok"] else "NOT all right"])
+    return lines

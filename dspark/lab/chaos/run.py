@@ -16,39 +16,42 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, cast
 
+from dspark import plots
 from dspark.errors import UserError
 from dspark.lab.chaos import report as reports
 from dspark.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, predicting
 from dspark.lab.chaos.client import Answer, Client
 from dspark.lab.chaos.cluster import Cluster, Link, running
 from dspark.lab.chaos.faults import FAULTS, Fault
+from dspark.lab.chaos.folder import HISTORY, PLOT, RESULT, plot, with_endurance
 from dspark.lab.chaos.history import History
 from dspark.lab.chaos.judge import GUESSES, Findings, Reference, exercised, judge
 from dspark.lab.chaos.law import Law, exact_law, judge_law
 from dspark.lab.chaos.load import Load
 from dspark.lab.chaos.memory import SHORTEST_S, WARM_UP_S
-from dspark.lab.chaos.nemesis import Nemesis
+from dspark.lab.chaos.nemesis import Injected, Nemesis
 from dspark.lab.chaos.pairs import COPIES, DRAFT_MODEL, DSPARK, PAIRS
 from dspark.lab.chaos.processes import ending_signals
-from dspark.lab.chaos.programs import LEAD_S, PROGRAMS, Program
+from dspark.lab.chaos.programs import ENDURANCE, LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
 
 MOST_SLOTS = 16
 Say = Callable[[str], None]
-HISTORY, RESULT = "history.ndjson", "result.json"
 
 
 @dataclass(frozen=True)
 class Options:
-    """What to run. seconds and fault_every_s hold for the mixed program. deadline_s: of one request, from its start.
+    """What to run. seconds and fault_every_s hold for mixed and endurance. deadline_s: of one request, from its start.
 
     report: directory for history, result and the logs of all processes. method: the source of drafts.
+    pause_s: the mean of a client's pauses between requests.
 
     Raises UserError for a program that needs workers, where the method has none.
     """
@@ -63,6 +66,7 @@ class Options:
     deadline_s: float
     program: str = "mixed"
     method: str = DSPARK
+    pause_s: float = 0.0
 
     def __post_init__(self) -> None:
         if self.method == COPIES and self.program != "mixed":
@@ -101,6 +105,8 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         options = replace(options, workers=0)
     options.report.mkdir(parents=True, exist_ok=True)
     program = PROGRAMS[options.program](options.workers, options.seconds, options.fault_every_s, options.seed)
+    for stale in (RESULT, PLOT):  # of an earlier run, they would pass for this one's
+        (options.report / stale).unlink(missing_ok=True)
     history = History(options.report / HISTORY)
     with tempfile.TemporaryDirectory(prefix="dspark-chaos-") as directory, closing(history):
         say(f"preparing the {options.pair} pair")
@@ -109,7 +115,11 @@ def run(options: Options, interrupt: Interrupt, say: Say) -> dict[str, Any]:
         slots = min(options.concurrency, MOST_SLOTS)
         with running(pair, options.workers, slots, options.seed, options.report, say) as cluster:
             values = _Run(options, program, cluster, history, law, say).go(interrupt)
+    if options.program == ENDURANCE:
+        values = with_endurance(values, options.report)
     (options.report / RESULT).write_text(reports.as_json(values) + "\n", "utf-8")
+    if options.program == ENDURANCE and plots.available():
+        plot(options.report, options.report / PLOT)
     return values
 
 
@@ -140,17 +150,21 @@ class _Run:
             self._options.seed,
             self._history.answer,
             self._program.mix,
+            self._options.pause_s,
         )
-        nemesis = Nemesis(self._program.faults, lambda planned: self._fault(planned, load), self._announce, self._ended)
+        make, announce, ended = partial(self._fault, load), partial(self._announce, load), partial(self._ended, load)
+        nemesis = Nemesis(self._program.faults, make, announce, ended)
         sampler = Sampler(self._cluster, self._history)
         before, started = self._cluster.view.metrics(), time.monotonic()
         interrupt.gentle = True
+        self._history.write("load", seconds=self._options.seconds, **self._facts())
         sampler.start()
         load.start()
         nemesis.start()
         self._wait(interrupt, nemesis)
         self._say("healing what is left, then waiting for the last requests")
         nemesis.finish()
+        self._history.write("end")
         load.finish(self._options.deadline_s)
         minutes = (time.monotonic() - started) / 60
         held = leaks(self._cluster)
@@ -173,16 +187,18 @@ class _Run:
     def _client(self) -> Client:
         return Client(self._cluster.view.url, self._model, self._options.deadline_s)
 
-    def _fault(self, planned: Planned, load: Load) -> Fault:
+    def _fault(self, load: Load, planned: Planned) -> Fault:
         links = self._cluster.links
         link = links[planned.link] if links else cast(Link, None)  # the one fault of a run without links reads none
         return FAULTS[planned.kind](self._cluster, link, load, Random(planned.draw))
 
-    def _announce(self, fault: Any) -> None:
+    def _announce(self, load: Load, fault: Injected) -> None:
+        load.hurry(True)
         planned = fault.planned
         self._history.write("inject", kind=planned.kind, link=planned.link, number=planned.number)
 
-    def _ended(self, fault: Any) -> None:
+    def _ended(self, load: Load, fault: Injected) -> None:
+        load.hurry(False)
         self._history.fault(fault)
         planned, state = fault.planned, "verified" if fault.ok else f"NOT verified: {fault.problem}"
         self._say(f"fault {planned.number}: {planned.kind} on link {planned.link}: {state}")

@@ -1,4 +1,4 @@
-"""Once a second: the memory of every process, the acceptance alarm, and counters for the history.
+"""Once a second: the memory and open files of every process, the acceptance alarm, and counters for the history.
 
 A reading that fails (an endpoint that is busy) is left out. Runs in a thread of its own.
 """
@@ -15,7 +15,7 @@ from dspark.lab.chaos.history import History
 from dspark.lab.chaos.judge import GUESSES
 from dspark.lab.chaos.memory import MemoryTable
 from dspark.lab.chaos.pairs import DRAFT_MODEL
-from dspark.lab.chaos.processes import process_state, rss_kib
+from dspark.lab.chaos.processes import open_files, process_state, rss_kib
 
 EVERY_S = 1.0
 
@@ -71,4 +71,7 @@ class Sampler:
             alarm=alarm,
             trouble=metrics.trouble(),
             rss_kib={name: kib for name, (_, kib) in sizes.items()},
+            pids={name: pid for name, (pid, _) in sizes.items()},
+            open_files={name: open_files(pid) for name, (pid, _) in sizes.items()},
+            drafts={name: value for name, value in metrics.series.items() if name.startswith("spec_decode_num")},
         )

@@ -21,6 +21,7 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, Request, build_opener
 
 from dspark.errors import UserError
+from dspark.lab.chaos.acceptance import Drafts
 from dspark.lab.chaos.catalogue import PROMPTS
 from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.soak_report import Sample, judge
@@ -98,8 +99,7 @@ class Soak:
         return Sample(
             at_s=round(time.monotonic() - self._started, 1),
             requests=self._requests,
-            proposals=own.total("spec_decode_num_verified_drafts_total"),
-            accepted=own.total("spec_decode_num_accepted_tokens_per_pos_total", position="0"),
+            **Drafts.of(own)._asdict(),
             rss_kib={url: int(one.total("process_resident_memory_bytes")) // 1024 for url, one in read.items()},
             started={url: one.total("process_start_time_seconds") for url, one in read.items()},
             alarms=[name.split('"')[1] for name, value in own.series.items() if value and name.startswith("alarm{")],

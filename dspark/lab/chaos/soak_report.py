@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
+from dspark.lab.chaos.acceptance import Drafts, acceptance, fading
 from dspark.lab.chaos.memory import MemoryTable
 
 POINTS = 24
-FADE_SHARE, SIGMAS, PROPOSALS_MIN = 0.05, 4.0, 100
-"""Acceptance has faded when the last third is below the first by this share, and by more than chance."""
 HARMLESS_ALARMS = {"drafts_resting", "certificate_ending"}
 _BARS = "▁▂▃▄▅▆▇█"
 
@@ -29,15 +27,20 @@ class Sample:
     started: dict[str, float]
     alarms: list[str]
 
+    @property
+    def drafts(self) -> Drafts:
+        return Drafts(self.proposals, self.accepted)
+
 
 def judge(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str, Any]:
     """The result object; each of its `lines` has at most `POINTS` values, evenly spread over the run."""
     alarms = sorted({name for sample in samples for name in sample.alarms})
     problems = [f"{count} times: {error}" for error, count in failures.items()]
     problems += [f"alarm {name} was raised" for name in alarms if name not in HARMLESS_ALARMS]
-    problems += [*_memory_problems(samples), *_acceptance_problems(samples)]
+    problems += _memory_problems(samples)
+    problems += fading([sample.drafts for sample in samples], "run longer, or serve with --fixed-depth")
     marks = [samples[index] for index in sorted({step * (len(samples) - 1) // POINTS for step in range(POINTS + 1)})]
-    lines = {"acceptance": [_acceptance(*span) for span in pairwise(marks)]}
+    lines = {"acceptance": [acceptance(start.drafts, end.drafts) for start, end in pairwise(marks)]}
     lines |= {f"MiB of {url}": [mark.rss_kib[url] / 1024 for mark in marks[1:]] for url in samples[0].rss_kib}
     return {
         "ok": not problems,
@@ -48,22 +51,6 @@ def judge(samples: Sequence[Sample], failures: Mapping[str, int]) -> dict[str, A
         "alarms": alarms,
         "problems": problems,
     }
-
-
-def _acceptance(start: Sample, end: Sample) -> float | None:
-    proposals = end.proposals - start.proposals
-    return (end.accepted - start.accepted) / proposals if proposals > 0 else None
-
-
-def _acceptance_problems(samples: Sequence[Sample]) -> Iterator[str]:
-    third = len(samples) // 3
-    spans = (samples[0], samples[third]), (samples[-1 - third], samples[-1])
-    counts = [end.proposals - start.proposals for start, end in spans]
-    first, last = (_acceptance(*span) for span in spans)
-    if first is None or last is None or min(counts) < PROPOSALS_MIN:
-        yield "too few drafts to judge acceptance: run longer, or serve with --fixed-depth"
-    elif first - last > max(FADE_SHARE * first, SIGMAS * math.sqrt(sum(0.25 / count for count in counts))):
-        yield f"acceptance fell from {first:.1%} in the first third to {last:.1%} in the last"
 
 
 def _memory_problems(samples: Sequence[Sample]) -> Iterator[str]:

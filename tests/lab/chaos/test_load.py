@@ -6,7 +6,6 @@ import json
 import threading
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from random import Random
 from typing import Any
 
 import pytest
@@ -187,8 +186,33 @@ def test_texts_that_are_judged_by_law_are_never_left(straw: Any) -> None:
     assert len(set(seeds)) == len(seeds)
 
 
+def asked(straw: Any, mix: Mix, count: int) -> list[Case]:
+    load = Load(lambda: client(straw), fixed_cases(8), 1, 1, lambda answer: None, mix)
+    load.start()
+    wait_until(lambda: len(load.answers) >= count, 60)
+    load.finish(10)
+    return [answer.case for answer in load.answers[:count]]
+
+
 def test_the_mix_of_a_thread_is_its_seeds(straw: Any) -> None:
-    made = [Load(lambda: client(straw), fixed_cases(8), 1, 1, lambda answer: None, Mix()) for _ in range(2)]
-    drawn = [[load._next_case(random).key for _ in range(50)] for load in made for random in [Random("1/0")]]
-    assert drawn[0] == drawn[1]
-    assert {"law", "greedy-0", "match-1"} <= set(drawn[0])
+    cases, again = (asked(straw, Mix(law=0.2, uncached=0.3), 36) for _ in range(2))
+    assert cases == again
+    fixed = [case.key for case in cases if case.lane is not Lane.LAW]
+    assert len(fixed) < len(cases)
+    assert sorted(fixed[: len(fixed_cases(8))]) == sorted(case.key for case in fixed_cases(8))
+    own_salts = [case.cache_salt for case in cases if case.cache_salt != "load"]
+    assert 1 < len(own_salts) == len(set(own_salts)) < len(cases)
+
+
+def test_a_pause_lasts_until_a_fault_or_the_end_comes(straw: Any) -> None:
+    load = Load(lambda: client(straw), [CASE], 1, 1, lambda answer: None, Mix(), pause_s=1e6)
+    load.start()
+    wait_until(lambda: load.answers and not load.running(), 60)
+    load.finish(60)
+    assert len(load.answers) == 1
+    load = Load(lambda: client(straw), [CASE], 1, 1, lambda answer: None, Mix(), pause_s=1e6)
+    load.start()
+    wait_until(lambda: load.answers and not load.running(), 60)
+    load.hurry(True)
+    wait_until(lambda: len(load.answers) > 3, 60)
+    load.finish(60)

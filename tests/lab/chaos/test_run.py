@@ -11,6 +11,7 @@ import pytest
 from dspark.errors import UserError
 from dspark.lab.chaos import run as runs
 from dspark.lab.chaos.endpoint_view import Metrics
+from dspark.lab.chaos.folder import judge_again
 from dspark.lab.chaos.judge import COPIED, COUNTS, EXERCISED, exercised
 from dspark.lab.chaos.load import Mix
 from dspark.lab.chaos.pairs import PAIRS, tiny_pair
@@ -18,6 +19,7 @@ from dspark.lab.chaos.processes import process_state
 from dspark.lab.chaos.programs import PROGRAMS, Program
 from dspark.lab.chaos.report import as_text
 from dspark.lab.chaos.schedule import Planned
+from dspark.lab.chaos.timeline import read_timeline
 from dspark.lab.proof.target_law import checked_dtype
 
 KINDS = ("kill", "corrupt", "reset", "stop_proxy")
@@ -39,15 +41,23 @@ def test_copies_are_no_evidence_for_workers() -> None:
     assert exercised(Metrics({}), after, workers=True, copies=True)["accepted_from_workers"] == 0
 
 
-@pytest.mark.parametrize("method", ["dspark", "draft_model"])
-def test_a_short_run_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str) -> None:
-    monkeypatch.setitem(PROGRAMS, "mixed", four_faults)
+@pytest.mark.parametrize(("method", "program"), [("dspark", "endurance"), ("draft_model", "mixed")])
+def test_a_short_run_on_real_processes(tmp_path, monkeypatch, method, program) -> None:
+    monkeypatch.setitem(PROGRAMS, program, four_faults)
     monkeypatch.setitem(PAIRS, "tiny", lambda *how: replace(tiny_pair(*how), max_tokens=40))
     monkeypatch.setattr(runs, "LEAD_S", 0.5)
-    options = runs.Options(0.0, 1, 2, 0.0, "tiny", 2, tmp_path, 120.0, method=method)
+    options = runs.Options(30.0, 1, 2, 0.0, "tiny", 2, tmp_path, 120.0, program, method)
     values = runs.run(options, runs.Interrupt(), lambda text: None)
-    assert values["problems"] == []
-    assert values["ok"]
+    if program == "endurance":  # too short for its verdict, which has tests of its own
+        assert [problem for problem in values["problems"] if not problem.startswith("endurance: ")] == []
+        assert judge_again(tmp_path) == values
+        assert (tmp_path / runs.PLOT).is_file()
+        last = read_timeline(tmp_path / runs.HISTORY).moments[-1]
+        assert {"endpoint", "worker 1"} <= last.processes.keys() <= {"endpoint", "worker 0", "worker 1"}
+        assert all(held.open_files > 3 and held.mib > 10 for held in last.processes.values())
+        assert 0 < last.drafts.accepted < last.drafts.proposals
+    else:
+        assert (values["ok"], values["problems"]) == (True, [])
     assert min(values["accepted_from_workers"], values["accepted_copies"]) > 0
     assert (values.get("ahead_hits", 0) > 0) == (method == "draft_model")
     assert values["dtype"] == checked_dtype()

@@ -47,3 +47,11 @@ def test_programs_plan_what_their_names_say() -> None:
     assert "takeover" not in {fault.kind for fault in PROGRAMS["mixed"](2, 600.0, 10.0, 4).faults}
     assert (made["takeover"].mix.law, made["takeover"].mix.stream) == (0.0, 1.0)
     assert [fault.kind for fault in made["swap"].faults] == ["swap", "swap"]
+
+
+def test_endurance_never_ends_the_first_worker() -> None:
+    ending = {"kill", "kill_all", "takeover", "drain", "swap", "swap_one"}
+    for links, expected in ((1, set()), (3, {("kill", 2), ("drain", 2), ("swap_one", 2)})):
+        faults = PROGRAMS["endurance"](links, 7200, 120, 1).faults
+        assert {(fault.kind, fault.link) for fault in faults if fault.kind in ending} == expected
+        assert {fault.kind for fault in faults} >= FAULTS.keys() - ending

@@ -1,0 +1,82 @@
+"""The samples of a run, read back from its history. The run may still be writing it."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dspark.errors import UserError
+from dspark.lab.chaos.acceptance import Drafts
+from dspark.lab.chaos.endpoint_view import Metrics
+from dspark.lab.chaos.judge import exercised
+
+
+class Held(NamedTuple):
+    """What a process holds."""
+
+    pid: int
+    mib: float
+    open_files: int
+
+
+class Moment(NamedTuple):
+    """One sample. at_s: since the load began. calm: no fault is under way. processes: the living ones, by name.
+
+    from_workers: the total of accepted tokens that are no copies.
+    """
+
+    at_s: float
+    calm: bool
+    processes: dict[str, Held]
+    drafts: Drafts
+    from_workers: int
+
+
+@dataclass
+class Timeline:
+    """From the start of the load to its end. seconds: as planned. faults_s: when each began."""
+
+    seconds: float
+    concurrency: int
+    moments: list[Moment] = field(default_factory=list)
+    faults_s: list[float] = field(default_factory=list)
+
+
+def read_timeline(history: Path) -> Timeline:
+    """Raises UserError unless it is the history of an endurance run whose load has begun."""
+    remedy = "give the --report of a run with --scenario endurance, once its load has begun"
+    try:
+        with history.open(encoding="utf-8") as file:
+            events = (json.loads(line) for line in file if line.endswith("\n"))  # the last may be half written
+            load = next((event for event in events if event["event"] == "load"), None)
+            if load is None or load["program"] != "endurance":
+                raise UserError(f"{history} has no samples to judge: {remedy}")
+            timeline, under_way = Timeline(float(load["seconds"]), int(load["concurrency"])), 0
+            for event in events:
+                at_s, kind = event["at"] - load["at"], event["event"]
+                under_way += (kind == "inject") - (kind == "fault")
+                if kind == "inject":
+                    timeline.faults_s.append(at_s)
+                elif kind == "sample":
+                    timeline.moments.append(_moment(event, at_s, calm=not under_way))
+                elif kind == "end":
+                    break
+    except OSError as error:
+        raise UserError(f"{history}: {error.strerror}: {remedy}") from None
+    except (ValueError, LookupError, TypeError, AttributeError) as error:
+        raise UserError(f"{history} is damaged ({error!r}): {remedy}") from None
+    return timeline
+
+
+def _moment(sample: dict[str, Any], at_s: float, calm: bool) -> Moment:
+    """Proxies are left out: they are part of the check, and not of what is served."""
+    processes = {
+        name: Held(sample["pids"][name], kib / 1024, int(sample["open_files"][name]))
+        for name, kib in sample["rss_kib"].items()
+        if kib and not name.startswith("proxy")
+    }
+    metrics = Metrics(sample["drafts"])
+    counts = exercised(Metrics({}), metrics, workers=True, copies=False)
+    return Moment(at_s, calm, processes, Drafts.of(metrics), counts["accepted_from_workers"])

@@ -1,0 +1,141 @@
+"""The verdict on two hours of made-up samples: a flat run passes, and each planted drift fails under its own name."""
+
+import json
+from random import Random
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from dspark.app.commands.chaos import register
+from dspark.errors import UserError
+from dspark.lab.chaos.endurance_plot import draw
+from dspark.lab.chaos.folder import HISTORY, RESULT, judge_again
+from dspark.lab.chaos.timeline import read_timeline
+
+FLAT = {
+    "mib": lambda minute: min(minute, 20) * 5,  # it grows only while it warms up
+    "worker_mib": lambda minute: 0,
+    "files": lambda minute: 0,
+    "connected": lambda minute: 0,
+    "worker_files": lambda minute: 0,
+    "worker_pid": lambda minute: 2,
+    "share": lambda minute: 0.4,
+    "rounds": lambda minute: 25,
+    "copied": lambda minute: 0.5,
+}
+
+
+def write_run(folder, minutes=120, problems=(), **changes):
+    """A sample every 10 s. Worker 1 leaks, and is restarted; what a fault holds goes with the fault."""
+    shape, random = FLAT | changes, Random(1)
+    events = [{"at": 0, "event": "load", "program": "endurance", "seconds": 7200, "concurrency": 3}]
+    rounds = accepted = copied = 0
+    for at in range(0, 60 * minutes, 10):
+        now = {name: function(at / 60) for name, function in shape.items()}
+        new = sum(random.random() < now["share"] for _ in range(now["rounds"]))
+        rounds, accepted, copied = rounds + now["rounds"], accepted + new, copied + int(new * now["copied"])
+        fault = at % 120 < 50 and at > 4800
+        events += [{"at": at, "event": kind} for kind, when in (("inject", 0), ("fault", 50)) if at % 120 == when]
+        sizes = {"endpoint": 200 + now["mib"] + random.random() + 90 * fault, "worker 0": 170 + now["worker_mib"]}
+        connected = max(now["connected"], random.randrange(4))
+        files = {"endpoint": 34 + now["files"] + connected, "worker 0": 12 + now["worker_files"]}
+        totals = {"verified_drafts": rounds, "accepted_tokens": accepted, "accepted_copied_tokens": copied}
+        drafts = {f"spec_decode_num_{name}_total": total for name, total in totals.items()}
+        sample = {
+            "rss_kib": {name: 1024 * mib for name, mib in (sizes | {"worker 1": 170 + at % 1800 / 10}).items()},
+            "open_files": files | {"worker 1": 12},
+            "pids": {"endpoint": 1, "worker 0": now["worker_pid"], "worker 1": 10 + at // 1800},
+            "drafts": drafts | {'spec_decode_num_accepted_tokens_per_pos_total{position="0"}': accepted},
+        }
+        events.append({"at": at, "event": "sample", **sample})
+    (folder / HISTORY).write_text("".join(json.dumps(event) + "\n" for event in events))
+    (folder / RESULT).write_text(json.dumps({"problems": list(problems)}))
+    return folder
+
+
+def chaos(*words):
+    app = typer.Typer()
+    register(app)
+    return CliRunner().invoke(app, list(map(str, words)))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {},
+        {"rounds": lambda minute: 25 if minute < 70 else 5, "connected": lambda minute: 3 * (minute > 70)},
+        {"worker_files": lambda minute: -(30 < minute < 33)},
+    ],
+    ids=["flat", "the machine gets busy", "a link is down for a while"],
+)
+def test_a_flat_run_is_all_right(tmp_path, changes):
+    values = judge_again(write_run(tmp_path, **changes))
+    assert (values["ok"], values["problems"]) == (True, [])
+    assert list(values["endurance"]["processes"]) == ["endpoint", "worker 0"]
+    assert values["endurance"]["acceptance"] == pytest.approx([0.4, 0.4], abs=0.04)
+    assert values["endurance"]["from_minute"] == 20
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"mib": lambda minute: minute / 10}, "MiB; the bound is 8"),
+        ({"worker_mib": lambda minute: 12 * (minute > 70)}, "worker 0 grew by 1"),
+        ({"files": lambda minute: int(minute / 12)}, "open files; the bound is 3"),
+        ({"worker_files": lambda minute: int(minute > 60)}, "worker 0 grew by 1 open files"),
+        ({"share": lambda minute: 0.4 - minute / 1000}, "acceptance fell from"),
+        ({"copied": lambda minute: 1 if minute > 100 else 0.5}, "no draft of a worker was accepted from minute 103"),
+        ({"rounds": lambda minute: 25 if minute < 80 else 3 * (minute % 2 == 0), "copied": lambda _: 0}, "few drafts"),
+        ({"worker_pid": lambda minute: 2 + (minute > 60)}, "one worker must live"),
+        ({"minutes": 21}, "too few samples"),
+        ({"problems": ["hung: greedy-0", "endurance: an earlier verdict"]}, "hung: greedy-0"),
+    ],
+)
+def test_each_drift_fails_the_run(tmp_path, changes, said):
+    values = judge_again(write_run(tmp_path, **changes))
+    (problem,) = values["problems"]
+    assert said in problem
+    assert not values["ok"]
+
+
+def test_a_run_that_goes_on_is_judged_so_far_and_does_not_pass(tmp_path):
+    (write_run(tmp_path, minutes=60) / RESULT).unlink()
+    with (tmp_path / HISTORY).open("a") as file:
+        file.write('{"at": 3600, "eve')
+    result = chaos("--judge", tmp_path)
+    assert result.exit_code == 1
+    assert "minute 20 to 59.8" in result.output
+    assert [line for line in result.output.splitlines() if "PROBLEM" in line] == [
+        "PROBLEM the run has not ended, so its answers are not judged yet"
+    ]
+
+
+def test_the_plot_shows_the_samples(tmp_path):
+    result = chaos("--judge", write_run(tmp_path), "--plot", tmp_path / "run.svg")
+    assert (result.exit_code, "</svg>" in (tmp_path / "run.svg").read_text()) == (0, True)
+    memory, files, accepted = (axes.lines[0].get_ydata() for axes in draw(read_timeline(tmp_path / HISTORY)).axes)
+    assert (memory[0], memory[-2]) == pytest.approx((205, 300), abs=2)
+    assert set(files[:-1]) == {34, 35, 36, 37}
+    assert list(accepted) == pytest.approx([40] * 24, abs=6)
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "said"),
+    [
+        (HISTORY, None, "history.ndjson: No such file"),
+        (HISTORY, '{"event": "load", "program": "mixed"}\n', "history.ndjson has no samples to judge"),
+        (HISTORY, "[]\n", "history.ndjson is damaged"),
+        (RESULT, "{", "result.json cannot be read"),
+    ],
+)
+def test_another_folder_is_refused_by_the_name_of_its_file(tmp_path, file, text, said):
+    (write_run(tmp_path, minutes=1) / file).unlink()
+    if text:
+        (tmp_path / file).write_text(text)
+    with pytest.raises(UserError, match=said):
+        judge_again(tmp_path)
+
+
+def test_a_plot_without_a_folder_starts_no_run():
+    assert "--plot needs --judge" in str(chaos("--plot", "run.svg").exception)
