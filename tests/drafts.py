@@ -78,4 +78,4 @@ def lie(monkeypatch, worker):
 
 def known_text(worker, draft):
     """What a worker's block drafter takes for the text of this draft's request."""
-    return list(worker._chains._drafter._histories[draft.chain.slot].tokens)
+    return list(worker._chains.drafter._histories[draft.chain.slot].tokens)

@@ -108,7 +108,8 @@ class DraftPolicy:
 class Chain:
     """One request's round. tokens: what follows the context of its slot: the anchor, then the drafts so far.
 
-    remember: the worker works ahead for this request, and may ask for the same text again.
+    remember: the worker works ahead for this request, and may ask for the same text again. settled: the ratio lane has
+    begun to draw, so each further outlook must take the same work, whatever the tokens are and whatever is remembered.
     """
 
     slot: int
@@ -116,6 +117,7 @@ class Chain:
     policy: DraftPolicy
     tokens: list[int]
     remember: bool = False
+    settled: bool = False
 
 
 class Outlook(NamedTuple):
@@ -135,12 +137,14 @@ class DrafterSlots(Protocol):
 
     draft_ids: the target's id of each logit, ascending. stop_below: a chain ends once the chance that all of it is
     accepted is below this; 0 where a further draft costs nothing. works_ahead: it needs no taps, so it gives the logits
-    after any tokens, also between rounds, and remembers them where a chain asks for that.
+    after any tokens, also between rounds, and remembers them where a chain asks for that. even_passes: the outlook
+    after a draft takes the same time whatever token that is; not so where the token chooses experts.
     """
 
     draft_ids: NDArray[np.int32]
     stop_below: float
     works_ahead: bool
+    even_passes: bool
 
     def open(self, slot: int, scope: Hashable) -> None:
         """The slot has a new, empty context. Only contexts of one scope may share what was computed for them."""

@@ -3,7 +3,7 @@
 A server rests from drafting where it measures that the target is quicker alone. That is always so with a tiny pair, and
 on a busy machine with any, so a check would verify no drafts. Here depths still follow acceptance and the number of
 requests, and confidences still stop rounds early. Drafting takes no time, also in passes, so a copy gets the rounds in
-which it promises more tokens for its rows than the drafter. The simulator checks measured times and rests.
+which it promises more tokens for its rows than the drafter. Rests have a series of their own (`proof.resting`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class SteadyPlanner(DepthPlanner):
 
 
 @contextmanager
-def steady_depth() -> Iterator[None]:
-    """Engines that are built inside get a `SteadyPlanner`."""
-    with mock.patch.object(engine, "DepthPlanner", SteadyPlanner):
+def steady_depth(planner: type[DepthPlanner] = SteadyPlanner) -> Iterator[None]:
+    """Engines that are built inside get this planner."""
+    with mock.patch.object(engine, "DepthPlanner", planner):
         yield

@@ -57,6 +57,7 @@ class BigramDrafter:
 
     stop_below = 0.0
     works_ahead = False
+    even_passes = True
 
     def __init__(self, table: Logits) -> None:
         self._table = table

@@ -75,11 +75,11 @@ def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target
     monkeypatch.setattr(block_drafter, "SHORTEST_SPAN", 32)
     monkeypatch.setattr(model_drafter, "SHORTEST_SPAN", 64)
     where = tiny_pair.drafter if kind == "dspark" else sibling
-    rounds = loaded(where, target, "cuda", slots=7, length=90, stop_below=0.01)
+    rounds = loaded(where, target, "cuda", slots=7, length=90, stop_below=0.0)
     assert rounds.sampler.eager_because is None
     assert len(rounds.drafter.spans) > 1
     pinned, proposals = gpu.counts.pinned_allocations, rounds.mixed(4, 10)
-    assert_same(proposals, loaded(where, target, "cpu", slots=7, length=90, stop_below=0.01).mixed(4, 10))
+    assert_same(proposals, loaded(where, target, "cpu", slots=7, length=90, stop_below=0.0).mixed(4, 10))
     assert kind != "dspark" or gpu.counts.pinned_allocations == pinned
 
 
@@ -258,6 +258,22 @@ def test_a_draft_model_ends_its_chain_where_its_context_does(target, sibling, gp
         assert [draft.drawn for draft in drafts] == [2, 6, 0]
         made.append([draft.proposal for draft in drafts])
     assert_same(*made)
+
+
+def test_the_host_cuts_a_chain_from_the_device_only_where_that_tells_of_no_draw(target, sibling, gpu, eager):
+    rounds = loaded(sibling, target, "cuda", slots=2, stop_below=0.9)
+    for slot in range(2):
+        rounds.open(slot, 4)
+    assert [draft.drawn for draft in rounds.draft([(0, 6, GREEDY), (1, 6, SPARSE)])] == [1, 6]
+
+
+@pytest.mark.parametrize("even", [True, False])
+def test_a_device_whose_passes_would_tell_of_their_tokens_draws_nothing(target, sibling, gpu, eager, even):
+    rounds = loaded(sibling, target, "cuda", slots=1, stop_below=0.0)
+    rounds.drafter.even_passes = even
+    rounds.open(0, 4)
+    [draft] = rounds.draft([(0, 4, SPARSE)])
+    assert [len(row) > 1 for row in draft.proposal.rows] == [even] * 4
 
 
 def test_a_draft_model_goes_on_from_its_own_accepted_drafts_without_a_further_pass(target, sibling, gpu, eager):

@@ -4,6 +4,9 @@ Nothing that is drawn here is ever sent. Guessed rounds only make the drafter re
 next STEP is drafted like any other, and takes no pass where its text is among them: so a hit and a miss give the same
 bytes, and which guesses were made, or finished, cannot reach a reply.
 
+In the ratio lane a guess goes only as far as the round's first draw, and knows none of its random numbers: else they
+would decide how long the reply takes (`chain`).
+
 One guess is finished before the next begins, since a round that is half ready still waits for passes.
 """
 
@@ -59,7 +62,7 @@ class Guesses:
                 guess = [*tokens, int(self._drafter.draft_ids[outlook.logits.argmax()])]
                 yield True
             draft = self._round_after(guess)
-            while draft.grows:
+            while draft.grows and not draft.chain.settled:
                 self._ready.add(tuple(draft.chain.tokens))
                 self._sampler.extend([draft])
                 yield True
@@ -78,14 +81,15 @@ class Guesses:
                     yield rejected * float(share), [*tokens[:kept], rival]
 
     def _outlook(self, tokens: list[int]) -> Outlook | None:
-        return next(self._drafter.next_logits([replace(self._sent.chain, tokens=tokens)]))
+        return next(self._drafter.next_logits([replace(self._sent.chain, tokens=tokens, settled=False)]))
 
     def _round_after(self, guess: list[int]) -> Draft:
         """Verifiers number rounds one by one, or by the position of the anchor. A wrong number is a miss."""
         sent, keys = self._sent, self._sent.keys
         position = sent.anchor_position + len(guess) - 1
-        number = position if keys.round == sent.anchor_position else keys.round + 1
-        return Draft(replace(sent.chain, tokens=list(guess)), position, replace(keys, round=number % 2**32))
+        if sent.chain.policy.ids_only:
+            keys = replace(keys, round=(position if keys.round == sent.anchor_position else keys.round + 1) % 2**32)
+        return Draft(replace(sent.chain, tokens=list(guess), settled=False), position, keys)
 
 
 @lru_cache(maxsize=1024)

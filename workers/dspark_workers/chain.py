@@ -8,14 +8,13 @@ whatever distribution it came from.
 A position's confidence, and whether the chain ends before it, are settled before its draw: the verifier may stop a
 round at a confidence (`dspark.sampling.stopping_rules`).
 
-The length of a chain that stops early depends on its draws, so in the ratio lane it must not decide whether the reply
-is in time. Such a chain gets no more positions than fit well into the deadline, by the passes of earlier rounds.
+In the ratio lane a reply that is late is not verified, so its time must tell nothing of its draws: all passes of a
+round are settled before its first draw. Until then a chain takes the tokens that the drafter is sure of without a draw,
+and may end, or take remembered logits, as in any lane. The other lanes are exact at any timing.
 """
 
 from __future__ import annotations
 
-import time
-from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf, tanh
@@ -24,14 +23,14 @@ from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDra
 from dspark.models.packed import step_library
 from dspark.models.segments import Logits
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import CertainRows, Row, draw, greedy_row, sparse_row
+from dspark.sampling.dyadic import MASS, CertainRows, Row, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
-DEADLINE_SHARE = 0.5
-"""Of a deadline, what a chain may take; the link and the tokens that are still to be taken in need the rest."""
-SURE_POSITIONS = 2
-"""Whether a chain has a second draft is settled before its first draw."""
+SURE = 0.85 * MASS
+"""A token with so many counts is accepted as often without a draw as with one."""
+USUAL_CONFIDENCE = 0.75
+"""Stands for the confidences that lie behind a draw, when a chain's length is settled."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,13 +47,12 @@ class Draft:
     """A proposal in the making, after the last token of `chain`, which stands at `anchor_position`.
 
     drawn: its drafts without the fillers. survival: the chance that they are all accepted. error: what has ended it,
-    such as a confidence that is no number, or logits that give no row. most: drafts for which there is time.
+    such as a confidence that is no number, or logits that give no row. most: drafts after which it ends in any case.
     """
 
     chain: Chain
     anchor_position: int
     keys: Keys
-    deadline_s: float = inf
     most: float = inf
     proposal: Proposal = field(init=False)
     drawn: int = 0
@@ -83,12 +81,19 @@ class Draft:
 
     def take(self, token: int, row: Row | None, belief: float | None, stop_below: float) -> None:
         """Add a drawn token, with the belief that its outlook had, and end the chain if it is to end there."""
-        confidence = CONFIDENCE_MAX if belief is None else round(CONFIDENCE_MAX * (1 + tanh(belief / 2)) / 2)
+        confidence = _confidence(belief)
         self.add(token, row, confidence)
         self.drawn += 1
         self.survival *= confidence / CONFIDENCE_MAX
-        if self.survival < stop_below or self.drawn + 1 > self.most:
+        if self.drawn >= self.most or (self.survival < stop_below and not self.chain.settled):
             self.fill()
+
+    def expected_length(self, belief: float | None, stop_below: float) -> int:
+        """Where the chain would end, if the next draft has this belief and all later ones the usual confidence."""
+        length, survival = self.drawn + 1, self.survival * _confidence(belief) / CONFIDENCE_MAX
+        while length < self.chain.depth and survival >= stop_below:
+            length, survival = length + 1, survival * USUAL_CONFIDENCE
+        return length
 
     def fill(self) -> None:
         """A reply has `depth` rows, also where the chain has ended: any token will do, at a confidence of 0."""
@@ -100,31 +105,22 @@ class ChainSampler:
     """Draws the drafts of a batch. vocab_size: the target's."""
 
     def __init__(self, drafter: HostDrafter, vocab_size: int) -> None:
-        self._drafter, self._ids, self._vocab_size = drafter, drafter.draft_ids, vocab_size
-        self._pass_times = deque([1e-9], maxlen=16)
+        self.drafter, self._ids, self._vocab_size = drafter, drafter.draft_ids, vocab_size
 
     def sample(self, drafts: Sequence[Draft]) -> None:
         """Finish every draft. What goes wrong with one is its `error`; what the drafter raises concerns all."""
-        self._drafter.begin([draft.chain for draft in drafts])
+        self.drafter.begin([draft.chain for draft in drafts])
         self.finish(drafts)
         step_library.rest()  # the reply wakes a verifier, which may share these cores
 
     def finish(self, drafts: Sequence[Draft]) -> None:
         """Draw all tokens of chains that the drafter has begun."""
-        for draft in drafts:
-            if self._drafter.stop_below and not draft.chain.policy.ids_only:
-                draft.most = max(SURE_POSITIONS, DEADLINE_SHARE * draft.deadline_s / max(self._pass_times))
-        is_first = True  # that pass also takes committed tokens in
         while drafts := [draft for draft in drafts if draft.grows]:
-            started = time.perf_counter()
             self.extend(drafts)
-            if not is_first:
-                self._pass_times.append(time.perf_counter() - started)
-            is_first = False
 
     def extend(self, drafts: Sequence[Draft]) -> None:
         """Draw the next token of each."""
-        outlooks = self._drafter.next_logits([draft.chain for draft in drafts])
+        outlooks = self.drafter.next_logits([draft.chain for draft in drafts])
         for draft, outlook in zip(drafts, outlooks, strict=True):
             try:
                 self._draw(draft, outlook)
@@ -142,8 +138,24 @@ class ChainSampler:
             token = self._ids.item(outlook.logits.argmax())
         else:
             row = self._row(outlook.logits, policy)
-            token = draw(row, draft.word(len(draft.proposal.tokens)))
-        draft.take(token, row, outlook.belief, self._drafter.stop_below)
+            if policy.ids_only or draft.chain.settled or self._settle(draft, row, outlook.belief):
+                token = draw(row, draft.word(len(draft.proposal.tokens)))
+            else:
+                token, row = row.ids.item(row.counts.argmax()), None
+        draft.take(token, row, outlook.belief, self.drafter.stop_below)
+
+    def _settle(self, draft: Draft, row: Row, belief: float | None) -> bool:
+        """Fix the length of a chain of the ratio lane, so that it may draw from this row; False puts that off.
+
+        A chain that may end early waits as long as that costs nothing. One whose passes would tell of their tokens
+        waits for its last draft.
+        """
+        drafter = self.drafter
+        length = draft.expected_length(belief, drafter.stop_below)
+        if length > draft.drawn + 1 and (not drafter.even_passes or (drafter.stop_below and row.counts.max() >= SURE)):
+            return False
+        draft.most, draft.chain.settled = length, True
+        return True
 
     def _row(self, logits: Logits, policy: DraftPolicy) -> Row:
         """The row to draw from."""
@@ -152,3 +164,7 @@ class ChainSampler:
         if policy.support == SupportPolicy.DENSE:
             return dense_row(logits, self._ids, policy.temperature, self._vocab_size)
         return sparse_row(logits, self._ids, policy.temperature, policy.support)
+
+
+def _confidence(belief: float | None) -> int:
+    return CONFIDENCE_MAX if belief is None else round(CONFIDENCE_MAX * (1 + tanh(belief / 2)) / 2)

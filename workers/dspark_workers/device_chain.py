@@ -1,7 +1,8 @@
 """The sequential part of a round on a GPU: `chain`'s rows and draws, without the host between two positions.
 
 The host derives every random word from the requests' keys beforehand. It uploads once, launches a few graphs for each
-position, and downloads once. A round takes the same time whatever is drawn.
+position, and downloads once. A round has the same passes whatever is drawn. Where a pass's time would tell of its
+tokens, the ratio lane draws nothing, and gets the likeliest ones.
 
 Batches, spans of attention and widths of rows come in a few static sizes. At start each of them is rehearsed with
 made-up requests, captured, and replayed with others; graphs are used only if every replay gave the eager bytes.
@@ -92,7 +93,10 @@ class DeviceSampler:
                 self._draft(group[first : first + most], width)
 
     def _entries(self, draft: Draft) -> int:
-        return min(draft.chain.policy.entries or self._vocab_size, self._vocab_size)
+        policy = draft.chain.policy
+        if not (policy.ids_only or self._drafter.even_passes):
+            return 1
+        return min(policy.entries or self._vocab_size, self._vocab_size)
 
     def _width(self, drafts: Sequence[Draft]) -> int:
         return rounded_up(max(map(self._entries, drafts)), self._widths)
@@ -180,6 +184,7 @@ class DeviceSampler:
 
     def _finish(self, draft: Draft, results: NDArray[np.int32], width: int) -> None:
         ids_only = draft.chain.policy.ids_only or self._entries(draft) == 1
+        draft.chain.settled = not ids_only  # even packing fewer rows would tell of the draws
         beliefs = results.view(np.float32)[:, BELIEF].tolist()
         for (token, state), belief, row in zip(results[:, :BELIEF].tolist(), beliefs, results[:, ROW:], strict=True):
             if not draft.grows:

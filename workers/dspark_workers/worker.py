@@ -283,6 +283,4 @@ def _draft(peer: Peer, item: StepItem, state_slot: int) -> Draft:
     lease, resets = peer.leases[item.slot], peer.connection.reset_count(item.slot)
     # No two replies share a key: rounds of a request only grow, and a lost generation raises the reset count.
     keys = Keys(seed=lease.seed, generation=resets, round=item.round, choice=lease.choice)
-    chain, terms = Chain(state_slot, item.depth, lease.policy, [item.anchor_token]), peer.connection.negotiated
-    assert terms is not None  # a STEP has come
-    return Draft(chain, item.anchor_position, keys, terms.step_deadline_ms / 1000)
+    return Draft(Chain(state_slot, item.depth, lease.policy, [item.anchor_token]), item.anchor_position, keys)

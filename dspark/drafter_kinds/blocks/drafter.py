@@ -36,6 +36,7 @@ class BlockTexts:
     """What the host knows of each slot: where its context ends, and its text. copy: continue what that has said."""
 
     stop_below, works_ahead = 0.0, False
+    even_passes = True  # a block, with any experts in it, is computed before the first draw
 
     def __init__(self, draft_ids: ArrayLike, slots: int, *, copy: bool) -> None:
         self.draft_ids, self._copy = np.asarray(draft_ids, dtype=np.int32), copy

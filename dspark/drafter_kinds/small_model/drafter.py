@@ -42,14 +42,16 @@ class _Remembered:
 
 
 class ModelDrafter:
-    """vocab_size: the model's. drafted: how many of the first ids it may draft."""
+    """vocab_size: the model's. drafted: how many of the first ids it may draft. The others: see `DrafterSlots`."""
 
     works_ahead = True
     slice_tokens = 32
     """Of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a STEP."""
 
-    def __init__(self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float) -> None:
-        self.draft_ids, self.stop_below = np.arange(drafted, dtype=np.int32), stop_below
+    def __init__(
+        self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float, *, even_passes: bool = True
+    ) -> None:
+        self.draft_ids, self.stop_below, self.even_passes = np.arange(drafted, dtype=np.int32), stop_below, even_passes
         self._contexts, self._vocab_size = contexts, vocab_size
         self._remembered: dict[int, _Remembered] = {}
         self._behind: dict[int, None] = {}  # slots that may have a backlog, in turn
@@ -97,7 +99,7 @@ class ModelDrafter:
                 self._unready.add(slot)
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
-        known = [self._remembered[chain.slot].outlooks.get(tuple(chain.tokens)) for chain in chains]
+        known = [self._recalled(chain) for chain in chains]
         new = [chain for chain, outlook in zip(chains, known, strict=True) if outlook is None and self._fits(chain)]
         rows = self._contexts.logits([(chain.slot, self._known(chain.tokens)) for chain in new]).logits if new else ()
         computed = {chain.slot: row[: len(self.draft_ids)] for chain, row in zip(new, rows, strict=True)}
@@ -107,6 +109,9 @@ class ModelDrafter:
                 if chain.remember:  # a copy, since the next pass writes over the model's rows
                     self._remembered[chain.slot].outlooks[tuple(chain.tokens)] = outlook._replace(logits=logits.copy())
             yield outlook
+
+    def _recalled(self, chain: Chain) -> Outlook | None:
+        return None if chain.settled else self._remembered[chain.slot].outlooks.get(tuple(chain.tokens))
 
     def _fits(self, chain: Chain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)

@@ -222,6 +222,20 @@ def _sources() -> list[Mutant]:
         ),
         _mutant(
             "chain",
+            "late if the chain is long",
+            "the draws decide how many passes a reply takes, and so whether it is in time",
+            True,
+            source_laws.late_if_the_chain_is_long,
+        ),
+        _mutant(
+            "chain",
+            "late if the experts are slow",
+            "a pass whose time depends on its token follows a draw",
+            True,
+            source_laws.late_if_the_experts_are_slow,
+        ),
+        _mutant(
+            "chain",
             "filler declares another row",
             "a filler is verified with a row that it was not drawn from",
             False,

@@ -33,6 +33,7 @@ from dspark.lab.proof.target_law import checked_dtype
 
 if TYPE_CHECKING:
     from dspark_spark.build import Spark
+    from dspark_spark.engine.pacing.depth import DepthPlanner
 
 PROMPT = (*range(100, 114), 3, 14, 15, 92, 65, 35)
 """Longer than a block of the prefix cache, so that requests begin with a hit."""
@@ -257,22 +258,23 @@ def serve(
     *,
     deadline_ms: int,
     adaptive_depth: bool = Decoding().adaptive_depth,
+    planner: type[DepthPlanner] | None = None,
     **speculative: object,
 ) -> Iterator[Served]:
     """Engine and endpoint of this process, with the observer between engine and verification.
 
-    The settings are the served ones; see ``steady_depth`` for the times that adaptive depth goes by.
+    The settings are the served ones; without a ``planner``, depths follow the times of ``steady_depth``.
 
     speculative: fields of the speculative configuration, e.g. ``draft_temperature``. Proposals are judged token by
     token, unless it says otherwise or inside ``Served.block_rule``.
     """
-    from dspark.lab.steady_depth import steady_depth
+    from dspark.lab.steady_depth import SteadyPlanner, steady_depth
 
     usual = {"method": pair.method, "model": pair.drafter and str(pair.drafter), "rejection_sample_method": "standard"}
     config = json.dumps({**usual, **speculative})
     machine = Machine(str(pair.target), "cpu", checked_dtype(), 1, SLOTS, CONTEXT)
     with ExitStack() as stack:
-        with steady_depth():
+        with steady_depth(planner or SteadyPlanner):
             decoding = Decoding(config, deadline_ms, adaptive_depth=adaptive_depth)
             spark = roles.load_spark(machine, decoding, worker=worker and worker.process.endpoint)
         stack.enter_context(_observed(observer))

@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
-from dspark.lab.proof import tier2, tier3
+from dspark.lab.proof import resting, tier2, tier3
 from dspark.lab.proof.observer import Observer, best_token_test, neighbour_test, place_test
 from dspark.lab.proof.served_pair import PROMPT, Pair, Served, Worker, serve
 from dspark.lab.proof.target_law import Sampling, target_law
@@ -43,7 +44,8 @@ AHEAD = Series("draft model working ahead", copied=False, ahead=True)
 BESIDE_MODEL = Series("copies and a prediction beside a draft model", copied=True, predicted=True)
 ALONE = Series("copies alone", copied=True)
 PREDICTED = Series("a prediction alone", copied=True, predicted=True)
-SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED)
+RESTING = Series("draft model between rests", copied=False)
+SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, RESTING)
 _LONG_TESTS = {
     "places in the target rows, chi2": place_test,
     "places of consecutive tokens, chi2": neighbour_test,
@@ -70,6 +72,12 @@ class Run:
             self.series(served, IN_TURN)
             self.series(replace(served, clients=1), AHEAD)
             self.series(served, BESIDE_MODEL)
+        with (
+            resting.short_rests(),
+            self._serve(pair, worker, planner=resting.PlannerOnAClock) as served,
+            resting.rested(served, self.evidence, TIER, RESTING.name),
+        ):
+            self.series(replace(served, clients=resting.CLIENTS), RESTING)
 
     def without_a_worker(self, pair: Pair) -> None:
         """No match is as long as the second server wants it, so all that it drafts is from the prediction."""
@@ -117,10 +125,8 @@ class Run:
         evidence.fact(TIER, f"{name}: greedy and seeded texts are those without speculation", on == off, detail)
 
     @contextmanager
-    def _serve(self, pair: Pair, worker: Worker | None, **speculative: object) -> Iterator[Served]:
-        with serve(
-            pair, worker, self.observer, deadline_ms=tier2.DEADLINE_MS, adaptive_depth=True, **speculative
-        ) as up:
+    def _serve(self, pair: Pair, worker: Worker | None, **how: Any) -> Iterator[Served]:
+        with serve(pair, worker, self.observer, deadline_ms=tier2.DEADLINE_MS, adaptive_depth=True, **how) as up:
             yield up
 
 

@@ -1,7 +1,8 @@
 """Exact laws of the sources of drafts that read no taps, and wrong ways to build them.
 
 Purpose: three settings. A draft model whose chain ends by its survival; its second round, prepared ahead while the
-first is verified; and copies, whose source and depth follow the committed text.
+first is verified; and copies, whose source and depth follow the committed text. In the first two a reply may be late,
+and that is the likelier the more the model has computed for it.
 
 Invariants: the chain sampler, the drafter with its memory, the guesses, the copier and its choice of depth are the
 served ones. The draft model is a table whose rows have one token, or two of equal weight, so the top bit of a random
@@ -17,6 +18,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cache, partial
+from math import inf
 from typing import TypeVar, cast
 
 import numpy as np
@@ -47,7 +49,10 @@ TakesCopy = Callable[[int, Prefix, Prefix], bool]
 """Whether the copy is verified, from its planned depth, its tokens and the worker's drafts. Only the depth counts."""
 _Rows = tuple[tuple[tuple[int, Fraction], ...], ...]
 
-_WIDTH, _STOP_BELOW, _FIRST_ROUND = 16, 0.4, 100
+_WIDTH, _FIRST_ROUND = 16, 100
+_SHORT, _LONG = 0.5, 0.4
+"""Values of `stop_below`. A chain is settled at two drafts after a row of two tokens, and leaves a filler; or at three,
+where a second such row would have ended it."""
 _SUPPORTS = ((0, 2), (1,), (1,), (0, 1), (1, 2), (0, 1), (0,))
 
 
@@ -56,7 +61,13 @@ def _support(text: Sequence[int]) -> tuple[int, ...]:
 
 
 class _TableModel:
-    """A `Model` whose next row depends on all that its cache holds, so a line with a wrong token shows."""
+    """A `Model` whose next row depends on all that its cache holds, so a line with a wrong token shows.
+
+    experts: the time of a pass depends on its tokens. time: of all passes so far.
+    """
+
+    def __init__(self, experts: bool) -> None:
+        self._experts, self.time = experts, 0
 
     def new_cache(self, slots: int, length: int) -> list[list[int]]:
         return [[] for _ in range(slots)]
@@ -71,6 +82,7 @@ class _TableModel:
         for row, segment in zip(logits, segments, strict=True):
             cache[segment.slot][segment.start :] = segment.tokens
             row[list(_support(cache[segment.slot]))] = 0
+            self.time += sum(1 + self._experts * token for token in segment.tokens)
         return ForwardResult(logits, np.empty((0, 0), np.uint16))
 
 
@@ -99,8 +111,10 @@ def _explored(run: Callable[[Script], Found], given: Script) -> Iterator[tuple[S
 class _Worker:
     """One request at a worker. Its prompt is the token 0."""
 
-    def __init__(self, script: Script, depth: int) -> None:
-        self.drafter = ModelDrafter(ModelContexts(_TableModel(), 1, 32), _WIDTH, _WIDTH, _STOP_BELOW)
+    def __init__(self, script: Script, depth: int, stop_below: float = _LONG, *, experts: bool = False) -> None:
+        self._model = _TableModel(experts)
+        contexts = ModelContexts(self._model, 1, 32)
+        self.drafter = ModelDrafter(contexts, _WIDTH, _WIDTH, stop_below, even_passes=not experts)
         self.sampler = ChainSampler(self.drafter, _WIDTH)
         self.drafter.open(0, None)
         self._script, self._depth = script, depth
@@ -110,6 +124,11 @@ class _Worker:
         self.drafter.add_tokens(0, 0, context)
         chain = Chain(0, self._depth, DraftPolicy(1.0, _WIDTH, Lane.RATIO), [anchor], remember=True)
         return Draft(chain, len(context), cast(Keys, _ScriptedKeys(self._script, round_)))
+
+    def timed(self, reply: Reply, draft: Draft) -> tuple[Proposal, Fraction]:
+        """The reply, and its chance to be in time on a machine that stalls at random."""
+        before = self._model.time
+        return reply(self.sampler, draft), Fraction(2, 2 + self._model.time - before)
 
 
 def served_reply(sampler: ChainSampler, draft: Draft) -> Proposal:
@@ -154,6 +173,15 @@ def _add(law: SequenceLaw, share: Fraction, more: SequenceLaw, before: Prefix = 
         law[before + tokens] += share * chance
 
 
+def _unless_late(toy: Toy, prefix: Prefix, in_time: Fraction, verified: SequenceLaw) -> SequenceLaw:
+    """A late reply is dropped whole, and the target samples alone."""
+    law: SequenceLaw = defaultdict(Fraction)
+    _add(law, in_time, verified)
+    if in_time < 1:
+        _add(law, 1 - in_time, oracle.round_law(toy.p, toy.q, prefix, 0))
+    return law
+
+
 def _met(seen: set[Found], least: int, what: str) -> None:
     if len(seen) < least:
         raise ValueError(f"the toy shows too little: {what} {sorted(map(str, seen))}")
@@ -162,27 +190,30 @@ def _met(seen: set[Found], least: int, what: str) -> None:
 # --- a chain that stops ----------------------------------------------------------------------------------------------
 
 
-def chain_law(toy: Toy, reply: Reply, step: Step, depth_of: Depth = len) -> SequenceLaw:
+def chain_law(
+    toy: Toy, reply: Reply, step: Step, depth_of: Depth = len, *, late: bool = False, experts: bool = False
+) -> SequenceLaw:
     """Joint law of 3 tokens. Rounds ask for 3 drafts, drop the fillers, and verify as many as ``depth_of`` says."""
     lengths: set[int] = set()
 
-    def sent(prefix: Prefix, script: Script) -> Proposal:
-        worker = _Worker(script, 3)
+    def sent(prefix: Prefix, script: Script) -> tuple[Proposal, Fraction]:
+        worker = _Worker(script, 3, _LONG if late else _SHORT, experts=experts)
         draft = worker.step(prefix, _FIRST_ROUND)
-        proposal = reply(worker.sampler, draft)
-        lengths.update(() if prefix else (draft.drawn,))
-        return proposal
+        proposal, in_time = worker.timed(reply, draft)
+        lengths.add(draft.drawn)
+        return proposal, in_time if late else Fraction(1)
 
     @cache
     def one_round(prefix: Prefix) -> SequenceLaw:
         law: SequenceLaw = defaultdict(Fraction)
-        for _, proposal, share in _explored(partial(sent, prefix), {}):
+        for _, (proposal, in_time), share in _explored(partial(sent, prefix), {}):
             depth = depth_of([Fraction(units, CONFIDENCE_MAX) for units in proposal.confidences[: _drafts(proposal)]])
-            _add(law, share, _verified(toy, prefix, proposal.tokens[:depth], proposal.rows[:depth], step))
+            verified = _verified(toy, prefix, proposal.tokens[:depth], proposal.rows[:depth], step)
+            _add(law, share, _unless_late(toy, prefix, in_time, verified))
         return law
 
     law = oracle.joint_law(one_round, 3)
-    _met(lengths, 2, "the first round's chains have the lengths")
+    _met(lengths, 1 if late else 2, "the chains have the lengths")
     return law
 
 
@@ -191,6 +222,23 @@ def stops_at_its_own_draw(sampler: ChainSampler, draft: Draft) -> Proposal:
     reply = served_reply(sampler, draft)
     drawn = zip(reply.tokens, reply.rows, reply.confidences, strict=True)
     return replace(reply, confidences=[units * (token == int(row.ids[0])) for token, row, units in drawn])
+
+
+def late_if_the_chain_is_long(sampler: ChainSampler, draft: Draft) -> Proposal:
+    """The chain ends by the confidences behind its draws, as in the other lanes. Without deadlines that is exact."""
+    sampler.drafter.begin([draft.chain])
+    draft.chain.settled, draft.most = True, inf
+    while draft.grows:
+        sampler.extend([draft])
+        if draft.survival < sampler.drafter.stop_below:
+            draft.fill()
+    return draft.proposal
+
+
+def late_if_the_experts_are_slow(sampler: ChainSampler, draft: Draft) -> Proposal:
+    """The number of passes is settled before the first draw, but not their time."""
+    sampler.drafter.even_passes = True
+    return served_reply(sampler, draft)
 
 
 def fillers_as_drafts(sampler: ChainSampler, draft: Draft) -> Proposal:
@@ -215,7 +263,7 @@ def fillers_with_another_row(sampler: ChainSampler, draft: Draft) -> Proposal:
 def ahead_law(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw:
     """Joint law of 3 tokens of two rounds of depth 2, between which the worker gets ``slices`` passes of guesses done.
 
-    How far those get depends on the second round's draws, since they decide how long each guessed chain is.
+    What those have prepared makes the second reply quicker, and so does the first chain where it was not verified.
     """
     hits: set[bool] = set()
 
@@ -225,25 +273,26 @@ def ahead_law(toy: Toy, on_a_hit: Reply, step: Step, slices: int) -> SequenceLaw
         served_reply(worker.sampler, draft)
         return worker, draft
 
-    def second(committed: Prefix, script: Script) -> Proposal:
+    def second(committed: Prefix, script: Script) -> tuple[Proposal, Fraction]:
         worker, sent = first(script)
         guesses = Guesses(worker.drafter, worker.sampler, sent)
         for _ in range(slices):
             guesses.advance()
         hits.add(hit := guesses.foresaw([0, *committed]))
-        return (on_a_hit if hit else served_reply)(worker.sampler, worker.step(committed, _FIRST_ROUND + 1))
+        return worker.timed(on_a_hit if hit else served_reply, worker.step(committed, _FIRST_ROUND + 1))
 
     def judged(prefix: Prefix, reply: Proposal) -> SequenceLaw:
         return _verified(toy, prefix, reply.tokens[: _drafts(reply)], reply.rows[: _drafts(reply)], step)
 
     both: SequenceLaw = defaultdict(Fraction)
     for script, (_, draft), share in _explored(first, {}):
-        for committed, chance in judged((), draft.proposal).items():
+        for committed, chance in _unless_late(toy, (), Fraction(1, 2), judged((), draft.proposal)).items():
             if len(committed) == 3:
                 both[committed] += share * chance
                 continue
-            for _, reply, again in _explored(partial(second, committed), script):
-                _add(both, share * chance * again, judged(committed, reply), committed)
+            for _, (reply, in_time), again in _explored(partial(second, committed), script):
+                law = _unless_late(toy, committed, in_time, judged(committed, reply))
+                _add(both, share * chance * again, law, committed)
     _met(hits, 2, "guesses were right:")
     return oracle.joint_law(lambda prefix: oracle.round_law(toy.p, toy.q, prefix, 0) if prefix else both, 3)
 

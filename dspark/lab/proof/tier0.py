@@ -327,10 +327,12 @@ def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[LawClaim]:
         laws: dict[tuple[str, str, int], Callable[[Subject], SequenceLaw]] = {
             ("a chain stops by its survival", "chain", 3): partial(_chain, toy, lane, False),
             ("a chain stops, then the early stop", "chain", 3): partial(_chain, toy, lane, True),
+            ("a slow chain may be late", "chain", 3): partial(_late_chain, toy, lane, False),
+            ("a chain with slow experts may be late", "chain", 3): partial(_late_chain, toy, lane, True),
             ("copies alone", "source", 4): partial(_copies, toy, lane, False, False),
             ("copies and a prediction beside a worker", "source", 4): partial(_copies, toy, lane, True, True),
         }
-        for slices in (4,) if few else (4, 20):
+        for slices in (5,) if few else (5, 20):  # 5 leave only some tokens of a row prepared
             laws[f"a reply prepared in up to {slices} passes", "ahead", 3] = partial(_ahead, toy, lane, slices)
         for (name, part, length), law in laws.items():
             yield LawClaim(
@@ -340,6 +342,10 @@ def _sources(lanes: Sequence[str], *, few: bool = False) -> Iterator[LawClaim]:
 
 def _chain(toy: Toy, lane: str, cut: bool, subject: Subject) -> SequenceLaw:
     return chain_law(toy, subject.chain, getattr(subject, lane), subject.admission if cut else len)
+
+
+def _late_chain(toy: Toy, lane: str, experts: bool, subject: Subject) -> SequenceLaw:
+    return chain_law(toy, subject.chain, getattr(subject, lane), late=True, experts=experts)
 
 
 def _ahead(toy: Toy, lane: str, slices: int, subject: Subject) -> SequenceLaw:

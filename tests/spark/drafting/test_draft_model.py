@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from itertools import count
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from dspark.drafter_kinds.kind import Chain, DraftPolicy
 from dspark.drafter_kinds.small_model import drafter as small_drafter
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
 from dspark.models.serving import load_for_serving
+from dspark.sampling.philox import Keys
 from dspark.speculative import CopySettings
-from dspark_proto import MessageType
-from dspark_workers.ahead import is_elsewhere
+from dspark_proto import Lane, MessageType
+from dspark_workers.ahead import Guesses, is_elsewhere
+from dspark_workers.chain import ChainSampler, Draft
 from tests.drafts import tamper
 from tests.rig import LENGTH, build_pool_rig, build_rig, plain_settings, type_of, with_draft_model
 
@@ -56,7 +57,7 @@ def make(parts, folders):
 
 def passes(worker, monkeypatch):
     """The lengths of the segments of each pass that the worker's model makes from now on."""
-    model, seen = worker._chains._drafter._contexts._model, []
+    model, seen = worker._chains.drafter._contexts._model, []
     forward = model.forward
 
     def counted(cache, segments, **named):
@@ -92,21 +93,66 @@ def test_sampled_rows_pass_the_audit(make, support):
     assert stats.accepted > 15
 
 
-@pytest.mark.parametrize(("lane", "deepest"), [("ratio", 3), ("greedy", 6)])
-def test_no_chain_of_the_ratio_lane_is_so_long_that_it_would_be_late(make, monkeypatch, lane, deepest):
-    """Else the draws, which decide on its length, would decide whether it is discarded."""
-    rig = build_rig(make(stop_below=1e-9))
-    rig.turns(1)
-    (peer,) = rig.wire.worker.peers.values()
-    clock = count(step=peer.connection.negotiated.step_deadline_ms / 7000)  # a pass takes a seventh of the deadline
-    monkeypatch.setattr("dspark_workers.chain.time", SimpleNamespace(perf_counter=lambda: next(clock)))
-    stats = rig.answer(PROMPT, max_tokens=60, **LANES[lane]).last.stats
-    assert (stats.per_step_verified[0], max(stats.per_step_verified[1:])) == (6, deepest)
+def second_rounds(parts, monkeypatch, text, lane, *, guesses=0, even=True):
+    """For twenty seeds, the same round after one that was the same: its drafts, and the segments of its passes."""
+    worker, rounds = parts.worker(), []
+    drafter, seen = worker._chains.drafter, passes(worker, monkeypatch)
+    drafter.even_passes, sampler = even, ChainSampler(drafter, len(drafter.draft_ids))
+
+    def drafted(tokens, keys):
+        drafter.add_tokens(0, 0, tokens[:-1])
+        draft = Draft(Chain(0, 6, DraftPolicy(0.8, 32, lane), tokens[-1:], remember=True), len(tokens) - 1, keys)
+        seen.clear()
+        sampler.sample([draft])
+        return draft
+
+    for seed in range(20):
+        drafter.open(0, seed)
+        first = drafted(text, Keys(0, 0, round=100))
+        ahead = Guesses(drafter, sampler, first)
+        for _ in range(guesses):
+            ahead.advance()
+        draft = drafted(text + first.proposal.tokens[:1], Keys(seed, 0, round=101))
+        rounds.append((tuple(draft.proposal.tokens[: draft.drawn]), str(seen)))
+    return rounds
+
+
+TEXTS = [[*PROMPT, last] for last in range(6)]
+
+
+@pytest.mark.parametrize("guesses", [0, 30])
+@pytest.mark.parametrize("stop_below", [0.0, 0.4])
+def test_a_sampled_round_has_the_same_passes_for_every_seed(make, monkeypatch, stop_below, guesses):
+    """Else the draws would decide whether the reply is late, and with that whether they are verified."""
+    parts, lengths, drawn_before_a_pass = make(stop_below=stop_below), set(), 0
+    for text in TEXTS:
+        drafts, work = zip(*second_rounds(parts, monkeypatch, text, Lane.RATIO, guesses=guesses), strict=True)
+        assert len(set(work)) == 1
+        lengths.add(len(drafts[0]))
+        drawn_before_a_pass += len({tokens[:-1] for tokens in drafts}) > 1
+    assert drawn_before_a_pass > 2
+    assert (len(lengths) > 1) == bool(stop_below)  # the text still decides
+
+
+def test_a_chain_of_the_match_lane_still_ends_by_what_it_drew(make, monkeypatch):
+    parts = make(stop_below=0.4)
+    rounds = (second_rounds(parts, monkeypatch, text, Lane.MATCH) for text in TEXTS)
+    assert any(len({len(drafts) for drafts, _ in seeds}) > 1 for seeds in rounds)
+
+
+@pytest.mark.parametrize("stop_below", [0.0, 0.2])
+def test_no_pass_that_would_tell_of_its_token_follows_a_draw(make, monkeypatch, stop_below):
+    parts, lasts = make(stop_below=stop_below), []
+    for text in TEXTS[:3]:
+        drafts = [tokens for tokens, _ in second_rounds(parts, monkeypatch, text, Lane.RATIO, even=False)]
+        assert len({tokens[:-1] for tokens in drafts}) == 1
+        lasts.append(len({tokens[-1] for tokens in drafts}) * (len(drafts[0]) > 1))
+    assert max(lasts) > 1
 
 
 def test_every_token_reaches_the_worker_also_after_rounds_without_it(make, monkeypatch):
     rig, same = build_rig(make()), []
-    contexts = rig.wire.worker._chains._drafter._contexts
+    contexts = rig.wire.worker._chains.drafter._contexts
 
     def compare(draft):
         ((sequence, _),) = rig.engine.core.scheduler.running.values()
@@ -303,6 +349,6 @@ def test_whose_address_is_another_machines():
 def test_a_failure_between_steps_costs_no_step(make, monkeypatch):
     parts = make()
     rig = build_rig(parts, worker=parts.worker(ahead="on", step_deadline_ms=600_000))
-    monkeypatch.setattr(rig.wire.worker._chains._drafter, "catch_up", lambda: 1 / 0)
+    monkeypatch.setattr(rig.wire.worker._chains.drafter, "catch_up", lambda: 1 / 0)
     assert rig.answer(PROMPT).last.stats.accepted > 5
     assert (rig.wire.worker.counters.failed_steps, rig.wire.worker.idle.pending) == (0, False)
