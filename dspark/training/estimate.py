@@ -1,19 +1,25 @@
-"""What a training will take, said before it starts: operations counted from the shapes, over this machine's rate."""
+"""What a training will take, said before it starts: bytes and operations from the shapes, over the device's rates.
+
+A GPU's memory is tested against the peak on the stand-in for CUDA. Its times have not been compared with a card's.
+"""
 
 from __future__ import annotations
 
 import math
-import time
+import timeit
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 
 import torch
+from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.shapes import drafter_shapes, target_shapes
+from dspark.models.shapes import HEAD, drafter_shapes, target_shapes
 from dspark.training import shortlist
+from dspark.training.corpus import CorpusSettings
 from dspark.training.shards import BEST, SCALE_EVERY
-from dspark.training.trainer import STEP_BLOCKS, TrainSettings
+from dspark.training.trainer import STEP_BLOCKS, STEP_SEQUENCES, TrainSettings
 
 SHARE_OF_PEAK = 0.6
 """What writing and training reach of the rate of one large product."""
@@ -21,6 +27,16 @@ FED = 1.35
 """Positions per answer token, with instructions and given texts."""
 CONVERSATION = 500
 PROCESS_BYTES = 500e6
+REMEDY = "give fewer --rows, --layers or --draft-vocab, a shorter --max-prompt, or --rounds 1"
+LAYER_S = 22 * 8e-6
+"""What the host takes to launch one layer of the target."""
+TOKENS_PER_PROMPT = 80
+"""Answer tokens for each prompt that is read in a pass of its own."""
+STEP_TRAFFIC = 80
+"""Bytes that a step reads and writes for each weight: bf16 copy, gradient, clipping, Adam and the average."""
+HOST_BYTES_PER_S = 3e9
+"""At which the host moves taps between the corpus and the device."""
+CUDA_PROCESS_BYTES = 2e9
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,58 +59,133 @@ def duration(seconds: float) -> str:
     return f"{math.ceil(seconds / 60)} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
-def operations_per_second() -> float:
-    """The best of a few products in fp32, on the threads that the training has."""
-    square, best = torch.ones(768, 768), math.inf
-    for _ in range(5):
-        started = time.perf_counter()
-        square.mm(square)
-        best = min(best, time.perf_counter() - started)
-    return 2 * len(square) ** 3 / best
+@dataclass(frozen=True, slots=True)
+class Speed:
+    """Of products, in fp32 on a CPU and in bf16 on a GPU, and of a GPU's memory."""
+
+    operations_per_s: float
+    bytes_per_s: float = math.inf
 
 
-def block_rows(drafter: DrafterConfig) -> float:
-    """Rows of a block that are trained, in the mean over a run."""
-    return sum(TrainSettings(steps=40).rows(step, drafter.block_size) for step in range(40)) / 40
+def measured_speed(target: DecoderConfig, device: str) -> Speed:
+    """A GPU gets one matrix of the target's MLP, and a tensor as large as its embedding."""
 
+    def best_seconds(work: Callable[[], object]) -> float:
+        wait = (lambda: None) if device == "cpu" else (lambda: torch.cuda.synchronize(device))
+        return min(timeit.repeat(lambda: (work(), wait()), setup=wait, repeat=5, number=1))
 
-def multiplied_weights(drafter: DrafterConfig) -> int:
-    """Those that a step multiplies with: it looks rows of W1 up, and needs only the shortlist's rows of the heads."""
-    listed = replace(drafter, draft_vocab_size=min(drafter.draft_vocab_size, shortlist.SIZE))
-    return sum(map(math.prod, drafter_shapes(listed).values())) - drafter.vocab_size * drafter.markov_rank
-
-
-def disk_bytes(drafter: DrafterConfig, tokens: int, blocks: int) -> float:
-    kept = FED * drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
-    return tokens * kept + (34 * sum(map(math.prod, drafter_shapes(drafter).values())) if blocks else 0)
-
-
-def estimate(
-    target: DecoderConfig,
-    drafter: DrafterConfig,
-    *,
-    tokens: int,
-    blocks: int,
-    rows: int,
-    in_turns: bool,
-    target_bytes: int,
-    rate: float,
-) -> Estimate:
-    """tokens, blocks: still to do. in_turns: the target stays loaded while the drafter trains.
-
-    target_bytes: of the loaded target. rate: `operations_per_second`.
-    """
-    target_weights = sum(map(math.prod, target_shapes(target).values()))
-    drafter_weights = sum(map(math.prod, drafter_shapes(drafter).values()))
-    keys_and_values = 4 * target.layers * target.kv_heads * target.head_dim
-    writing = target_bytes + rows * CONVERSATION * (keys_and_values + 2 * drafter.tap_width) if tokens else 0
-    # A weight has a gradient, two moments and an average; a row keeps tensors as wide as the head, and as each MLP.
-    row = 6 * drafter.draft_vocab_size + 10 * drafter.layers * drafter.intermediate_size
-    embedding = target.vocab_size * target.hidden_size
-    training = 4 * (5 * drafter_weights + embedding + STEP_BLOCKS * drafter.block_size * row)
-    return Estimate(
-        writing_s=tokens * FED * 2 * target_weights / (rate * SHARE_OF_PEAK),
-        training_s=blocks * block_rows(drafter) * 6 * multiplied_weights(drafter) / (rate * SHARE_OF_PEAK),
-        memory_bytes=PROCESS_BYTES + (writing + training if in_turns else max(writing, training)),
-        disk_bytes=disk_bytes(drafter, tokens, blocks),
+    if device == "cpu":
+        square = torch.ones(768, 768)
+        return Speed(2 * len(square) ** 3 / best_seconds(lambda: square.mm(square)))
+    rows, weight, embedding = (
+        torch.ones(count, target.hidden_size, device=device, dtype=torch.bfloat16)
+        for count in (4 * STEP_BLOCKS, target.intermediate_size, target.vocab_size)
     )
+    operations = 2 * len(rows) * weight.numel() / best_seconds(lambda: F.linear(rows, weight))
+    return Speed(operations, 2 * embedding.nbytes / best_seconds(embedding.neg_))
+
+
+def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
+    return sum(map(math.prod, shapes.values()))
+
+
+def _loaded(target: DecoderConfig, positions: int) -> int:
+    """Bytes of a target in bf16, with the keys and values of so many positions."""
+    return 2 * _count(target_shapes(target)) + 4 * positions * target.layers * target.kv_heads * target.head_dim
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """tokens, blocks: still to do. length: of the longest conversation. in_turns: the target stays loaded while the
+    drafter trains. old: the target of a drafter that is moved, which reads the corpus once.
+    """
+
+    target: DecoderConfig
+    drafter: DrafterConfig
+    tokens: int
+    blocks: int
+    rows: int
+    length: int
+    in_turns: bool = False
+    old: DecoderConfig | None = None
+
+    def gpu_memory(self, *, surely: bool = False) -> int:
+        """The peak in bytes if conversations are as long as they may be. surely: without any activations."""
+        d, passing, writing = self.drafter, not surely, self.gpu_writing_memory(surely=surely)
+        # A trained weight has a gradient, two moments and an average.
+        frozen = (d.vocab_size + d.draft_vocab_size) * d.hidden_size
+        training = 4 * (5 * self._trained() + frozen) + passing * self._step_bytes()
+        fitting = 0
+        if self.old is not None:
+            sums = 4 * d.tap_width * (d.tap_width + 2 * d.hidden_size + 2 * self.length)
+            fitting = _loaded(self.old, self.length) + passing * (sums + self._prompt_bytes(self.old))
+        return max(writing + training, writing + fitting) if self.in_turns else max(writing, training, fitting)
+
+    def gpu_writing_memory(self, *, surely: bool = False) -> int:
+        passing = 0 if surely else max(self._prompt_bytes(self.target), 18 * self.rows * self.target.vocab_size)
+        tables = 0 if surely else 8 * self.target.head_dim * min(self.target.max_context, 4096)  # of the rotation
+        return _loaded(self.target, self.rows * self.length) + passing + tables if self.tokens else 0
+
+    def _trained(self) -> int:
+        return _count({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
+
+    def _prompt_bytes(self, t: DecoderConfig) -> int:
+        """Of the pass over the longest prompt: MLP, stream and taps, and the mask."""
+        row = 10 * t.intermediate_size + 16 * t.hidden_size + 4 * self.drafter.tap_width
+        return self.length * (row + self.length * (4 + 2 * t.heads // t.kv_heads))
+
+    def _step_bytes(self) -> int:
+        """What a step keeps for its backward pass, and the largest temporaries."""
+        d = self.drafter
+        queries, keys = d.heads * d.head_dim, d.kv_heads * d.head_dim
+        scores = 4 * d.heads * (self.length + d.block_size)
+        layer = 14 * d.intermediate_size + 28 * d.hidden_size + 24 * queries + 24 * keys + scores
+        row = d.layers * layer + 5 * scores // 2 + 16 * d.draft_vocab_size + 40 * BEST
+        context = 10 * d.tap_width + 16 * d.hidden_size + d.layers * (4 * d.hidden_size + 28 * keys)
+        return STEP_BLOCKS * d.block_size * row + STEP_SEQUENCES * self.length * context + 2 * _count(drafter_shapes(d))
+
+    def _arithmetic_s(self, speed: Speed, context_rows: int) -> tuple[float, float]:
+        """Of writing and of training. context_rows: of a step; with 0 they count as rows of the blocks."""
+        d, rate = self.drafter, speed.operations_per_s * SHARE_OF_PEAK
+        # A step looks rows of W1 up, and needs only the shortlist's rows of the heads.
+        listed = replace(d, draft_vocab_size=min(d.draft_vocab_size, shortlist.SIZE))
+        of_blocks = _count(drafter_shapes(listed)) - d.vocab_size * d.markov_rank
+        of_context = d.hidden_size * (d.tap_width + 2 * d.layers * d.kv_heads * d.head_dim)
+        of_blocks -= d.hidden_size * d.tap_width if context_rows else 0
+        mean_rows = sum(TrainSettings(steps=40).rows(step, d.block_size) for step in range(40)) / 40
+        training = 6 * self.blocks * (mean_rows * of_blocks + context_rows * of_context / STEP_BLOCKS)
+        return self.tokens * FED * 2 * _count(target_shapes(self.target)) / rate, training / rate
+
+    def _disk_bytes(self) -> float:
+        kept = FED * self.drafter.tap_width * (1 + 2 / SCALE_EVERY) + 6 * BEST
+        return self.tokens * kept + (34 * _count(drafter_shapes(self.drafter)) if self.blocks else 0)
+
+    def on_cpu(self, speed: Speed, target_bytes: int) -> Estimate:
+        """target_bytes: of the loaded target."""
+        t, d = self.target, self.drafter
+        position = 4 * t.layers * t.kv_heads * t.head_dim + 2 * d.tap_width
+        writing = target_bytes + self.rows * CONVERSATION * position if self.tokens else 0
+        # A row keeps tensors as wide as the head, and as each MLP.
+        step = STEP_BLOCKS * d.block_size * (6 * d.draft_vocab_size + 10 * d.layers * d.intermediate_size)
+        training = 4 * (5 * _count(drafter_shapes(d)) + t.vocab_size * t.hidden_size + step)
+        memory = writing + training if self.in_turns else max(writing, training)
+        return Estimate(*self._arithmetic_s(speed, 0), PROCESS_BYTES + memory, self._disk_bytes())
+
+    def on_gpu(self, speed: Speed) -> Estimate:
+        t, d, context_rows = self.target, self.drafter, STEP_SEQUENCES * CONVERSATION
+        writing_s, training_s = self._arithmetic_s(speed, context_rows)
+        # With few rows a pass waits for the weights or for the host, whichever is slower, and not for arithmetic.
+        passes = self.tokens * (FED / self.rows + 1 / TOKENS_PER_PROMPT)
+        pass_s = max(_loaded(t, self.rows * CONVERSATION) / speed.bytes_per_s, t.layers * LAYER_S)
+        traffic_s = STEP_TRAFFIC * self._trained() / speed.bytes_per_s + context_rows * d.tap_width / HOST_BYTES_PER_S
+        shards_s = self.tokens * FED * 10 * d.tap_width / HOST_BYTES_PER_S  # the host rounds the taps to 8 bits
+        # The first weights are made on the host, and the state and the taps of a shard pass through it to the disk.
+        shard = 4 * (self.rows + CorpusSettings(()).sequences_per_shard) * CONVERSATION * d.tap_width
+        on_host = max(8 * self._trained() + 12 * d.vocab_size * d.hidden_size, 16 * self._trained(), shard)
+        return Estimate(
+            writing_s=max(passes * pass_s, writing_s) + shards_s,
+            training_s=training_s + self.blocks / STEP_BLOCKS * traffic_s,
+            memory_bytes=PROCESS_BYTES + CUDA_PROCESS_BYTES + on_host,
+            disk_bytes=self._disk_bytes(),
+            gpu_bytes=self.gpu_memory(),
+        )

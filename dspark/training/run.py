@@ -38,9 +38,8 @@ from dspark.speculative import shipped_drafter
 from dspark.training import phrase_fitting, portable, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
 from dspark.training.dataset import Batch, Corpus
-from dspark.training.estimate import Estimate, duration, estimate, operations_per_second
+from dspark.training.estimate import REMEDY, Estimate, Job, duration, measured_speed
 from dspark.training.export import write_checkpoint
-from dspark.training.gpu_estimate import REMEDY, GpuJob, measured_speed
 from dspark.training.instructions import ModelWritten
 from dspark.training.losses import Teaching
 from dspark.training.model_card import model_card, origin
@@ -287,39 +286,29 @@ def _say_estimate(
     steps = read_state(state)["step"] if (state / STATE_FILE).is_file() else 0
     tokens = max(0, options.tokens - read_progress(options.output / "corpus").answer_tokens)
     blocks, in_turns = max(0, options.blocks // STEP_BLOCKS - steps) * STEP_BLOCKS, options.rounds > 1
+    length = writing.longest_prompt(source.config) + writing.max_answer
+    old = open_target(options.initial_target).config if options.initial_target and not steps else None
+    job = Job(source.config, config, tokens, blocks, options.rows, length, in_turns, old)
     if options.device == "cpu":
         on_torch = obstacle(source.config) is not None
-        left = estimate(
-            source.config,
-            config,
-            tokens=tokens,
-            blocks=blocks,
-            rows=options.rows,
-            in_turns=in_turns,
-            target_bytes=sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored()),
-            rate=operations_per_second(),
-        )
-        say(str(left))
+        target_bytes = sum(4 * math.prod(t.shape) if on_torch else t.data.size for _, t in source.stored())
+        say(str(left := job.on_cpu(measured_speed(job.target, "cpu"), target_bytes)))
     else:
-        length = writing.longest_prompt(source.config) + writing.max_answer
-        old = open_target(options.initial_target).config if options.initial_target and not steps else None
-        left = _say_gpu_estimate(
-            GpuJob(source.config, config, tokens, blocks, options.rows, length, in_turns, old), options.device, say
-        )
+        left = _say_gpu_estimate(job, options.device, say)
     output = options.output.absolute()
     free = shutil.disk_usage(next(folder for folder in (output, *output.parents) if folder.exists())).free
     if free < left.disk_bytes:
         raise UserError(f"--output {options.output}: {free / 1e9:.1f} GB are free: use another disk or fewer --tokens")
 
 
-def _say_gpu_estimate(job: GpuJob, device: str, say: Callable[[str], None]) -> Estimate:
+def _say_gpu_estimate(job: Job, device: str, say: Callable[[str], None]) -> Estimate:
     """Only what can never fit is refused: the estimate is for the longest texts, and caches may count as used."""
     free, total = torch.cuda.mem_get_info(device)
-    if (least := job.memory(surely=True)) > total:
+    if (least := job.gpu_memory(surely=True)) > total:
         raise UserError(
             f"--device {device} has {total / 1e9:.1f} GB, and the run needs over {least / 1e9:.1f}: {REMEDY}"
         )
-    left = job.estimate(measured_speed(job.target, device))
+    left = job.on_gpu(measured_speed(job.target, device))
     say(str(left))
     if left.gpu_bytes > free:
         say(f"warning: {free / 1e9:.1f} GB of {device} are free; if that is too little, {REMEDY}")

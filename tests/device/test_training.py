@@ -19,8 +19,7 @@ from dspark.models.segments import Segment
 from dspark.training import run
 from dspark.training.corpus import read_progress
 from dspark.training.dataset import Corpus
-from dspark.training.estimate import duration
-from dspark.training.gpu_estimate import GpuJob, Speed
+from dspark.training.estimate import Job, Speed, duration
 from dspark.training.shards import Best, Conversation
 from dspark.training.trainer import Trainer, TrainSettings, read_state
 from tests.compatibility import surface
@@ -115,11 +114,8 @@ def test_writing_stays_within_its_estimate_and_leaves_the_gpu_to_the_training(gp
     finally:
         gc.enable()
     config = open_target(str(target)).config
-    job = GpuJob(
-        config, drafter_config(config, target_layer_ids=(0, 1)), tokens=100, blocks=0, rows=8, length=200 + 192
-    )
-    print("STEP", job.writing_memory() / gpu.peak)
-    assert job.writing_memory(surely=True) <= gpu.peak <= job.writing_memory()
+    job = Job(config, drafter_config(config, target_layer_ids=(0, 1)), tokens=100, blocks=0, rows=8, length=200 + 192)
+    assert job.gpu_writing_memory(surely=True) <= gpu.peak <= job.gpu_writing_memory()
 
 
 def test_a_gpu_that_is_too_small_is_named_with_a_remedy(target, tmp_path, capsys):
@@ -158,7 +154,7 @@ def longest_conversations(config, length):
 def test_the_announced_memory_is_the_peak_or_up_to_two_fifths_more(gpu, tmp_path, sizes, drafter, length):
     source = open_target(str(write_target(tmp_path / "target", **sizes)))
     config = drafter_config(source.config, **drafter)
-    job = GpuJob(source.config, config, tokens=0, blocks=320, rows=256, length=length)
+    job = Job(source.config, config, tokens=0, blocks=320, rows=256, length=length)
     corpus = Corpus.__new__(Corpus)
     corpus.training = longest_conversations(config, length)
     weights = drafter_weights(config) | {"embed_tokens.weight": torch.ones(config.vocab_size, config.hidden_size)}
@@ -169,8 +165,7 @@ def test_the_announced_memory_is_the_peak_or_up_to_two_fifths_more(gpu, tmp_path
     for _ in range(2):
         gpu.reset()
         trainer._step()
-    print("STEP", job.memory() / gpu.peak, gpu.counts)
-    assert job.memory(surely=True) <= gpu.peak <= job.memory() <= 1.4 * gpu.peak
+    assert job.gpu_memory(surely=True) <= gpu.peak <= job.gpu_memory() <= 1.4 * gpu.peak
     assert gpu.counts.blocking <= 20
 
 
@@ -181,8 +176,7 @@ def test_the_guide_has_the_estimate_for_an_8b_model(layers, tokens, blocks):
     target = from_hf(hf_config("Qwen3ForCausalLM", **sizes))
     options = replace(options_for(ROOT, ROOT), layers=layers, block=5, rank=64)
     drafter = run.drafter_config(target, run.parse_taps("", 36), options, 12288)
-    left = GpuJob(target, drafter, tokens, blocks, rows=32, length=1024 + 192).estimate(Speed(150e12, 1e12))
+    left = Job(target, drafter, tokens, blocks, rows=32, length=1024 + 192).on_gpu(Speed(150e12, 1e12))
     cells = [str(layers), f"{tokens:,}", f"{blocks:,}", duration(left.writing_s), duration(left.training_s)]
     cells += [f"{size / 1e9:.0f} GB" for size in (left.gpu_bytes, left.memory_bytes, left.disk_bytes)]
-    print("STEP", cells)
     assert f"| {' | '.join(cells)} |" in (ROOT / "docs" / "guides" / "train-a-drafter.md").read_text("utf-8")

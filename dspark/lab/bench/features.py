@@ -15,7 +15,7 @@ from itertools import cycle, islice
 from typing import Any
 
 from dspark import tables
-from dspark.app.settings import VERIFIER_SLOTS
+from dspark.capacity import VERIFIER_SLOTS
 from dspark.lab.bench.cases import TARGET_ONLY, Case, Prompts, Request
 from dspark.lab.bench.held_out import PROMPTS, SELF_WRITTEN
 from dspark.lab.bench.peer_servers import DsparkServer, Room
