@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import html
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 Rows = Sequence[Sequence[object]]
 _STYLE = (
@@ -13,11 +13,11 @@ _STYLE = (
 )
 
 
-def as_columns(rows: Rows) -> str:
-    """For a terminal: the first column names the row, and the others are figures, aligned right."""
+def as_columns(rows: Rows, align: Callable[[str, int], str] = str.rjust) -> str:
+    """For a terminal: the first column names the row. `align` is for the others, which are mostly figures."""
     cells = [[str(cell) for cell in row] for row in rows]
     first, *widths = (max(map(len, column)) for column in zip(*cells, strict=True))
-    return "\n".join("  ".join([row[0].ljust(first), *map(str.rjust, row[1:], widths)]).rstrip() for row in cells)
+    return "\n".join("  ".join([row[0].ljust(first), *map(align, row[1:], widths)]).rstrip() for row in cells)
 
 
 def as_markdown(rows: Rows) -> str:

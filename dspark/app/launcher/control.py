@@ -9,8 +9,8 @@ from typing import Any
 from dspark.app import pool_table
 from dspark.app.launcher import slurm, state, tools
 from dspark.app.launcher.log_view import LogView
-from dspark.app.launcher.table import table
 from dspark.errors import UserError
+from dspark.tables import as_columns
 
 ENDED = ("stopped", "failed")
 SQUEUE_S = 2.0
@@ -122,5 +122,5 @@ def status_text(status: dict[str, Any]) -> str:
             notes.append("\n".join([f"last failure of {name}: {what}", *shown]))
         if replica["engine"].get("workers"):
             notes.append(f"as {name} sees its pool:\n{pool_table.render(replica['engine'])}")
-    roles = [table([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows])] if rows else []
+    roles = [as_columns([("ROLE", "HOST", "PID", "STATE", "RESTARTS", "ADDRESS"), *rows], str.ljust)] if rows else []
     return "\n\n".join([head, *roles, *notes])

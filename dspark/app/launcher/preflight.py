@@ -17,8 +17,8 @@ from dspark.app.launcher.host_link import HostLink
 from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.room import FAIL, OK, WARN
 from dspark.app.launcher.start_checks import Demands, open_contexts
-from dspark.app.launcher.table import table
 from dspark.errors import UserError
+from dspark.tables import as_columns
 
 CLOCK_WARN_S, CLOCK_FAIL_S = 1.0, 60.0
 
@@ -43,7 +43,7 @@ class Preflight:
         lines = [("HOST", "CHECK", "RESULT", "")]
         for row in order:
             lines += [(*row, text) for text in (["; ".join(self._rows[row])] if row[2] == OK else self._rows[row])]
-        return table(lines)
+        return as_columns(lines, str.ljust)
 
     async def run(self, hints: Mapping[str, list[str]]) -> None:
         await self.check_files(self._cluster.hosts)

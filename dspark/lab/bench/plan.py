@@ -14,8 +14,7 @@ from functools import partial
 from statistics import median
 from typing import Any, NamedTuple
 
-from dspark import capacity
-from dspark.app.launcher.table import table
+from dspark import capacity, tables
 from dspark.capacity import Setup
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.lab.relay import DelayedLink
@@ -129,6 +128,6 @@ def compared(setup: Setup, tok_s: float, tokens_per_step: float) -> dict[str, fl
 
 
 def as_table(result: dict[str, Any]) -> str:
-    text = table([list(result["cases"][0]), *(list(case.values()) for case in result["cases"])])
+    text = tables.as_columns([list(result["cases"][0]), *(list(case.values()) for case in result["cases"])])
     options = [f"--{name.replace('_', '-')} {value}" for name, value in result.get("inputs", {}).items()]
     return f"{text}\n\ndspark plan {' '.join(options)}" if options else text
