@@ -83,14 +83,23 @@ def peers(
 
 
 def plot(
-    results: Annotated[list[Path], typer.Argument(help="Files with what `dspark bench peers --json` printed.")],
+    results: Annotated[
+        list[Path], typer.Argument(help="Files with what `dspark bench peers --json` printed, or `--figures` wrote.")
+    ],
     output: Annotated[Path, typer.Option(help="The picture, a .svg or .png file.")],
+    figures: Annotated[
+        Path | None,
+        typer.Option(help="Also write the picture's figures to this JSON file, from which it can be redrawn."),
+    ] = None,
 ) -> None:
     """Draw saved results of `dspark bench peers` into one picture, with a panel for each."""
     from dspark.lab.bench import peers_plot
 
     plots.check_output(output, "--output")
-    peers_plot.draw([peers_plot.read(file) for file in results], output)
+    panels = [panel for file in results for panel in peers_plot.read(file)]
+    peers_plot.draw(panels, output)
+    if figures:
+        peers_plot.write_figures(panels, figures)
 
 
 def register(bench: typer.Typer) -> None:

@@ -7,9 +7,10 @@ rates.
 from __future__ import annotations
 
 import json
+import math
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
@@ -38,7 +39,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Panel:
-    """One result. pairs: by the label of their case. method: machine, versions and settings."""
+    """One result. pairs: by the name of their case. method: machine, versions and settings."""
 
     model: str
     pairs: Mapping[str, Pair]
@@ -52,20 +53,45 @@ class Panel:
             own, best = arms.get(OWN) or arms[OWN_ALONE], result[f"peer_{case}"]
             peer = best.removeprefix("llama-server with ").removeprefix(model).removeprefix(", ")
             rates = three_quartiles(own["tok_s"]), three_quartiles(arms[best]["tok_s"])
-            pairs[_label(case)] = Pair(*rates, float(result[f"ratio_{case}"]), _without_common_start(peer, model))
-        if not pairs or not all(pair.theirs[1] > 0 for pair in pairs.values()):
-            raise ValueError("it has no rates")
+            pairs[case] = Pair(*rates, float(result[f"ratio_{case}"]), _without_common_start(peer, model))
         return cls(model, pairs, _method(result))
 
+    def __post_init__(self) -> None:
+        """What cannot be drawn raises here, where the file is known."""
+        chosen_cases(list(self.pairs))
+        if not (isinstance(self.model, str) and isinstance(self.method, str) and self.pairs):
+            raise ValueError("it has no model, method or cases")
+        for case, pair in self.pairs.items():
+            ordered = all(0 < low <= median <= high < math.inf for low, median, high in (pair.ours, pair.theirs))
+            if not (ordered and pair.ratio > 0 and isinstance(pair.peer, str)):
+                raise ValueError(f"{case} lacks ascending quartiles, a ratio or a peer")
 
-def read(file: Path) -> Panel:
-    """Raises UserError."""
+
+def read(file: Path) -> list[Panel]:
+    """Of a saved result, or of what `write_figures` wrote. Raises UserError."""
     try:
-        return Panel.of(json.loads(file.read_bytes()))
+        found = json.loads(file.read_bytes())
+        if "panels" not in found:
+            return [Panel.of(found)]
+        first, *others = (
+            Panel(**one | {"pairs": {case: Pair(**pair) for case, pair in one["pairs"].items()}})
+            for one in found["panels"]
+        )
+        return [first, *others]
     except OSError as error:
         raise UserError(f"{file}: {error.strerror}") from None
-    except (ValueError, LookupError, TypeError, AttributeError) as error:
-        raise UserError(f"{file} is not what `dspark bench peers --json` prints ({error!r})") from None
+    except (ValueError, LookupError, TypeError, AttributeError, UserError) as error:
+        raise UserError(
+            f"{file} is not what `dspark bench peers --json` prints or `--figures` writes ({error!r})"
+        ) from None
+
+
+def write_figures(panels: Sequence[Panel], file: Path) -> None:
+    """All that the picture shows, and no more: small enough to commit beside it. Raises UserError."""
+    try:
+        file.write_text(json.dumps({"panels": [asdict(panel) for panel in panels]}, indent=1) + "\n", "utf-8")
+    except OSError as error:
+        raise UserError(f"--figures {file}: {error.strerror}") from None
 
 
 def draw(panels: Sequence[Panel], file: Path) -> None:
@@ -86,7 +112,7 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
             left, bottom = _LABELS + column * width, total - _HEAD - (row + 1) * (_TITLE + height)
             axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
-            axes.set_yticks(range(len(cases)), [""] * len(cases) if column else cases, color=_INK)
+            axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)
         heading = "Tokens per second, and dspark's speed over llama.cpp's"
         figure.text(0.2, total - 0.36, heading, size=12.5, weight="bold", transform=inches)
         sides = [Patch(color=_OURS, label="dspark"), Patch(color=_THEIRS, label="llama.cpp")]
@@ -151,7 +177,7 @@ def _caption(panels: Sequence[Panel]) -> list[str]:
     if len(methods) > 1:
         methods = [f"{panel.model}: {panel.method}" for panel in panels]
     reading = (
-        "Bars are medians, scaled to llama.cpp's; whiskers span the middle half of the turns. "
-        "A ratio is the median of those within each turn."
+        "Time counts from sending the request. Bars are medians, scaled to llama.cpp's; whiskers span the middle half "
+        "of the turns. A ratio is the median of those within each turn."
     )
     return [line for text in (*methods, reading) for line in textwrap.wrap(text, 130)]

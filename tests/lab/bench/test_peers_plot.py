@@ -2,14 +2,19 @@
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.errors import UserError
+from dspark.lab.bench import peers_plot
 from dspark.lab.bench.peers_report import result_of
 from dspark.lab.bench.record import Record, Turn
+
+ROOT = Path(__file__).parents[3]
+FIGURES = ROOT / "docs/images/peers.json"
 
 
 def saved(file, model, rates, encoding="utf-8"):
@@ -33,8 +38,8 @@ def test_several_results_become_one_picture_that_names_what_was_measured(tmp_pat
         saved(tmp_path / "a.json", "Tiny-Q8_0.gguf", (15, 31, 45), "utf-8-sig"),
         saved(tmp_path / "b.json", "Tiny-Q4_0.gguf", (2000, 4000, 6000), "utf-16"),
     ]
-    for name in ("one.svg", "two.svg"):
-        plot("plot", *files, "--output", tmp_path / name)
+    plot("plot", *files, "--output", tmp_path / "one.svg", "--figures", tmp_path / "figures.json")
+    plot("plot", tmp_path / "figures.json", "--output", tmp_path / "two.svg")
     picture = (tmp_path / "one.svg").read_text("utf-8")
     assert picture == (tmp_path / "two.svg").read_text("utf-8")
     texts = re.findall(r"<!-- (.*?) -->", picture)
@@ -44,7 +49,38 @@ def test_several_results_become_one_picture_that_names_what_was_measured(tmp_pat
     assert "/home/me" not in picture
 
 
-@pytest.mark.parametrize("content", ["", "a table", "[]", "{}", '{"target": "t", "raw": {}}'])
+def test_the_committed_picture_the_table_and_the_readme_show_the_committed_figures(tmp_path):
+    plot("plot", FIGURES, "--output", tmp_path / "new.svg")
+    new, old = (file.read_text("utf-8") for file in (tmp_path / "new.svg", FIGURES.with_suffix(".svg")))
+    assert re.findall(r"<!-- (.*?) -->", new) == re.findall(r"<!-- (.*?) -->", old), "redraw it with `bench plot`"
+    readme, page = (
+        " ".join((ROOT / f).read_text("utf-8").split()) for f in ("README.md", "docs/reference/benchmarks.md")
+    )
+    panels = peers_plot.read(FIGURES)
+
+    def span(*cases):
+        ratios = sorted(panel.pairs[case].ratio for panel in panels for case in cases)
+        return " to ".join(dict.fromkeys(f"{ratio:.1f}" for ratio in (ratios[0], ratios[-1])))
+
+    for case in panels[0].pairs:
+        cells = [f"{p.ours[1]:g} | {p.theirs[1]:g} | {p.ratio:.2f}" for p in (panel.pairs[case] for panel in panels)]
+        assert f"| `{case}` | {' | '.join(cells)} |" in page
+    for text in (readme, page):
+        claims = re.findall(r"([\d.]+(?: to [\d.]+)?) times as fast as llama\.cpp on the same file", text)
+        assert set(claims) == {span(*panels[0].pairs)}
+    assert f"one request it is {span('1_t0')} times when greedy, and {span('1_t1')} times at temperature 1" in readme
+
+
+@pytest.mark.parametrize("wrong", [{"ours": [1, 2]}, {"theirs": [3, 2, 1]}, {"ratio": "2"}, {"peer": 1}, {"more": 1}])
+def test_figures_that_cannot_be_drawn_are_named(tmp_path, wrong):
+    figures = json.loads(FIGURES.read_bytes())
+    figures["panels"][0]["pairs"]["1_t0"] |= wrong
+    (tmp_path / "f.json").write_text(json.dumps(figures))
+    with pytest.raises(UserError, match=r"f\.json is not what"):
+        plot("plot", tmp_path / "f.json", "--output", tmp_path / "p.png")
+
+
+@pytest.mark.parametrize("content", ["", "a table", "[]", "{}", '{"target": "t", "raw": {}}', '{"panels": []}'])
 def test_another_file_is_named(tmp_path, content):
     (tmp_path / "r.json").write_text(content)
     with pytest.raises(UserError, match=r"r\.json is not what `dspark bench peers --json` prints"):
