@@ -147,7 +147,7 @@ class LocalWorker:
 
     def _spawn(self) -> None:
         self._ready.clear()
-        command = [sys.executable, "-m", "dspark.cli", "worker", "--listen", self.endpoint]
+        command = [sys.executable, "-P", "-m", "dspark.cli", "worker", "--listen", self.endpoint]
         command += ["--parent-pid", str(os.getpid()), *self._arguments]
         self._process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True

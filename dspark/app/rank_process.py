@@ -99,7 +99,7 @@ class RankProcess:
         options = replace(self.place.options, local_rank=local_rank, master_port=port)
         without = options.SPARK_ONLY if self.command[0] == "worker" else ()
         words = [*self.command, *binding.arguments(options, without=without), *logs.child_arguments()]
-        command = [sys.executable, "-m", "dspark.cli", *words]
+        command = [sys.executable, "-P", "-m", "dspark.cli", *words]
         with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0, start_new_session=True) as child:
             try:
                 assert child.stdin is not None

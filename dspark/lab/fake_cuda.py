@@ -431,8 +431,8 @@ def main() -> None:
     spawn = subprocess.Popen.__init__
 
     def spawn_on_device(self: Any, words: Any, *args: Any, **kwargs: Any) -> None:
-        if isinstance(words, list) and words[1:3] == ["-m", "dspark.cli"]:
-            words = [*words[:2], "dspark.lab.fake_cuda", *words[3:]]
+        if isinstance(words, list) and "dspark.cli" in words:
+            words = ["dspark.lab.fake_cuda" if word == "dspark.cli" else word for word in words]
         spawn(self, words, *args, **kwargs)
 
     def prepare(placement: cores.Placement) -> None:  # torch is imported already

@@ -61,7 +61,9 @@ def test_it_is_told_where_to_listen_and_whose_child_it_is(script: Callable[[str]
     worker = supervised(restart=False, log=log)
     worker.start()
     worker.wait_ready(20)
-    assert log[0] == (f"[worker] -m dspark.cli worker --listen {worker.endpoint} --parent-pid {os.getpid()} --slots 2")
+    assert log[0] == (
+        f"[worker] -P -m dspark.cli worker --listen {worker.endpoint} --parent-pid {os.getpid()} --slots 2"
+    )
     pid = worker.pid
     assert alive(pid)
     worker.stop()
@@ -182,6 +184,17 @@ def end(*_):
     wait_until(lambda: sum("drained" in line for line in log) == 3)
     assert {line.partition("]")[0] for line in log if "drained" in line} == {"[worker 1", "[worker 2", "[worker 3"}
     assert sum(worker.restarts for worker in workers) == 0
+
+
+def test_a_worker_imports_nothing_from_the_working_directory(tmp_path, monkeypatch) -> None:
+    (tmp_path / "dspark.py").write_text("raise SystemExit('imported from the working directory')")
+    monkeypatch.chdir(tmp_path)
+    worker = LocalWorker(["--no-such-option"], restart=False, log=(log := []).append)
+    worker.start()
+    with pytest.raises(WorkerStartError):
+        worker.wait_ready()
+    worker.stop()
+    assert "--no-such-option" in "".join(log)
 
 
 def test_without_speculation_there_are_no_workers(tiny_pair: TinyPair) -> None:
