@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.models.on_torch.batched_attention import BatchedAttention
 from dspark.models.on_torch.decoder import TargetModel
@@ -60,5 +59,4 @@ class TorchWriting:
         attention = BatchedAttention(self._cache, slots, places, max(positions) + 1)
         x, taps = self._model.run_layers(ids, places, attention, self._tap_layers)
         assert taps is not None
-        hidden = F.rms_norm(x, (x.shape[-1],), self._model.norm, self._model.config.rms_eps)
-        return Rows(taps.cpu(), self._model.lm_head(hidden).float())
+        return Rows(taps.cpu(), self._model.head(x)[0].float())

@@ -10,7 +10,6 @@ from collections.abc import Sequence
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.drafter_kinds.kind import Chain, Shape
 from dspark.drafter_kinds.on_device.buffers import SHORTEST_SPAN, RoundBuffers, doublings, rounded_up
@@ -87,8 +86,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         network, buffers, width = self._network, self.buffers, positions.shape[1]
         attention = self._attention(lines, positions, shape.span)
         x = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0][width - 1 :: width]
-        hidden = F.rms_norm(x, x.shape[1:], network.norm, network.config.rms_eps)
-        logits = buffers.logits[: shape.batch].copy_(network.lm_head(hidden)[:, : len(self.draft_ids)])
+        logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])
         others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
         odds = -others.clamp(min=1e-9).log().clamp(-rules.SUREST, rules.SUREST)
         offset, slope = self._fits_of_belief[buffers.records(shape.batch)[1][:, COLD]].unbind(1)
@@ -97,28 +95,9 @@ class DeviceModelDrafter(rules.ModelDrafter):
     def _attention(self, lines: Tensor, positions: Tensor, span: int) -> Attention:
         """Gathering lines reads, writes and reads their rows again: from a third of them on, all are read in place."""
         requests, width = positions.shape
-        if 3 * requests < self._cache.slots:
-            return _GatheredAttention(self._cache, lines, positions, span)
+        among = lines if 3 * requests < self._cache.slots else None
         columns = torch.arange(width, device=lines.device).repeat(requests)
         slots = lines[:, None].expand(-1, width).flatten()
-        return BatchedAttention(self._cache, slots, positions.flatten(), span, columns=columns, width=width)
-
-
-class _GatheredAttention:
-    """An `Attention` over copies of a few lines. positions [lines, rows of each]."""
-
-    def __init__(self, cache: KVCache, lines: Tensor, positions: Tensor, span: int) -> None:
-        self._cache, self._lines, self._positions, self._span = cache, lines, positions, span
-        ages = positions.repeat(1, cache.heads // cache.keys.shape[2])[:, None, :, None]
-        ages = ages - torch.arange(span, device=lines.device)
-        seen = cache.keys.new_zeros(ages.shape)
-        self._masks = {w: seen.masked_fill((ages < 0) | (ages >= (w or span)), -torch.inf) for w in set(cache.windows)}
-
-    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        size, held = self._positions.shape, []
-        for rows, new in ((self._cache.keys[layer], k), (self._cache.values[layer], v)):
-            rows[self._lines[:, None], :, self._positions] = torch.unflatten(new, 0, size)
-            held.append(rows[:, :, : self._span][self._lines])
-        queries = q.reshape(*size, k.shape[1], -1, k.shape[2]).permute(0, 2, 3, 1, 4).flatten(2, 3)
-        mixed = F.scaled_dot_product_attention(queries, held[0], held[1], self._masks[self._cache.windows[layer]])
-        return torch.unflatten(mixed, 2, (-1, size[1])).permute(0, 3, 1, 2, 4).reshape(len(q), -1)
+        return BatchedAttention(
+            self._cache, slots, positions.flatten(), span, columns=columns, width=width, among=among
+        )

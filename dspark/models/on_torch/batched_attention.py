@@ -32,7 +32,8 @@ class BatchedAttention:
 
     slots, positions: int64 [rows], on the cache's device. span: above every position.
     columns: int64 [rows] below `width`, which tell the rows of one slot apart; None where each slot has one row.
-    among: the slots that are read, which include all of `slots`; None is the whole cache.
+    among: the slots that are read, which include all of `slots`; None is the whole cache. As a tensor it has the
+    slot of every `width` rows, and these slots are copied out: for a few that lie far apart.
     Rows that only fill a static size need a slot that no request has; they may share it, and their results are garbage.
     """
 
@@ -45,16 +46,20 @@ class BatchedAttention:
         *,
         columns: Tensor | None = None,
         width: int = 1,
-        among: range | None = None,
+        among: range | Tensor | None = None,
     ) -> None:
-        among, device = among or range(cache.slots), positions.device
+        among, device = range(cache.slots) if among is None else among, positions.device
         self._cache, self._slots, self._positions, self._span = cache, slots, positions, span
-        self._among = slice(among.start, among.stop)
-        self._lines = slots - among.start if among.start else slots
+        rows = torch.arange(len(slots), device=device)
+        self._among: slice | Tensor
+        if isinstance(among, range):
+            self._among, self._lines = slice(among.start, among.stop), slots - among.start if among.start else slots
+        else:
+            self._among, self._lines = among, rows // width
         self._columns = torch.zeros_like(slots) if columns is None else columns
         # A place without a row of its own repeats row 0, so that no query is left without a key.
         sources = torch.zeros(len(among), width, dtype=torch.int64, device=device)
-        sources[self._lines, self._columns] = torch.arange(len(slots), device=device)
+        sources[self._lines, self._columns] = rows
         self._sources = sources[:, None, None]
         self._heads = torch.arange(cache.heads, device=device).view(cache.keys.shape[2], -1, 1)
         latest = positions[sources].repeat(1, self._heads.shape[1])[:, None, :, None]

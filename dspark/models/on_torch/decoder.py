@@ -201,9 +201,9 @@ class TargetModel:
         self.staging = Staging(self.device, grows=True)
         self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
         self.embed = weights["model.embed_tokens.weight"]
-        self.norm = weights["model.norm.weight"]
+        self._norm = weights["model.norm.weight"]
         self._layers = [_Layer(f"model.layers.{i}.", weights, config) for i in range(config.layers)]
-        self.lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
+        self._lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
         length = min(config.max_context, max_positions or config.max_context)
         self._rope = RopeTable(config.head_dim, config.rope_theta, length, self.device, dtype, config.rope_scaling)
         theta = config.window_rope_theta
@@ -234,8 +234,13 @@ class TargetModel:
                 x = x[torch.tensor(list(logit_rows), dtype=torch.int64)]
         else:
             x, taps, finite = self._run_in_blocks(cache, segments, tap_layers, logit_rows)
-        hidden = F.rms_norm(x, (self.config.hidden_size,), self.norm, self.config.rms_eps)
-        return NetworkResult(self.lm_head(hidden), taps, hidden, finite)
+        logits, hidden = self.head(x)
+        return NetworkResult(logits, taps, hidden, finite)
+
+    def head(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        """What follows `run_layers`: the logits of these rows, and the rows after the final norm."""
+        hidden = self._normed(x, self._norm)
+        return self._lm_head(hidden), hidden
 
     def _run_in_blocks(
         self, cache: KVCache, segments: Sequence[Segment], tap_layers: Sequence[int], logit_rows: Sequence[int] | None
