@@ -29,7 +29,7 @@ from dspark.models.files import hub
 from dspark.models.files.source import TargetSource, open_target
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.drafter import DrafterCheckpoint
-from dspark.models.on_torch.loading import as_tensor, load_target
+from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
 from dspark.models.packed import quantize
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
@@ -382,7 +382,7 @@ def _starting_point(
             draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=ends)
         unused = tuple(f"model.layers.{layer}." for layer in range(source.config.layers - config.layers))
         copied = frozenset(name for name in target_shapes(source.config) if not name.startswith(unused))
-        return initial_weights(config, dict(source.weights(copied)), draft_ids, options.seed), draft_ids
+        return initial_weights(config, dict(read_weights(source, copied)), draft_ids, options.seed), draft_ids
     its_target = source if options.initial_target is None else open_target(options.initial_target)
     weights = {name: as_tensor(t) for name, t in StoredDrafter(initial.directory).with_embedding(its_target).items()}
     if options.initial_target is not None:

@@ -17,7 +17,7 @@ from dspark.lab.proof import tiny_pair as tiny
 from dspark.models.config import ModelConfigError
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.loading import load_target
+from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
 from dspark.models.serving import load_drafter, load_for_serving
 from dspark.models.shares import Share
 from dspark.training.export import write_checkpoint
@@ -26,21 +26,20 @@ ON_GPU = {"device": "cuda", "dtype": "bf16", "max_positions": 16}
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
-def test_a_target_passes_through_the_host_tensor_by_tensor(gpu, tiny_pair, ranks):
+def test_a_target_passes_through_the_host_tensor_by_tensor(gpu, tiny_pair, ranks, monkeypatch):
     source, alive, most = open_target(str(tiny_pair.target)), weakref.WeakSet(), []
 
-    def weights():
-        for name, tensor in source.weights():
-            alive.add((tensor := tensor.clone()).untyped_storage())
-            most.append(len(alive))
-            yield name, tensor
+    def watched(stored):
+        alive.add((tensor := as_tensor(stored).clone()).untyped_storage())
+        most.append(len(alive))
+        return tensor
 
     share = Share.of(source.config, SimpleNamespace(rank=0, size=2)) if ranks > 1 else None
-    watched = SimpleNamespace(config=source.config, weights=weights)
-    model = load_target(watched, device="cuda", dtype=torch.bfloat16, max_positions=16, share=share)
+    monkeypatch.setattr("dspark.models.on_torch.loading.as_tensor", watched)
+    model = load_target(source, device="cuda", dtype=torch.bfloat16, max_positions=16, share=share)
     assert max(most) <= 2
     assert model.embed.is_cuda
-    assert gpu.peak <= 1.05 * sum(2 * tensor.numel() for _, tensor in source.weights()) / ranks
+    assert gpu.peak <= 1.05 * sum(2 * tensor.numel() for _, tensor in read_weights(source)) / ranks
 
 
 def test_a_drafter_places_a_tied_head_once(gpu, tmp_path):

@@ -14,6 +14,7 @@ from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
 from dspark.context_length import memory_limits
 from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import read_weights
 from dspark_proto.transports import memlock
 from tests.launcher.conftest import read
 
@@ -127,7 +128,7 @@ def test_weights_on_a_gpu_without_memory_of_its_own_count_as_the_hosts(user, car
 
 def test_weights_are_counted_in_the_16_bits_of_a_gpu(user):
     for name in (str(user.pair.target), "embedded"):
-        numbers = sum(one.numel() for _, one in open_target(name).weights())
+        numbers = sum(one.numel() for _, one in read_weights(open_target(name)))
         assert inspection._target(name, "spark", 1, False)["gpu_bytes"] == pytest.approx(2 * numbers, rel=0.02)
 
 

@@ -3,7 +3,6 @@
 from types import SimpleNamespace
 
 import numpy as np
-import torch
 
 from dspark.models.files.stored_tensor import from_floats
 from dspark.models.shapes import target_shapes
@@ -13,8 +12,8 @@ def source_of(config):
     rng = np.random.default_rng(0)
     values = {n: 0.1 * rng.standard_normal(s, np.float32) + ("norm" in n) for n, s in target_shapes(config).items()}
     return SimpleNamespace(
+        name="random",
         config=config,
-        stored=lambda: [(name, from_floats(value)) for name, value in values.items()],
-        weights=lambda: [(name, torch.from_numpy(value)) for name, value in values.items()],
+        stored=lambda only=None: [(name, from_floats(value)) for name, value in values.items()],
         close=lambda: None,
     )

@@ -17,7 +17,7 @@ from dspark.lab.bench.held_out import PROMPTS
 from dspark.models.config import DecoderConfig
 from dspark.models.files.source import GgufSource
 from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.loading import load_embedding
+from dspark.models.on_torch.loading import load_embedding, read_weights
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTokenizer
 
@@ -77,7 +77,7 @@ def greedy(model: TargetModel, prompts: list[list[int]], count: int) -> list[lis
 
 @pytest.fixture(scope="module")
 def answered(embedded: GgufSource, embedded_tokenizer: ChatTokenizer) -> Greedy:
-    weights = dict(embedded.weights())
+    weights = dict(read_weights(embedded))
     ours = TargetModel(embedded.config, weights, max_positions=512)
     prompts = [
         embedded_tokenizer.encode(embedded_tokenizer.apply_chat_template([{"role": "user", "content": text}]))
@@ -127,7 +127,7 @@ def raw(embedded: GgufSource) -> dict[str, np.ndarray]:
 def test_q_and_k_rows_are_dequantised_and_in_half_split_order(embedded: GgufSource, raw: dict[str, np.ndarray]) -> None:
     """Row by row from the raw bytes: rotary pair j of a head lies at rows 2j and 2j + 1 there, at j and j + 32 here."""
     names = {f"model.layers.3.self_attn.{n}_proj.weight": f"blk.3.attn_{n}.weight" for n in "qk"}
-    weights = dict(embedded.weights(frozenset(names)))
+    weights = dict(read_weights(embedded, frozenset(names)))
     assert weights.keys() == names.keys()
     for name, theirs in names.items():
         interleaved = torch.from_numpy(q4_1(raw[theirs], 576))
@@ -138,7 +138,7 @@ def test_q_and_k_rows_are_dequantised_and_in_half_split_order(embedded: GgufSour
 
 def test_other_matrices_keep_their_rows(embedded: GgufSource, raw: dict[str, np.ndarray]) -> None:
     name = "model.layers.29.mlp.down_proj.weight"
-    ((_, value),) = embedded.weights(frozenset({name}))
+    ((_, value),) = read_weights(embedded, frozenset({name}))
     expected = q4_1(raw["blk.29.ffn_down.weight"], 1536)
     torch.testing.assert_close(value, torch.from_numpy(expected), rtol=0, atol=1e-6)
 
@@ -159,6 +159,6 @@ def test_every_tensor_equals_the_gguf_loader_of_transformers(embedded: GgufSourc
         skeleton = LlamaForCausalLM(llama_config(embedded.config))
     read = cast(Callable[..., dict[str, dict[str, np.ndarray]]], load_gguf_checkpoint)
     loaded = read(str(embedded.path), return_tensors=True, model_to_load=skeleton)["tensors"]
-    ours = dict(embedded.weights())
+    ours = dict(read_weights(embedded))
     assert ours.keys() == loaded.keys()
     assert [name for name, value in ours.items() if not torch.equal(value, torch.as_tensor(loaded[name]))] == []

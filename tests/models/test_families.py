@@ -15,7 +15,7 @@ from dspark.models.families import FAMILIES, from_hf
 from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.on_torch.batched_attention import BatchedAttention
-from dspark.models.on_torch.loading import load_target
+from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.packed import step_library
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
@@ -138,8 +138,7 @@ def test_logits_in_lockstep(reference, sources):
         rows.append(
             model.run_layers(torch.tensor([token]), at, BatchedAttention(cache, 0 * at, at, position + 1), ())[0]
         )
-    hidden = torch.nn.functional.rms_norm(torch.cat(rows), model.norm.shape, model.norm, model.config.rms_eps)
-    assert error(model.lm_head(hidden), reference) < 2e-5
+    assert error(model.head(torch.cat(rows))[0], reference) < 2e-5
 
 
 def test_the_published_and_the_newest_spelling_of_a_config_agree(case, sources):
@@ -148,7 +147,7 @@ def test_the_published_and_the_newest_spelling_of_a_config_agree(case, sources):
 
 def test_a_directory_gives_both_networks_the_same_tensors(sources):
     stored = dict(sources[0].stored())
-    for name, weight in sources[0].weights():
+    for name, weight in read_weights(sources[0]):
         assert np.array_equal(as_floats(stored[name]).reshape(stored[name].shape), weight.numpy()), name
 
 

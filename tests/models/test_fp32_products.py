@@ -13,6 +13,7 @@ from torch.nn import functional as F
 from dspark.models.on_torch import fp32_products
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.fp32_products import PanelWeight
+from dspark.models.on_torch.loading import read_weights
 from dspark.models.packed import step_library
 from dspark.models.segments import Segment
 from tests.models.conftest import Pair
@@ -94,7 +95,7 @@ def test_large_weights_are_aligned_to_huge_pages() -> None:
 @needs_native
 def test_verify_rows_are_the_rows_of_single_steps(llama: Pair) -> None:
     """The target's logits of a verify block equal, bit for bit, those of one step at a time."""
-    model = TargetModel(llama.source.config, dict(llama.source.weights()))
+    model = TargetModel(llama.source.config, dict(read_weights(llama.source)))
     tokens = list(range(20, 31))
     block, single = model.new_cache(1, 32), model.new_cache(1, 32)
     for cache in (block, single):

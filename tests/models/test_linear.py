@@ -9,6 +9,7 @@ from torch.nn import functional as F
 from dspark.models.on_torch import fp32_products
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.linear import Linear
+from dspark.models.on_torch.loading import read_weights
 from dspark.models.segments import Segment
 from tests.models.conftest import Pair
 
@@ -71,7 +72,7 @@ def test_without_the_packed_layout_the_plain_product_is_used() -> None:
 @pytest.mark.usefixtures("without_native")
 def test_a_whole_model_without_the_packed_layout(llama: Pair) -> None:
     tokens = list(range(20))
-    plain = TargetModel(llama.source.config, dict(llama.source.weights()))
+    plain = TargetModel(llama.source.config, dict(read_weights(llama.source)))
     logits = plain.forward(plain.new_cache(1, 32), [Segment(0, 0, tokens)]).logits
     torch.testing.assert_close(logits, llama.their_logits(tokens), rtol=1e-4, atol=1e-4)
 

@@ -8,6 +8,7 @@ import torch
 
 from dspark.models.config import DecoderConfig
 from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.on_torch.loading import read_weights
 from dspark.models.packed import step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
@@ -51,7 +52,7 @@ def test_logits_and_taps_are_those_of_torch(config, kv_bytes, within, instructio
         model.forward(model.new_cache(1, 96), [Segment(0, 0, TOKENS)], tap_layers=(1, 4))
         for model in (
             packed(config, kv_bytes=kv_bytes, instructions=instructions),
-            TargetModel(config, source_of(config).weights()),
+            TargetModel(config, read_weights(source_of(config))),
         )
     )
     assert (torch.from_numpy(found.logits) - wanted.logits).abs().max() < within * wanted.logits.abs().max()

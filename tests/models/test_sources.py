@@ -17,7 +17,7 @@ from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families import from_hf
 from dspark.models.files.source import DirectorySource, GgufSource, file_digest, open_target
-from dspark.models.on_torch.loading import load_embedding, load_target
+from dspark.models.on_torch.loading import load_embedding, load_target, read_weights
 from dspark.models.segments import Segment
 from tests.models.gguf_files import finish, interleave
 
@@ -61,8 +61,8 @@ def test_a_gguf_and_a_directory_of_one_model_are_the_same_network(tmp_path: Path
     assert source.name == "tiny-f32"
     assert source.config == replace(config, rms_eps=float(np.float32(config.rms_eps)))
     directory = open_target(str(write_target(tmp_path / "dir")))
-    expected = dict(directory.weights())
-    weights = dict(source.weights())
+    expected = dict(read_weights(directory))
+    weights = dict(read_weights(source))
     assert weights.keys() == expected.keys()
     assert all(torch.equal(weights[name], expected[name]) for name in expected)
     text = "round trip <|end|>"
@@ -75,7 +75,7 @@ def test_a_split_gguf_is_the_model_of_its_parts(tmp_path: Path) -> None:
     whole, (first, second, third) = open_target(str(tmp_path / "Tiny.gguf")), sorted(tmp_path.glob("*-of-00003.gguf"))
     split, identity = open_target(str(second)), open_target(str(first)).identity()
     assert (split.name, split.config, split.identity()) == ("tiny", whole.config, identity)
-    assert {n: t.tolist() for n, t in split.weights()} == {n: t.tolist() for n, t in whole.weights()}
+    assert {n: t.tolist() for n, t in read_weights(split)} == {n: t.tolist() for n, t in read_weights(whole)}
     assert split.tokenizer().encode("ab") == whole.tokenizer().encode("ab")
     third.write_bytes(second.read_bytes())
     assert open_target(str(first)).identity() != identity
@@ -143,7 +143,7 @@ def test_a_directory_opens_without_reading_weights(tmp_path: Path) -> None:
     (tmp_path / "My-Model" / "model.safetensors").unlink()
     assert source.config.vocab_size == 288
     with pytest.raises(ModelConfigError, match="only safetensors weights are loaded"):
-        next(iter(source.weights()))
+        next(iter(read_weights(source)))
     with pytest.raises(ModelConfigError, match=r"no \*\.safetensors"):
         source.identity()
 
@@ -156,9 +156,9 @@ def test_sharded_weights_are_read_together(tmp_path: Path) -> None:
     for i, part in enumerate((names[::2], names[1::2]), 1):
         save_file({n: whole[n] for n in part}, str(directory / f"model-0000{i}-of-00002.safetensors"))
     source = open_target(str(directory))
-    assert {n for n, _ in source.weights()} == set(names)
+    assert {n for n, _ in read_weights(source)} == set(names)
     assert torch.equal(load_embedding(source), whole["model.embed_tokens.weight"])
-    assert [n for n, _ in source.weights(frozenset({names[0]}))] == [names[0]]
+    assert [n for n, _ in read_weights(source, frozenset({names[0]}))] == [names[0]]
 
 
 def test_a_target_without_an_embedding(tmp_path: Path) -> None:

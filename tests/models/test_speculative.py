@@ -17,6 +17,7 @@ from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.families import from_hf
 from dspark.models.files.source import GgufSource, open_target
 from dspark.models.on_torch.drafter import DrafterCheckpoint
+from dspark.models.on_torch.loading import read_weights
 from dspark.speculative import EMBEDDED_DRAFTER, SpeculativeConfig, parse, resolve
 from tests.conftest import TinyPair
 from tests.drafts import compatibility
@@ -109,7 +110,7 @@ def test_a_target_of_ones_own_needs_a_drafter_of_ones_own(tiny_pair: TinyPair) -
 
 def test_the_shipped_drafter_is_found_by_weights_and_not_by_name(embedded: GgufSource, tmp_path: Path) -> None:
     config, name = parse('{"method": "dspark"}'), "model.norm.weight"
-    norm = dict(embedded.weights(frozenset({name})))[name].bfloat16()
+    norm = dict(read_weights(embedded, frozenset({name})))[name].bfloat16()
     save_file({name: norm}, str(write_target(tmp_path) / "model.safetensors"))
     (tmp_path / "renamed.gguf").symlink_to(embedded.path)
     for target in (tmp_path, tmp_path / "renamed.gguf"):

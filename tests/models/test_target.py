@@ -13,7 +13,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
 from dspark.models.on_torch.batched_attention import BatchedAttention
 from dspark.models.on_torch.decoder import KVCache, RaggedAttention, TargetModel
-from dspark.models.on_torch.loading import load_target
+from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
 from tests.models.conftest import Pair
 
@@ -135,7 +135,7 @@ def test_logit_rows_select_and_order_rows(llama: Pair) -> None:
 
 
 def test_tied_head_is_the_embedding(llama: Pair) -> None:
-    weights = dict(llama.source.weights())
+    weights = dict(read_weights(llama.source))
     tied = from_hf(hf_config(tie_word_embeddings=True))
     head = {**weights, "lm_head.weight": weights["model.embed_tokens.weight"]}
     tokens = text(8)

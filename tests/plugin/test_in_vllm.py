@@ -21,7 +21,7 @@ from dspark.app.local_worker import LocalWorker, free_port
 from dspark.lab.proof.chi_square import chi_square
 from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.loading import load_target
+from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
 from dspark.speculative import EMBEDDED_DRAFTER
 from dspark.training import portable
@@ -151,7 +151,7 @@ def logits_of(pair, text):
     source = open_target(str(pair.target))
     model = load_target(source, device="cpu", dtype=torch.float32)
     hidden = model.forward(model.new_cache(1, len(text)), [Segment(0, 0, text)]).hidden
-    return hidden @ dict(source.weights())["lm_head.weight"].T
+    return hidden @ dict(read_weights(source))["lm_head.weight"].T
 
 
 def check_greedy(pair, prompts, answers, tokens=12):

@@ -13,7 +13,7 @@ from dspark.lab.proof.tiny_pair import drafter_config, write_target
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.source import TargetSource, open_target
 from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.loading import load_target
+from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter
 from dspark.training.dataset import Corpus
@@ -86,7 +86,7 @@ def make_trainer(written: Written, tmp_path: Path) -> MakeTrainer:
         corpus = corpus or written.read((0, 2))
         ids = corpus.draft_vocabulary(150, always=(257,))
         config = written.drafter(draft_vocab_size=len(ids), layers=2)
-        weights = initial_weights(config, dict(written.source.weights()), ids, seed=4)
+        weights = initial_weights(config, dict(read_weights(written.source)), ids, seed=4)
         values: dict[str, object] = {"steps": 6, "sequences": 3, "anchors": 5, "save_every": 3, "evaluate_every": 3}
         settings = TrainSettings(**{**values, **changes})  # type: ignore[arg-type]
         return Trainer(config, weights, ids, corpus, settings, tmp_path / name)

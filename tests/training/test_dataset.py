@@ -12,6 +12,7 @@ from safetensors.torch import load_file
 
 from dspark.errors import UserError
 from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import read_weights
 from dspark.training.dataset import Batch, Corpus, make_batch
 from dspark.training.shards import Answered, Best, Conversation, shard_path, write_shard
 from tests.training.conftest import Written, no_head
@@ -46,7 +47,7 @@ def test_whole_sequences_are_held_out_and_no_other_answer_to_them_trains(tmp_pat
 
 def test_a_shard_of_the_first_release_gives_its_taps_and_the_targets_likeliest_tokens() -> None:
     released = Path(__file__).parents[1] / "compatibility" / "0.1.0"
-    head = dict(open_target(str(released / "target")).weights())["lm_head.weight"].float()
+    head = dict(read_weights(open_target(str(released / "target"))))["lm_head.weight"].float()
     corpus = Corpus(released / "run" / "corpus", (0,), lambda: head)
     assert (len(corpus.held_out), len(corpus.training)) == (1, 10)
     s, shard = corpus.training[-1], load_file(released / "run" / "corpus" / "shard-00000.safetensors")

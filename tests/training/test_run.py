@@ -23,7 +23,7 @@ from dspark.lab.proof.tiny_pair import drafter_config, write_target
 from dspark.models.drafters import phrases
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.drafter import DrafterCheckpoint
-from dspark.models.on_torch.loading import load_embedding
+from dspark.models.on_torch.loading import load_embedding, read_weights
 from dspark.speculative import parse, resolve
 from dspark.training import phrase_fitting, run
 from dspark.training.corpus import CorpusProgress, CorpusWriter, read_progress
@@ -100,7 +100,7 @@ def test_the_checkpoint_holds_the_trained_weights(finished: TrainOptions) -> Non
     trained = [n for n in checkpoint.tensors if n != "lm_head.weight"]
     assert all(torch.equal(checkpoint.tensors[n], state[f"average.{n}"].bfloat16()) for n in trained)
     assert torch.equal(checkpoint.draft_ids, state["draft_ids"])
-    head = dict(open_target(finished.target).weights())["lm_head.weight"]
+    head = dict(read_weights(open_target(finished.target)))["lm_head.weight"]
     assert torch.equal(checkpoint.tensors["lm_head.weight"], head[checkpoint.draft_ids].bfloat16())
 
 

@@ -12,6 +12,7 @@ from torch import Tensor
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import drafter_config, hf_config, target_weights
 from dspark.models.families import from_hf
+from dspark.models.on_torch.loading import read_weights
 from dspark.models.segments import Segment
 from dspark.models.shapes import drafter_shapes
 from dspark.training.dataset import Batch, make_batch
@@ -194,7 +195,7 @@ def test_another_vocabulary_or_shape_is_refused(make_trainer: MakeTrainer, writt
         (replace(first.config, markov_rank=16), first.draft_ids, r"markov_head\.markov_w1\.weight"),
         (replace(first.config, layers=3), first.draft_ids, r"layers\.2\."),
     ):
-        weights = initial_weights(config, dict(written.source.weights()), ids, seed=4)
+        weights = initial_weights(config, dict(read_weights(written.source)), ids, seed=4)
         with pytest.raises(UserError, match=rf"another shape or vocabulary \({named}.* differs\)"):
             Trainer(config, weights, ids, first.corpus, first.settings, first.directory)
 

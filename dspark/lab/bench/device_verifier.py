@@ -9,6 +9,7 @@ from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
 from dspark.lab.fake_cuda import Counts, FakeCuda
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.files.source import open_target
+from dspark.models.on_torch.loading import read_weights
 from dspark.models.segments import Segment, Target
 from dspark.models.serving import load_for_serving
 
@@ -39,7 +40,7 @@ def _pass(gpu: FakeCuda, model: Target, requests: int, depth: int) -> Counts:
 def figures(folder: Path) -> Iterator[Figure]:
     """folder: room for a model."""
     source = open_target(str(write_target(folder / "verifier", **QWEN3_8B_IN_SMALL)))  # type: ignore[arg-type]
-    weights = sum(2 * tensor.numel() for _, tensor in source.weights())
+    weights = sum(2 * tensor.numel() for _, tensor in read_weights(source))
     with FakeCuda() as gpu:
         model, _ = load_for_serving(source, device="cuda", dtype="bf16", max_positions=_LENGTH, keep_logits=True)
         peak = gpu.peak

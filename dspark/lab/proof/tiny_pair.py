@@ -20,7 +20,7 @@ from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.families import from_hf
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.loading import load_target
+from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
 from dspark.models.shapes import drafter_shapes
 from dspark.training.export import write_checkpoint
@@ -190,7 +190,7 @@ def write_drafter(directory: Path, target: Path, seed: int = 1, **changes: objec
     lone = [Segment(token, 0, [token]) for token in range(config.vocab_size)]
     hidden = model.forward(model.new_cache(config.vocab_size, 1), lone).hidden
     weights["markov_head.markov_w1.weight"] = hidden
-    weights["markov_head.markov_w2.weight"] = dict(source.weights())["lm_head.weight"][ids]
+    weights["markov_head.markov_w2.weight"] = dict(read_weights(source))["lm_head.weight"][ids]
     weights["lm_head.weight"] = weights["lm_head.weight"] * 0.05
     write_checkpoint(directory, config, weights, ids, "# tiny\n")
     return directory

@@ -1,8 +1,4 @@
-"""Read a GGUF: configuration, weights (as they are stored, or dequantised to fp32) and tokenizer metadata.
-
-Some families store q and k rows as llama.cpp's interleaved rotary wants them; they are put back to the half-split
-order here. Uses the `gguf` library for the dequantisation.
-"""
+"""Read a GGUF as a model: its configuration, its weights as they are stored, and its tokenizer's metadata."""
 
 from __future__ import annotations
 
@@ -10,25 +6,19 @@ import importlib.util
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import gguf
-import numpy as np
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.files import gguf_config
 from dspark.models.files.gguf_container import GgufContainer
-from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.tensor_names import gguf_parts
 from dspark.models.shapes import target_shapes
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
-_ROWS_AT_ONCE = 1024
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,33 +123,3 @@ class GgufFile:
             if only is None or name in only:
                 whole = replace(self._file.stored(tensor.name), paired=self._family.gguf_paired)
                 yield name, whole.rows(rows)
-
-    def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
-        """(Hugging Face name, fp32 tensor) pairs; `only` restricts to those names and skips the others unread."""
-        import torch
-
-        config = self.config()
-        for name, tensor in self.stored(only):
-            value = torch.from_numpy(_dequantised(tensor))
-            if tensor.paired and name.endswith("q_proj.weight"):
-                value = _half_split(value, config.heads)
-            elif tensor.paired and name.endswith("k_proj.weight"):
-                value = _half_split(value, config.kv_heads)
-            yield name, value
-
-
-def _dequantised(tensor: StoredTensor) -> np.ndarray:
-    """In pieces: the library's temporaries are several times their result, and an embedding is gigabytes."""
-    if len(tensor.shape) != 2:
-        return as_floats(tensor)
-    values = np.empty(tensor.shape, np.float32)
-    for first in range(0, len(values), _ROWS_AT_ONCE):
-        rows = slice(first, first + _ROWS_AT_ONCE)
-        values[rows] = as_floats(tensor.rows(rows))
-    return values
-
-
-def _half_split(weight: Tensor, heads: int) -> Tensor:
-    """Interleaved rotary rows (pairs side by side) back to halves: [heads, hd/2, 2, d] -> [heads, 2, hd/2, d]."""
-    rows, columns = weight.shape
-    return weight.view(heads, rows // heads // 2, 2, columns).transpose(1, 2).reshape(rows, columns).contiguous()

@@ -11,10 +11,9 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import xxhash
-from safetensors import safe_open
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, read_json
@@ -26,9 +25,6 @@ from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floa
 from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, weight_files
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
-
-if TYPE_CHECKING:
-    from torch import Tensor
 
 EMBEDDED = "embedded"
 END_BYTES = 1 << 20
@@ -44,8 +40,6 @@ class TargetSource(Protocol):
     def config(self) -> DecoderConfig: ...
 
     def tokenizer(self) -> ChatTokenizer: ...
-
-    def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]: ...
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """The weights as the files have them, without a copy."""
@@ -78,9 +72,6 @@ class GgufSource:
 
     def tokenizer(self) -> ChatTokenizer:
         return tokenizers.from_gguf(self._file.tokenizer())
-
-    def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
-        return self._file.weights(only)
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         return self._file.stored(only)
@@ -124,14 +115,6 @@ class DirectorySource:
             for name, rows in tensor_names.parts(stored, self.config, self._family.renamed).items():
                 if only is None or name in only:
                     yield name, stored, rows, self._family.norm_offset if name.endswith("norm.weight") else 0
-
-    def weights(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
-        for file in weight_files(self.path):
-            with safe_open(str(file), framework="pt") as opened:
-                for name, stored, rows, offset in self._parts(file, only):
-                    tensor = opened.get_tensor(stored)
-                    tensor = tensor[rows] if tensor.ndim == 2 else tensor
-                    yield name, tensor.float() + offset if offset else tensor
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         for file in weight_files(self.path):

@@ -20,13 +20,31 @@ from dspark.models.shares import Share
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
 """What torch computes in for a `--dtype`; where weights were to stay packed and cannot, in fp32."""
 EMBED_TENSOR = "model.embed_tokens.weight"
+_ROWS_AT_ONCE = 1024
 
 
 def as_tensor(stored: StoredTensor) -> Tensor:
     """A copy: in bf16 where the file has that, else in fp32."""
     if stored.kind == Kind.BF16:
         return torch.from_numpy(stored.data.copy()).view(torch.bfloat16).reshape(stored.shape)
-    return torch.from_numpy(as_floats(stored)).reshape(stored.shape)
+    if len(stored.shape) != 2:
+        return torch.from_numpy(as_floats(stored)).reshape(stored.shape)
+    # In pieces: the library's temporaries are several times their result, and an embedding is gigabytes.
+    values = np.empty(stored.shape, np.float32)
+    for first in range(0, len(values), _ROWS_AT_ONCE):
+        rows = slice(first, first + _ROWS_AT_ONCE)
+        values[rows] = as_floats(stored.rows(rows))
+    return torch.from_numpy(values)
+
+
+def read_weights(source: TargetSource, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
+    """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves."""
+    for name, stored in source.stored(only):
+        tensor = as_tensor(stored)
+        if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight")):
+            pairs = tensor.view(-1, source.config.head_dim // 2, 2, tensor.shape[1])
+            tensor = pairs.transpose(1, 2).reshape(stored.shape)
+        yield name, tensor
 
 
 def load_tensors(
@@ -57,14 +75,14 @@ def load_target(
 ) -> TargetModel:
     """Read every weight and build the network. Takes seconds: call it off the event loop."""
     config = share.sizes(source.config) if share else source.config
-    weights = _shares(source, share) if share else source.weights()
+    weights = _shares(source, share) if share else read_weights(source)
     return TargetModel(config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share)
 
 
 def _shares(source: TargetSource, share: Share) -> Iterator[tuple[str, Tensor]]:
     """One tensor at a time: a rank need not have room for the whole target."""
     shapes = {}
-    for name, whole in source.weights():
+    for name, whole in read_weights(source):
         shapes[name] = whole.to("meta")
         yield name, share.tensor(name, whole)
     check_target(source.config, shapes)
@@ -72,7 +90,7 @@ def _shares(source: TargetSource, share: Share) -> Iterator[tuple[str, Tensor]]:
 
 def load_embedding(source: TargetSource) -> Tensor:
     """The target's input embedding alone [vocab, hidden], for a drafter that shares it."""
-    for name, tensor in source.weights(frozenset({EMBED_TENSOR})):
+    for name, tensor in read_weights(source, frozenset({EMBED_TENSOR})):
         if name == EMBED_TENSOR:
             return tensor
     raise ModelConfigError(f"the target {source.name} has no tensor {EMBED_TENSOR}")
