@@ -12,15 +12,16 @@ from pathlib import Path
 
 import psutil
 
+from dspark.drafter_kinds.draft_model import ModelSpec
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.description import Description
 from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.files.source import TargetSource
-from dspark.models.packed import native_support
+from dspark.models.engines.decoders import parameters
+from dspark.models.engines.engine import ModelEngine
 
 LEAST = 2048
 """Memory never makes the default shorter than this."""
-_WEIGHT_BYTES = {"fp32": 4.0, "bf16": 2.0, "int8": 1.1, "int4": 0.6}
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +38,7 @@ class Context:
         return f"the context is {self.tokens:,} of the model's {self.own:,} tokens, {self.bound}"
 
 
-def check(wanted: int, config: DecoderConfig) -> None:
+def check(wanted: int, config: Description) -> None:
     """Raises ModelConfigError for a context that the target does not have."""
     if wanted > config.max_context:
         raise ModelConfigError(
@@ -46,58 +47,50 @@ def check(wanted: int, config: DecoderConfig) -> None:
 
 
 def of_target(
-    source: TargetSource,
+    target: ModelEngine,
     memory: float,
     *,
     slots: int,
-    device: str,
-    dtype: str,
-    quantization: str = "none",
-    kv_cache_dtype: str = "auto",
     kv_cache_tokens: int | None = None,
-    beside: Sequence[DecoderConfig] = (),
+    beside: Sequence[ModelEngine] = (),
     tap_bytes: int = 0,
     host_memory: float | None = None,
+    spare: int = 0,
 ) -> Context:
     """memory: bytes for the whole model and its cache, on all ranks together. beside: draft models that share them.
 
     tap_bytes: what a token's taps take of that memory, or of `host_memory` where the model is on a GPU.
+    spare: further slots, which no request gets.
     """
-    config = source.config
-    context, dtype = Context(config.max_context, config.max_context), _dtype_in_use(config, dtype)
+    own, models = target.description, (target, *beside)
+    context = Context(own.max_context, own.max_context)
     if kv_cache_tokens and kv_cache_tokens < context.tokens:
         context = Context(kv_cache_tokens, context.own, "which is what --kv-cache-tokens holds")
-    if width := _WEIGHT_BYTES.get(quantization) or _WEIGHT_BYTES.get(dtype):
-        weights = width * _parameters(config)
-    else:
-        weights = sum(tensor.data.nbytes for _, tensor in source.stored())
-    token_bytes = _token_bytes(config, dtype) // (2 if kv_cache_dtype == "int8" else 1)
-    weights += sum(_WEIGHT_BYTES.get(dtype, 2) * _parameters(model) for model in beside)
-    token_bytes += sum(_token_bytes(model, dtype) for model in beside)
+    token_bytes = sum(model.description.position_bytes for model in models)
     if host_memory is None:
         token_bytes += tap_bytes
-    elif tap_bytes:
+    else:
         context = _within(context, host_memory / 2, slots, tap_bytes)
-    share = _share(device, native_support.computes(config, device, dtype))
-    return _within(context, (memory - weights) * share, slots, token_bytes)
+    budget = (memory - sum(model.weight_bytes() for model in models)) * _share(target.options.device, own.cache_grows)
+    states = slots * sum(model.description.slot_bytes for model in models)
+    return _within(context, budget * slots / (slots + spare) - states, slots, token_bytes)
 
 
 def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -> Context:
     """For a worker; one that is given a length keeps it, as far as the drafter reaches."""
     if loading.length:
         return Context(min(loading.length, spec.max_context), spec.max_context)
-    context, dtype, sizes = Context(spec.max_context, spec.max_context), loading.dtype, kind.sizes(spec.location)
-    compiled = dtype.startswith("packed")
-    if isinstance(sizes, DecoderConfig):
-        dtype, compiled = _dtype_in_use(sizes, dtype), native_support.computes(sizes, loading.device, dtype)
+    slots, spare = loading.slots, int(loading.device != "cpu")  # a further slot takes the padding of its rounds
+    if isinstance(spec, ModelSpec):
+        return of_target(spec.engine(loading.options), memory, slots=slots, spare=spare)
+    context, sizes = Context(spec.max_context, spec.max_context), kind.sizes(spec.location)
     if spec.tail is not None:  # it keeps a window, and only its table of rotations grows with the context
         return _within(context, memory / 100, 1, 8 * sizes.head_dim)
     assert isinstance(sizes, DecoderConfig | DrafterConfig)  # every other network keeps a window
-    weights = _WEIGHT_BYTES.get(dtype, 2) * _parameters(sizes)
-    budget = (memory - weights) * _share(loading.device, compiled)
-    if loading.device != "cpu":  # a further slot takes the padding of its rounds
-        budget *= loading.slots / (loading.slots + 1)
-    return _within(context, budget, loading.slots, _token_bytes(sizes, dtype))
+    width = 4 if loading.dtype == "fp32" else 2
+    budget = (memory - width * parameters(sizes)) * _share(loading.device, loading.options.packed)
+    token_bytes = 2 * sizes.layers * sizes.kv_heads * sizes.head_dim * width
+    return _within(context, budget * slots / (slots + spare), slots, token_bytes)
 
 
 def free_memory(device: str, *, steady: bool = False) -> int:
@@ -122,12 +115,8 @@ def memory_limits(own: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys
     return limits
 
 
-def _dtype_in_use(config: DecoderConfig, dtype: str) -> str:
-    return "fp32" if dtype.startswith("packed") and native_support.obstacle(config) else dtype
-
-
 def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Context:
-    fitting = int(max(budget, 0)) // (slots * token_bytes)
+    fitting = int(max(budget, 0)) // (slots * token_bytes) if token_bytes else context.tokens
     if max(fitting, LEAST) >= context.tokens:
         return context
     # A power of two, so that a little more or less free memory at the next start changes nothing.
@@ -136,19 +125,9 @@ def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Co
     return Context(tokens, context.own, bound)
 
 
-def _share(device: str, compiled: bool) -> float:
+def _share(device: str, cache_grows: bool) -> float:
     """Of the memory beside the weights; the rest is for activations, a drafter and other programs.
 
-    The compiled pass takes its cache as requests grow. Torch takes all of it at once, from a host that has other uses.
+    A cache that does not grow takes all its memory at once, from a host that has other uses.
     """
-    return 0.25 if device == "cpu" and not compiled else 0.5
-
-
-def _token_bytes(sizes: DecoderConfig | DrafterConfig, dtype: str) -> int:
-    return 2 * sizes.layers * sizes.kv_heads * sizes.head_dim * (4 if dtype == "fp32" else 2)
-
-
-def _parameters(sizes: DecoderConfig | DrafterConfig) -> int:
-    layer = 2 * (sizes.heads + sizes.kv_heads) * sizes.head_dim + 3 * sizes.intermediate_size
-    tables = 1 if isinstance(sizes, DecoderConfig) and sizes.tied_embeddings else 2
-    return sizes.hidden_size * (sizes.layers * layer + tables * sizes.vocab_size)
+    return 0.25 if device == "cpu" and not cache_grows else 0.5

@@ -13,7 +13,7 @@ from dspark.drafter_kinds import deepseek_v4, draft_model
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.files import hub
-from dspark.models.outline import open_outline
+from dspark.models.outline import TargetOutline, open_outline
 from dspark.siblings import sibling_of
 from dspark.speculative import SHIPPED, SUFFIX, NoDrafterError, SpeculativeConfig, model_mark
 
@@ -25,16 +25,23 @@ class NoSiblingError(NoDrafterError):
 
 
 def usual_drafter(
-    target_name: str, option: str, say: Callable[[str], None] = lambda line: None, revision: str | None = None
+    target_name: str,
+    option: str,
+    say: Callable[[str], None] = lambda line: None,
+    revision: str | None = None,
+    outline: TargetOutline | None = None,
 ) -> str:
-    """The drafter for a worker; may download it. option: how to name another. Raises NoDrafterError."""
+    """The drafter for a worker; may download it. Raises NoDrafterError.
+
+    option: how to name another. outline: the target's, where the caller has opened it.
+    """
     if (own := deepseek_v4.inside(target_name, revision)) is not None:
         say(f"drafts come from the DSpark drafter in the target's checkpoint; choose otherwise with {option}")
         return own
-    if (shipped := SHIPPED.get(model_mark(target_name))) is not None:
+    target = outline or open_outline(target_name)
+    if (shipped := SHIPPED.get(model_mark(target))) is not None:
         say(f"drafts come from the DSpark drafter that ships for this target; choose otherwise with {option}")
         return str(shipped)
-    target = open_outline(target_name)
     if (sibling := sibling_of(target.config)) is None:
         raise NoDrafterError(
             f"no drafter ships for this target, and no small sibling is known: name a small model with its tokens, or "
@@ -55,11 +62,17 @@ def needs_worker(wanted: SpeculativeConfig, target_name: str) -> bool:
         return wanted.enabled and not wanted.copies_only
     if deepseek_v4.inside(target_name):
         return True
-    return sibling_of(open_outline(target_name).config) is not None or model_mark(target_name) in SHIPPED
+    target = open_outline(target_name)
+    return sibling_of(target.config) is not None or model_mark(target) in SHIPPED
 
 
 def choose(
-    wanted: SpeculativeConfig, target_name: str, say: Callable[[str], None], *, has_workers: bool = False
+    wanted: SpeculativeConfig,
+    target_name: str,
+    say: Callable[[str], None],
+    *,
+    has_workers: bool = False,
+    outline: TargetOutline | None = None,
 ) -> SpeculativeConfig:
     """The config with a model or a method filled in. One that names either, or is off, stays as it is.
 
@@ -68,7 +81,7 @@ def choose(
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted
     try:
-        return wanted.model_copy(update={"model": usual_drafter(target_name, _OTHERWISE, say)})
+        return wanted.model_copy(update={"model": usual_drafter(target_name, _OTHERWISE, say, outline=outline)})
     except NoSiblingError as error:
         say(f"warning: drafts are copied from each request's own text instead, because {error}")
     except NoDrafterError as error:

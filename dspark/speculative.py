@@ -23,7 +23,7 @@ from dspark.drafter_kinds.kind import DrafterSpec
 from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.files.stored_tensor import as_floats
-from dspark.models.outline import open_outline
+from dspark.models.outline import TargetOutline, open_outline
 from dspark_proto import SupportPolicy
 from dspark_proto.limits import DEPTH_MAX
 
@@ -195,11 +195,12 @@ def parse(text: str) -> SpeculativeConfig:
         raise ModelConfigError(f"--speculative-config: {field}: {reason}") from None
 
 
-def model_mark(target_name: str) -> str:
+def model_mark(target: TargetOutline | str) -> str:
     """SHA-256 of the weights of a target's last norm in fp32. Training changes them; converters and quantisers keep
     them, so a directory and every GGUF made from it have one mark, whatever they are called.
     """
-    norms = open_outline(target_name).stored(frozenset({"model.norm.weight"}))
+    outline = open_outline(target) if isinstance(target, str) else target
+    norms = outline.stored(frozenset({"model.norm.weight"}))
     return hashlib.sha256(b"".join(as_floats(norm).tobytes() for _, norm in norms)).hexdigest()
 
 

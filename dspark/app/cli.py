@@ -34,7 +34,7 @@ from dspark.app.commands import (
     training,
     wire,
 )
-from dspark.app.options import DEFAULT_URL, Json, known_device
+from dspark.app.options import DEFAULT_URL, Engine, Json, known_device
 from dspark.app.wrong_usage import ConformanceGroup
 
 app = typer.Typer(
@@ -135,23 +135,26 @@ def doctor(
     model: Annotated[
         str | None,
         typer.Argument(
-            help="Check this model's files against their digests, instead of checking the machine.", show_default=False
+            help="Check this model's files against their digests and say which engine serves it, instead of checking "
+            "the machine.",
+            show_default=False,
         ),
     ] = None,
     device: Annotated[
         str, typer.Option(callback=known_device, help="'cuda' also checks the GPU's results against the CPU's.")
     ] = "cpu",
+    engine: Engine = "auto",
     as_json: Json = False,
 ) -> None:
     """Show what this machine has, what dspark will choose on it, and what will not work."""
     from dspark.app import doctor as checks
 
     if model is None:
-        report, as_text = checks.examine(device), checks.as_text
+        report, as_text = checks.examine(device, engine), checks.as_text
     else:
         from dspark.app import model_doctor
 
-        report, as_text = model_doctor.examine(model), model_doctor.as_text
+        report, as_text = model_doctor.examine(model, device, engine), model_doctor.as_text
     typer.echo(checks.as_json(report) if as_json else as_text(report))
     raise typer.Exit(0 if report.usable else 1)
 

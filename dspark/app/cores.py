@@ -104,12 +104,12 @@ def fast_bf16() -> bool:
     return bool(cpu_flags() & {"avx512_bf16", "amx_bf16", "bf16"})
 
 
-def choose_dtype(name: str, device: str) -> str:
-    """`auto` becomes bf16 on CUDA. On CPUs the weights stay packed where the compiled pass is there; without it, bf16
-    is taken where it is native, else fp32.
+def choose_dtype(name: str, device: str, engine: str = "auto") -> str:
+    """`auto` becomes bf16 on CUDA. On CPUs the weights stay packed where the compiled pass is there; without it or
+    on torch, bf16 is taken where it is native, else fp32.
     """
     if name != "auto":
         return name
-    if device == "cpu" and step_library.library() is not None:
+    if device == "cpu" and engine != "torch" and step_library.library() is not None:
         return "packed"
     return "bf16" if device.startswith("cuda") or fast_bf16() else "fp32"

@@ -39,7 +39,7 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
         roles.say(f"warning: serving the smaller --target embedded instead of {error}")
         return embedded, http
     packed = cores.choose_dtype(machine.dtype, machine.device).startswith("packed") and step_library.library()
-    if packed and not is_given("quantization"):
+    if packed and machine.engine in ("auto", "packed") and not is_given("quantization"):
         machine = replace(machine, quantization="int8")
     if not is_given("generation_config"):
         http = replace(http, generation_config=str(DEFAULT_DRAFTER))  # the hub's file leaves the temperature at 1

@@ -16,6 +16,8 @@ from dataclasses import asdict, dataclass, field
 from dspark import __version__, native
 from dspark.app import cores
 from dspark.errors import UserError
+from dspark.models.engines import register
+from dspark.models.engines.engine import AUTO, Options
 from dspark_proto.native import codec
 
 _PACKAGES = {
@@ -40,7 +42,7 @@ class Report:
     usable: bool = True
 
 
-def examine(device: str = "cpu") -> Report:
+def examine(device: str = "cpu", engine: str = AUTO) -> Report:
     """Look at the machine; takes a second or two, loads no model. A GPU is checked with tiny ones, within a minute."""
     chosen = cores.choose()
     cores.prepare(chosen)
@@ -68,11 +70,21 @@ def examine(device: str = "cpu") -> Report:
         "cores_shared_by_worker_and_verifier": list(chosen.cores),
         "pinning": "none: worker and verifier alternate on the same cores",
         "waiting": "passive (OMP_WAIT_POLICY=PASSIVE): no role spins while the other works",
-        "dtype": cores.choose_dtype("auto", device),
+        "dtype": cores.choose_dtype("auto", device, engine),
         "transport": "zmq",
         "wire_codec": "python" if codec is None else "native",
     }
+    try:
+        report.choices["engines_in_order"] = register.candidates(engine_options(device, engine))
+    except UserError as error:
+        report.findings.append(str(error))
+        report.usable = False
     return report
+
+
+def engine_options(device: str, engine: str) -> Options:
+    """Those of a `dspark serve` that is given no others."""
+    return Options(engine, device, cores.choose_dtype("auto", device, engine))
 
 
 def _memory_gib() -> float:

@@ -20,6 +20,7 @@ from dspark.errors import GroupBrokenError, UserError
 
 if TYPE_CHECKING:
     from dspark.app.rank_process import RankProcess
+    from dspark.models.engines.engine import ModelEngine
     from dspark_spark.build import Spark
     from dspark_spark.http.stand_in import StandIn
     from dspark_workers.server import WorkerSettings
@@ -70,12 +71,15 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         roles.run_worker(settings)
         return
     from dspark import context_length
+    from dspark.drafter_kinds.draft_model import ModelSpec
     from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
     from dspark.identity import tokenizer_hash
     from dspark.models.shares import check_ranks
     from dspark_workers.server import find_drafter, follow
 
     source, kind, spec, loading = find_drafter(settings)
+    if isinstance(spec, ModelSpec):
+        spec.engine(replace(loading.options, ranks=place.size))  # raises where no engine lets ranks share it
     sizes, identity = kind.sizes(spec.location), spec.compatibility(source, tokenizer_hash(source.tokenizer()))
     check_ranks(sizes, place.size)
     if not machine.max_context:  # nodes that choose for themselves must come to the same
@@ -87,6 +91,7 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         "--target (digest of its weights)": identity.target_identity,
         "--drafter (digest of its weights)": weights or identity.draft_identity,
         "--drafter (digest of its config)": _digest(sizes),
+        "--engine": machine.engine,
         "--max-context": str(machine.max_context),
         "--draft-block-size": str(loading.block_size),
     }
@@ -97,15 +102,12 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         (follow if place.rank else roles.run_worker)(replace(settings, group=group))
 
 
-def _spark_process(place: Place, machine: Machine, secret_file: Path | None) -> RankProcess:
-    from dspark.models.files.source import open_target
-    from dspark.models.shares import check_ranks
-
-    source = open_target(machine.target, machine.digest_whole_files)
-    check_ranks(source.config, place.size)
+def _spark_process(place: Place, machine: Machine, engine: ModelEngine, secret_file: Path | None) -> RankProcess:
+    source = engine.source
     facts = {
         "--target (digest of its weights)": source.identity(),
         "--target (digest of its config)": _digest(source.config),
+        "--engine": engine.name,
         "--quantization": machine.quantization,
         "--kv-cache-dtype": machine.kv_cache_dtype,
         "--tp-sampler": place.options.tp_sampler.value,
@@ -116,15 +118,17 @@ def _spark_process(place: Place, machine: Machine, secret_file: Path | None) -> 
 def follow_spark(place: Place, machine: Machine, secret_file: Path | None) -> None:
     """Be a rank above 0 until rank 0 stops. Raises GroupBrokenError."""
     machine = roles.prepare(place.share_of(machine))
-    from dspark_spark.build import SparkSettings, follow
+    from dspark_spark.ranks import group_target
 
-    with _spark_process(place, machine, secret_file).joined() as group:
-        follow(binding.fill(SparkSettings, machine, place.options), group)
+    engine = roles.open_engine(machine, place.size)
+    with _spark_process(place, machine, engine, secret_file).joined() as group:
+        group_target.follow(group, engine.source.config, place.options.tp_sampler, engine.load)
 
 
 def serve(
     place: Place,
     machine: Machine,
+    engine: ModelEngine,
     secret_file: Path | None,
     endpoint: roles.Endpoint,
     load: Callable[..., Spark],
@@ -153,7 +157,7 @@ def serve(
 
     while True:
         try:
-            _serve_epoch(_spark_process(place, machine, secret_file), endpoint, load, serve_clients, stand_in)
+            _serve_epoch(_spark_process(place, machine, engine, secret_file), endpoint, load, serve_clients, stand_in)
             return
         except GroupBrokenError as error:
             if not (has_served and stand_in.is_serving):  # what ended a first start would end the next one too

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dspark.app.doctor import Report
+from dspark.app.doctor import Report, engine_options
 from dspark.errors import UserError
 from dspark.models.config import read_json
+from dspark.models.engines import register
+from dspark.models.engines.engine import AUTO, Options
 from dspark.models.files import cache_digests, hub, safetensors_file
-from dspark.models.files.gguf_source import GgufFile, embedded_gguf
-from dspark.models.files.source import EMBEDDED
+from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.gguf_source import embedded_gguf
+from dspark.models.files.source import EMBEDDED, open_target
 from dspark.models.files.weight_files import gguf_files, listed_weights
 from dspark.models.files.zeroed import zeroed
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config
 
+_EDITED = "its digest is not the hub's, but it parses, so it counts as edited and is used as it is"
 
-def examine(model: str) -> Report:
+
+def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
     """`facts` has a verdict for each file. Nothing is downloaded. Raises UserError for a model that is not here."""
     path = embedded_gguf() if model == EMBEDDED else Path(model).expanduser()
     is_cached = not path.exists()
@@ -30,6 +35,10 @@ def examine(model: str) -> Report:
     folder = path if path.is_dir() else path.parent
     for file in _files(path):
         problem, has_digest = _problem(file), cache_digests.recorded_digest(file) is not None
+        if problem == _EDITED:
+            report.facts[str(file.relative_to(folder))] = "EDITED"
+            report.findings.append(f"{file}: {problem}: `hf download --force-download` brings back the original")
+            continue
         whole = "its digest matches" if has_digest else "readable; no digest is known"
         report.facts[str(file.relative_to(folder))] = "DAMAGED" if problem else whole
         if problem:
@@ -37,12 +46,28 @@ def examine(model: str) -> Report:
     report.usable = not report.findings
     if report.usable and (folder / "tokenizer.json").is_file() and not chat_template(folder, tokenizer_config(folder)):
         report.findings.append("it has no chat template: a chat model lacks its tokenizer_config.json")
+    if report.usable:
+        _ask_engines(report, path, engine_options(device, engine))
     return report
 
 
+def _ask_engines(report: Report, path: Path, options: Options) -> None:
+    """Sound files may be a drafter, or a target for vLLM: a refusal is a finding only if the engine was named."""
+    if path.is_dir() and not (path / "config.json").is_file():
+        path = min(path.rglob("*.gguf"), default=path)  # a snapshot of a repository of GGUFs
+    try:
+        report.choices["engine"] = register.choose(open_target(str(path)), options).name
+    except UserError as error:
+        report.choices["engine"] = f"none serves it as a target: {error}"
+        if options.engine != AUTO:
+            report.findings.append(str(error))
+            report.usable = False
+
+
 def as_text(report: Report) -> str:
-    width = max(map(len, report.facts), default=0)
-    lines = [f"{name:{width}}  {verdict}" for name, verdict in report.facts.items()]
+    verdicts = report.facts | report.choices
+    width = max(map(len, verdicts), default=0)
+    lines = [f"{name:{width}}  {verdict}" for name, verdict in verdicts.items()]
     return "\n".join(
         [*lines, "findings" if report.findings else "findings: none", *(f"  - {f}" for f in report.findings)]
     )
@@ -65,6 +90,8 @@ def _problem(file: Path) -> str | None:
         return "it is missing"
     if digest := cache_digests.recorded_digest(file):
         is_whole = cache_digests.matches(file, digest)
+        if not is_whole and cache_digests.is_edited(file):
+            return _EDITED  # a note of damage would make the next start replace somebody's work
         if blob := cache_digests.blob_of(file):
             cache_digests.remember(blob, is_whole)
         return None if is_whole else "its digest is not the hub's"
@@ -75,7 +102,8 @@ def _problem(file: Path) -> str | None:
             empty = zeroed((name, one.data) for name, one in tensors if len(one.shape) > 1 and one.data.size)
             return f"{empty[0]} is all zeros" if empty else None
         if file.suffix == ".gguf" and gguf_files(file.name)[0] == file.name:
-            empty = zeroed((name, one.data) for name, one in GgufFile(file).stored())
+            opened = GgufContainer(file)
+            empty = zeroed((name, opened.stored(name).data) for name in opened.tensors)
             return f"{empty[0]} is all zeros" if empty else None
         if file.name == "tokenizer.json":
             stored_tokenizer(file.parent)

@@ -7,6 +7,9 @@ from typing import Annotated
 
 import typer
 
+from dspark.models.engines.engine import AUTO
+from dspark.models.engines.register import ENGINES
+
 DEFAULT_SPECULATIVE = "{}"
 DEFAULT_URL = "http://127.0.0.1:8000"
 LONGEST_CONTEXT = 1 << 24
@@ -17,6 +20,12 @@ _OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": 
 def known_device(value: str) -> str:
     if value != "cpu" and not value.startswith("cuda"):
         raise typer.BadParameter("use 'cpu' or 'cuda'")
+    return value
+
+
+def _engine(value: str) -> str:
+    if value != AUTO and value not in ENGINES:
+        raise typer.BadParameter(f"use {' or '.join(map(repr, (AUTO, *ENGINES)))}")
     return value
 
 
@@ -64,6 +73,14 @@ Target = Annotated[
 ]
 Device = Annotated[
     str, typer.Option(callback=known_device, help="Where to compute: 'cpu', 'cuda', or one GPU such as 'cuda:1'.")
+]
+Engine = Annotated[
+    str,
+    typer.Option(
+        callback=_engine,
+        help=f"What computes the target and a draft model: {' or '.join(map(repr, ENGINES))}. 'auto' takes the first "
+        "of them that can.",
+    ),
 ]
 Dtype = Annotated[
     str,

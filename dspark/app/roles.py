@@ -25,12 +25,14 @@ from dspark.app import binding, cores, interrupts, local_worker, ports
 from dspark.app.options import DEFAULT_URL
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerHttp
 from dspark.errors import UserError
+from dspark.models.engines import register
+from dspark.models.engines.engine import PACKED, ModelEngine, Options
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.app.placement import Place
-    from dspark.models.config import DecoderConfig
+    from dspark.pair import Pair
     from dspark.speculative import ResolvedDrafter
     from dspark_proto.transports import Security, TlsFiles
     from dspark_spark.build import Spark
@@ -93,11 +95,11 @@ def prepare(machine: Machine) -> Machine:
     """Choose dtype and threads and set up this process for them. Before torch is imported."""
     chosen = cores.choose(machine.threads)
     cores.prepare(chosen)
-    if machine.device != "cpu":
-        from dspark.models.serving import check_options
-
-        check_options(machine.device, machine.dtype, machine.quantization, machine.kv_cache_dtype)
-    return replace(machine, dtype=cores.choose_dtype(machine.dtype, machine.device), threads=chosen.threads)
+    machine = replace(
+        machine, dtype=cores.choose_dtype(machine.dtype, machine.device, machine.engine), threads=chosen.threads
+    )
+    register.candidates(binding.fill(Options, machine))  # options that exclude each other show before any download
+    return machine
 
 
 def check_device(device: str) -> None:
@@ -113,34 +115,50 @@ def check_device(device: str) -> None:
         raise UserError(f"--device {device}: {reason}: use --device cpu, or a torch build that has it") from None
 
 
-def with_context(machine: Machine, place: Place | None = None, speculative: str = "", workers: int = 0) -> Machine:
-    """A prepared machine with its context chosen, if nobody has. Says what it is; raises UserError for a wrong one.
-
-    speculative: empty without a drafter. workers: how many will run it on the same device, with the same context.
-    """
-    from dspark import context_length
+def open_engine(machine: Machine, ranks: int = 1) -> ModelEngine:
+    """Open the target of a prepared machine, and choose its engine. May download; raises UserError."""
     from dspark.models.files.source import open_target
 
-    source = open_target(machine.target)
-    context_length.check(machine.max_context, source.config)
-    context = context_length.Context(machine.max_context, source.config.max_context)
+    source = open_target(machine.target, machine.digest_whole_files)
+    return register.choose(source, binding.fill(Options, machine, ranks=ranks, role="verifier"))
+
+
+def open_pair(
+    machine: Machine, speculative: str, log: Callable[[str], None] = say, *, ranks: int = 1, has_workers: bool = False
+) -> Pair:
+    """`open_engine`, and the drafter that a --speculative-config names or leaves open."""
+    from dspark.pair import find_pair
+    from dspark.speculative import parse
+
+    wanted = parse(speculative)
+    return find_pair(machine.target, open_engine(machine, ranks), wanted, log, has_workers=has_workers)
+
+
+def with_context(machine: Machine, pair: Pair, place: Place | None = None, workers: int = 0) -> Machine:
+    """A prepared machine with its context chosen, if nobody has. Says what it is; raises UserError for a wrong one.
+
+    workers: how many will run the drafter on the same device, with the same context.
+    """
+    from dspark import context_length
+
+    own = pair.engine.description
+    context_length.check(machine.max_context, own)
+    context = context_length.Context(machine.max_context, own.max_context)
     if not machine.max_context:
         check_device(machine.device)
         memories = place.memories(machine.device) if place else 1
-        models, tap_bytes = _drafter_memory(machine.target, speculative, workers)
-        tap_bytes *= 1 + machine.enable_prefix_caching  # as many again are kept of requests that have ended
+        model = _draft_model(machine, pair.drafter) if workers else None
+        tap_bytes = 2 * pair.drafter.config.tap_width if pair.drafter else 0
+        if machine.enable_prefix_caching and own.copies_prefixes:
+            tap_bytes *= 2  # as many again are kept of requests that have ended
         on_cpu = machine.device == "cpu"
         context = context_length.of_target(
-            source,
+            pair.engine,
             context_length.free_memory(machine.device) * memories,
             slots=machine.slots,
-            device=machine.device,
-            dtype=machine.dtype,
-            quantization=machine.quantization,
-            kv_cache_dtype=machine.kv_cache_dtype,
             kv_cache_tokens=machine.kv_cache_tokens,
             # Workers and taps are not split: the one rank beside them must have room for all of them.
-            beside=models * memories,
+            beside=[model] * workers * memories if model else [],
             tap_bytes=tap_bytes * memories if on_cpu else tap_bytes,
             host_memory=None if on_cpu else context_length.free_memory("cpu"),
         )
@@ -148,20 +166,21 @@ def with_context(machine: Machine, place: Place | None = None, speculative: str 
     return replace(machine, max_context=context.tokens)
 
 
-def _drafter_memory(target: str, speculative: str, workers: int) -> tuple[list[DecoderConfig], int]:
-    """Each worker's draft model, whose cache may be nearly as large as the target's; the bytes of a token's taps."""
-    from dspark.drafter_kinds.register import kind_of
-    from dspark.models.config import DecoderConfig
-    from dspark.speculative import NoDrafterError
+def _draft_model(machine: Machine, drafter: ResolvedDrafter | None) -> ModelEngine | None:
+    """The engine that a worker of this machine takes for a draft model; None for other drafters. Raises UserError."""
+    from dspark.drafter_kinds.draft_model import ModelSpec
 
-    try:
-        resolved = resolve_drafter(target, speculative) if speculative else None
-    except NoDrafterError:
-        resolved = None
-    if resolved is None or resolved.config.tap_width or not workers:
-        return [], 2 * resolved.config.tap_width if resolved else 0
-    sizes = kind_of(str(resolved.directory)).sizes(resolved.directory)
-    return [sizes] * workers if isinstance(sizes, DecoderConfig) else [], 0
+    spec = drafter and drafter.config
+    return spec.engine(binding.fill(Options, machine)) if isinstance(spec, ModelSpec) else None
+
+
+def announce_loading(machine: Machine, engine: ModelEngine) -> None:
+    """Say what will compute the target, and how."""
+    how = f"engine {engine.name}, {engine.dtype}, {machine.device}, {machine.threads} threads"
+    how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
+    say(f"loading the target {machine.target!r} ({how})")
+    if machine.enable_prefix_caching and not engine.description.copies_prefixes:
+        say(f"no prefix is cached, since the engine {engine.name} cannot copy one of this target")
 
 
 def mention_gpu(machine: Machine) -> None:
@@ -211,23 +230,9 @@ def sampling_defaults(target: str, generation_config: str, override: str) -> Sam
     return chosen
 
 
-def choose_drafter(target: str, speculative: str, log: Callable[[str], None] = say, has_workers: bool = False) -> str:
-    """A --speculative-config that leaves the choice open, with the choice made and said. May download."""
-    from dspark import drafter_choice
-    from dspark.speculative import parse
-
-    return drafter_choice.choose(parse(speculative), target, log, has_workers=has_workers).model_dump_json(
-        exclude_none=True
-    )
-
-
 def resolve_drafter(target: str, speculative: str) -> ResolvedDrafter | None:
     """The drafter that a --speculative-config names, checked against the target; None where no worker is needed."""
-    from dspark import speculative as speculation
-    from dspark.models.files.source import open_target
-
-    config = speculation.parse(choose_drafter(target, speculative, lambda line: None))
-    return speculation.resolve(config, target, open_target(target).config) if config.enabled else None
+    return open_pair(Machine(target, dtype=PACKED), speculative, lambda line: None).drafter
 
 
 @contextmanager
@@ -235,14 +240,15 @@ def one_local_worker(
     machine: Machine, speculative: str, *, restart: bool, log: Callable[[str], None] = say, copy: bool = True
 ) -> Iterator[local_worker.LocalWorker | None]:
     """A worker process for the block's duration; None when speculation is off."""
-    with local_workers(machine, speculative, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
+    pair = open_pair(machine, speculative, log)
+    with local_workers(machine, pair, 1, Drafting(copy=copy), restart=restart, log=log) as workers:
         yield workers[0] if workers else None
 
 
 @contextmanager
 def local_workers(
     machine: Machine,
-    speculative: str,
+    pair: Pair,
     count: int,
     drafting: Drafting | None = None,
     *,
@@ -255,21 +261,18 @@ def local_workers(
     scheme: TCP by default, so that a benchmark can put a relay in between.
     """
     from dspark.drafter_kinds.register import kind_of
-    from dspark.speculative import NoDrafterError, parse
 
     check_device(machine.device)
-    try:
-        resolved = resolve_drafter(machine.target, speculative)
-        reason = "speculation is off (num_speculative_tokens 0): no drafter is loaded"
-        if parse(speculative).enabled:
-            reason = "copies need no drafter: no worker is started"
-    except NoDrafterError as error:
-        resolved, reason = None, f"warning: the target runs alone, because {error}"
-    if resolved is None:
-        log(reason)
+    if (resolved := pair.drafter) is None:
+        if not pair.speculative.enabled:
+            log("speculation is off (num_speculative_tokens 0): no drafter is loaded")
+        elif pair.speculative.copies_only:
+            log("copies need no drafter: no worker is started")
         yield []
         return
-    kind_of(str(resolved.directory)).sizes(resolved.directory)  # raises for a drafter that no worker of ours can load
+    # Both raise for a drafter that no worker of ours can load.
+    if _draft_model(machine, resolved) is None:
+        kind_of(str(resolved.directory)).sizes(resolved.directory)
     drafting = drafting or Drafting()
     if resolved.config.tap_width and resolved.depth > resolved.config.usual_depth:
         drafting = replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
@@ -385,20 +388,22 @@ def run_worker(settings: WorkerSettings) -> None:
     serve(settings, lambda endpoint: say(f"{local_worker.READY_PREFIX}{endpoint}"))
 
 
-def load_spark(machine: Machine, decoding: Decoding, link: Link | None = None, **others: object) -> Spark:
+def load_spark(
+    machine: Machine, decoding: Decoding, link: Link | None = None, pair: Pair | None = None, **others: object
+) -> Spark:
     """Load the target and connect the workers (each comes up by itself once it answers).
 
-    others: further fields of `SparkSettings`, such as `worker` or `workers_file`.
+    pair: where the caller has opened it. others: further fields of `SparkSettings`, such as `worker` or `workers_file`.
     """
-    check_device(machine.device)
-    machine = machine if machine.max_context else with_context(machine, speculative=decoding.speculative)
-    from dspark import speculative
     from dspark_spark.build import SparkSettings, build
     from dspark_spark.engine.engine import EngineSettings
 
+    check_device(machine.device)
+    has_workers = bool(others.get("worker") or others.get("workers_file"))
+    pair = pair or open_pair(machine, decoding.speculative, lambda line: None, has_workers=has_workers)
+    machine = machine if machine.max_context else with_context(machine, pair)
     others["engine"] = binding.fill(EngineSettings, machine, decoding, request_groups=decoding.request_groups.number)
-    others["speculative"] = speculative.parse(choose_drafter(machine.target, decoding.speculative, lambda line: None))
-    return build(binding.fill(SparkSettings, machine, decoding, link or Link(), **others))
+    return build(pair, binding.fill(SparkSettings, decoding, link or Link(), **others))
 
 
 def build_spark(
@@ -406,7 +411,7 @@ def build_spark(
 ) -> Spark:
     """`load_spark` at a fixed depth, as proofs and benchmarks need it."""
     decoding = Decoding(speculative, deadline_ms, adaptive_depth=False)
-    return load_spark(machine, decoding, Link(), worker=worker, **others)
+    return load_spark(machine, decoding, Link(), None, worker=worker, **others)
 
 
 def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:

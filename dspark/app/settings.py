@@ -23,7 +23,7 @@ from dspark.errors import UserError
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """For every role on one machine: `SparkSettings`, `EngineSettings`, `WorkerSettings`, and the workers of `serve`.
+    """For every role on one machine: the engines' `Options`, `EngineSettings`, `WorkerSettings` and local workers.
 
     `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.with_context` a context of 0.
     """
@@ -44,6 +44,7 @@ class Machine:
     max_context: options.ServedContext = 0
     quantization: options.Quantization = "none"
     kv_cache_dtype: options.KvCacheDtype = "auto"
+    engine: options.Engine = "auto"
     digest_whole_files: Annotated[
         bool,
         Option(

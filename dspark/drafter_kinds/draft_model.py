@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
@@ -16,14 +16,13 @@ from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.drafter_kinds.small_model.contexts import Model, ModelContexts
 from dspark.drafter_kinds.small_model.drafter import ModelDrafter
 from dspark.drafter_kinds.small_model.sharded import ShardedModel
-from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafters.drafter_layouts import LAYOUTS
+from dspark.models.engines import register
+from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.files.model_files import described
 from dspark.models.files.source import EMBEDDED, TargetSource, open_target
 from dspark.models.outline import TargetOutline
-from dspark.models.packed import native_support, quantize
-from dspark.models.serving import PACKED, PACKED16, load_for_serving
 from dspark.models.shares import Share
 from dspark_proto import Compatibility, Dtype
 
@@ -40,12 +39,13 @@ _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """A `DrafterSpec`."""
+    """A `DrafterSpec`. drafted: how many of the first ids both models have."""
 
     location: Path
     source: TargetSource
     vocab_size: int
     max_context: int
+    drafted: int = 0
     target_layer_ids: tuple[int, ...] = ()
     tap_width: int = 0
     max_depth: int = MAX_DEPTH
@@ -55,13 +55,13 @@ class ModelSpec:
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         with _as_drafter(self.location):
-            own = self.source.tokenizer()
+            own = register.read_tokenizer(self.source)
         if identity.tokenizer_hash(own) != tokenizer_hash:
             self._check_tokens(own.pieces, target)
         self.source.digest_whole_files = target.digest_whole_files
         return Compatibility(
             vocab_size=self.vocab_size,
-            token_map_hash=identity.token_map_hash(np.arange(min(self.vocab_size, self.source.config.vocab_size))),
+            token_map_hash=identity.token_map_hash(np.arange(self.drafted)),
             draft_identity=self.source.identity(),
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
@@ -69,6 +69,10 @@ class ModelSpec:
             tap_dtype=Dtype.BF16,
             tap_width=0,
         )
+
+    def engine(self, options: Options) -> ModelEngine:
+        """The one that a worker with these options takes. Raises ModelConfigError."""
+        return _engine(self.source, options)
 
     def _check_tokens(self, own: list[bytes], target: TargetOutline) -> None:
         """Sizes of one family pad their vocabularies differently, and later releases add a few tokens at the end."""
@@ -88,7 +92,7 @@ def claims(where: str) -> bool:
         return True
     try:
         raw = described(where)
-        families.of_directory(raw)
+        register.check_config(raw)
     except ModelConfigError:
         return False
     return not LAYOUTS.keys() & raw.keys()
@@ -97,21 +101,26 @@ def claims(where: str) -> bool:
 def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
     with _as_drafter(where):
         source = open_target(where)
-        return ModelSpec(Path(where), source, target.vocab_size, source.config.max_context)
+        own = register.choose(source, Options()).description
+    return ModelSpec(Path(where), source, target.vocab_size, own.max_context, min(own.vocab_size, target.vocab_size))
 
 
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
-    source = open_target(str(location))
-    vocab_size, room = source.config.vocab_size, _room(source, loading)
+    engine = _engine(open_target(str(location)), loading.options)
+    own, room = engine.description, _room(engine, loading)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
-    model, drafted = _model(source, loading), min(vocab_size, target.config.vocab_size)
+    model, drafted = _model(engine, loading), min(own.vocab_size, target.config.vocab_size)
     if loading.group is not None:
-        model = ShardedModel(loading.group, model, vocab_size)
-    elif loading.device != "cpu" and not loading.work_ahead:  # working ahead needs each pass's logits on the host
+        model = ShardedModel(loading.group, model, own.vocab_size)
+    elif engine.name == "torch" and loading.device != "cpu" and not loading.work_ahead:
+        # Working ahead needs each pass's logits on the host.
         from dspark.drafter_kinds.on_device.model_drafter import DeviceModelDrafter
 
         return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, room, stop_below, MAX_DEPTH)
-    return ModelDrafter(ModelContexts(model, loading.slots, room), vocab_size, drafted, stop_below)
+    contexts = ModelContexts(model, loading.slots, room, rollback=own.rollback, copies_prefixes=own.copies_prefixes)
+    drafter = ModelDrafter(contexts, own.vocab_size, drafted, stop_below)
+    drafter.works_ahead = own.rollback is None  # a wrong guess is taken back together with the round before it
+    return drafter
 
 
 def sizes(location: Path) -> DecoderConfig:
@@ -120,29 +129,24 @@ def sizes(location: Path) -> DecoderConfig:
 
 def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
     assert loading.group is not None
-    source = open_target(str(location))
-    ShardedModel(loading.group, _model(source, loading), source.config.vocab_size).follow()
+    engine = _engine(open_target(str(location)), loading.options)
+    ShardedModel(loading.group, _model(engine, loading), engine.description.vocab_size).follow()
 
 
-def _room(source: TargetSource, loading: Loading) -> int:
+def _engine(source: TargetSource, options: Options) -> ModelEngine:
+    """`--quantization` and `--kv-cache-dtype` are the target's."""
+    with _as_drafter(source.path):
+        return register.choose(source, replace(options, quantization="none", kv_cache_dtype="auto", role="draft model"))
+
+
+def _room(engine: ModelEngine, loading: Loading) -> int:
     """Positions of a slot: its context, a round, and the round after a guess at the outcome."""
-    return min(loading.length + 2 * (MAX_DEPTH + 1), source.config.max_context)
+    return min(loading.length + 2 * (MAX_DEPTH + 1), engine.description.max_context)
 
 
-def _model(source: TargetSource, loading: Loading) -> Model:
-    """This rank's part. Packed, floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
-    room = _room(source, loading)
-    packs = loading.dtype in (PACKED, PACKED16) and native_support.obstacle(source.config) is None
-    in_bytes = packs and all(quantize.in_floats(tensor) for _, tensor in source.stored())
-    return load_for_serving(
-        source,
-        device=loading.device,
-        dtype=loading.dtype,
-        quantization="int8" if in_bytes else quantize.NONE,
-        max_positions=room,
-        threads=loading.threads,
-        share=Share.of(source.config, loading.group) if loading.group else None,
-    )[0]
+def _model(engine: ModelEngine, loading: Loading) -> Model:
+    """This rank's part."""
+    return engine.load(_room(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None)
 
 
 @contextmanager

@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
+from dspark.models.engines.engine import AUTO, Options
 from dspark.models.outline import TargetOutline
 from dspark.models.segments import Logits, Taps
 from dspark.models.shares import Shareable
@@ -249,6 +250,13 @@ class Loading:
     stop_below: float | None = None
     block_size: int | None = None
     work_ahead: bool = False
+    engine: str = AUTO
+
+    @property
+    def options(self) -> Options:
+        """For the engine of a draft model."""
+        ranks = self.group.size if self.group else 1
+        return Options(self.engine, self.device, self.dtype, threads=self.threads, ranks=ranks)
 
 
 class Kind(Protocol):

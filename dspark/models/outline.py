@@ -18,10 +18,11 @@ from typing import Any, Protocol
 
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, read_json
 from dspark.models.deepseek_v4.config import has_drafter
+from dspark.models.engines.register import read_tokenizer
 from dspark.models.files import safetensors_file
 from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
 from dspark.models.files.safetensors_file import RawTensor
-from dspark.models.files.source import EMBEDDED, open_target
+from dspark.models.files.source import EMBEDDED, GgufSource, TargetSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE
 from dspark.models.text.tokenizer import ChatTokenizer
@@ -60,6 +61,27 @@ class TargetOutline(Protocol):
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]: ...
 
     def identity(self) -> str: ...
+
+
+class SourceOutline:
+    """Of a target whose files are open already. Its tokenizer is read once, and may be an engine's."""
+
+    def __init__(self, source: TargetSource, config: TargetSizes) -> None:
+        self.name, self.digest_whole_files, self.config = source.name, source.digest_whole_files, config
+        self._source = source
+        self._tokenizer: ChatTokenizer | None = None
+
+    def tokenizer(self) -> ChatTokenizer:
+        self._tokenizer = self._tokenizer or read_tokenizer(self._source)
+        return self._tokenizer
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        if isinstance(self._source, GgufSource):
+            return self._source.file.outside_layers(only)
+        return DirectoryOutline(self.name, ModelFiles(self._source.path)).stored(only)
+
+    def identity(self) -> str:
+        return self._source.identity()
 
 
 @dataclass
@@ -157,5 +179,7 @@ def open_outline(where: str, digest_whole_files: bool = False, revision: str | N
     """Takes the names that `open_target` takes. revision: of a model on the hub. Raises ModelConfigError."""
     files = None if where == EMBEDDED else find_files(where, revision)
     if files is None:
-        return open_target(where, digest_whole_files)
+        source = open_target(where, digest_whole_files)
+        assert isinstance(source, GgufSource)
+        return SourceOutline(source, source.file.sizes())
     return DirectoryOutline(files.repository or files.directory.resolve().name.lower(), files, digest_whole_files)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark.models.config import DecoderConfig
+from dspark.models.description import Description
 
 Logits: TypeAlias = NDArray[np.float32]
 Taps: TypeAlias = NDArray[np.uint16]
@@ -71,13 +71,9 @@ class DeviceLogits(ABC):
 
 
 class Target(Protocol):
-    """What the engine needs of a loaded target. A cache belongs to the model that made it.
+    """A loaded target or draft model. A cache belongs to the model that made it."""
 
-    cut_invariant: the bits of a row do not depend on how the tokens before it were cut into segments.
-    """
-
-    config: DecoderConfig
-    cut_invariant: bool
+    description: Description
 
     def new_cache(self, slots: int, length: int) -> Any: ...
 

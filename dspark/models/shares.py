@@ -86,6 +86,20 @@ def _heads(config: DecoderConfig | DrafterConfig, rank: int, size: int) -> tuple
     return range(head * group + queries.start, head * group + queries.stop), range(head, head + 1)
 
 
+def _all_bounds(config: DecoderConfig | DrafterConfig, size: int) -> list[list[int]]:
+    heads = [0, *(_heads(config, rank, size)[0].stop * config.head_dim for rank in range(size))]
+    return [heads, _bounds(config.intermediate_size, size), _bounds(config.hidden_size, size)]
+
+
+def _whole_blocks(all_bounds: list[list[int]]) -> bool:
+    return not any(bound % BLOCK for bounds in all_bounds for bound in bounds)
+
+
+def in_blocks(config: DecoderConfig, size: int) -> bool:
+    """Whether each of `size` ranks gets whole blocks of every matrix, which the compiled pass needs."""
+    return _whole_blocks(_all_bounds(config, size))
+
+
 @dataclass(frozen=True, slots=True)
 class Share:
     """predicted: rows of the head. embedded: rows of the embedding; None where every rank has all.
@@ -109,8 +123,7 @@ class Share:
         vocabulary = config.draft_vocab_size if isinstance(config, DrafterConfig) else config.vocab_size
         predicted = range(vocabulary) if whole_head else part_of(vocabulary, rank, size)
         embedded = None if whole_head or isinstance(config, DrafterConfig) else predicted
-        heads = [0, *(_heads(config, other, size)[0].stop * config.head_dim for other in range(size))]
-        bounds = [heads, _bounds(config.intermediate_size, size), _bounds(config.hidden_size, size)]
+        bounds = _all_bounds(config, size)
         mlp = range(*bounds[1][rank : rank + 2])
         return cls(ranks, config.head_dim, *_heads(config, rank, size), mlp, predicted, embedded, bounds)
 
@@ -121,14 +134,9 @@ class Share:
             return replace(own, draft_vocab_size=len(self.predicted))
         return replace(own, vocab_size=len(self.predicted))
 
-    @property
-    def in_blocks(self) -> bool:
-        """Whether every rank has whole blocks of every matrix, which the compiled pass needs."""
-        return not any(bound % BLOCK for bounds in self.bounds for bound in bounds)
-
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
         """This rank's outputs of every tensor. Raises ModelConfigError where it gets no whole blocks."""
-        if not self.in_blocks:
+        if not _whole_blocks(self.bounds):
             raise ModelConfigError(
                 f"--tensor-parallel-size {self.ranks.size}: packed weights need {BLOCK} columns of every matrix for "
                 "each rank: give fewer ranks, or --dtype fp32"

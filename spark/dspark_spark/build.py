@@ -4,21 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from functools import partial
 from importlib import metadata
 from pathlib import Path
 
 from dspark import context_length
-from dspark.models.files.source import TargetSource, open_target
-from dspark.models.packed import step_library
-from dspark.models.packed.target import PackedTarget
-from dspark.models.packed.weights import best_instructions
-from dspark.models.segments import Target
-from dspark.models.serving import load_for_serving
-from dspark.models.shares import Share
+from dspark.models.outline import TargetOutline
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.pair import Pair
 from dspark.parallel.group import RankGroup
-from dspark.speculative import CopySettings, ResolvedDrafter, SpeculativeConfig, copy_settings, resolve
+from dspark.speculative import ResolvedDrafter
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting.connect import open_links
@@ -40,19 +34,11 @@ class SparkSettings:
     `copy`: copies may take rounds from the drafter. `group`: the ranks that share the target, where there are several.
     """
 
-    target: str
     worker: str | Sequence[str] | None = None
     workers_file: Path | None = None
-    speculative: SpeculativeConfig | None = None
-    device: str = "cpu"
-    dtype: str = "fp32"
-    quantization: str = "none"
-    kv_cache_dtype: str = "auto"
-    threads: int = 2
     draft_deadline_ms: int = 1000
     security: Security = NO_SECURITY
     allow_v1: bool = False
-    digest_whole_files: bool = False
     engine: EngineSettings = field(default_factory=EngineSettings)
     group: RankGroup | None = None
     tp_sampler: str = "vocabulary"
@@ -79,27 +65,32 @@ class Spark:
     group_facts: dict[str, object] = field(default_factory=dict)  # unlike `facts`, they change no text
 
 
-def build(settings: SparkSettings) -> Spark:
+def build(pair: Pair, settings: SparkSettings) -> Spark:
     """Load everything. Raises ModelConfigError before anything heavy when the configuration does not fit."""
-    source = open_target(settings.target, settings.digest_whole_files)
-    context_length.check(settings.engine.max_context, source.config)
-    drafter, copies = _sources(settings, source)
+    target, options, group = pair.engine, pair.engine.options, settings.group
+    context_length.check(settings.engine.max_context, target.description)
+    drafter = pair.drafter if settings.workers or settings.workers_file else None
+    # Only the planner can tell when a copy promises more than the drafter: at a fixed depth the drafter has all rounds.
+    copies = pair.copies(drafter is not None and settings.copy and settings.engine.adaptive_depth)
     depth = drafter.depth if drafter else copies.depth if copies and copies.own_text else 0
-    tokenizer = source.tokenizer()
-    drafts, watch = _drafts(settings, drafter, source, tokenizer) if drafter else (None, None)
+    tokenizer = pair.tokenizer()
+    drafts, watch = _drafts(settings, drafter, pair.outline, tokenizer) if drafter else (None, None)
     length = settings.engine.max_context + (drafter.depth if drafter else 0) + 1
-    load, group = partial(_load, settings, source), settings.group
-    model, dtype = group_target.lead(group, source.config, settings.tp_sampler, load, length) if group else load(length)
+    if group is None:
+        model = target.load(length)
+    else:
+        model = group_target.lead(group, target.source.config, settings.tp_sampler, target.load, length)
     metrics = Metrics(depth)
     engine = EngineRunner(Engine(model, tokenizer, settings.engine, drafter, drafts, copies=copies), metrics)
     facts: dict[str, object] = {
-        "target_identity": source.identity(),
-        "kernels": _kernels(dtype, settings.device),
+        "target_identity": target.source.identity(),
+        "engine": target.name,
+        "kernels": target.kernels,
         "torch": metadata.version("torch"),
-        "dtype": dtype,
-        "quantization": settings.quantization,
-        "kv_cache_dtype": settings.kv_cache_dtype,
-        "device": settings.device,
+        "dtype": target.dtype,
+        "quantization": options.quantization,
+        "kv_cache_dtype": options.kv_cache_dtype,
+        "device": options.device,
         "num_speculative_tokens": depth,
         "q_semantics": "dyadic24-standard-v1" if drafter else None,
         "rejection_sample_method": drafter.rejection_sample_method if drafter else None,
@@ -109,52 +100,11 @@ def build(settings: SparkSettings) -> Spark:
     if group is not None:
         facts |= {"tensor_parallel_size": group.size, "distributed_backend": group.backend}
         group_facts = {"group_epoch": group.epoch, "ranks": group.hosts, "tp_sampler": str(settings.tp_sampler)}
-    return Spark(engine, tokenizer, metrics, source.name, facts, watch, group_facts)
-
-
-def _sources(settings: SparkSettings, source: TargetSource) -> tuple[ResolvedDrafter | None, CopySettings | None]:
-    """Only the planner can tell when a copy promises more than the drafter: at a fixed depth the drafter has all
-    rounds.
-    """
-    config, drafter = settings.speculative, None
-    if config is None:
-        return None, None
-    if settings.workers or settings.workers_file:
-        drafter = resolve(config, settings.target, source.config)
-    return drafter, copy_settings(config, drafter is not None and settings.copy and settings.engine.adaptive_depth)
-
-
-def follow(settings: SparkSettings, group: RankGroup) -> None:
-    """Be one of the other ranks of a group, until rank 0 stops. Raises GroupBrokenError."""
-    source = open_target(settings.target)
-    group_target.follow(group, source.config, settings.tp_sampler, partial(_load, settings, source))
-
-
-def _load(settings: SparkSettings, source: TargetSource, length: int, share: Share | None = None) -> tuple[Target, str]:
-    model, dtype = load_for_serving(
-        source,
-        device=settings.device,
-        dtype=settings.dtype,
-        quantization=settings.quantization,
-        kv_cache_dtype=settings.kv_cache_dtype,
-        max_positions=length,
-        threads=settings.threads,
-        share=share,
-        keep_logits=True,
-    )
-    if isinstance(model, PackedTarget):
-        step_library.lend_team(settings.threads)
-    return model, dtype
-
-
-def _kernels(dtype: str, device: str) -> str:
-    """What computes the target: another set of instructions can differ in the last bit."""
-    compiled = device == "cpu" and dtype != "bf16" and step_library.library() is not None
-    return best_instructions() if compiled else "torch"
+    return Spark(engine, tokenizer, metrics, target.source.name, facts, watch, group_facts)
 
 
 def _drafts(
-    settings: SparkSettings, drafter: ResolvedDrafter, source: TargetSource, tokenizer: ChatTokenizer
+    settings: SparkSettings, drafter: ResolvedDrafter, source: TargetOutline, tokenizer: ChatTokenizer
 ) -> tuple[DraftLink | DraftPool, WorkersWatch | None]:
     maker = MemberMaker(
         source,

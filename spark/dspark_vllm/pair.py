@@ -33,7 +33,7 @@ def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair
     name, revision = (options.target, None) if options.target else (model.model, model.revision)
     with field_names():
         target = open_outline(name, options.digest_whole_files, revision)
-        where = options.drafter or spec.model or usual_drafter(name, _OTHERWISE, say, revision)
+        where = options.drafter or spec.model or usual_drafter(name, _OTHERWISE, say, revision, target)
         if where in COPY_METHODS:
             raise UserError(f'{where} is no drafter for a worker: give vLLM its own "method": "{where}"')
         wanted = SpeculativeConfig(

@@ -19,6 +19,7 @@ from typer.testing import CliRunner
 from dspark import __version__
 from dspark.app import cli, cores, doctor, roles, transport_check
 from dspark.app.doctor import Report
+from dspark.models.engines.engine import Options
 from dspark_spark.build import SparkSettings
 from tests.app.offered import walk
 from tests.conftest import TinyPair
@@ -72,21 +73,23 @@ def run(*lines: list[str], mode: str = "as-is") -> list[dict[str, Any]]:
     "role", [["serve", "--no-restart-worker"], ["spark", "--worker", "tcp://127.0.0.1:9", "--allow-v1"]]
 )
 def test_options_of_the_engine_reach_its_settings(
-    monkeypatch: pytest.MonkeyPatch, tiny_pair: TinyPair, role: list[str]
+    monkeypatch: pytest.MonkeyPatch, packed_pair: TinyPair, role: list[str]
 ) -> None:
     """Every one differs from its default: an option that is dropped on the way changes nothing that anybody sees."""
-    seen: list[SparkSettings] = []
+    seen = []
 
-    def build(settings: SparkSettings) -> Any:
-        seen.append(settings)
+    def build(pair: Any, settings: SparkSettings) -> Any:
+        seen.append((pair, settings))
         raise typer.Exit(7)
 
     monkeypatch.setattr(cores, "prepare", lambda chosen: None)
     monkeypatch.setattr("dspark_spark.build.build", build)
     monkeypatch.setattr(roles, "local_workers", lambda *_, **__: contextlib.nullcontext([]))
     options = {
-        "target": tiny_pair.target,
-        "speculative-config": tiny_pair.speculative(3),
+        "target": packed_pair.target,
+        "speculative-config": packed_pair.speculative(3),
+        "engine": "packed",
+        "kv-cache-dtype": "int8",
         "threads": 1,
         "slots": 3,
         "max-context": 96,
@@ -98,12 +101,10 @@ def test_options_of_the_engine_reach_its_settings(
     }
     typed = ["--port=0", *(f"--{name}={value}" for name, value in options.items())]
     assert CliRunner().invoke(cli.app, [*role, "--adaptive-depth", *typed]).exit_code == 7
-    (settings,) = seen
+    ((pair, settings),) = seen
     engine = settings.engine
-    assert (settings.target, settings.draft_deadline_ms, settings.threads) == (str(tiny_pair.target), 77, 1)
-    assert (settings.dtype, settings.quantization) == ("packed16", "int4")
-    assert settings.speculative is not None
-    assert settings.speculative.num_speculative_tokens == 3
+    assert (pair.engine.source.path, settings.draft_deadline_ms, pair.drafter.depth) == (packed_pair.target, 77, 3)
+    assert pair.engine.options == Options("packed", "cpu", "packed16", "int4", "int8", 1, role="verifier")
     assert settings.allow_v1 == ("--allow-v1" in role)
     assert (engine.slots, engine.max_context) == (3, 96)
     assert (engine.audit_rate, engine.adaptive_depth, engine.request_groups) == (0.5, True, 2)

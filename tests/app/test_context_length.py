@@ -12,6 +12,8 @@ from dspark.app.settings import Machine
 from dspark.drafter_kinds import dspark_checkpoint
 from dspark.drafter_kinds.kind import Loading
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
 from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
 
@@ -21,11 +23,16 @@ LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, Fals
 compiled = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
 
 
-def chosen(memory_gib, config=LLAMA_8B, **options):
-    source = SimpleNamespace(config=config, stored=list)
-    return context_length.of_target(
-        source, memory_gib * GIB, **{"slots": 8, "device": "cuda", "dtype": "bf16"} | options
-    )
+def engine(config=LLAMA_8B, device="cuda", dtype="bf16"):
+    return register.choose(SimpleNamespace(config=config, stored=list), Options(device=device, dtype=dtype))
+
+
+def chosen(memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, **options):
+    return context_length.of_target(engine(config, device, dtype), memory_gib * GIB, slots=slots, **options)
+
+
+def with_context(machine, speculative="{}", place=None, workers=0):
+    return roles.with_context(machine, roles.open_pair(machine, speculative, lambda line: None), place, workers)
 
 
 @pytest.mark.parametrize(
@@ -70,12 +77,12 @@ def test_a_containers_limit_counts(monkeypatch):
 def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
     machine = Machine(str(tiny_pair.target), dtype="fp32")
     own = open_target(machine.target).config.max_context
-    assert roles.with_context(machine).max_context == own
-    assert roles.with_context(replace(machine, max_context=64)).max_context == 64
+    assert with_context(machine).max_context == own
+    assert with_context(replace(machine, max_context=64)).max_context == 64
     first, second = capsys.readouterr().out.splitlines()
     assert (f"{own:,} tokens, all" in first, "64 of the model's" in second) == (True, True)
     with pytest.raises(ModelConfigError, match=f"at most {own}"):
-        roles.with_context(replace(machine, max_context=own + 1))
+        with_context(replace(machine, max_context=own + 1))
 
 
 def test_a_worker_takes_the_drafters_own():
@@ -116,19 +123,22 @@ def test_a_gpu_that_is_not_used_is_mentioned(tmp_path, monkeypatch, capsys):
 
 
 def test_the_draft_models_that_serve_starts_share_the_memory(sibling_pair, monkeypatch):
-    assert [chosen(80, beside=[LLAMA_8B] * count).tokens for count in (0, 1, 2)] == [32768, 8192, 4096]
+    assert [chosen(80, beside=[engine()] * count).tokens for count in (0, 1, 2)] == [32768, 8192, 4096]
     seen = []
 
     def of_target(*_, beside, **__):
-        seen.append(beside)
+        seen.append([model.source.path for model in beside])
         return context_length.Context(64, 64)
 
     monkeypatch.setattr(context_length, "of_target", of_target)
-    machine, speculative = Machine(str(sibling_pair.target)), json.dumps({"model": str(sibling_pair.drafter)})
+    machine, speculative = (
+        Machine(str(sibling_pair.target), dtype="fp32"),
+        json.dumps({"model": str(sibling_pair.drafter)}),
+    )
     two_gpus = SimpleNamespace(memories=lambda device: 2)
-    roles.with_context(machine, two_gpus, speculative, workers=3)
-    roles.with_context(machine, two_gpus, '{"method": "ngram"}', workers=3)
-    assert seen == [[open_target(str(sibling_pair.drafter)).config] * 6, []]
+    with_context(machine, speculative, two_gpus, workers=3)
+    with_context(machine, '{"method": "ngram"}', two_gpus, workers=3)
+    assert seen == [[sibling_pair.drafter] * 6, []]
 
 
 def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, monkeypatch):
@@ -142,7 +152,9 @@ def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, monkeypa
 
     monkeypatch.setattr(context_length, "of_target", of_target)
     for caching in (False, True):
-        roles.with_context(Machine(str(tiny_pair.target), enable_prefix_caching=caching), None, tiny_pair.speculative())
+        with_context(
+            Machine(str(tiny_pair.target), dtype="fp32", enable_prefix_caching=caching), tiny_pair.speculative()
+        )
     config = json.loads((tiny_pair.drafter / "config.json").read_text())
     token = 2 * config["hidden_size"] * len(config["target_layer_ids"])
     assert seen == [token, 2 * token]

@@ -175,7 +175,8 @@ def end(*_):
     script(slow + "signal.signal(signal.SIGTERM, end)\n" + READY)
     log: list[str] = []
     machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
-    with roles.local_workers(machine, tiny_pair.speculative(), 3, restart=True, log=log.append) as workers:
+    pair = roles.open_pair(machine, tiny_pair.speculative())
+    with roles.local_workers(machine, pair, 3, restart=True, log=log.append) as workers:
         for worker in workers:
             worker.wait_ready()
         assert len({worker.endpoint for worker in workers}) == 3
@@ -200,7 +201,9 @@ def test_a_worker_imports_nothing_from_the_working_directory(tmp_path, monkeypat
 def test_without_speculation_there_are_no_workers(tiny_pair: TinyPair) -> None:
     machine = roles.Machine(str(tiny_pair.target), "cpu", "fp32", 1, 2, 128)
     log: list[str] = []
-    with roles.local_workers(machine, tiny_pair.speculative(0), 2, restart=True, log=log.append) as workers:
+    with roles.local_workers(
+        machine, roles.open_pair(machine, tiny_pair.speculative(0)), 2, restart=True, log=log.append
+    ) as workers:
         assert workers == []
     assert "speculation is off" in log[0]
 

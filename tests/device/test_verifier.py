@@ -123,10 +123,10 @@ def test_two_ranks_say_what_one_cpu_says(gpu, tiny_pair, parts, sampler):
     config, requests = parts.model.config, [*GREEDY, *OTHERS[:2]]
 
     def share(positions, share):
-        return load(tiny_pair, max_positions=positions, share=share)
+        return load(tiny_pair, max_positions=positions, share=share)[0]
 
     with leading(2, lambda group: group_target.follow(group, config, sampler, share)) as group:
-        model = group_target.lead(group, config, sampler, share, 512)[0]
+        model = group_target.lead(group, config, sampler, share, 512)
         assert_same(answers(parts, model, requests), answers(parts, parts.model, requests), 1e-4)
         with patch.object(TorchLogits, "whole", lambda self, rows: rows and pytest.fail("a greedy row was fetched")):
             assert len(answers(parts, model, [{}])[0][0][0]) == 10

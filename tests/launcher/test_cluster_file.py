@@ -213,6 +213,13 @@ def test_a_plugin_gets_only_options_that_its_release_takes(release, slots):
     assert speculative(made["main.rank0"])["speculator_options"].get("worker_slots") == slots
 
 
+def test_engine_names_vllm_or_what_computes_in_dspark(cluster):
+    groups = "{g: {engine: packed}, h: {engine: dspark, port: 0}, v: {engine: vllm, port: 0}}"
+    made = commands(cluster(f"engine: torch\ngroups: {groups}\nworkers: {{p: {{}}}}"))
+    assert [parsed(made[role])["engine"] for role in ("g", "h", "p-0")] == ["packed", "torch", "torch"]
+    assert "torch" not in made["v"].words
+
+
 def test_a_plugin_counts_on_the_slots_that_a_worker_has_by_default(cluster):
     made = commands(cluster("groups: {g: {engine: vllm}}\nworkers: {p: {}}"))
     assert speculative(made["g"])["speculator_options"]["worker_slots"] == parsed(made["p-0"])["slots"]

@@ -37,6 +37,9 @@ def checked(tmp_path, packed_pair):
         ("max_model_len: 9000", "", "line 5: groups.main.max_model_len: 9000 is longer .* at most 8192"),
         ("ranks: 64", "", "line 5: groups.main.ranks: .*attention heads"),
         ("", "ranks_per_worker: 64", "line 9: workers.pool.ranks_per_worker: .*attention heads"),
+        ("engine: pakced", "", "line 5: groups.main.engine: use dspark or vllm or auto or packed or torch"),
+        ("engine: torch\n    quantization: int8", "", "line 6: groups.main.quantization: .*torch does not run"),
+        ("", "engine: packed\n    dtype: bf16", "line 9: workers.pool.engine: .*bf16"),
         ("target: ./nothing", "", "line 5: groups.main.target: .*neither"),
     ],
 )
@@ -80,6 +83,11 @@ def test_a_host_takes_the_questions_of_earlier_and_later_launchers(packed_pair):
     facts = inspection.inspect({"old": wanted, "new": wanted | {"demands": demands}}, "", False)["services"]
     assert "error" not in json.dumps(facts["old"])
     assert "at most 8192" in facts["new"]["options"]["error"]
+
+
+def test_an_earlier_launcher_names_only_the_option_that_needs_packed_weights(tiny_pair):
+    with pytest.raises(UserError, match=r"^--kv-cache-dtype int8: this target cannot run from packed weights"):
+        Demands("spark", 1, 0, None, None, "--kv-cache-dtype int8").check_target(str(tiny_pair.target))
 
 
 @pytest.fixture

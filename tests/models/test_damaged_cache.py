@@ -152,8 +152,9 @@ def test_a_config_that_was_edited_in_the_cache_is_kept(served):
     os.utime(file, (1, 1))
     served.asked.clear()
     assert (open_target("org/Tiny").config.max_context, served.asked) == (777, [])
-    assert CliRunner().invoke(app, ["doctor", "org/Tiny"]).exit_code == 1
-    assert (open_target("org/Tiny").path / file.name).read_bytes() == served.files[file.name]
+    result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
+    assert (result.exit_code, "counts as edited" in result.output) == (1, True)
+    assert open_target("org/Tiny").config.max_context == 777
 
 
 @pytest.mark.parametrize("has_links", [True, False])

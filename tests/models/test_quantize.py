@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 import torch
 
+from dspark.app import roles
+from dspark.app.settings import Decoding, Machine
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files.source import GgufSource, TargetSource, open_target
@@ -18,8 +20,6 @@ from dspark.models.packed.quantize import rows_in
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, PACKED16, load_for_serving
-from dspark_spark.build import SparkSettings, build
-from dspark_spark.engine.engine import EngineSettings
 from dspark_spark.http import fingerprint
 from tests.models.stored import from_tensor
 
@@ -67,9 +67,8 @@ def test_a_quantised_target_is_that_of_a_quantised_file(
 def test_the_fingerprint_names_the_format(source: TargetSource) -> None:
     seen = set()
     for how in ("none", "int8", "int4"):
-        directory = str(source.path)  # type: ignore[attr-defined]
-        settings = SparkSettings(directory, dtype=PACKED, quantization=how, engine=EngineSettings(max_context=64))
-        facts = build(settings).facts
+        machine = Machine(str(source.path), dtype=PACKED, max_context=64, quantization=how)
+        facts = roles.load_spark(machine, Decoding('{"num_speculative_tokens": 0}')).facts
         assert facts["quantization"] == how
         seen.add(fingerprint("1", facts))
     assert len(seen) == 3

@@ -331,6 +331,6 @@ def test_directories_that_cannot_serve_are_refused(tmp_path: Path) -> None:
 
 
 def test_the_gguf_metadata_is_read_whole(embedded: GgufSource) -> None:
-    meta = embedded._file.tokenizer()
+    meta = embedded.file.tokenizer()
     assert (len(meta.tokens), len(meta.merges), meta.pre) == (49152, 48900, "smollm")
     assert (meta.bos_id, meta.eos_id) == (1, 2)

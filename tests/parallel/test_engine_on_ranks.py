@@ -38,10 +38,10 @@ def on_ranks(pair, parts, size=2, sampler="vocabulary"):
     source = open_target(str(pair.target))
 
     def load(positions, share):
-        return load_for_serving(source, device="cpu", dtype="fp32", max_positions=positions, share=share)
+        return load_for_serving(source, device="cpu", dtype="fp32", max_positions=positions, share=share)[0]
 
     with leading(size, lambda group: group_target.follow(group, source.config, sampler, load)) as group:
-        yield replace(parts, model=group_target.lead(group, source.config, sampler, load, 512)[0])
+        yield replace(parts, model=group_target.lead(group, source.config, sampler, load, 512))
 
 
 def answers(parts, requests):

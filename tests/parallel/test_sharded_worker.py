@@ -91,7 +91,8 @@ def test_a_draft_model_on_ranks_gives_the_logits_of_one(tmp_path, size, dtype, w
 
     def share(group):
         with own_library(tmp_path / str(group.rank)):
-            return draft_model._model(source, Loading("cpu", dtype, 2, 64, 1, group=group))
+            loading = Loading("cpu", dtype, 2, 64, 1, group=group)
+            return draft_model._model(draft_model._engine(source, loading.options), loading)
 
     def work(group):
         try:

@@ -59,6 +59,7 @@ class WorkerSettings:
     drafter: Path | None
     device: str = "cpu"
     dtype: str = "fp32"
+    engine: str = "auto"
     slots: int = 16
     length: int = 2048
     threads: int = 2
@@ -78,7 +79,7 @@ class WorkerSettings:
 def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
     """Target and drafter, and how to load it. Raises ModelConfigError unless they fit."""
     target = open_outline(settings.target, settings.digest_whole_files)
-    where = str(settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info))
+    where = str(settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target))
     kind = kind_of(where)
     spec = kind.read(where, target.config)
     length = min(settings.length, spec.max_context)
@@ -93,6 +94,7 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
         settings.stop_below,
         _block_size(spec, settings.draft_block_size),
         work_ahead=settings.work_ahead == "on",
+        engine=settings.engine,
     )
     return target, kind, spec, loading
 

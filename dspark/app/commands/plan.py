@@ -133,10 +133,9 @@ def bench_plan(
         result = benchmark.simulated()
     else:
         whole_chains = Drafting(stop_below=0.0)  # the model is of a fixed depth
-        with roles.local_workers(
-            machine, speculative, 1, whole_chains, restart=False, log=lambda line: None
-        ) as workers:
-            drafter = roles.resolve_drafter(target, speculative) if workers else None
+        pair = roles.open_pair(machine, speculative, lambda line: None)
+        with roles.local_workers(machine, pair, 1, whole_chains, restart=False, log=lambda line: None) as workers:
+            drafter = pair.drafter
             if drafter is None:
                 raise typer.BadParameter("without a drafter in a worker there is nothing to plan")
             (worker,) = workers

@@ -80,27 +80,25 @@ def serve(
     machine = roles.prepare(place.share_of(machine))
     roles.mention_gpu(machine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    decoding = _with_drafter(machine, decoding, has_workers=False)
-    machine = roles.with_context(machine, place, decoding.speculative, workers)
+    pair = roles.open_pair(machine, decoding.speculative, ranks=place.size)
+    machine = roles.with_context(machine, pair, place, workers)
     whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
-    with roles.local_workers(
-        whole, decoding.speculative, workers, drafting, restart=restart_worker, scheme=QUICKEST_SCHEME
-    ) as started:
-        how = f"{machine.dtype}, {machine.device}, {machine.threads} threads"
-        how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
-        roles.say(f"loading the target {machine.target!r} ({how})")
+    with roles.local_workers(whole, pair, workers, drafting, restart=restart_worker, scheme=QUICKEST_SCHEME) as started:
+        roles.announce_loading(machine, pair.engine)
         starting = list(started)
 
         def load(**others: Any) -> Spark:
             endpoints = [worker.endpoint for worker in started]
-            spark = roles.load_spark(machine, decoding, worker=endpoints, copy=drafting.copy, **others)
+            spark = roles.load_spark(machine, decoding, pair=pair, worker=endpoints, copy=drafting.copy, **others)
             while starting:  # a group that restarts does not wait for workers again
                 starting.pop().wait_ready()
             return spark
 
-        groups.serve(place, machine, secret_file, endpoint, load, partial(roles.serve_endpoint, defaults=defaults))
+        groups.serve(
+            place, machine, pair.engine, secret_file, endpoint, load, partial(roles.serve_endpoint, defaults=defaults)
+        )
 
 
 def spark(
@@ -143,12 +141,16 @@ def spark(
     machine = roles.prepare(place.share_of(machine))
     roles.mention_gpu(machine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    decoding = _with_drafter(machine, decoding, bool(worker or workers_file))
-    machine = roles.with_context(machine, place, decoding.speculative)
+    has_workers = bool(worker or workers_file)
+    pair = roles.open_pair(machine, decoding.speculative, ranks=place.size, has_workers=has_workers)
+    if has_workers and pair.speculative.copies_only:
+        roles.say("warning: copies need no drafter, so the workers are not asked")
+    machine = roles.with_context(machine, pair, place)
+    roles.announce_loading(machine, pair.engine)
     sources = {"worker": worker, "workers_file": workers_file, "copy": copy}
-    load = partial(roles.load_spark, machine, decoding, link, security=security, **sources)
+    load = partial(roles.load_spark, machine, decoding, link, pair, security=security, **sources)
     run = partial(roles.serve_endpoint, defaults=defaults, tls=security.tls)
-    groups.serve(place, machine, link.secret_file, endpoint, load, run)
+    groups.serve(place, machine, pair.engine, link.secret_file, endpoint, load, run)
 
 
 def _check_workers(machine: Machine, decoding: Decoding, options_given: int) -> None:
@@ -160,15 +162,6 @@ def _check_workers(machine: Machine, decoding: Decoding, options_given: int) -> 
             "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
             param_hint="--worker",
         )
-
-
-def _with_drafter(machine: Machine, decoding: Decoding, has_workers: bool) -> Decoding:
-    from dspark.speculative import parse
-
-    chosen = roles.choose_drafter(machine.target, decoding.speculative, has_workers=has_workers)
-    if has_workers and parse(chosen).copies_only:
-        roles.say("warning: copies need no drafter, so the workers are not asked")
-    return replace(decoding, speculative=chosen)
 
 
 def worker(

@@ -34,6 +34,8 @@ from dspark.app.launcher.cluster import (
 from dspark.app.launcher.file_section import Section, checked_name, written
 from dspark.app.launcher.role_options import RoleOptions
 from dspark.errors import UserError
+from dspark.models.engines.engine import AUTO
+from dspark.models.engines.register import ENGINES
 
 TRANSPORTS = ("tcp", "plain+tcp", "tls+tcp", "ucx")
 MOST_RANKS, MOST_REPLICAS, MOST_WORKERS = 64, 1024, 64
@@ -175,7 +177,10 @@ class _Reader:
         return host
 
     def _group(self, name: str, section: Section) -> Service:
-        kind = VLLM if section.choice("engine", ("dspark", VLLM)) == VLLM else SPARK
+        named, engine = section.rest.get("engine"), section.choice("engine", ("dspark", VLLM, AUTO, *ENGINES))
+        kind = VLLM if engine == VLLM else SPARK
+        if named is not None and engine not in ("dspark", VLLM):
+            section.rest["engine"] = named  # it is the option --engine too
         listed = section.texts("ranks") or ("1",)
         counted = len(listed) == 1 and listed[0].isdecimal()
         size = int(listed[0]) if counted else len(listed)

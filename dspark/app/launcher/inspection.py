@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import json
-import math
 import os
 import shutil
 import socket
@@ -37,7 +36,7 @@ from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.drafters import drafter_config
 from dspark.models.files import hub
 from dspark.models.files.model_files import ModelFiles
-from dspark.models.files.source import TargetSource, file_digest, open_target
+from dspark.models.files.source import GgufSource, TargetSource, file_digest, open_target
 from dspark.models.files.weight_files import weight_files
 from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
 from dspark.models.shares import check_ranks
@@ -132,12 +131,12 @@ def _target(name: str, kind: str, ranks: int, whole: bool) -> Facts:
 
 def _weights(source: TargetSource, ranks: int, key: str) -> Facts:
     """Their size, and an error if so many ranks cannot share them. key: what the file calls that number."""
-    path: Path = vars(source)["path"]
+    path = source.path
     facts: Facts = {"bytes": sum(file.stat().st_size for file in (weight_files(path) if path.is_dir() else [path]))}
-    # A GGUF's blocks become numbers of 16 bits.
-    facts["gpu_bytes"] = (
-        _bytes_on_gpu(path) if path.is_dir() else sum(2 * math.prod(one.shape) for _, one in source.stored())
-    )
+    if isinstance(source, GgufSource):  # its blocks become numbers of 16 bits
+        facts["gpu_bytes"] = sum(2 * int(one.n_elements) for one in source.file.container.tensors.values())
+    else:
+        facts["gpu_bytes"] = _bytes_on_gpu(path)
     if ranks > 1:
         try:
             check_ranks(source.config, ranks)
@@ -188,7 +187,7 @@ def _draft_model(name: str, wanted: Facts) -> Facts:
     digest = spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity
     facts = _weights(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
     facts["bytes"] //= 4  # at least: a worker on a CPU packs floats into bytes
-    return facts | {"digest": digest, "directory": str(vars(spec.source)["path"].absolute())}
+    return facts | {"digest": digest, "directory": str(spec.source.path.absolute())}
 
 
 def _inside_a_model(name: str, wanted: Facts) -> Facts:

@@ -6,7 +6,7 @@ Every error begins with the flag at fault, by which the cluster file's reader fi
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,8 @@ from dspark.app import roles
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
 from dspark.app.settings import Link
 from dspark.errors import UserError
+from dspark.models.engines import register
+from dspark.models.engines.engine import PACKED, Options
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """Without the name: somebody may have written the secret itself in its place."""
@@ -30,24 +32,23 @@ def check_options(service: Service) -> None:
         return
     if service.option("--distributed-backend") == "nccl" and len(service.placements[0]) > 1 and not service.on_gpu:
         raise UserError("--distributed-backend nccl: it needs `device: cuda`: on CPUs use auto")
-    _needs_packed(service)
+    _engine_options(service)
     if int(service.option("--kv-cache-tokens") or service.max_context) < service.max_context:
         raise UserError(f"--kv-cache-tokens: it must hold one request of full length: give {service.max_context}")
     if override := service.option("--override-generation-config"):
         roles.typed_defaults(override)
 
 
-def _needs_packed(service: Service) -> str | None:
-    """The option that needs packed weights. Raises UserError for options that exclude each other."""
-    usual = {"--dtype": "auto", "--quantization": "none", "--kv-cache-dtype": "auto"}
-    dtype, quantization, kv_cache_dtype = chosen = [service.option(flag) or value for flag, value in usual.items()]
-    if chosen == list(usual.values()):
-        return None
-    from dspark.models import serving  # it brings numpy, which a launcher does without otherwise
-
-    if dtype == "auto" and not service.on_gpu:
-        dtype = serving.PACKED
-    return serving.check_options(service.option("--device") or "cpu", dtype, quantization, kv_cache_dtype)
+def _engine_options(service: Service) -> Options:
+    """Raises UserError for options that exclude each other."""
+    names = ("engine", "device", "dtype", "quantization", "kv_cache_dtype")
+    given: dict[str, Any] = {name: value for name in names if (value := service.option(f"--{name.replace('_', '-')}"))}
+    if given.get("dtype", "auto") == "auto":
+        given["dtype"] = "bf16" if service.on_gpu else "fp32" if given.get("engine") == "torch" else PACKED
+    options = Options(**given, ranks=len(service.placements[0]))
+    if any(service.option(f"--{name.replace('_', '-')}") for name in names if name != "device"):
+        register.candidates(options, here=False)  # it brings numpy, which a launcher does without otherwise
+    return options
 
 
 def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
@@ -78,7 +79,8 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
 class Demands:
     """What a service asks of its models; plain data, which travels to the hosts.
 
-    context: 0 for the model's own. packed_for: the option that needs packed weights, if any.
+    context: 0 for the model's own. options: the fields of `Options`. Earlier releases know only `packed_for`, the
+    option that needs packed weights, if any.
     """
 
     kind: str
@@ -87,29 +89,33 @@ class Demands:
     depth: int | None
     method: str | None
     packed_for: str | None
+    options: dict[str, Any] | None = None
 
     @classmethod
     def of(cls, service: Service) -> Demands:
         depth, method = (service.speculative.get(name) for name in ("num_speculative_tokens", "method"))
-        return cls(service.kind, len(service.placements[0]), service.max_context, depth, method, _needs_packed(service))
+        options = _engine_options(service)
+        return cls(
+            service.kind, options.ranks, service.max_context, depth, method, options.needs_packed, asdict(options)
+        )
+
+    def _options(self) -> Options:
+        """Of a later launcher, those that this release has."""
+        flag, _, value = (self.packed_for or "").partition(" ")
+        given = self.options or {flag[2:].replace("-", "_"): value, "ranks": self.ranks}
+        return Options(**{one.name: given[one.name] for one in fields(Options) if one.name in given})
 
     def check_target(self, target: str) -> None:
         """Raises UserError. Workers and vLLM take targets of any family."""
         from dspark import context_length
         from dspark.models.files.source import open_target
-        from dspark.models.packed import native_support
-        from dspark.models.shares import check_ranks
 
-        if self.kind != SPARK:
-            return
-        config = open_target(target).config
-        context_length.check(self.context, config)
-        check_ranks(config, self.ranks)
-        if self.packed_for and (obstacle := native_support.obstacle(config)):
-            raise UserError(f"{self.packed_for}: this target cannot run from packed weights, because {obstacle}")
+        if self.kind == SPARK:
+            context_length.check(self.context, register.choose(open_target(target), self._options()).description)
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raises UserError."""
+        from dspark.drafter_kinds.draft_model import ModelSpec
         from dspark.drafter_kinds.register import METHODS, kind_of
         from dspark.identity import tokenizer_hash
         from dspark.models.outline import open_outline
@@ -123,7 +129,9 @@ class Demands:
                 continue
             if not found.config.target_layer_ids:
                 found.config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
-            if self.kind == WORKER:
+            if self.kind == WORKER and isinstance(found.config, ModelSpec):
+                found.config.engine(self._options())
+            elif self.kind == WORKER:
                 check_ranks(kind_of(drafter).sizes(found.directory), self.ranks)
 
 

@@ -29,7 +29,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
     works_ahead, eager_because, slice_tokens = False, None, 512
 
     def __init__(self, model: TorchTarget, drafted: int, slots: int, room: int, stop_below: float, depth: int) -> None:
-        super().__init__(ModelContexts(model, slots, room, spare=1), model.config.vocab_size, drafted, stop_below)
+        super().__init__(ModelContexts(model, slots, room, spare=1), model.description.vocab_size, drafted, stop_below)
         self._network, self._spare = model.network, slots
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)

@@ -46,10 +46,22 @@ class _Context:
 
 
 class ModelContexts:
-    """`slots` contexts; with what follows it each has at most `room` positions. spare: lines that no context gets."""
+    """`slots` contexts; with what follows it each has at most `room` positions. spare: lines that no context gets.
 
-    def __init__(self, model: Model, slots: int, room: int, spare: int = 0) -> None:
-        self.room = room
+    rollback, copies_prefixes: of the model's `Description`.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        slots: int,
+        room: int,
+        spare: int = 0,
+        *,
+        rollback: int | None = None,
+        copies_prefixes: bool = True,
+    ) -> None:
+        self.room, self.rollback, self._copies_prefixes = room, room if rollback is None else rollback, copies_prefixes
         self._model, self.cache = model, model.new_cache(slots + spare, room)
         self._lines = [_Line(number) for number in range(slots)]
         self._free = list(self._lines)  # the one that has been free for longest comes first
@@ -80,7 +92,7 @@ class ModelContexts:
         """Take in the next `count` tokens of the backlog."""
         context = self._contexts[slot]
         line = self._line(context)
-        start = context.agreed = _common(line.tokens, context.text, context.agreed)
+        start = context.agreed = self._reachable(line, _common(line.tokens, context.text, context.agreed))
         self._run([Segment(line.number, start, context.text[start : start + count])], [])
 
     def logits(self, tails: Sequence[tuple[int, Sequence[int]]]) -> ForwardResult:
@@ -91,6 +103,8 @@ class ModelContexts:
             line, agreed = self._line(context), context.agreed
             wanted = [*context.text[agreed:], *tail]
             same = min(_common(line.tokens[agreed:], wanted), len(wanted) - 1)  # the last one gives the logits
+            if self._reachable(line, agreed + same) < agreed + same:
+                agreed, same, wanted = 0, 0, [*context.text, *tail]
             context.agreed = min(agreed + same, len(context.text))
             segments.append(Segment(line.number, agreed + same, wanted[same:]))
             rows += len(wanted) - same
@@ -117,6 +131,10 @@ class ModelContexts:
         line = self._line(context)
         line.tokens += [*context.text[len(line.tokens) :], *tokens]
 
+    def _reachable(self, line: _Line, start: int) -> int:
+        """A model that cannot take back so much of a line computes it anew."""
+        return start if len(line.tokens) - start <= self.rollback else 0
+
     def _run(self, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
         """A line claims new tokens only once the pass has succeeded."""
         for segment in segments:
@@ -142,6 +160,8 @@ class ModelContexts:
         return context.line
 
     def _longest_prefix(self, context: _Context) -> tuple[_Line, int]:
+        if not self._copies_prefixes:
+            return self._lines[0], 0
         found = (
             (line, _common(line.tokens, context.text) if line.scope == context.scope else 0) for line in self._lines
         )

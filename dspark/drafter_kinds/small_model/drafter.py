@@ -115,7 +115,8 @@ class ModelDrafter:
 
     def _fits(self, chain: Chain) -> bool:
         length = len(self._contexts.text(chain.slot)) + len(chain.tokens)
-        return chain.slot not in self._unready and length <= self._contexts.room
+        can_take_back = len(chain.tokens) - 1 <= self._contexts.rollback
+        return chain.slot not in self._unready and length <= self._contexts.room and can_take_back
 
     def _known(self, tokens: Sequence[int]) -> list[int]:
         """Ids that only pad the target's vocabulary have no embedding here."""

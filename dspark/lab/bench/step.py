@@ -22,11 +22,11 @@ def run(model: Target, context: int, turns: int) -> dict[str, object]:
     """Median milliseconds of each kind of pass behind `context` positions. Raises UserError for a target on torch."""
     if not isinstance(model, PackedTarget):
         raise UserError("this measures the pass from packed weights: use --dtype packed and a target that has it")
-    if context + max(ROWS) > model.config.max_context:
-        raise UserError(f"--context {context}: use {model.config.max_context - max(ROWS)} or less for this target")
+    if context + max(ROWS) > model.description.max_context:
+        raise UserError(f"--context {context}: use {model.description.max_context - max(ROWS)} or less for this target")
     forward = partial(model.forward, model.new_cache(STREAMS, context + max(ROWS)))
     for slot in range(STREAMS):
-        forward([Segment(slot, 0, [token % model.config.vocab_size for token in range(context)])], logit_rows=())
+        forward([Segment(slot, 0, [token % model.description.vocab_size for token in range(context)])], logit_rows=())
     cases: dict[str, Callable[[], object]] = {
         READING: model.read_weights,
         MULTIPLYING: partial(model.only_multiply, 6),

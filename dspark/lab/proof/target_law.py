@@ -56,7 +56,7 @@ def target_law(target: Path, prompt: Sequence[int], sampling: Sampling, length: 
     dtype, positions = checked_dtype(), len(prompt) + length + 1
     model, _ = load_for_serving(open_target(str(target)), device="cpu", dtype=dtype, max_positions=positions, threads=1)
     cache = model.new_cache(1, positions)
-    first = first_state(sampling.edits, prompt, model.config.vocab_size)
+    first = first_state(sampling.edits, prompt, model.description.vocab_size)
     law: dict[Tokens, tuple[float, EditState | None]] = {(): (1.0, first)}
     for _ in range(length):
         longer: dict[Tokens, tuple[float, EditState | None]] = {}

@@ -78,7 +78,7 @@ class Ranks:
         group = self._leader = self._group(0, work[0], beats[0])
         group.connect("tcp", "cpu")
         config, sampler = self._target.config, self._options.sampler
-        return group_target.lead(group, config, sampler, self._load, self._options.context_max)[0]
+        return group_target.lead(group, config, sampler, self._load, self._options.context_max)
 
     def disband(self) -> None:
         """In rank 0's thread, after the group has broken: rank 1 must find that out by itself, and exit."""
@@ -134,8 +134,8 @@ class Ranks:
         self._following = False
         self._systems[0].changed()
 
-    def _load(self, _positions: int, share: Share) -> tuple[Target, str]:
-        return self._target.share(share, self._compute, lambda: self._ended), "toy"
+    def _load(self, _positions: int, share: Share) -> Target:
+        return self._target.share(share, self._compute, lambda: self._ended)
 
     def _compute(self, rank: int) -> None:
         if rank and (fault := self.slow) is not None:

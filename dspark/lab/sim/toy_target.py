@@ -16,6 +16,7 @@ from dspark.lab.sim.options import Options, Source
 from dspark.lab.sim.oracle import Committed
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
+from dspark.models.description import Description
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.source import TargetSource
 from dspark.models.segments import ForwardResult, Segment
@@ -35,8 +36,6 @@ class ToyTarget:
     text: the oracle's text of a slot. What the cache holds before a segment must be the beginning of it.
     """
 
-    cut_invariant = True
-
     def __init__(
         self, models: ToyModels, max_context: int, text: Callable[[int], Committed | None], ledger: Ledger
     ) -> None:
@@ -54,6 +53,7 @@ class ToyTarget:
             tied_embeddings=True,
             qk_norm=False,
         )
+        self.description = Description.of_decoder(self.config, 1, compiled=True)
         self._models, self._text, self._ledger = models, text, ledger
         self._rank, self._predicted = 0, slice(None)
         self._is_stale: Callable[[], bool] = lambda: False

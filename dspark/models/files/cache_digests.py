@@ -64,13 +64,13 @@ def is_damaged(file: Path) -> bool:
     if size > _LARGE:
         print(f"checking the digest of {file.name}, once ({size / 1e6:,.0f} MB)", file=sys.stderr, flush=True)
     is_whole = matches(blob, blob.name)
-    if not is_whole and noted != _DAMAGED and (is_whole := _is_edited(file)):
+    if not is_whole and noted != _DAMAGED and (is_whole := is_edited(file)):
         print(f"{file} was edited in the cache, and is used as it is", file=sys.stderr, flush=True)
     remember(blob, is_whole)
     return not is_whole
 
 
-def _is_edited(file: Path) -> bool:
+def is_edited(file: Path) -> bool:
     """People change a config.json or a chat template where it lies. One that is cut or zeroed does not parse."""
     from dspark.models.text.chat_template import ChatTemplate
 

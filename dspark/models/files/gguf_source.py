@@ -5,20 +5,23 @@ from __future__ import annotations
 import importlib.util
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 
 import gguf
 
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.families.family import Family
 from dspark.models.files import gguf_config
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor
-from dspark.models.files.tensor_names import gguf_parts
+from dspark.models.files.tensor_names import OUTSIDE_LAYERS, gguf_parts
 from dspark.models.shapes import target_shapes
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
+_SIZES = ("embedding_length", "block_count")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,16 +64,35 @@ def embedded_gguf() -> Path:
 
 
 class GgufFile:
-    """A GGUF as a model of one of the families."""
+    """A GGUF as a model. `config` and `stored` raise ModelConfigError unless it is of one of the families."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._file = GgufContainer(path)
-        self._architecture = str(self._file.required("general.architecture"))
-        self._family = families.of_gguf(self._architecture)
+        self.container = GgufContainer(path)
+        self._architecture = str(self.container.required("general.architecture"))
+
+    @cached_property
+    def _family(self) -> Family:
+        return families.of_gguf(self._architecture)
+
+    def sizes(self) -> TargetSizes:
+        """Of any architecture. An MTP head counts among a file's blocks, and is no layer."""
+        hidden, blocks = (self.container.required(f"{self._architecture}.{key}") for key in _SIZES)
+        heads = self.container.optional(f"{self._architecture}.nextn_predict_layers", 0)
+        tensors = self.container.tensors
+        if "token_embd.weight" not in tensors:
+            raise ModelConfigError("the GGUF lacks the tensor token_embd.weight")
+        vocab = int(tensors["token_embd.weight"].shape[-1])
+        return TargetSizes(int(hidden), vocab, int(blocks - heads), "output.weight" not in tensors)
+
+    def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        """Embedding, last norm and head of any architecture, under Llama's names."""
+        for own, name in OUTSIDE_LAYERS.items():
+            if own in self.container.tensors and (only is None or name in only):
+                yield name, self.container.stored(own)
 
     def config(self) -> DecoderConfig:
-        config = gguf_config.read(self._family, self._file.under(f"{self._architecture}."), self._file.tensors)
+        config = gguf_config.read(self._family, self.container.under(f"{self._architecture}."), self.container.tensors)
         # Further biases and experts change the arithmetic: a model without them is another model.
         known = target_shapes(config)
         for name, tensor, _ in self._parts(config):
@@ -78,13 +100,13 @@ class GgufFile:
                 raise ModelConfigError(f"the GGUF's tensor {tensor.name} is not supported in {self._architecture}")
         return replace(
             config,
-            bos_id=self._file.optional("tokenizer.ggml.bos_token_id", None),
-            eos_ids=(int(self._file.required("tokenizer.ggml.eos_token_id")), *self._other_eos_ids()),
+            bos_id=self.container.optional("tokenizer.ggml.bos_token_id", None),
+            eos_ids=(int(self.container.required("tokenizer.ggml.eos_token_id")), *self._other_eos_ids()),
         )
 
     def _token_ids(self, names: dict[str, str]) -> dict[str, int]:
         """Ids that the file has under `tokenizer.ggml.KEY_token_id`; `names` gives each KEY the name that comes out."""
-        found = {name: self._file.optional(f"tokenizer.ggml.{key}_token_id", None) for key, name in names.items()}
+        found = {name: self.container.optional(f"tokenizer.ggml.{key}_token_id", None) for key, name in names.items()}
         return {name: int(token) for name, token in found.items() if token is not None}
 
     def _other_eos_ids(self) -> tuple[int, ...]:
@@ -92,27 +114,27 @@ class GgufFile:
 
     def tokenizer(self) -> GgufTokenizer:
         """Tokenizer metadata."""
-        model = str(self._file.required("tokenizer.ggml.model"))
+        model = str(self.container.required("tokenizer.ggml.model"))
         return GgufTokenizer(
-            tokens=list(self._file.required("tokenizer.ggml.tokens")),
-            merges=list(self._file.required("tokenizer.ggml.merges")) if model == "gpt2" else [],
-            scores=list(self._file.required("tokenizer.ggml.scores")) if model == "llama" else [],
-            token_types=list(self._file.required("tokenizer.ggml.token_type")),
-            pre=str(self._file.optional("tokenizer.ggml.pre", "default")),
-            chat_template=str(self._file.optional("tokenizer.chat_template", "")),
-            bos_id=self._file.optional("tokenizer.ggml.bos_token_id", None),
-            eos_id=int(self._file.required("tokenizer.ggml.eos_token_id")),
+            tokens=list(self.container.required("tokenizer.ggml.tokens")),
+            merges=list(self.container.required("tokenizer.ggml.merges")) if model == "gpt2" else [],
+            scores=list(self.container.required("tokenizer.ggml.scores")) if model == "llama" else [],
+            token_types=list(self.container.required("tokenizer.ggml.token_type")),
+            pre=str(self.container.optional("tokenizer.ggml.pre", "default")),
+            chat_template=str(self.container.optional("tokenizer.chat_template", "")),
+            bos_id=self.container.optional("tokenizer.ggml.bos_token_id", None),
+            eos_id=int(self.container.required("tokenizer.ggml.eos_token_id")),
             other_eos_ids=self._other_eos_ids(),
             other_tokens=self._token_ids(_NAMED_TOKENS),
             model=model,
-            add_bos=self._file.optional("tokenizer.ggml.add_bos_token", None),
-            add_eos=self._file.optional("tokenizer.ggml.add_eos_token", False),
-            add_space_prefix=self._file.optional("tokenizer.ggml.add_space_prefix", True),
+            add_bos=self.container.optional("tokenizer.ggml.add_bos_token", None),
+            add_eos=self.container.optional("tokenizer.ggml.add_eos_token", False),
+            add_space_prefix=self.container.optional("tokenizer.ggml.add_space_prefix", True),
             architecture=self._architecture,
         )
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, slice]]:
-        for tensor in self._file.tensors.values():
+        for tensor in self.container.tensors.values():
             if tensor.name not in gguf_config.ROPE_TENSORS:
                 for name, rows in gguf_parts(tensor.name, config, self._family.gguf_renamed).items():
                     yield name, tensor, rows
@@ -121,5 +143,5 @@ class GgufFile:
         """(Hugging Face name, tensor as it lies in the file) pairs."""
         for name, tensor, rows in self._parts(self.config()):
             if only is None or name in only:
-                whole = replace(self._file.stored(tensor.name), paired=self._family.gguf_paired)
+                whole = replace(self.container.stored(tensor.name), paired=self._family.gguf_paired)
                 yield name, whole.rows(rows)

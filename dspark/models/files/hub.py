@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.drafters import drafter_config
-from dspark.models.families import from_hf
+from dspark.models.engines.register import check_config
 from dspark.models.files import cache_digests, download, shared_files
 from dspark.models.files.weight_files import GGUF_PART, INDEX, PHRASES, SINGLE, gguf_files, listed_weights, shards
 
@@ -43,7 +43,7 @@ class _Role(NamedTuple):
     check: Callable[[dict[str, Any]], object]
 
 
-_TARGET = _Role("--target", ("config.json", "tokenizer.json"), from_hf)
+_TARGET = _Role("--target", ("config.json", "tokenizer.json"), check_config)
 _DRAFTER = _Role("the drafter", ("config.json",), drafter_config.from_json)
 
 

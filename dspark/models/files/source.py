@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, reduce
 from pathlib import Path
 from typing import Protocol
 
@@ -31,9 +31,10 @@ END_BYTES = 1 << 20
 
 
 class TargetSource(Protocol):
-    """A target on disk."""
+    """A target on disk, of any architecture. `config` and `stored` raise ModelConfigError for one of no family."""
 
     name: str
+    path: Path
     digest_whole_files: bool
 
     @property
@@ -63,21 +64,21 @@ class GgufSource:
     digest_whole_files: bool = False
 
     @cached_property
-    def _file(self) -> GgufFile:
+    def file(self) -> GgufFile:
         return GgufFile(self.path)
 
     @cached_property
     def config(self) -> DecoderConfig:
-        return self._file.config()
+        return self.file.config()
 
     def tokenizer(self) -> ChatTokenizer:
-        return tokenizers.from_gguf(self._file.tokenizer())
+        return tokenizers.from_gguf(self.file.tokenizer())
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        return self._file.stored(only)
+        return self.file.stored(only)
 
     def close(self) -> None:
-        self.__dict__.pop("_file", None)  # a vocabulary alone is a quarter of a million objects
+        self.__dict__.pop("file", None)  # a vocabulary alone is a quarter of a million objects
 
     def identity(self) -> str:
         return file_digest(gguf_paths(self.path), self.digest_whole_files)
@@ -93,15 +94,15 @@ class DirectorySource:
 
     @cached_property
     def config(self) -> DecoderConfig:
-        config = self._family.read(read_json(self.path / "config.json"))
-        generation = self.path / "generation_config.json"
-        if not generation.is_file():
-            return config
-        # Chat models often end a turn with a token that only this file names.
-        return replace(config, eos_ids=merged_ids(config.eos_ids, read_json(generation).get("eos_token_id")))
+        return replace(self._family.read(read_json(self.path / "config.json")), eos_ids=self._eos_ids())
 
     def tokenizer(self) -> ChatTokenizer:
-        return tokenizers.from_directory(self.path, self.config.eos_ids)
+        return tokenizers.from_directory(self.path, self._eos_ids())
+
+    def _eos_ids(self) -> tuple[int, ...]:
+        """Chat models often end a turn with a token that only the second file names."""
+        files = (self.path / name for name in ("config.json", "generation_config.json"))
+        return reduce(merged_ids, (read_json(file).get("eos_token_id") for file in files if file.is_file()), ())
 
     @cached_property
     def _family(self) -> Family:

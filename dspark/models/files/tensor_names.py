@@ -20,7 +20,7 @@ _GGUF_LAYER = {
     "ffn_up": "mlp.up_proj",
     "ffn_down": "mlp.down_proj",
 }
-_GGUF_TOP = {
+OUTSIDE_LAYERS = {
     "token_embd.weight": "model.embed_tokens.weight",
     "output_norm.weight": "model.norm.weight",
     "output.weight": "lm_head.weight",
@@ -40,7 +40,7 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
 
 def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, slice]:
     """`parts` for a tensor of a GGUF."""
-    return parts(_GGUF_TOP.get(name, name), config, {**_GGUF_LAYER, **renamed})
+    return parts(OUTSIDE_LAYERS.get(name, name), config, {**_GGUF_LAYER, **renamed})
 
 
 def _split(stem: str, config: DecoderConfig) -> dict[str, slice]:

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 import numpy as np
 
-_MAY_BE_ZERO = ("o_proj.weight", "down_proj.weight", ".bias", ".inv_freq")
-"""Merged and deepened models switch a layer off by the first two. The last is never read."""
+_MAY_BE_ZERO = ("o_proj.weight", "down_proj.weight", "attn_output.weight", "ffn_down.weight", ".bias", ".inv_freq")
+"""Merged and deepened models switch a layer off by these matrices, of either naming. The last is never read."""
 
 
 def zeroed(tensors: Iterable[tuple[str, np.ndarray]]) -> list[str]:

@@ -7,6 +7,7 @@ from typing import cast
 
 import torch
 
+from dspark.models.description import Description
 from dspark.models.files.source import TargetSource
 from dspark.models.on_torch.decoder import KVCache, TargetModel
 from dspark.models.on_torch.device_logits import TorchLogits
@@ -21,10 +22,9 @@ class TorchTarget:
     keep_logits: on a GPU, a pass gives `DeviceLogits` instead of an array.
     """
 
-    cut_invariant = False
-
     def __init__(self, network: TargetModel, threads: int | None = None, *, keep_logits: bool = False) -> None:
         self.network, self.config, self._threads = network, network.config, threads
+        self.description = Description.of_decoder(network.config, network.dtype.itemsize, compiled=False)
         self._keeps_logits = keep_logits and network.device.type != "cpu"
         self._for_heads, self._for_rows = (Staging(network.device, grows=True) for _ in range(2))
 

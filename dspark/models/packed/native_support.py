@@ -40,11 +40,6 @@ _IMPLEMENTED = frozenset(
 )
 
 
-def computes(config: DecoderConfig, device: str, dtype: str) -> bool:
-    """Whether a target with these options runs in the native pass, and not on torch."""
-    return device == "cpu" and dtype != "bf16" and obstacle(config) is None
-
-
 def obstacle(config: DecoderConfig) -> str | None:
     """Why this target cannot run from packed weights; None where it can."""
     if not packed_network.is_supported(config):

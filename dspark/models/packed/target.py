@@ -12,6 +12,7 @@ from dataclasses import fields
 import gguf
 
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.description import Description
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.network import Arithmetic, Names, PackedCache, PackedNetwork, PassResult
@@ -39,8 +40,6 @@ class PackedTarget:
     share: the part that this rank keeps and computes; `config` and the logits are then those of the part.
     """
 
-    cut_invariant = True
-
     def __init__(
         self,
         config: DecoderConfig,
@@ -59,6 +58,7 @@ class PackedTarget:
         if share is not None:
             config, stored = share.sizes(config), share.packed(stored)
         self.config, self._kv_bytes = config, kv_bytes
+        self.description = Description.of_decoder(config, kv_bytes, compiled=True)
         embedding = "model.embed_tokens.weight"
         head = embedding if config.tied_embeddings else "lm_head.weight"
         self._network = PackedNetwork(

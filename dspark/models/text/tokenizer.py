@@ -8,6 +8,7 @@ tokens.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +64,12 @@ class ChatTokenizer:
         self._template = ChatTemplate(template, special_tokens) if template else None
         self._control = _control_text(self._added.values())
         self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
+
+    def ending_at(self, eos_ids: Sequence[int]) -> ChatTokenizer:
+        """The same tokenizer, whose texts end at these tokens too."""
+        other = copy(self)
+        other.eos_ids = tuple(dict.fromkeys((*self.eos_ids, *eos_ids)))
+        return other
 
     def _piece(self, token: int, text: str | None) -> bytes:
         if text is None or token in self.special_texts:

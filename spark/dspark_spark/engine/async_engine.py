@@ -62,7 +62,7 @@ class EngineBridge:
             from dspark.sampling.guidance import GrammarCompiler
 
             core = self._engine.core
-            self._compiler = GrammarCompiler(core.tokenizer, core.model.config.vocab_size)
+            self._compiler = GrammarCompiler(core.tokenizer, core.model.description.vocab_size)
         return self._compiler.compile(spec)
 
     def _wake(self) -> None:

@@ -102,7 +102,7 @@ class Engine:
         pass_seconds: Callable[[int], float] | None = None,
         copies: CopySettings | None = None,
     ) -> None:
-        slots, vocab, depth = settings.slots, model.config.vocab_size, drafter.depth if drafter else 0
+        slots, vocab, depth = settings.slots, model.description.vocab_size, drafter.depth if drafter else 0
         self.settings, self.model, self.drafter, self.link = settings, model, drafter, link
         self.tokenizer = tokenizer
         self.stopwatch = Stopwatch()
@@ -113,9 +113,10 @@ class Engine:
             measure, in_passes = pass_seconds or forward_timer(model), bool(drafter and not drafter.config.tap_width)
             self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes)
         self.contexts: DraftContexts | None = None
+        caching = settings.enable_prefix_caching and model.description.copies_prefixes
         if drafter and link:
             most = slots * settings.max_context
-            cached = min(most, settings.kv_cache_tokens or most) if settings.enable_prefix_caching else 0
+            cached = min(most, settings.kv_cache_tokens or most) if caching else 0
             self.contexts = DraftContexts(drafter, link, slots, settings.max_context, settings.audit_rate, cached)
         self.rounds = DraftRounds(
             self.contexts.client if self.contexts else None, depth, self.groups, self.planner, copies
@@ -126,12 +127,12 @@ class Engine:
             model,
             slots,
             settings.max_context + depth + 1,
-            enabled=settings.enable_prefix_caching,
+            enabled=caching,
             chunk=settings.prefill_chunk,
             taps=self.contexts.client.taps if self.contexts else None,
         )
         self.scheduler = Scheduler(self._cache, settings.kv_cache_tokens, self._start, self._preempt)
-        self._prefill = PrefillPlanner(settings.prefill_chunk, model.cut_invariant)
+        self._prefill = PrefillPlanner(settings.prefill_chunk, model.description.cut_invariant)
         self._logprobs = LogprobReader(vocab)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
         self._next_pump_s = 0.0
@@ -298,7 +299,7 @@ class Engine:
     # One request.
 
     def _submit(self, event: Submit) -> None:
-        vocab = self.model.config.vocab_size
+        vocab = self.model.description.vocab_size
         try:
             sequence = new_sequence(event.request, self.tokenizer, vocab, self.settings.max_context, self._copies)
             self.scheduler.add(sequence, event.sink)

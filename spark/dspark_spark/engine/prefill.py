@@ -13,7 +13,7 @@ SMALL_CHUNKS = 4
 
 
 class PrefillPlanner:
-    """budget: prompt tokens of a turn. cut_invariant: see `Target`; where it is false, a prompt is always cut at the
+    """budget: prompt tokens of a turn. cut_invariant: see `Description`; without it a prompt is always cut at the
     same places, because a text must not depend on its neighbours. A chunk that does not fit whole waits.
     """
 

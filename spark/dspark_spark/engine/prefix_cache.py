@@ -53,8 +53,9 @@ class PrefixCache:
         self._model, self._enabled, self._taps = model, enabled, taps
         self._running: dict[int, Sequence] = {}
         self._written = [0] * slots  # by earlier requests: these positions still take memory
+        self._cut_invariant = model.description.cut_invariant
         # Where the last bits of a row depend on its chunk, a hit must end where a fresh prompt is cut too.
-        self._grain = BLOCK if model.cut_invariant else math.lcm(BLOCK, chunk)
+        self._grain = BLOCK if self._cut_invariant else math.lcm(BLOCK, chunk)
 
     def positions(self, sequence: Sequence) -> int:
         """What a running request takes of the memory, its whole prompt included."""
@@ -126,7 +127,7 @@ class PrefixCache:
             self._taps.discard(gone.tokens, max(kept, default=0), gone.salt)
 
     def _prefix_of(self, sequence: Sequence) -> _Prefix:
-        count = sequence.computed if self._model.cut_invariant else min(sequence.computed, sequence.prompt_length)
+        count = sequence.computed if self._cut_invariant else min(sequence.computed, sequence.prompt_length)
         return _Prefix(sequence.tokens, count, sequence.prompt_length, sequence.request.cache_salt)
 
     def _longest_hit(self, sequence: Sequence) -> tuple[int, int]:

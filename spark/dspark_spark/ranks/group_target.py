@@ -23,17 +23,17 @@ from dspark_spark.ranks import judging
 from dspark_spark.ranks.plans import Case, CopyRows, Fetch, Forward, FreeSlot, Judge, Load, NewCache, Plan, Rule
 from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank
 
-Loader = Callable[[int, Share], tuple[Target, str]]
-"""Loads a share for so many positions; returns it with its dtype."""
+Loader = Callable[[int, Share], Target]
+"""Loads a share for so many positions."""
 
 
-def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> tuple[Target, str]:
-    """On rank 0: the target and its dtype, once all ranks have loaded and computed a token's logits."""
+def lead(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Target:
+    """On rank 0: the target, once all ranks have loaded and computed a token's logits."""
     with group.together(Load(positions)):
-        rank, dtype = _load(group, config, sampler, load, positions)
-    target = GroupTarget(rank, config)
+        rank = _load(group, config, sampler, load, positions)
+    target = GroupTarget(rank, config.vocab_size)
     target.forward(target.new_cache(1, 1), [Segment(0, 0, [0])])
-    return target, dtype
+    return target
 
 
 def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader) -> None:
@@ -42,7 +42,7 @@ def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader) 
         first = next(group.plans(Decoder(Load)), None)
         if first is None:
             return
-        rank, _ = _load(group, config, sampler, load, first.max_positions)
+        rank = _load(group, config, sampler, load, first.max_positions)
         for plan in group.plans(Decoder(Plan)):
             if isinstance(plan, Forward):
                 rank.forward(plan)
@@ -54,17 +54,17 @@ def follow(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader) 
                 rank.change_cache(plan)
 
 
-def _load(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> tuple[Rank, str]:
-    model, dtype = load(positions, Share.of(config, group, whole_head=sampler != VOCABULARY))
+def _load(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, positions: int) -> Rank:
+    model = load(positions, Share.of(config, group, whole_head=sampler != VOCABULARY))
     group.start()
-    return Rank(group, model, config.vocab_size, sampler), dtype
+    return Rank(group, model, config.vocab_size, sampler)
 
 
 class GroupTarget:
     """See `segments.Target`. Every method raises GroupBrokenError once a rank has failed."""
 
-    def __init__(self, rank: Rank, config: DecoderConfig) -> None:
-        self.config, self.cut_invariant, self._rank = config, rank.model.cut_invariant, rank
+    def __init__(self, rank: Rank, vocab_size: int) -> None:
+        self.description, self._rank = replace(rank.model.description, vocab_size=vocab_size), rank
 
     def new_cache(self, slots: int, length: int) -> int:
         self._change(NewCache(slots, length))

@@ -68,7 +68,7 @@ def test_a_rank_offers_dense_staging_when_it_was_told_to(tiny_pair: TinyPair, de
     speculative = SpeculativeConfig.model_validate_json(tiny_pair.speculative(**fields))
     drafter = resolve(speculative, str(tiny_pair.target), source.config)
     assert drafter is not None
-    settings = SparkSettings(str(tiny_pair.target), worker="tcp://127.0.0.1:9", speculative=speculative)
+    settings = SparkSettings(worker="tcp://127.0.0.1:9")
     link, _ = _drafts(settings, drafter, source, source.tokenizer())
     assert isinstance(link, DraftLink)
     try:

@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 
-from dspark import speculative
+from dspark.app import roles
 from dspark.errors import UserError
 from dspark_proto import Authentication, Lane, MessageType, WireVersion, decode_frame
 from dspark_proto.hello import Hello
 from dspark_proto.messages import Open, Row, Step
 from dspark_proto.registry import Representation
 from dspark_proto.transports import Security
-from dspark_spark.build import SparkSettings, build
+from dspark_spark.build import Spark, SparkSettings, build
 from dspark_spark.drafting.draft_link import DraftLink
 from dspark_workers import server
 from tests.conftest import TinyPair
@@ -211,7 +211,10 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
         security=Security(psk_file=secret_file),
         allow_v1=True,
     )
-    worker, stop = server.build(settings), threading.Event()
+    worker, stop = (
+        server.build(settings),
+        threading.Event(),
+    )
     transport = server._listen(settings)
 
     def turn() -> None:
@@ -227,16 +230,10 @@ def served(tiny_pair: TinyPair, secret_file: Path) -> Iterator[str]:
     assert worker.parameters.versions == (V2, WireVersion.V2_1, V1)
 
 
-def spark_settings(pair: TinyPair, endpoint: str, **changes: Any) -> SparkSettings:
-    return SparkSettings(
-        target=str(pair.target),
-        worker=endpoint,
-        speculative=speculative.parse(pair.speculative(4)),
-        threads=1,
-        draft_deadline_ms=5000,
-        engine=plain_settings(slots=2, max_context=128),
-        **changes,
-    )
+def build_for(pair: TinyPair, endpoint: str, **changes: Any) -> Spark:
+    opened = roles.open_pair(roles.Machine(str(pair.target), dtype="fp32", threads=1), pair.speculative(4))
+    engine = plain_settings(slots=2, max_context=128)
+    return build(opened, SparkSettings(worker=endpoint, draft_deadline_ms=5000, engine=engine, **changes))
 
 
 def pump(link: DraftLink) -> None:
@@ -249,7 +246,7 @@ def pump(link: DraftLink) -> None:
 
 
 def test_settings_reach_the_handshake(tiny_pair: TinyPair, served: str, secret_file: Path) -> None:
-    spark = build(spark_settings(tiny_pair, served, security=Security(psk_file=secret_file), allow_v1=True))
+    spark = build_for(tiny_pair, served, security=Security(psk_file=secret_file), allow_v1=True)
     link = spark.engine.link
     assert link is not None
     pump(link)
@@ -259,7 +256,7 @@ def test_settings_reach_the_handshake(tiny_pair: TinyPair, served: str, secret_f
 
 
 def test_a_rank_without_the_secret_is_told_so(tiny_pair: TinyPair, served: str) -> None:
-    link = build(spark_settings(tiny_pair, served)).engine.link
+    link = build_for(tiny_pair, served).engine.link
     assert link is not None
     assert link._connection.parameters.versions == (V2,)
     pump(link)
@@ -269,6 +266,5 @@ def test_a_rank_without_the_secret_is_told_so(tiny_pair: TinyPair, served: str) 
 
 def test_a_secret_that_others_may_read_is_refused(tiny_pair: TinyPair, secret_file: Path) -> None:
     secret_file.chmod(0o644)
-    settings = spark_settings(tiny_pair, "tcp://127.0.0.1:9", security=Security(psk_file=secret_file))
     with pytest.raises(UserError, match=r"--secret-file: .*chmod 600"):
-        build(settings)
+        build_for(tiny_pair, "tcp://127.0.0.1:9", security=Security(psk_file=secret_file))

@@ -1,0 +1,52 @@
+"""What a target is to those who serve it, whatever its architecture and whichever engine computes it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from dspark.models.config import DecoderConfig, TargetSizes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Description(TargetSizes):
+    """The defaults promise the least."""
+
+    max_context: int
+    even_passes: bool
+    """A pass takes the same time for any tokens: not so with experts, nor where nobody knows."""
+    position_bytes: int
+    """Of the cache, for each position of each slot."""
+    slot_bytes: int = 0
+    """Of the cache, for each slot however long its text is: a recurrent state."""
+    cache_grows: bool = False
+    """The cache takes its memory as texts grow, and not all of it at the start."""
+    eos_ids: tuple[int, ...] = ()
+    """They end an answer, as the tokenizer's own do."""
+    tap_layers: Collection[int] = ()
+    """The layers whose outputs a pass can give."""
+    rollback: int | None = 0
+    """How many of a slot's last positions a segment may replace; None for any number. It may always start at 0."""
+    copies_prefixes: bool = False
+    """A new text can start from any prefix of what a slot holds, in that slot or after `copy_rows` in another."""
+    cut_invariant: bool = False
+    """The bits of a row depend neither on its batch nor on how the tokens before it were cut into segments."""
+
+    @classmethod
+    def of_decoder(cls, config: DecoderConfig, number_bytes: int, *, compiled: bool) -> Description:
+        """Of a dense decoder in the compiled pass or on torch. number_bytes: of a number in its cache."""
+        return cls(
+            config.hidden_size,
+            config.vocab_size,
+            config.layers,
+            config.tied_embeddings,
+            max_context=config.max_context,
+            even_passes=True,
+            position_bytes=2 * config.layers * config.kv_heads * config.head_dim * number_bytes,
+            cache_grows=compiled,
+            eos_ids=config.eos_ids,
+            tap_layers=range(config.layers),
+            rollback=None,
+            copies_prefixes=True,
+            cut_invariant=compiled,
+        )

@@ -1,0 +1,64 @@
+"""What dspark's own two engines have in common: they compute the models that `DecoderConfig` describes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Any
+
+from dspark.models import families
+from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.files.source import TargetSource
+from dspark.models.files.zeroed import zeroed
+from dspark.models.segments import Target
+from dspark.models.shapes import target_shapes
+from dspark.models.shares import Share, check_ranks
+
+logger = logging.getLogger(__name__)
+
+
+class DecoderEngine(ModelEngine):
+    shares = True
+
+    def __init__(self, source: TargetSource, options: Options) -> None:
+        super().__init__(source, options)
+        check_ranks(source.config, options.ranks)
+
+    @staticmethod
+    def check_options(options: Options) -> None:
+        if options.device != "cpu" and (options.needs_packed or options.packed):
+            raise ModelConfigError(
+                f"{options.needs_packed or f'--dtype {options.dtype}'} does not go with --device {options.device}, "
+                "because packed weights run on CPUs only: leave the option out, or use --device cpu"
+            )
+        if options.needs_packed and not options.packed and options.engine != "torch":
+            raise ModelConfigError(
+                f"{options.needs_packed} does not go with --dtype {options.dtype}: use --dtype packed or packed16"
+            )
+
+    @staticmethod
+    def check_config(raw: Mapping[str, Any]) -> None:
+        families.from_hf(raw)
+
+    def load(self, positions: int | None = None, share: Share | None = None) -> Target:
+        _check_for_zeros(self.source)
+        return super().load(positions, share)
+
+
+def parameters(sizes: DecoderConfig | DrafterConfig) -> int:
+    """The numbers in its matrices."""
+    layer = 2 * (sizes.heads + sizes.kv_heads) * sizes.head_dim + 3 * sizes.intermediate_size
+    tables = 1 if isinstance(sizes, DecoderConfig) and sizes.tied_embeddings else 2
+    return sizes.hidden_size * (sizes.layers * layer + tables * sizes.vocab_size)
+
+
+def _check_for_zeros(source: TargetSource) -> None:
+    """No model answers without embedding, last norm or head. Within a layer, zeros may be its maker's intent."""
+    read = target_shapes(source.config)
+    names = zeroed((name, tensor.data) for name, tensor in source.stored() if name in read)
+    if vital := [name for name in names if not name.startswith("model.layers.")]:
+        raise ModelConfigError(f"{source.name} is damaged, its {vital[0]} is all zeros: copy or download it again")
+    if names:
+        logger.warning("%s may be damaged, its %s is all zeros: copy or download it again", source.name, names[0])

@@ -1,0 +1,103 @@
+"""What an engine is asked, and what it answers. Every refusal is a ModelConfigError that says why."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Literal
+
+from dspark.models.config import ModelConfigError
+
+if TYPE_CHECKING:
+    from dspark.models.description import Description
+    from dspark.models.files.source import TargetSource
+    from dspark.models.segments import Target
+    from dspark.models.shares import Share
+    from dspark.models.text.tokenizer import ChatTokenizer
+
+logger = logging.getLogger(__name__)
+
+AUTO = "auto"
+PACKED, PACKED16 = "packed", "packed16"
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The options of these names, with `--dtype auto` decided. ranks: how many share the model.
+
+    role: a verifier can judge `DeviceLogits`, and a draft model may be less exact, since it changes no text.
+    """
+
+    engine: str = AUTO
+    device: str = "cpu"
+    dtype: str = PACKED
+    quantization: str = "none"
+    kv_cache_dtype: str = "auto"
+    threads: int | None = None
+    ranks: int = 1
+    role: Literal["verifier", "draft model"] | None = None
+
+    @property
+    def packed(self) -> bool:
+        """Whether the weights are to stay as their file has them."""
+        return self.dtype in (PACKED, PACKED16)
+
+    @property
+    def needs_packed(self) -> str | None:
+        """The option that cannot be had with other weights, if any."""
+        if self.quantization != "none":
+            return f"--quantization {self.quantization}"
+        return "--kv-cache-dtype int8" if self.kv_cache_dtype == "int8" else None
+
+
+class ModelEngine(ABC):
+    """An engine that has agreed to serve these files with these options. Its constructor refuses, and loads nothing."""
+
+    shares = False
+    """Whether it can load one rank's `Share`."""
+    description: Description
+    dtype: str
+    """What it will compute in."""
+    kernels: str
+    """All else that decides the last bits of its logits, such as the instructions or a library's version."""
+    name = passed_over = ""
+    """The register fills these in: its name there, and why the engines before it refused the files."""
+
+    def __init__(self, source: TargetSource, options: Options) -> None:
+        self.source, self.options = source, options
+
+    @staticmethod  # noqa: B027
+    def check_machine() -> None:
+        """Refuses where something is not installed."""
+
+    @staticmethod
+    @abstractmethod
+    def check_options(options: Options) -> None:
+        """Refuses what no files would make possible. A launcher asks this for other machines."""
+
+    @staticmethod
+    def check_config(raw: Mapping[str, Any]) -> None:
+        """Refuses a directory by its config.json, before the weights are downloaded."""
+        raise ModelConfigError("it reads only GGUF files")
+
+    @staticmethod
+    def tokenizer(source: TargetSource) -> ChatTokenizer:
+        """That of the first engine which has one is taken, whichever computes, so that all peers have the same."""
+        return source.tokenizer()
+
+    @abstractmethod
+    def weight_bytes(self) -> float:
+        """What the weights will take of the device's memory, on all ranks together."""
+
+    def load(self, positions: int | None = None, share: Share | None = None) -> Target:
+        """The model, or this rank's part of it. positions: the most that a slot will have; None for the context."""
+        if self.passed_over:
+            logger.info("%s runs on the engine %s, because %s", self.source.name, self.name, self.passed_over)
+        model = self._load(positions, share)
+        self.source.close()
+        return model
+
+    @abstractmethod
+    def _load(self, positions: int | None, share: Share | None) -> Target: ...
