@@ -71,7 +71,7 @@ def measured_speed(target: DecoderConfig, device: str) -> Speed:
     """A GPU gets one matrix of the target's MLP, and a tensor as large as its embedding."""
 
     def best_seconds(work: Callable[[], object]) -> float:
-        wait = (lambda: None) if device == "cpu" else (lambda: torch.cuda.synchronize(device))
+        wait: Callable[[], object] = (lambda: None) if device == "cpu" else (lambda: torch.cuda.synchronize(device))
         return min(timeit.repeat(lambda: (work(), wait()), setup=wait, repeat=5, number=1))
 
     if device == "cpu":
