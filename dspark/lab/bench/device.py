@@ -36,6 +36,6 @@ def as_table(figures: Sequence[Figure]) -> str:
     def shown(number: float | None) -> str:
         return "" if number is None else f"{number:,}" if isinstance(number, int) else f"{number:.2f}"
 
-    rows = (f"| {f.name} | {shown(f.before)} | {shown(f.value)} | {shown(f.most)} |" for f in figures)
-    head = f"| counted on the stand-in, depth {DEPTH} | 4975fc1, recorded | now | at most |"
-    return "\n".join([head, "|---|---|---|---|", *rows])
+    rows = (f"| {f.name} | {shown(f.value)} | {shown(f.most)} |" for f in figures)
+    head = f"| counted on the stand-in, depth {DEPTH} | count | at most |"
+    return "\n".join([head, "|---|---|---|", *rows])

@@ -47,7 +47,7 @@ def figures(folder: Path) -> Iterator[Figure]:
         one, many = _pass(gpu, model, 1, 0), _pass(gpu, model, REQUESTS, DEPTH)
     yield Figure("verifier, 36 layers: launches for one request without drafts", one.launches, 691)
     yield Figure("verifier: launches for 16 requests with drafts", many.launches, 4107)
-    yield Figure("verifier: the second over the first", many.launches / one.launches, 4107 / 691, 1.5)
+    yield Figure("verifier: launches for 16 requests over those for one", many.launches / one.launches, 4107 / 691, 1.5)
     yield Figure("verifier: blocking copies for 16 greedy requests", many.blocking, 4, 1)
     yield Figure("verifier: bytes to the host for 16 greedy requests, taps included", many.bytes_down, 973_056)
     yield Figure("peak of device memory at load, over the weights", peak / weights, 1.55, 1.05)
