@@ -176,7 +176,7 @@ def _draft_model(machine: Machine, drafter: ResolvedDrafter | None) -> ModelEngi
 
 def announce_loading(machine: Machine, engine: ModelEngine) -> None:
     """Say what will compute the target, and how."""
-    how = f"engine {engine.name}, {engine.dtype}, {machine.device}, {machine.threads} threads"
+    how = f"--engine {engine.name}, {engine.dtype}, {machine.device}, {machine.threads} threads"
     how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
     say(f"loading the target {machine.target!r} ({how})")
     if machine.enable_prefix_caching and not engine.description.copies_prefixes:

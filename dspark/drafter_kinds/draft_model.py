@@ -118,7 +118,7 @@ def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
 
         return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, room, stop_below, MAX_DEPTH)
     contexts = ModelContexts(model, loading.slots, room, rollback=own.rollback, copies_prefixes=own.copies_prefixes)
-    drafter = ModelDrafter(contexts, own.vocab_size, drafted, stop_below)
+    drafter = ModelDrafter(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
     drafter.works_ahead = own.rollback is None  # a wrong guess is taken back together with the round before it
     return drafter
 

@@ -10,7 +10,7 @@ from dspark.models.config import DecoderConfig, TargetSizes
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Description(TargetSizes):
-    """The defaults promise the least."""
+    """Where a field has a default, that promises the least."""
 
     max_context: int
     even_passes: bool

@@ -179,7 +179,12 @@ def test_a_bare_serve_finds_the_engine_and_copies_drafts(reciter):
     assert 0 < counts["accepted"] < counts["drafted"]
     wanted = {"engine": "toy", "dtype": "letters", "kernels": "python", "num_speculative_tokens": ROLLBACK}
     assert {name: facts[name] for name in wanted} == wanted
-    for said in ("(engine toy, letters, cpu", "at most 3 drafts", "no prefix is cached", "'reciter' is not supported"):
+    for said in (
+        "(--engine toy, letters, cpu",
+        "at most 3 drafts",
+        "no prefix is cached",
+        "'reciter' is not supported",
+    ):
         assert said in lines
 
 
@@ -218,7 +223,7 @@ def test_a_draft_model_drafts_no_more_than_it_can_take_back(reciter):
     drafter.begin([chain])
     while len(chain.tokens) < 9 and next(drafter.next_logits([chain])) is not None:
         chain.tokens.append(1)
-    assert (len(chain.tokens) - 1, drafter.works_ahead) == (ROLLBACK + 1, False)
+    assert (len(chain.tokens) - 1, drafter.works_ahead, drafter.even_passes) == (ROLLBACK + 1, False, False)
 
 
 def test_the_context_is_planned_from_the_description(reciter):

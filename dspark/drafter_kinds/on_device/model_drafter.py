@@ -29,7 +29,8 @@ class DeviceModelDrafter(rules.ModelDrafter):
     works_ahead, eager_because, slice_tokens = False, None, 512
 
     def __init__(self, model: TorchTarget, drafted: int, slots: int, room: int, stop_below: float, depth: int) -> None:
-        super().__init__(ModelContexts(model, slots, room, spare=1), model.description.vocab_size, drafted, stop_below)
+        contexts, own = ModelContexts(model, slots, room, spare=1), model.description
+        super().__init__(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
         self._network, self._spare = model.network, slots
         self._cache: KVCache = self._contexts.cache
         self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
