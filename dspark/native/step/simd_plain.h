@@ -66,7 +66,7 @@ INLINE void to_half(void *to, floats v)
     const ints magnitude = (ints)v ^ sign;
     const ints special = magnitude >= 0x7f800000, nan = magnitude > 0x7f800000;
     /* The ulp of the half that results, times 1.5 * 2^23, rounds by addition: to nearest, ties to even. */
-    ints exponent = magnitude & 0x7f800000;
+    ints exponent = magnitude & 0x7f800000 & (magnitude < (143 << 23)); /* larger ones are infinite with any ulp */
     const ints tiny = exponent < (113 << 23);
     exponent = (exponent & ~tiny) | ((113 << 23) & tiny);
     const floats shift = (floats)(exponent + (13 << 23)) * 1.5f;
