@@ -18,6 +18,7 @@ from dspark.models.files.generation_config import generation_config
 from dspark.models.files.hub import cached_snapshot, locate_drafter
 from dspark.models.files.source import open_target
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
+from dspark.models.outline import open_outline
 
 COMMIT = "c" * 40
 INDEX_OF_TWO = json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode()
@@ -168,9 +169,18 @@ def test_paths_never_go_to_the_hub(hub, tmp_path, monkeypatch):
     assert hub.asked == []
 
 
-def test_an_index_that_outlived_its_shards_is_not_obeyed(hub, tmp_path):
+@pytest.mark.parametrize("opened", [open_target, open_outline])
+def test_an_index_that_outlived_its_shards_is_not_obeyed(hub, tmp_path, opened):
     hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1"}
-    assert open_target("org/Tiny").identity() == open_target(str(tmp_path / "original")).identity()
+    assert opened("org/Tiny").identity() == open_target(str(tmp_path / "original")).identity()
+
+
+def test_the_hub_is_asked_once_whether_an_index_is_stale(hub):
+    del hub.files[SINGLE]
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1", "2.safetensors": b"2"}
+    open_outline("org/Tiny").files.weights()
+    hub.asked.clear()
+    assert (open_outline("org/Tiny").files.weights(), hub.asked) == (["1.safetensors", "2.safetensors"], [])
 
 
 def test_a_repository_with_both_layouts_gives_the_shards(hub):

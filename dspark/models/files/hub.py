@@ -89,17 +89,31 @@ def mend(repository: str, snapshot: Path, names: Sequence[str]) -> None:
 
 
 def _look_for(repository: str, snapshot: Path, name: str) -> None:
-    """A file that nearly every model has. Where the hub has none either, the client's mark for that is left."""
-    mark = snapshot.parent.parent / ".no_exist" / snapshot.name / name
-    if (snapshot / name).is_file() or mark.exists():
+    """A file that nearly every model has. Where the hub has none either, it is not asked again."""
+    if (snapshot / name).is_file() or _absence(snapshot, name).exists():
         return
     with suppress(Exception):  # offline: the model starts, and says what it lacks
         if name in (listed := download.listing(repository, snapshot.name)).files:
             print(f"missing in the cache: {name} of {repository}; fetching it", file=sys.stderr, flush=True)
             download.fetch(listed, [name])
         else:
-            mark.parent.mkdir(parents=True, exist_ok=True)
-            mark.touch()
+            shared_files.put_bytes(_absence(snapshot, name), b"")
+
+
+def indexed_weights(repository: str, snapshot: Path) -> list[str]:
+    """The weight files of a snapshot with an index. While it has none of them, only the hub knows if that is stale."""
+    names = listed_weights(snapshot)
+    if not any((snapshot / name).is_file() for name in names) and not _absence(snapshot, SINGLE).exists():
+        with suppress(Exception):  # offline: the index counts
+            if SINGLE in (listed := download.listing(repository, snapshot.name)).files:
+                return _weights_in(listed)
+            shared_files.put_bytes(_absence(snapshot, SINGLE), b"")
+    return names
+
+
+def _absence(snapshot: Path, name: str) -> Path:
+    """The client's mark that the hub has no such file."""
+    return snapshot.parent.parent / ".no_exist" / snapshot.name / name
 
 
 def is_cached(repository: str) -> bool:
@@ -148,10 +162,10 @@ def _download(repository: str, tag: str, role: _Role) -> Path:
         return fetch_weights(gguf_files(name)) / name
     folder = download.fetch(listed, [name for name in DESCRIPTIONS if name in listed.files])
     role.check(read_json(folder / "config.json"))  # refuse a model before its gigabytes come
-    return fetch_weights(weights_in(listed))
+    return fetch_weights(_weights_in(listed))
 
 
-def weights_in(listed: download.Listing) -> list[str]:
+def _weights_in(listed: download.Listing) -> list[str]:
     """The shards of the snapshot's index, unless the repository lacks some: an index often outlives its shards."""
     names = shards(listed.snapshot) if INDEX in listed.files else []
     is_stale = SINGLE in listed.files and not listed.files.keys() >= set(names)

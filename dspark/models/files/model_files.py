@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
-from dspark.models.files import download, hub, safetensors_file
+from dspark.models.files import download, hub, safetensors_file, shared_files
 from dspark.models.files.source import END_BYTES, ends_digest, file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, listed_weights
 
@@ -39,7 +39,8 @@ class ModelFiles:
     def weights(self) -> list[str]:
         """Names of the weight files, whether they are on this disk or not."""
         if (self.directory / INDEX).is_file():
-            return listed_weights(self.directory)
+            repository = self.repository
+            return hub.indexed_weights(repository, self.directory) if repository else listed_weights(self.directory)
         if self.repository is None:
             self.first_of(_WEIGHTS)
         elif (self.directory / SINGLE).is_file():
@@ -126,8 +127,7 @@ class ModelFiles:
         with hub.explained(self.repository):
             digest = ends_digest(self._ends(self.repository, name) for name in names)
         with suppress(OSError):  # a cache may be read-only
-            note.parent.mkdir(parents=True, exist_ok=True)
-            note.write_text(digest)
+            shared_files.put_bytes(note, digest.encode())
         return digest
 
     def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
