@@ -6,16 +6,20 @@ from pathlib import Path
 
 from dspark.app.doctor import Report, engine_options
 from dspark.errors import UserError
-from dspark.models.config import read_json
+from dspark.models.config import naming, read_json
+from dspark.models.drafters import phrases
 from dspark.models.engines import register
+from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.files import cache_digests, hub, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.source import EMBEDDED, open_target
-from dspark.models.files.weight_files import gguf_files, listed_weights
+from dspark.models.files.weight_files import PHRASES, gguf_files, listed_weights
 from dspark.models.files.zeroed import zeroed
+from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config
+from dspark_proto.limits import VOCAB_MAX
 
 _EDITED = "its digest is not the hub's, but it parses, so it counts as edited and is used as it is"
 
@@ -56,10 +60,19 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
     if path.is_dir() and not (path / "config.json").is_file():
         path = min(path.rglob("*.gguf"), default=path)  # a snapshot of a repository of GGUFs
     try:
-        report.choices["engine"] = register.choose(open_target(str(path)), options).name
+        engine = register.choose(open_target(str(path)), options)
     except UserError as error:
         report.choices["engine"] = f"none serves it as a target: {error}"
         if options.engine != AUTO:
+            report.findings.append(str(error))
+            report.usable = False
+        return
+    report.choices["engine"] = engine.name
+    if isinstance(engine, DecoderEngine) and path.parent.name != "snapshots":  # a worker's has only some shards
+        try:
+            with naming(path):
+                check_target(engine.source.config, dict(engine.source.stored()))
+        except UserError as error:
             report.findings.append(str(error))
             report.usable = False
 
@@ -103,9 +116,11 @@ def _problem(file: Path) -> str | None:
             return f"{empty[0]} is all zeros" if empty else None
         if file.suffix == ".gguf" and gguf_files(file.name)[0] == file.name:
             opened = GgufContainer(file)
-            empty = zeroed((name, opened.stored(name).data) for name in opened.tensors)
+            empty = zeroed((name, tensor.data) for name, tensor in opened.tensors.items())
             return f"{empty[0]} is all zeros" if empty else None
-        if file.name == "tokenizer.json":
+        if file.name == PHRASES:
+            phrases.read(file.parent, VOCAB_MAX)
+        elif file.name == "tokenizer.json":
             stored_tokenizer(file.parent)
         elif file.name in hub.DESCRIPTIONS and file.suffix == ".json":
             read_json(file)

@@ -9,7 +9,7 @@ from dspark.drafter_kinds.blocks import loading as blocks
 from dspark.drafter_kinds.blocks.network import BlockNetwork
 from dspark.drafter_kinds.handshake_name import handshake_name
 from dspark.drafter_kinds.kind import Drafter, Loading
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, naming
 from dspark.models.drafters import drafter_config
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter
@@ -91,7 +91,8 @@ def read(where: str, target: DecoderConfig | TargetSizes, method: str = METHOD) 
     network = drafter_config.read(directory)
     if (own := METHOD if network.markov_rank else "dflash") != method:
         raise ModelConfigError(f'the method of the drafter {where} is {own}, not {method}: leave "method" out')
-    network.check_target(target)
+    with naming(directory):
+        network.check_target(target)
     return CheckpointSpec(directory, network)
 
 

@@ -6,12 +6,26 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from dspark.errors import UserError
+
+Number = TypeVar("Number", int, float)
+
+_LARGEST_SIZE = 1 << 24
+_LARGEST = {
+    "num_hidden_layers": 1 << 12,
+    "head_dim": 1 << 14,
+    "n_routed_experts": 1 << 14,
+    "hc_sinkhorn_iters": 1 << 10,
+    "max_position_embeddings": 1 << 62,
+}
+"""Far above any model's. Tables and loops of these sizes come before the comparison with the tensors."""
 
 
 class ModelConfigError(UserError):
@@ -34,6 +48,9 @@ class TargetSizes:
     vocab_size: int
     layers: int
     tied_embeddings: bool
+
+    def __post_init__(self) -> None:
+        check_sizes(hidden_size=self.hidden_size, vocab_size=self.vocab_size, num_hidden_layers=self.layers)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,6 +90,16 @@ class DecoderConfig:
         return self.windows[layer] if self.windows else 0
 
     def __post_init__(self) -> None:
+        check_sizes(
+            vocab_size=self.vocab_size,
+            hidden_size=self.hidden_size,
+            num_hidden_layers=self.layers,
+            num_attention_heads=self.heads,
+            num_key_value_heads=self.kv_heads,
+            head_dim=self.head_dim,
+            intermediate_size=self.intermediate_size,
+            max_position_embeddings=self.max_context,
+        )
         if self.heads % self.kv_heads:
             raise ModelConfigError(
                 f"num_attention_heads {self.heads} is not a multiple of num_key_value_heads {self.kv_heads}"
@@ -81,11 +108,43 @@ class DecoderConfig:
             raise ModelConfigError(f"head_dim {self.head_dim} is odd: rotary embedding needs pairs")
 
 
+def check_sizes(**sizes: int) -> None:
+    """By their fields in config.json. Compiled code takes them as they are, and has no case for a size of 0."""
+    for field, size in sizes.items():
+        largest = _LARGEST.get(field, _LARGEST_SIZE)
+        if not 1 <= size <= largest:
+            raise ModelConfigError(f"{field} {size} must be positive and at most {largest}: fetch the model again")
+
+
+@contextmanager
+def naming(path: Path) -> Iterator[None]:
+    """A refusal says which model it is about: a server has up to three."""
+    try:
+        yield
+    except ModelConfigError as error:
+        if str(path) in str(error):
+            raise
+        raise ModelConfigError(f"{error} (in {path})") from None
+
+
+@contextmanager
+def fields_of(what: str) -> Iterator[None]:
+    """Around code that does nothing but read fields, any of which may hold anything."""
+    try:
+        yield
+    except ModelConfigError:
+        raise
+    except KeyError as missing:
+        raise ModelConfigError(f"{what} lacks the field {missing}: is this a complete model?") from None
+    except (TypeError, AttributeError, ValueError, ArithmeticError, IndexError) as error:
+        raise ModelConfigError(f"{what} has a field of the wrong type or size ({error}): fetch it again") from None
+
+
 def read_json(file: Path) -> dict[str, Any]:
     """The object in a model's JSON file. Raises ModelConfigError that names the file."""
     try:
         raw = json.loads(file.read_text("utf-8-sig"))
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         raise ModelConfigError(f"{file} cannot be read as JSON ({error}): fetch the file again") from None
     if not isinstance(raw, dict):
         raise ModelConfigError(f"{file} holds no JSON object: fetch the file again")
@@ -103,15 +162,23 @@ def integer(raw: Mapping[str, Any], field: str) -> int:
 def positive(raw: Mapping[str, Any], field: str, default: float | None = None) -> float:
     """A positive number; `default` where the field is missing or null. Errors as in `integer`."""
     value = default if default is not None and raw.get(field) is None else raw[field]
-    if isinstance(value, bool) or not isinstance(value, int | float) or not value > 0:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= sys.float_info.max:
         raise ModelConfigError(f"{field} must be a positive number, it is {value!r}")
     return float(value)
+
+
+def number(kind: Callable[[Any], Number], field: str, value: Any) -> Number:
+    """Of a field that some files have as a float or as text. Raises ModelConfigError that names it."""
+    try:
+        return kind(value)
+    except (TypeError, ValueError, OverflowError):
+        raise ModelConfigError(f"{field} must be a number, it is {value!r}") from None
 
 
 def _ids(value: Any) -> tuple[int, ...]:
     if value is None:
         return ()
-    return tuple(int(v) for v in value) if isinstance(value, list | tuple) else (int(value),)
+    return tuple(number(int, "eos_token_id", one) for one in (value if isinstance(value, list | tuple) else [value]))
 
 
 def merged_ids(known: tuple[int, ...], value: Any) -> tuple[int, ...]:

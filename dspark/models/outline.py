@@ -16,7 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol
 
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
 from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.engines.register import read_tokenizer
 from dspark.models.files import safetensors_file
@@ -99,8 +99,9 @@ class DirectoryOutline:
         for part in _TEXT_CONFIGS:
             if isinstance(raw.get(part), dict):
                 raw = {"tie_word_embeddings": raw.get("tie_word_embeddings")} | raw[part]
-        hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
-        return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")))
+        with naming(file):
+            hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
+            return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")))
 
     def tokenizer(self) -> ChatTokenizer | bytes:
         file = self.files.first_of(VOCABULARIES)

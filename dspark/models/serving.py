@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from dspark.models.config import naming
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
@@ -58,13 +59,14 @@ def load_drafter(
     """The drafter of a worker, with the target's embedding. share: load only this rank's part."""
     DecoderEngine.check_options(options := Options(device=device, dtype=dtype))
     config, stored = checkpoint.config, checkpoint.with_embedding(source)
+    with naming(checkpoint.directory):
+        check_drafter(config, stored, embedding=True)
     if options.packed and packed_drafter.is_supported(config, max_positions):
         return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.models.on_torch.drafter import DrafterNetwork
     from dspark.models.on_torch.loading import DTYPES, load_tensors
 
     if share is not None:
-        check_drafter(config, stored, embedding=True)
         config = share.sizes(config)
     weights = load_tensors(stored, device, DTYPES[dtype], share)
     return DrafterNetwork(config, weights, max_positions=max_positions, share=share)

@@ -16,6 +16,7 @@ HEAD = "lm_head.weight"
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
 _COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
 """A drafter's tensors that begin so would be left out of the arithmetic without a sign."""
+_REMEDY = "fetch config and weights again"
 
 
 class Shaped(Protocol):
@@ -61,9 +62,11 @@ def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
     shapes = target_shapes(config)
     for name, shape in shapes.items():
         if name not in weights:
-            raise ModelConfigError(f"the checkpoint lacks the tensor {name}")
+            raise ModelConfigError(f"the checkpoint lacks the tensor {name}: {_REMEDY}")
         if tuple(weights[name].shape) != shape:
-            raise ModelConfigError(f"{name} has shape {tuple(weights[name].shape)}, the config implies {shape}")
+            raise ModelConfigError(
+                f"{name} has shape {tuple(weights[name].shape)}, the config implies {shape}: {_REMEDY}"
+            )
     for name in weights:
         if name not in shapes and name != "lm_head.weight" and not name.endswith("rotary_emb.inv_freq"):
             raise ModelConfigError(f"the checkpoint has the tensor {name}, which the config does not imply")
@@ -116,22 +119,28 @@ def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
     if mixer := MARKOV_MIXERS.get(c.markov_head):
         outputs, inputs = (ranks * c.markov_rank for ranks in ((3, 2) if c.markov_head == "rnn" else (1, 1)))
         shapes |= {f"{mixer}.weight": (outputs, inputs + c.hidden_size), f"{mixer}.bias": (outputs,)}
-    if c.confidence_head:
-        width = c.hidden_size + (c.markov_rank if c.confidence_with_markov else 0)
-        shapes |= {"confidence_head.proj.weight": (1, width), "confidence_head.proj.bias": (1,)}
-    return shapes
+    return shapes | _confidence_shapes(c) if c.confidence_head else shapes
+
+
+def _confidence_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
+    width = c.hidden_size + (c.markov_rank if c.confidence_with_markov else 0)
+    return {"confidence_head.proj.weight": (1, width), "confidence_head.proj.bias": (1,)}
 
 
 def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embedding: bool) -> None:
     """Raise ModelConfigError naming the first tensor that is missing or has another shape than the config says."""
     shapes = drafter_shapes(config)
+    # The networks use a confidence head that is there, also where the config has none.
+    shapes |= {name: shape for name, shape in _confidence_shapes(config).items() if name in weights}
     if embedding:
         shapes[EMBED] = (config.vocab_size, config.hidden_size)
     for name, shape in shapes.items():
         if name not in weights:
-            raise ModelConfigError(f"the drafter checkpoint lacks the tensor {name}")
+            raise ModelConfigError(f"the drafter checkpoint lacks the tensor {name}: {_REMEDY}")
         if tuple(weights[name].shape) != shape:
-            raise ModelConfigError(f"{name} has shape {tuple(weights[name].shape)}, config.json implies {shape}")
+            raise ModelConfigError(
+                f"{name} has shape {tuple(weights[name].shape)}, config.json implies {shape}: {_REMEDY}"
+            )
     for name in weights:
         if name.startswith(_COMPUTED) and name not in shapes and "rotary_emb" not in name:
             raise ModelConfigError(f"the drafter checkpoint has the tensor {name}, which config.json does not imply")

@@ -1,5 +1,6 @@
 """Targets of random weights that have no files."""
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -13,6 +14,7 @@ def source_of(config):
     values = {n: 0.1 * rng.standard_normal(s, np.float32) + ("norm" in n) for n, s in target_shapes(config).items()}
     return SimpleNamespace(
         name="random",
+        path=Path("random"),
         config=config,
         stored=lambda only=None: [(name, from_floats(value)) for name, value in values.items()],
         close=lambda: None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from dspark.models.config import ModelConfigError, read_json
+from dspark.models.config import ModelConfigError, naming, read_json
 from dspark.models.deepseek_v4 import config, tensors
 from dspark.models.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
 from dspark.models.drafters.stored_drafter import target_embedding, target_head
@@ -24,7 +24,8 @@ class V4Checkpoint:
     def __init__(self, files: ModelFiles) -> None:
         self.files, self._name = files, files.repository or files.directory
         places = files.tensors()
-        self.config = config.from_json(read_json(files.directory / "config.json"), tensors.stage_count(places))
+        with naming(file := files.directory / "config.json"):
+            self.config = config.from_json(read_json(file), tensors.stage_count(places))
         self._table = tensors.table(self.config)
         self._of_target: dict[str, Entry] = {}
         if not {EMBEDDING, HEAD} & places.keys():  # then the target has them under other names
@@ -63,6 +64,8 @@ class V4Checkpoint:
             if tensors.scale_of(name) in found:
                 raise ModelConfigError(f"{self._name}: {name} is stored in floats and has scales too: {_REMEDY}")
             wanted = {name: (found[name].dtype, entry.shape)}
+        elif entry.format == "FP4" and entry.shape[1] % tensors.FP4_RUN:
+            raise ModelConfigError(f"{self._name}: {name} in FP4 cannot have {entry.shape[1]} inputs: {_REMEDY}")
         for part, (dtype, shape) in wanted.items():
             if part not in found:
                 raise ModelConfigError(f"{self._name} lacks the tensor {part}: {_REMEDY}")

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, positive
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, check_sizes, fields_of, integer, positive
 
 MARK = "dspark_target_layer_ids"
 TILE = 128
@@ -149,7 +149,7 @@ def has_drafter(raw: Mapping[str, Any]) -> bool:
 
 def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
     """stages: how many `mtp.N.` the checkpoint has. Raises ModelConfigError naming the missing or refused field."""
-    try:
+    with fields_of("config.json"):
         _check_arithmetic(raw, stages)
         sizes: dict[str, Any] = {ours: _count(raw, field) for ours, field in _COUNTS.items()}
         sizes |= {ours: positive(raw, field) for ours, field in _NUMBERS.items()}
@@ -160,14 +160,11 @@ def from_json(raw: Mapping[str, Any], stages: int) -> V4Config:
             raise ModelConfigError(f"{MARK} must be a list of layer numbers, it is {raw[MARK]!r}")
         taps = tuple(integer({MARK: layer}, MARK) for layer in raw[MARK])
         return V4Config(stages, taps, integer(raw, "dspark_noise_token_id"), rounds_keys, **sizes)
-    except KeyError as missing:
-        raise ModelConfigError(f"config.json has {MARK}, and lacks the field {missing}") from None
-    except TypeError as error:
-        raise ModelConfigError(f"config.json has a field of the wrong type: {error}") from None
 
 
 def _count(raw: Mapping[str, Any], field: str) -> int:
     positive(raw, field)
+    check_sizes(**{field: integer(raw, field)})
     return integer(raw, field)
 
 

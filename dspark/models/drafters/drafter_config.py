@@ -16,7 +16,18 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, TargetSizes, integer, positive, read_json
+from dspark.models.config import (
+    DecoderConfig,
+    ModelConfigError,
+    RopeScaling,
+    TargetSizes,
+    check_sizes,
+    fields_of,
+    integer,
+    naming,
+    positive,
+    read_json,
+)
 from dspark.models.drafters.drafter_layouts import ARCHITECTURE, DFLASH, DFLASH2, GEMMA4, native_fields
 
 MARKOV_HEADS = ("vanilla", "gated", "rnn")
@@ -89,6 +100,7 @@ class DrafterConfig:
     values_from_keys: bool = False
 
     def __post_init__(self) -> None:
+        check_sizes(num_hidden_layers=self.layers)  # the others with the `DecoderConfig` of its rotation
         taps = self.target_layer_ids
         if not taps or list(taps) != sorted(set(taps)):
             raise ModelConfigError(f"target_layer_ids {list(taps)} must be a non-empty strictly increasing list")
@@ -244,7 +256,9 @@ _SCALES = ("input_embedding_scale", "output_multiplier", "final_logit_softcappin
 
 def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
     """Read a config.json of any layout. Raises ModelConfigError naming the missing or refused field."""
-    try:
+    with fields_of("the drafter's config.json"):
+        if isinstance(layers := raw.get("num_hidden_layers"), int):
+            check_sizes(num_hidden_layers=layers)  # a layout makes lists of so many
         fields = native_fields(raw)
         architecture = (fields.get("architectures") or [""])[0]
         obeyed = _SCALES if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
@@ -254,10 +268,6 @@ def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
                 raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
         config = _with_additions(_sizes(fields), fields, architecture)
         return _with_rotation(_with_attention(config, fields), fields)
-    except KeyError as missing:
-        raise ModelConfigError(f"the drafter's config.json lacks the field {missing}") from None
-    except (TypeError, AttributeError) as error:
-        raise ModelConfigError(f"the drafter's config.json has a field of the wrong type: {error}") from None
 
 
 def _sizes(raw: Mapping[str, Any]) -> DrafterConfig:
@@ -360,4 +370,5 @@ def read(directory: Path) -> DrafterConfig:
         raise ModelConfigError(
             f"{directory} has a {MASK_EMBEDDING}, a pickle, which is never loaded: use another drafter"
         )
-    return from_json(read_json(file))
+    with naming(file):
+        return from_json(read_json(file))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dspark.models.config import ModelConfigError
+from dspark.models.config import ModelConfigError, naming
 from dspark.models.drafters import drafter_config
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor
@@ -30,7 +30,8 @@ class StoredDrafter:
             if not file.is_file():
                 raise ModelConfigError(f"{directory} has no {file.name}")
         maps = (safetensors_file.integers(file, "d2t") for file in self.files)
-        self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
+        with naming(directory):
+            self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
 
     def tensors(self) -> dict[str, StoredTensor]:
         """The checkpoint's own weights."""

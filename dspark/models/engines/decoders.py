@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError, naming
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.files.source import TargetSource
@@ -43,8 +43,9 @@ class DecoderEngine(ModelEngine):
         families.from_hf(raw)
 
     def load(self, positions: int | None = None, share: Share | None = None) -> Target:
-        _check_for_zeros(self.source)
-        return super().load(positions, share)
+        with naming(self.source.path):
+            _check_for_zeros(self.source)
+            return super().load(positions, share)
 
 
 def parameters(sizes: DecoderConfig | DrafterConfig) -> int:

@@ -17,7 +17,8 @@ FAMILIES: tuple[Family, ...] = tuple(import_module(f"{__name__}.{module}").FAMIL
 def of_directory(raw: Mapping[str, Any]) -> Family:
     """The family that a config.json names. Raises ModelConfigError."""
     known = {family.architecture: family for family in FAMILIES}
-    architecture = (raw.get("architectures") or ["?"])[0]
+    names = raw.get("architectures") or ["?"]
+    architecture = str(names[0]) if isinstance(names, list) else "?"
     if architecture == "DeepseekV4ForCausalLM":
         raise ModelConfigError(
             f"architectures {architecture!r} is not computed by dspark's own engine: let vLLM serve it, with "

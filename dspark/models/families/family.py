@@ -11,10 +11,12 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, ModelConfigError, integer, merged_ids
+from dspark.models.config import DecoderConfig, ModelConfigError, fields_of, integer, merged_ids, number
 
 Fields = Mapping[str, Any]
 
+_WIDEST_WINDOW = 1 << 62
+"""As good as any wider one, and it fits an integer of compiled code."""
 _REFUSED = {
     "attention_bias": "use a checkpoint without biases",
     "mlp_bias": "use a checkpoint without biases",
@@ -60,10 +62,8 @@ class Family:
         name, computed = self.activation
         if raw.get(name, computed) != computed:
             raise ModelConfigError(f"{name} {raw[name]!r} is not supported: only {computed} is")
-        try:
+        with fields_of("config.json"):
             return self.configure(rotary.configured(_sizes(raw), raw), raw)
-        except KeyError as missing:
-            raise ModelConfigError(f"config.json lacks the field {missing}: is this a complete model?") from None
 
 
 def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -> tuple[int, ...]:
@@ -71,7 +71,7 @@ def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -
     kinds = raw.get("layer_types")
     if kinds and (len(kinds) != config.layers or set(kinds) - {"full_attention", "sliding_attention"}):
         raise ModelConfigError(f"layer_types must be full_attention or sliding_attention, {config.layers} times")
-    size = integer(raw, "sliding_window") if raw.get("sliding_window") else 0
+    size = min(integer(raw, "sliding_window"), _WIDEST_WINDOW) if raw.get("sliding_window") else 0
     if size < 0:
         raise ModelConfigError(f"sliding_window {size} must be positive")
     sliding = [kind == "sliding_attention" for kind in kinds] if kinds else map(slides, range(config.layers))
@@ -94,11 +94,11 @@ def _sizes(raw: Fields) -> DecoderConfig:
         hidden_size=hidden,
         layers=integer(raw, "num_hidden_layers"),
         heads=heads,
-        kv_heads=int(raw.get("num_key_value_heads") or heads),
-        head_dim=int(raw.get("head_dim") or hidden // heads),
+        kv_heads=number(int, "num_key_value_heads", raw.get("num_key_value_heads") or heads),
+        head_dim=number(int, "head_dim", raw.get("head_dim") or hidden // heads),
         intermediate_size=integer(raw, "intermediate_size"),
-        rms_eps=float(raw.get("rms_norm_eps", 1e-6)),
-        max_context=int(raw.get("max_position_embeddings", 2048)),
+        rms_eps=number(float, "rms_norm_eps", raw.get("rms_norm_eps", 1e-6)),
+        max_context=number(int, "max_position_embeddings", raw.get("max_position_embeddings", 2048)),
         tied_embeddings=bool(raw.get("tie_word_embeddings", False)),
         bos_id=raw.get("bos_token_id"),
         eos_ids=merged_ids((), raw.get("eos_token_id")),

@@ -9,7 +9,7 @@ import gguf
 import numpy as np
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, ModelConfigError, fields_of, number
 from dspark.models.families.family import Family, Fields
 
 _FREQUENCIES, _SHORT = "rope_freqs.weight", "rope_factors_short.weight"
@@ -42,14 +42,15 @@ _SCALING = {
 }
 
 
+@fields_of("the GGUF metadata")
 def read(family: Family, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> DecoderConfig:
     """metadata: the keys that begin with the architecture's name, without it. Raises ModelConfigError."""
     prefix = f"{family.gguf_architecture}."
     for key in _REQUIRED:
         if key not in metadata:
             raise ModelConfigError(f"the GGUF metadata lacks {prefix}{key}")
-    if "token_embd.weight" not in tensors:
-        raise ModelConfigError("the GGUF lacks the tensor token_embd.weight")
+    if "token_embd.weight" not in tensors or len(tensors["token_embd.weight"].shape) != 2:
+        raise ModelConfigError("the GGUF lacks the matrix token_embd.weight: fetch it again")
     if not metadata.get("attention.causal", True):
         raise ModelConfigError(f"{prefix}attention.causal false is not supported: use a model that generates text")
     raw: dict[str, Any] = {field: metadata.get(key) for key, field in (_REQUIRED | _OPTIONAL).items()}
@@ -68,7 +69,7 @@ def read(family: Family, metadata: Fields, tensors: Mapping[str, gguf.ReaderTens
     config = family.read({**raw, **(family.gguf_implied(raw) if family.gguf_implied else {})})
     if _FREQUENCIES in tensors:
         config = rotary.scaled(config, tensors[_FREQUENCIES].data)
-    amplitude = metadata.get("rope.scaling.attn_factor", 1)
+    amplitude = number(float, f"{prefix}rope.scaling.attn_factor", metadata.get("rope.scaling.attn_factor", 1))
     return config if amplitude == 1 else rotary.scaled(config, np.ones(head_dim // 2), amplitude)
 
 

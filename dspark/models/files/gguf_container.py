@@ -17,7 +17,7 @@ import numpy.typing as npt
 from gguf import GGUFValueType as _Type
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.stored_tensor import StoredTensor, stored_bytes
+from dspark.models.files.stored_tensor import StoredTensor, check_format, stored_bytes
 from dspark.models.files.weight_files import gguf_files
 
 # Far above any model's. Without them, a damaged count in a file of gigabytes takes minutes and all memory.
@@ -185,7 +185,9 @@ class GgufContainer:
         return {key.removeprefix(prefix): self.required(key) for key in self._reader.fields if key.startswith(prefix)}
 
     def stored(self, name: str) -> StoredTensor:
-        """One of `tensors`, with the rows first in its shape."""
+        """One of `tensors`, with the rows first in its shape. Raises ModelConfigError for a format without floats."""
         tensor = self.tensors[name]
         data = tensor.data.reshape(len(tensor.data), -1) if tensor.data.ndim > 1 else tensor.data
-        return StoredTensor(int(tensor.tensor_type), data.view(np.uint8), tuple(int(n) for n in reversed(tensor.shape)))
+        found = StoredTensor(int(tensor.tensor_type), data.view(np.uint8), tuple(tensor.shape[::-1].tolist()))
+        check_format(f"{self.path}: {name}", found)
+        return found

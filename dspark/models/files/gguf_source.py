@@ -11,7 +11,7 @@ from pathlib import Path
 import gguf
 
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, fields_of, naming
 from dspark.models.families.family import Family
 from dspark.models.files import gguf_config
 from dspark.models.files.gguf_container import GgufContainer
@@ -81,9 +81,10 @@ class GgufFile:
         heads = self.container.optional(f"{self._architecture}.nextn_predict_layers", 0)
         tensors = self.container.tensors
         if "token_embd.weight" not in tensors:
-            raise ModelConfigError("the GGUF lacks the tensor token_embd.weight")
+            raise ModelConfigError(f"{self.path} lacks the tensor token_embd.weight: fetch it again")
         vocab = int(tensors["token_embd.weight"].shape[-1])
-        return TargetSizes(int(hidden), vocab, int(blocks - heads), "output.weight" not in tensors)
+        with naming(self.path), fields_of("the GGUF metadata"):
+            return TargetSizes(int(hidden), vocab, int(blocks - heads), "output.weight" not in tensors)
 
     def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Embedding, last norm and head of any architecture, under Llama's names."""

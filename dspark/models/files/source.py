@@ -16,7 +16,7 @@ from typing import Protocol
 import xxhash
 
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, read_json
+from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
 from dspark.models.families.family import Family
 from dspark.models.files import hub, safetensors_file, tensor_names
 from dspark.models.files.gguf_container import gguf_paths
@@ -69,10 +69,12 @@ class GgufSource:
 
     @cached_property
     def config(self) -> DecoderConfig:
-        return self.file.config()
+        with naming(self.path):
+            return self.file.config()
 
     def tokenizer(self) -> ChatTokenizer:
-        return tokenizers.from_gguf(self.file.tokenizer())
+        with naming(self.path):
+            return tokenizers.from_gguf(self.file.tokenizer())
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         return self.file.stored(only)
@@ -94,7 +96,8 @@ class DirectorySource:
 
     @cached_property
     def config(self) -> DecoderConfig:
-        return replace(self._family.read(read_json(self.path / "config.json")), eos_ids=self._eos_ids())
+        with naming(self.path):
+            return replace(self._family.read(read_json(self.path / "config.json")), eos_ids=self._eos_ids())
 
     def tokenizer(self) -> ChatTokenizer:
         return tokenizers.from_directory(self.path, self._eos_ids())
@@ -102,7 +105,8 @@ class DirectorySource:
     def _eos_ids(self) -> tuple[int, ...]:
         """Chat models often end a turn with a token that only the second file names."""
         files = (self.path / name for name in ("config.json", "generation_config.json"))
-        return reduce(merged_ids, (read_json(file).get("eos_token_id") for file in files if file.is_file()), ())
+        with naming(self.path):
+            return reduce(merged_ids, (read_json(file).get("eos_token_id") for file in files if file.is_file()), ())
 
     @cached_property
     def _family(self) -> Family:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
+from functools import cache
 
 import gguf
 import numpy as np
@@ -50,6 +51,23 @@ def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
     return int(math.prod(shape) // numbers * block_bytes)
 
 
+def check_format(name: str, tensor: StoredTensor) -> None:
+    """Raises ModelConfigError unless `as_floats` can read it."""
+    if not _has_floats(tensor.kind):
+        raise ModelConfigError(
+            f"{name} is stored in GGUF format {tensor.kind}, which is not supported: use a Q8_0 or Q4_K_M file"
+        )
+
+
+@cache
+def _has_floats(kind: int) -> bool:
+    try:
+        gguf.dequantize(np.zeros(gguf.GGML_QUANT_SIZES[kind][1], np.uint8), gguf.GGMLQuantizationType(kind))
+    except NotImplementedError:
+        return False
+    return True
+
+
 def as_floats(tensor: StoredTensor) -> np.ndarray:
     """All of it in fp32: for norms, and for a few rows at a time."""
     # Joined rows: gguf works on 16 at a time, and a norm can come as a thousand rows of one number.
@@ -60,4 +78,4 @@ def as_floats(tensor: StoredTensor) -> np.ndarray:
 
 def from_floats(values: np.ndarray) -> StoredTensor:
     """An array in fp32, as if a file had it."""
-    return StoredTensor(int(gguf.GGMLQuantizationType.F32), values.view(np.uint8), values.shape)
+    return StoredTensor(int(gguf.GGMLQuantizationType.F32), np.atleast_1d(values).view(np.uint8), values.shape)

@@ -17,8 +17,7 @@ from functools import cache
 import gguf
 import numpy as np
 
-from dspark.models.config import ModelConfigError
-from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.files.stored_tensor import StoredTensor, check_format
 from dspark.models.packed import step_library
 from dspark.models.packed.quantize import rows_in
 from dspark.models.packed.step_library import padded
@@ -116,10 +115,7 @@ class Panels:
 
 def _to_be_expanded(name: str, tensor: StoredTensor) -> StoredTensor:
     """A matrix in a format without code of its own runs in fp32. Raises ModelConfigError where nobody can read it."""
-    try:
-        as_floats(tensor.rows(slice(1)))
-    except (NotImplementedError, ValueError):
-        raise ModelConfigError(f"{name} is stored in GGUF format {tensor.kind}, which is not supported") from None
+    check_format(name, tensor)
     _warn_once(gguf.GGMLQuantizationType(tensor.kind).name)
     return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.F32))
 

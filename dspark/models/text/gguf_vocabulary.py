@@ -28,6 +28,7 @@ def build(meta: GgufTokenizer) -> Tokenizer:
     """Raises ModelConfigError for a kind that is not implemented: guessed, it would give other tokens silently."""
     if meta.model not in ("gpt2", "llama"):
         raise ModelConfigError(f"tokenizer.ggml.model {meta.model!r} is not supported: only gpt2 and llama are")
+    _check(meta)
     tokenizer = _byte_level(meta) if meta.model == "gpt2" else _sentencepiece(meta)
     tokenizer.add_special_tokens(_added(meta, TokenType.CONTROL, TokenType.UNKNOWN))
     # One token each, but visible text, for example the marks around a model's thoughts.
@@ -39,6 +40,15 @@ def build(meta: GgufTokenizer) -> Tokenizer:
         order = " ".join([*dict(before), "$A", *dict(after)])
         tokenizer.post_processor = processors.TemplateProcessing(single=order, special_tokens=[*before, *after])
     return tokenizer
+
+
+def _check(meta: GgufTokenizer) -> None:
+    count = len(meta.tokens)
+    if len(meta.token_types) != count or (meta.model == "llama" and len(meta.scores) != count):
+        raise ModelConfigError(f"tokenizer.ggml.token_type or scores is no list of {count}: fetch the file again")
+    for token in (meta.bos_id, meta.eos_id, *meta.other_eos_ids, *meta.other_tokens.values()):
+        if token is not None and not 0 <= token < count:
+            raise ModelConfigError(f"a tokenizer.ggml.*_token_id is {token}, of {count} tokens: fetch the file again")
 
 
 def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
@@ -75,6 +85,10 @@ def _byte_level(meta: GgufTokenizer) -> Tokenizer:
     steps.append(pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=meta.pre in _GPT2))
     merges = [(left, right) for left, _, right in (merge.partition(" ") for merge in meta.merges)]
     vocabulary = {text: token for token, text in enumerate(meta.tokens)}
+    # The library raises a plain Exception for these, or panics.
+    for left, right in merges:
+        if not (left in vocabulary and right in vocabulary and left + right in vocabulary):
+            raise ModelConfigError(f"tokenizer.ggml.merges has '{left} {right}' of no tokens: fetch the file again")
     tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges, ignore_merges=meta.pre in _LLAMA3))
     tokenizer.pre_tokenizer = pre_tokenizers.Sequence(steps)
     return tokenizer
