@@ -1,0 +1,79 @@
+"""Both C libraries with AddressSanitizer and UBSan, and memory in which they see every overrun."""
+
+import ctypes
+import os
+import subprocess
+import weakref
+
+import numpy as np
+
+from dspark import native
+from dspark.models.packed import network, step_library, weights
+from tests.native.compiler import COMPILER, ROOT, extension
+
+_FLAGS = [
+    *("-O0", "-g1", "-w", "-fsanitize=address,undefined", "-fno-sanitize-recover=all", "-fPIC", "-shared"),
+    "-Dalways_inline=unused",  # with inlining, the code of one set of instructions compiles for half a minute
+    "-DDSPARK_NO_CLONES",
+]
+_CODES = dict(zip(step_library.INSTRUCTIONS, ("plain", "avx2", "avx512", "vnni", "dotprod", "i8mm"), strict=True))
+
+
+def runtime():
+    """GCC's library of AddressSanitizer, which must be loaded before the interpreter. None where there is none."""
+    found = COMPILER and subprocess.check_output([COMPILER, "-print-file-name=libasan.so"], text=True).strip()
+    return found if found and found.startswith("/") else None
+
+
+def build(folder, instructions):
+    """Only these sets of instructions get code."""
+    absent = [f"step_{code}" for name, code in _CODES.items() if name not in instructions]
+    for name in ("_rows", "_step"):
+        module = extension(f"dspark.native.{name}")
+        sources = [source for source in module["sources"] if (ROOT / source).stem not in absent]
+        flags = [*module["extra-compile-args"], *_FLAGS, *(f"-D{code}=step_plain" for code in absent)]
+        subprocess.run([COMPILER, *flags, *sources, "-lm", "-o", folder / f"{name}.so"], cwd=ROOT, check=True)
+
+
+def environment():
+    """Of the process that loads them. To ask for much memory at once, or to hold much, is an error too."""
+    options = "detect_leaks=0:max_allocation_size_mb=200:hard_rss_limit_mb=2500:quarantine_size_mb=16"
+    return os.environ | {"LD_PRELOAD": runtime(), "ASAN_OPTIONS": options, "OMP_NUM_THREADS": "2"}
+
+
+def install(folder):
+    """Use the libraries of `build`, in a process with that `environment`. Returns a context in which rows do too.
+
+    The sanitizer guards allocations of the heap, and sees nothing within a mapping. So every tensor, every packed
+    matrix and every buffer gets an allocation of its own, of exactly its size.
+    """
+    step = step_library.STEP.open(folder / "_step.so")
+    step_library.library = lambda: step
+    weights.anonymous_memory = network.anonymous_memory = _on_heap
+    weights._HUGE_PAGE = 1 << 12
+    pack = weights.Panels.matrix
+
+    def matrix(panels, name, *arguments, **options):
+        tensor = panels._stored[name]
+        object.__setattr__(tensor, "data", np.array(tensor.data))
+        memory = _on_heap(step.dspark_step_matrix_bytes(weights.packed_kind(tensor), *tensor.shape))
+        vars(panels).setdefault("apart", []).append(memory)
+        panels._offsets[name] = weights.address_of(memory) - panels.base
+        return pack(panels, name, *arguments, **options)
+
+    weights.Panels.matrix = matrix
+    return native.using(native.Choice(native.ROWS.open(folder / "_rows.so"), "with sanitizers"))
+
+
+_LIBC = ctypes.CDLL(None)
+
+
+def _on_heap(size):
+    address = ctypes.c_void_p()
+    assert size > 0, "a mapping cannot be empty"
+    assert _LIBC.posix_memalign(ctypes.byref(address), ctypes.c_size_t(64), ctypes.c_size_t(size)) == 0
+    ctypes.memset(address, 0, size)
+    memory = (ctypes.c_char * size).from_address(address.value)
+    memory.madvise = lambda *_: None
+    weakref.finalize(memory, _LIBC.free, address)
+    return memory
