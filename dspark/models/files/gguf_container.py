@@ -82,7 +82,7 @@ class _Reader(gguf.GGUFReader):
     ) -> tuple[int, list[npt.NDArray[Any]], list[int], list[_Type]]:
         if raw_type != _Type.ARRAY:
             return super()._get_field_parts(orig_offs, raw_type)
-        kind, count = struct.unpack("<IQ", self._get(orig_offs, np.uint8, 12))
+        kind, count = struct.unpack("<IQ", self._get(orig_offs, np.uint8, 12).tobytes())
         begin = orig_offs + 12
         if count > _MOST_ITEMS:
             raise ValueError(f"it claims a list of {count} items")

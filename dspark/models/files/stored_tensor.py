@@ -11,6 +11,9 @@ import numpy as np
 
 from dspark.models.config import ModelConfigError
 
+_BLOCKS = {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
+"""The numbers and the bytes of a block, by format."""
+
 
 @dataclass(frozen=True, slots=True)
 class StoredTensor:
@@ -45,10 +48,10 @@ class StoredTensor:
 
 def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
     """Of a tensor in one of GGUF's formats. None for an unknown format, and for rows that are no whole blocks of it."""
-    numbers, block_bytes = gguf.GGML_QUANT_SIZES.get(kind, (0, 0))
+    numbers, block_bytes = _BLOCKS.get(kind, (0, 0))
     if not numbers or (shape[-1] if shape else 1) % numbers:
         return None
-    return int(math.prod(shape) // numbers * block_bytes)
+    return math.prod(shape) // numbers * block_bytes
 
 
 def check_format(name: str, tensor: StoredTensor) -> None:
@@ -62,7 +65,7 @@ def check_format(name: str, tensor: StoredTensor) -> None:
 @cache
 def _has_floats(kind: int) -> bool:
     try:
-        gguf.dequantize(np.zeros(gguf.GGML_QUANT_SIZES[kind][1], np.uint8), gguf.GGMLQuantizationType(kind))
+        gguf.dequantize(np.zeros(_BLOCKS[kind][1], np.uint8), gguf.GGMLQuantizationType(kind))
     except NotImplementedError:
         return False
     return True
