@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -16,6 +16,7 @@ from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.drafter_kinds.small_model.contexts import Model, ModelContexts
 from dspark.drafter_kinds.small_model.drafter import ModelDrafter
 from dspark.drafter_kinds.small_model.sharded import ShardedModel
+from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafters.drafter_layouts import LAYOUTS
 from dspark.models.engines import register
@@ -92,10 +93,14 @@ def claims(where: str) -> bool:
         return True
     try:
         raw = described(where)
-        register.check_config(raw)
     except ModelConfigError:
         return False
-    return not LAYOUTS.keys() & raw.keys()
+    # A model of a known family is claimed even where every engine refuses it, so that `read` gives their reasons.
+    for check in (families.of_directory, register.check_config):
+        with suppress(ModelConfigError):
+            check(raw)
+            return not LAYOUTS.keys() & raw.keys()
+    return False
 
 
 def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:

@@ -8,7 +8,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, cores, local_worker, roles
+from dspark.app import cli, cores, doctor, local_worker, roles
 from dspark.app.settings import Machine
 from dspark.errors import UserError
 from dspark.models import outline
@@ -58,9 +58,27 @@ def test_contradictions_are_refused_before_any_file_is_read(options, text):
         roles.prepare(Machine("no such target", **options))
 
 
+def test_doctor_lists_the_engines_and_a_file_of_options_names_one(monkeypatch, tmp_path):
+    monkeypatch.setattr(doctor, "_check_transports", lambda report: None)
+    assert doctor.examine().choices["engines_in_order"] == ["packed", "torch"]
+    (tmp_path / "c.yaml").write_text("engine: pakced")
+    result = CliRunner().invoke(cli.app, ["worker", "--config", str(tmp_path / "c.yaml")])
+    assert "line 1: engine: use 'auto' or 'packed' or 'torch'" in str(result.exception)
+    monkeypatch.setattr(step_library, "library", lambda: None)
+    report = doctor.examine(engine="packed")
+    assert (report.usable, "need the compiled library" in report.findings[-1]) == (False, True)
+
+
 def test_a_named_engine_has_no_stand_in(tiny_pair):
     with pytest.raises(UserError, match=r"^--engine packed: .* multiples of 32"):
         roles.open_engine(roles.prepare(Machine(str(tiny_pair.target), engine="packed")))
+
+
+def test_a_draft_model_that_no_engine_takes_is_refused_as_a_draft_model(sibling_pair, tmp_path):
+    config = json.loads((sibling_pair.drafter / "config.json").read_text())
+    (tmp_path / "config.json").write_text(json.dumps(config | {"attention_bias": True}))
+    with pytest.raises(UserError, match=r"^the draft model .*attention_bias"):
+        roles.resolve_drafter(str(sibling_pair.target), json.dumps({"model": str(tmp_path)}))
 
 
 def test_a_worker_runs_its_draft_model_on_the_named_engine(sibling_pair):

@@ -98,6 +98,7 @@ class ToyEngine(ModelEngine):
             slot_bytes=1 << 20,
             eos_ids=(ALPHABET.index("."),),
             rollback=ROLLBACK,
+            cut_invariant=True,
         )
 
     @staticmethod
@@ -197,6 +198,7 @@ def test_it_runs_a_draft_model_in_a_worker(reciter, tmp_path):
         started("spark", *pair, "--worker", address, *verifier) as (_, url),
     ):
         counts = recite(url)
+        assert fetch(f"{url}/version")["engine"]["num_speculative_tokens"] == ROLLBACK
     assert len(STORY) / 2 < counts["accepted"] < counts["drafted"]
 
 
