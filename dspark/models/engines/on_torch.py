@@ -35,7 +35,9 @@ class TorchEngine(DecoderEngine):
         DecoderEngine.check_options(options)
         if options.needs_packed or (options.packed and options.engine != AUTO):
             option = options.needs_packed or f"--dtype {options.dtype}"
-            raise ModelConfigError(f"{option} needs packed weights, which torch does not run: leave one of them out")
+            raise ModelConfigError(
+                f"{option} needs packed weights, which torch does not run: leave it out, or give --engine packed"
+            )
 
     def weight_bytes(self) -> float:
         return self._number_bytes * parameters(self.source.config)
