@@ -202,7 +202,7 @@ def test_weights_that_another_tool_has_put_into_the_snapshot_do_not_count(hub):
     source = open_target("org/Tiny")
     identity = source.identity()
     (source.path / "consolidated.safetensors").write_bytes(b"a copy in another layout")
-    assert open_target("org/Tiny").identity() == identity
+    assert open_target("org/Tiny").identity() == open_outline(str(source.path)).identity() == identity
 
 
 @pytest.mark.parametrize("places", [[], {"a": 1}, {"a": ["x"]}, {"a": "x" * 300}], ids=lambda places: str(places)[:12])

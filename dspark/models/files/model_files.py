@@ -13,7 +13,7 @@ from typing import Any
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import download, hub, safetensors_file, shared_files
 from dspark.models.files.source import END_BYTES, ends_digest, file_digest
-from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, listed_weights
+from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, is_single_in_cache, listed_weights
 
 logger = logging.getLogger(__name__)
 
@@ -41,10 +41,10 @@ class ModelFiles:
         if (self.directory / INDEX).is_file():
             repository = self.repository
             return hub.indexed_weights(repository, self.directory) if repository else listed_weights(self.directory)
+        if is_single_in_cache(self.directory):
+            return [SINGLE]
         if self.repository is None:
             self.first_of(_WEIGHTS)
-        elif (self.directory / SINGLE).is_file():
-            return [SINGLE]
         here = [file.name for file in _matching(self.directory, _WEIGHTS)]
         try:
             return here if self.repository is None else self._weights_on_hub(self.repository)

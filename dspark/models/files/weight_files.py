@@ -43,12 +43,14 @@ def listed_weights(directory: Path) -> list[str]:
     return shards(directory) or [SINGLE]
 
 
-def weight_files(directory: Path) -> list[Path]:
-    """Those of the index, for some models bring a second copy in another layout; without one, all that are there.
+def is_single_in_cache(directory: Path) -> bool:
+    """Then what other tools have fetched into the same snapshot does not count."""
+    return directory.parent.name == "snapshots" and (directory / SINGLE).is_file()
 
-    In the hub's cache, what other tools have fetched beside `SINGLE` does not count.
-    """
-    if (directory / INDEX).is_file() or (directory.parent.name == "snapshots" and (directory / SINGLE).is_file()):
+
+def weight_files(directory: Path) -> list[Path]:
+    """Those of the index, for some models bring a second copy in another layout; without one, all that are there."""
+    if (directory / INDEX).is_file() or is_single_in_cache(directory):
         files = [directory / name for name in listed_weights(directory)]
     else:
         files = sorted(directory.glob("*.safetensors"))
