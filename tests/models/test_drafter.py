@@ -104,7 +104,7 @@ def test_shapes_are_checked_by_name() -> None:
         with pytest.raises(ModelConfigError, match=rf"^{name} has shape .*, config\.json implies"):
             check_drafter(config, wrong, embedding=False)
         fewer = {n: t for n, t in weights.items() if n != name}
-        with pytest.raises(ModelConfigError, match=f"lacks the tensor {name}$"):
+        with pytest.raises(ModelConfigError, match=f"lacks the tensor {name}: "):
             check_drafter(config, fewer, embedding=False)
 
 

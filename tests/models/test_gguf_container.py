@@ -40,6 +40,12 @@ def test_a_whole_one_is_read(tmp_path):
     assert (container.under("a."), container.stored("w").shape) == ({"n": 7, "list": ["x"]}, (2, 32))
 
 
+def test_liberties_of_converters_are_no_damage(tmp_path):
+    keys = [key(b"tokenizer.ggml.padding_token_id", UINT32, b"\xff" * 4)]
+    keys += [key(b"tokenizer.ggml.scores", LIST, struct.pack("<IQI", UINT32, 1, 5))]
+    assert GgufContainer(written(tmp_path, header(keys))).under("tokenizer.ggml.") == {"scores": [5]}
+
+
 DAMAGES = {
     "w lies outside": header(tensors=[tensor(dimensions=(262144, 32))]),
     "w lies outside it": header(tensors=[tensor(offset=(1 << 64) - 64)]),  # wraps around into the header

@@ -106,11 +106,11 @@ def _arrays(content: bytes) -> dict[str, NDArray[Any]]:
 
 def _check(found: Phrases, vocab_size: int) -> None:
     corpus = found.corpus
-    if corpus.dtype != np.int32 or corpus.ndim != 1 or not ((corpus >= BREAK) & (corpus < vocab_size)).all():
+    if corpus.ndim != 1 or not ((corpus >= BREAK) & (corpus < vocab_size)).all():
         raise ValueError(f"corpus is no row of token ids below {vocab_size}")
     for name, shape in (("first", (FEATURES, HIDDEN)), ("second", (OUTPUTS, HIDDEN)), ("leads", (2,))):
         weights = getattr(found, name)
-        if (weights.dtype, weights.shape) != (np.float32, shape) or not np.isfinite(weights).all():
+        if weights.shape != shape or not np.isfinite(weights).all():
             raise ValueError(f"{name} is not {shape} finite numbers in float32")
 
 

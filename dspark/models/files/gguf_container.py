@@ -29,7 +29,7 @@ _TYPES = {
     r"split\.(tensors\.)?count|tokenizer\.ggml\.\w+_token_id": "integer",
     r"tokenizer\.ggml\.(tokens|merges)": "list of text",
     r"tokenizer\.ggml\.token_type": "list of integer",
-    r"tokenizer\.ggml\.scores": "list of float",
+    r"tokenizer\.ggml\.scores": "list of float or list of integer",
 }
 """What the format prescribes for these keys in every architecture."""
 _WORDS = {
@@ -73,8 +73,10 @@ class _Reader(gguf.GGUFReader):
             raise ValueError(f"it has the key {field.name!r} twice")
         found = " ".join(_WORDS.get(kind, "integer") for kind in field.types)
         for keys, wanted in _TYPES.items():
-            if found != wanted and re.fullmatch(keys, field.name):
+            if re.fullmatch(keys, field.name) and found not in wanted.split(" or "):
                 raise ValueError(f"{field.name} has the type {found}, not {wanted}")
+        if field.name.endswith("_token_id") and found == "integer" and field.contents() in (-1, (1 << 32) - 1):
+            return 0  # how some converters say that there is no such token
         return int(super()._push_field(field, skip_sum))
 
     def _get_field_parts(
