@@ -10,6 +10,7 @@ import shlex
 from collections.abc import Callable
 
 from dspark.drafter_kinds import deepseek_v4, draft_model
+from dspark.drafter_kinds.kind import DrafterSpec
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.files import hub
@@ -35,13 +36,20 @@ def usual_drafter(
 
     option: how to name another. outline: the target's, where the caller has opened it.
     """
+    return _usual(target_name, option, say, revision, outline)[0]
+
+
+def _usual(
+    target_name: str, option: str, say: Callable[[str], None], revision: str | None, outline: TargetOutline | None
+) -> tuple[str, DrafterSpec | None]:
+    """Its name, and its spec where the choice had to read it."""
     if (own := deepseek_v4.inside(target_name, revision)) is not None:
         say(f"drafts come from the DSpark drafter in the target's checkpoint; choose otherwise with {option}")
-        return own
+        return own, None
     target = outline or open_outline(target_name)
     if (shipped := SHIPPED.get(model_mark(target))) is not None:
         say(f"drafts come from the DSpark drafter that ships for this target; choose otherwise with {option}")
-        return str(shipped)
+        return str(shipped), None
     if (sibling := sibling_of(target.config)) is None:
         raise NoDrafterError(
             f"no drafter ships for this target, and no small sibling is known: name a small model with its tokens, or "
@@ -50,10 +58,11 @@ def usual_drafter(
     cost = "in the cache" if hub.is_cached(sibling.name) else f"a download of {sibling.megabytes:,} MB"
     say(f"drafts come from the target's small sibling {sibling.name} ({cost}); choose otherwise with {option}")
     try:
-        draft_model.read(sibling.name, target.config).compatibility(target, tokenizer_hash(target.tokenizer()))
+        spec = draft_model.read(sibling.name, target.config)
+        spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     except ModelConfigError as error:
         raise NoSiblingError(str(error)) from None
-    return sibling.name
+    return sibling.name, spec
 
 
 def needs_worker(wanted: SpeculativeConfig, target_name: str) -> bool:
@@ -73,19 +82,22 @@ def choose(
     *,
     has_workers: bool = False,
     outline: TargetOutline | None = None,
-) -> SpeculativeConfig:
-    """The config with a model or a method filled in. One that names either, or is off, stays as it is.
+) -> tuple[SpeculativeConfig, DrafterSpec | None]:
+    """The config with a model or a method filled in, and the model's spec where the choice had to read it.
+
+    A config that names either, or is off, stays as it is.
 
     has_workers: the user has started a drafter somewhere, so not knowing which is an error: NoDrafterError.
     """
     if wanted.method or wanted.model or not wanted.enabled:
-        return wanted
+        return wanted, None
     try:
-        return wanted.model_copy(update={"model": usual_drafter(target_name, _OTHERWISE, say, outline=outline)})
+        model, spec = _usual(target_name, _OTHERWISE, say, None, outline)
+        return wanted.model_copy(update={"model": model}), spec
     except NoSiblingError as error:
         say(f"warning: drafts are copied from each request's own text instead, because {error}")
     except NoDrafterError as error:
         if has_workers:
             raise
         say(f"drafts are copied from each request's own text, because {error}")
-    return wanted.model_copy(update={"method": SUFFIX})
+    return wanted.model_copy(update={"method": SUFFIX}), None

@@ -52,9 +52,9 @@ def find_pair(
         say(f"a round has at most {deepest} drafts, since the engine {engine.name} can take back no more")
     if not deepest:
         return Pair(engine, outline, SpeculativeConfig(num_speculative_tokens=0), None)
-    chosen = drafter_choice.choose(wanted, target_name, say, has_workers=has_workers, outline=outline)
+    chosen, spec = drafter_choice.choose(wanted, target_name, say, has_workers=has_workers, outline=outline)
     try:
-        drafter = resolve(chosen, target_name, engine.description)
+        drafter = resolve(chosen, target_name, engine.description, outline=outline, spec=spec)
     except NoDrafterError as error:
         if has_workers:
             raise

@@ -204,9 +204,9 @@ def model_mark(target: TargetOutline | str) -> str:
     return hashlib.sha256(b"".join(as_floats(norm).tobytes() for _, norm in norms)).hexdigest()
 
 
-def shipped_drafter(target_name: str, option: str) -> Path:
+def shipped_drafter(target_name: str, option: str, outline: TargetOutline | None = None) -> Path:
     """The drafter that ships for a target. Raises NoDrafterError, whose remedy ends with `option`."""
-    directory = SHIPPED.get(model_mark(target_name))
+    directory = SHIPPED.get(model_mark(outline or target_name))
     if directory is None:
         raise NoDrafterError(
             f"no drafter ships for this target: make one with `dspark train --target {shlex.quote(target_name)} "
@@ -216,19 +216,25 @@ def shipped_drafter(target_name: str, option: str) -> Path:
 
 
 def resolve(
-    speculative: SpeculativeConfig, target_name: str, target: DecoderConfig | TargetSizes
+    speculative: SpeculativeConfig,
+    target_name: str,
+    target: DecoderConfig | TargetSizes,
+    *,
+    outline: TargetOutline | None = None,
+    spec: DrafterSpec | None = None,
 ) -> ResolvedDrafter | None:
     """Find the drafter and check it against the target; None where no worker is needed (nothing is read then).
 
     Without a `model` it is the DSpark drafter that the target brings, or that ships; `drafter_choice` looks further.
+    outline, spec: of the target and of the `model`, where the caller has read them.
     """
     if not speculative.enabled or speculative.copies_only:
         return None
     if speculative.model is None and speculative.method not in (None, dspark_checkpoint.METHOD):
         raise ModelConfigError(f'--speculative-config: the method {speculative.method} needs a "model": "ORG/NAME"')
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""
-    where = speculative.model or deepseek_v4.inside(target_name) or str(shipped_drafter(target_name, option))
-    spec = kind_of(where, speculative.method).read(where, target)
+    where = speculative.model or deepseek_v4.inside(target_name) or str(shipped_drafter(target_name, option, outline))
+    spec = spec or kind_of(where, speculative.method).read(where, target)
     depth = speculative.num_speculative_tokens or spec.usual_depth
     if depth > spec.max_depth:
         raise ModelConfigError(

@@ -93,7 +93,7 @@ def test_other_weights_are_another_drafter(tiny_pair, tmp_path):
 
 def chosen(target, config="{}"):
     said = []
-    return drafter_choice.choose(parse(config), str(target), said.append), said
+    return drafter_choice.choose(parse(config), str(target), said.append)[0], said
 
 
 def with_sibling(monkeypatch, name):

@@ -14,6 +14,7 @@ from dspark.errors import UserError
 from dspark.models import outline
 from dspark.models.files import gguf_container, source
 from dspark.models.packed import step_library
+from dspark.siblings import Sibling
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
 
@@ -90,7 +91,7 @@ def test_a_worker_runs_its_draft_model_on_the_named_engine(sibling_pair):
 
 
 @pytest.mark.parametrize("role", [["serve"], ["spark", "--worker", "tcp://127.0.0.1:9"]])
-@pytest.mark.parametrize("drafter", ["shipped", "draft model"])
+@pytest.mark.parametrize("drafter", ["shipped", "method", "draft model", "sibling"])
 def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role, drafter):
     opened = Counter()
 
@@ -113,8 +114,9 @@ def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role,
     for name in ("start", "wait_ready"):
         monkeypatch.setattr(local_worker.LocalWorker, name, lambda self: None)
     monkeypatch.setattr(local_worker, "stop_all", contextlib.nullcontext)
-    names = ["embedded"] if drafter == "shipped" else [str(sibling_pair.target), str(sibling_pair.drafter)]
-    config = json.dumps({"model": names[1]} if names[1:] else {})
+    names = ["embedded"] if drafter in ("shipped", "method") else [str(sibling_pair.target), str(sibling_pair.drafter)]
+    config = json.dumps({"draft model": {"model": names[-1]}, "method": {"method": "dspark"}}.get(drafter, {}))
+    monkeypatch.setattr("dspark.drafter_choice.sibling_of", lambda _: Sibling(names[-1], 1, ()))
     words = [*role, names[0], "--speculative-config", config, "--port=0", "--threads=1", "--fixed-depth"]
     result = CliRunner().invoke(cli.app, words)
     assert result.exit_code == 7, (result.output, result.exception)

@@ -249,7 +249,7 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
     machine, said = Machine(reciter, dtype="packed"), []
     with pytest.raises(ModelConfigError, match="the engine toy gives no taps: name a draft model"):
         roles.open_pair(machine, json.dumps({"model": str(tmp_path)}))
-    monkeypatch.setattr("dspark.drafter_choice.usual_drafter", lambda *_, **__: str(tmp_path))
+    monkeypatch.setattr("dspark.drafter_choice._usual", lambda *_: (str(tmp_path), None))
     with pytest.raises(ModelConfigError, match="gives no taps"):
         roles.open_pair(machine, "{}", has_workers=True)
     pair = roles.open_pair(machine, "{}", said.append)
