@@ -19,7 +19,7 @@ READY = $(VENV)/.ready
 # Serving needs no test tools, but an environment that has them will do.
 SERVABLE = $(or $(wildcard $(READY)),$(VENV)/.servable)
 
-.PHONY: setup optional serve chat test test-all test-slow check format reference coverage ci bench installed prove clean
+.PHONY: setup optional serve chat test test-all test-slow check lint types format reference coverage ci bench installed prove clean
 
 setup: $(READY)
 
@@ -41,20 +41,29 @@ serve: $(SERVABLE)
 chat: $(SERVABLE)
 	$(BIN)/dspark chat --url http://127.0.0.1:$(PORT)
 
+# Python keeps what it compiles here even where it is told not to: every pytest would otherwise spend 20 seconds on
+# rewriting the tests' asserts.
+CACHING = PYTHONDONTWRITEBYTECODE=
 # Two processes share the test files; a file's tests stay together, because its servers are made once.
-PYTEST = $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST)
+PYTEST = $(CACHING) $(BIN)/python -m pytest -n $(JOBS) --dist loadfile --no-loadscope-reorder --durations $(SLOWEST)
+USUAL_TESTS = not slow and not install
 
 test: setup
-	$(PYTEST) -m "not system and not slow and not install"
+	$(PYTEST) -m "not system and $(USUAL_TESTS)"
 
-# After the quick tests, those that start processes, train, prove or run the commands of the docs.
-test-all: test
-	$(PYTEST) -m "system and not slow and not install"
+# The quick tests, and those that start processes, train, prove or run the commands of the docs. They are one session,
+# so that nothing is imported twice, and the short files keep both cores busy to the end.
+test-all: setup
+	$(PYTEST) -m "$(USUAL_TESTS)"
 
-check: setup
+check: lint types
+
+lint: setup
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check --quiet .
 	$(BIN)/clang-format --dry-run -Werror $(C_SOURCES) $(wildcard tests/native/*.[ch])
+
+types: setup
 	$(BIN)/mypy -p dspark_proto -p dspark -p dspark_workers -p dspark_spark -p dspark_vllm
 
 format: setup
@@ -73,16 +82,15 @@ CORE_TESTS = $(addprefix tests/proto/test_wire_,auth.py dense.py frame.py hello.
 
 # Every line and branch of the protocol's core, with the compiled codec and without it.
 coverage: setup
-	$(BIN)/coverage run -m pytest $(CORE_TESTS)
-	DSPARK_NATIVE=0 $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
+	$(CACHING) $(BIN)/coverage run -m pytest $(CORE_TESTS)
+	DSPARK_NATIVE=0 $(CACHING) $(BIN)/coverage run --append -m pytest $(CORE_TESTS)
 	$(BIN)/coverage report
 
-# What continuous integration runs. Checks and coverage take one core each. A test that misses one of the packages in
-# TESTS_REQUIRE fails instead of being skipped.
+# What continuous integration runs. mypy and coverage run beside the tests, so that no core waits for the slower of them.
+# A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped.
 ci: export TESTS_REQUIRE += dflash $(if $(filter Linux,$(shell uname -s)),ucxx)
-ci: optional
-	$(MAKE) -j $(JOBS) check coverage
-	$(MAKE) test test-all SLOWEST=25
+ci: optional lint
+	$(MAKE) -j 3 types coverage test-all SLOWEST=25
 
 bench: setup
 	$(BIN)/dspark bench spec

@@ -45,10 +45,18 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         if is_system(item.path):
             item.add_marker(pytest.mark.system)
+    if hasattr(config, "workerinput"):
+        start_with_the_long_files(items)
+
+
+def start_with_the_long_files(items: list[pytest.Item]) -> None:
+    """Processes take the files in this order, and a long one at the end would leave the other process idle."""
+    long = {item.path for item in items if item.get_closest_marker("system")} | {TESTS / SERVED_ANSWER}
+    items.sort(key=lambda item: item.path not in long)
 
 
 @pytest.hookimpl(wrapper=True)

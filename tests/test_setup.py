@@ -14,14 +14,18 @@ from packaging.requirements import Requirement
 from tests.ucx import need_ucxx
 
 ROOT = Path(__file__).resolve().parent.parent
-EXTRAS = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-PYTHON = """case "$*" in
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+EXTRAS = PROJECT["optional-dependencies"]
+PYTHON = f"""case "$*" in
+    *tomllib*) exec {sys.executable} "$@";;
     *find_spec*) exit 1;;
     *" install "*) echo "pip $*";;
+    *pytest*) echo "$*";;
 esac
 case "$*" in
     *--no-index*) [ -n "$ON_DISK" ];;
     *--index-url*) [ -z "$OFFLINE" ];;
+    *" -e ."*) [ -z "$BUILD_FAILS" ];;
 esac"""
 DISK, INDEX, USUAL = "--no-index torch==", "--index-url file:///cpu torch>=", "install --no-compile torch>="
 
@@ -50,7 +54,7 @@ def make(tmp_path):
 def test_torch_fits_the_machine(make, machine, tries):
     result = make("serve", **machine)
     assert result.returncode == 0, result.stderr
-    asked = [line for line in result.stdout.splitlines() if line.startswith("pip ") and "torch" in line]
+    asked = [line for line in result.stdout.splitlines() if line.startswith("pip ") and " torch" in line]
     assert all(words in line for words, line in zip(tries, asked, strict=True))
 
 
@@ -62,13 +66,33 @@ def test_behind_a_mirror_the_usual_index_serves_after_a_warning(make):
     assert "install --no-compile torch==2.13.0\n" in result.stdout
 
 
-def test_test_tools_come_with_the_tests_only(make):
+def test_test_tools_come_with_the_tests_only(make, tmp_path):
+    def installed(output):
+        assert " -e .\n" in output
+        assert f" -r {tmp_path}/requirements.txt\n" in output
+        return (tmp_path / "requirements.txt").read_text().splitlines()
+
     serving = make("serve").stdout
-    assert ("-e .[train]" in serving, "dflash" in serving) == (True, False)
+    assert (installed(serving), "dflash" in serving) == (PROJECT["dependencies"] + EXTRAS["train"], False)
     assert "pip " not in make("serve").stdout
     testing = make("test").stdout
-    assert ("-e .[dev]" in testing, "--no-deps dflash" in testing) == (True, True)
+    assert (installed(testing), "--no-deps dflash" in testing) == (PROJECT["dependencies"] + EXTRAS["dev"], True)
     assert "pip " not in make("serve").stdout
+
+
+def test_a_failed_build_fails_the_set_up(make, tmp_path):
+    assert make("setup", BUILD_FAILS="1").returncode != 0
+    assert not (tmp_path / ".ready").exists()
+
+
+def test_ci_runs_all_that_make_test_runs(make, tmp_path):
+    """It runs the same command, with one condition less on the tests."""
+    for tool in ("ruff", "clang-format", "mypy", "coverage"):
+        (tmp_path / "bin" / tool).symlink_to("dspark")
+    (quick,), (in_ci,) = (re.findall(r"^-m pytest .*", make(target).stdout, re.M) for target in ("test", "ci"))
+    assert quick.replace("not system and ", "") == in_ci.replace("--durations 25", "--durations 5") != quick
+    assert " or " not in quick
+    assert (ROOT / ".ci" / "run").read_text().endswith(" make ci\n")
 
 
 def test_ci_installs_ucxx_beside_the_torch_that_is_there_and_requires_it(make, tmp_path):
@@ -83,7 +107,7 @@ def test_ci_installs_ucxx_beside_the_torch_that_is_there_and_requires_it(make, t
         line for line in lines if " install " in line and "--no-deps" not in line and "optional.txt" not in line
     ] == []
     assert (tmp_path / "optional.txt").read_text().splitlines() == EXTRAS["ucx"]
-    assert [line.partition(":")[0].split() for line in lines if ": -m pytest -n" in line] == [["dflash", "ucxx"]] * 2
+    assert [line.partition(":")[0].split() for line in lines if ": -m pytest -n" in line] == [["dflash", "ucxx"]]
 
 
 @pytest.mark.system
