@@ -7,19 +7,19 @@ text stays what it is, the good worker drafts, and the bad ones are tried again 
 from __future__ import annotations
 
 import logging
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 
 import pytest
+import zmq
 
 from dspark_proto.transports import Security, open_client, open_server
 from dspark_proto.transports.security import NO_SECURITY
+from dspark_proto.transports.zmq import ZmqClient, ZmqServer
 from dspark_spark.drafting.draft_pool import DraftPool
 from dspark_spark.drafting.pool_members import Member
 from dspark_spark.engine.engine import Engine
@@ -144,23 +144,14 @@ def test_a_peer_that_breaks_off_anywhere_harms_no_other(
     assert [record for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
-FLOOD = """
-import time
-from dspark_proto.transports.zmq import ZmqClient, ZmqServer
-
-server = ZmqServer()
-client = ZmqClient(server.endpoint)
-assert all(client.send([bytes(100)], 60_000) for _ in range(600))
-time.sleep(0.3)
-client.close()
-time.sleep(3.5)
-assert server.poll(60_000)
-"""
-
-
 def test_a_peer_that_fills_the_queue_of_a_busy_worker_and_leaves_does_not_abort_it() -> None:
-    ended = subprocess.run([sys.executable, "-c", FLOOD], capture_output=True, text=True, timeout=LIMIT_S)
-    assert ended.returncode == 0, ended.stderr
+    """libzmq aborts when a heartbeat falls due on such a connection, so neither end may have any."""
+    with closing(ZmqServer()) as server:
+        with closing(ZmqClient(server.endpoint)) as client:
+            assert [end._socket.getsockopt(zmq.HEARTBEAT_IVL) for end in (server, client)] == [0, 0]
+            assert all(client.send([bytes(100)], 60_000) for _ in range(600))
+            assert server._socket.poll(60_000)
+        assert server.poll(60_000)
 
 
 WORKERS = {"stranger": "issuer", "elsewhere": "IP address mismatch", "expired": "expired", "future": "not yet valid"}

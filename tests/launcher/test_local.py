@@ -129,13 +129,22 @@ def test_a_killed_agent_and_a_hung_role_are_replaced_until_the_attempts_are_used
     assert (user.replica()["restarts"], user.record()["state"]) == (3, "failed")
 
 
-@pytest.mark.slow
-def test_what_a_launch_adds_to_its_slowest_role(user):
-    began = time.monotonic()
-    user.launch(groups={"main": {"ranks": 2, "port": 0}}, workers={"pool": {"ranks_per_worker": 2}})
-    took, log = time.monotonic() - began, user.run("logs", "launcher").stdout
-    slowest = max(map(float, re.findall(r"ready after (\S+) s", log)))
-    print(f"launch {took:.1f} s, slowest role {slowest:.1f} s, added {took - slowest:.1f} s")
+def test_no_role_is_started_only_after_another_is_ready(user):
+    """So a launch takes about as long as its slowest role."""
+
+    def started():
+        replicas = user.record().get("replicas", {}).values()
+        return [role["pid"] for replica in replicas for role in replica["roles"].values() if role["pid"]]
+
+    groups, workers = {"main": {"ranks": 2, "port": 0}}, {"pool": {"ranks_per_worker": 2}}
+    launcher = user.start(user.write(groups=groups, workers=workers))
+    first = psutil.Process(until(started)[0])
+    first.suspend()
+    try:
+        until(lambda: len(started()) == 4, 100)
+    finally:
+        first.resume()
+    user.await_ready(launcher)
     user.await_pool(1)
 
 

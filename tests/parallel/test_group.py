@@ -1,6 +1,7 @@
 """Rendezvous, collectives, and how a group ends."""
 
 import socket
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -15,6 +16,7 @@ from dspark.parallel import rendezvous, shared_memory
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
 from tests.parallel.threads import groups_of, needs_native, on_all
+from tests.processes import wait_until
 
 OWN = [pytest.param("shm", marks=needs_native), "tcp"]
 LEADER = rendezvous.Applicant(0, 2, {"--dtype": "fp32"}, 120, b"secret")
@@ -99,9 +101,12 @@ def test_a_rank_that_is_told_to_leave_stays_while_rank_0_drains(monkeypatch):
         follower.leaving = True
         assert list(follower.plans(Decoder(str))) == []
         leader.heartbeats.draining = True
-        assert any(follower.heartbeats.draining or time.sleep(0.05) for _ in range(2400))
+        wait_until(lambda: follower.heartbeats.draining, 120)
+        idled = threading.Event()
+        follower.on_idle = idled.set
         plans = pool.submit(next, follower.plans(Decoder(str)), None)
-        time.sleep(0.1)
+        wait_until(lambda: idled.is_set() or plans.done(), 120)
+        assert not plans.done()
         with leader.together("last round"):
             assert plans.result() == "last round"
 

@@ -7,7 +7,6 @@ is tested in `test_wire_fuzz_oracle.py`.
 from __future__ import annotations
 
 import struct
-from contextlib import suppress
 from functools import cache
 
 from hypothesis import given, settings
@@ -20,6 +19,7 @@ from dspark_proto import (
     ProposalReady,
     RemoteProtocolError,
     SlotState,
+    StepFailed,
     crc32c,
     decode_frame,
     encode_frame,
@@ -44,6 +44,11 @@ def frames() -> tuple[bytes, ...]:
     rest = [verifier.reset(0, Cause.PREEMPTED), verifier.cancel(0, Cause.PREEMPTED), verifier.close(0)]
     other = [encode_frame(Ping(100, 1)), encode_frame(Pong(200, 1, 0, 1)), encode_frame(Stats(200, 1))]
     return tuple(bytes(one) for one in (context, step, *reply, *rest, *other, drafter.drain(1), verifier.hello(0)))
+
+
+def refusals(pair: Pair) -> tuple[int, int]:
+    """How many frames the drafter and the verifier have counted as faulty."""
+    return sum(pair.drafter.counters.values()), sum(pair.verifier.counters.values())
 
 
 def refuse_or_equal(frame: bytes, original: bytes) -> None:
@@ -80,7 +85,7 @@ def test_a_truncated_or_extended_frame_is_refused(index: int, cut: int, tail: by
 
 @FEW
 @given(st.integers(0, len(frames()) - 1), st.integers(0, 2000), st.binary(min_size=1, max_size=8))
-def test_a_rewritten_control_with_right_checksums_is_accepted_or_refused_in_order(
+def test_a_rewritten_control_with_right_checksums_is_a_valid_message_or_is_counted(
     index: int, offset: int, patch: bytes
 ) -> None:
     original = frames()[index]
@@ -91,12 +96,18 @@ def test_a_rewritten_control_with_right_checksums_is_accepted_or_refused_in_orde
     damaged = damaged[: len(original)]
     struct.pack_into("<I", damaged, 40, crc32c(bytes(damaged[48 : 48 + control_bytes])))
     struct.pack_into("<I", damaged, 44, crc32c(bytes(damaged[:44])))
-    with suppress(RemoteProtocolError):
-        decode_frame(damaged)
     pair = connect()
     pair.open(0)
-    pair.up(damaged)
-    pair.down(damaged)
+    up, down = pair.up(damaged), pair.down(damaged)
+    try:
+        decoded = decode_frame(damaged)
+    except RemoteProtocolError:
+        assert up == down == []
+        assert refusals(pair) == (1, 1)
+    else:  # then it is a message that we might have written
+        again = decode_frame(encode_frame(decoded.message, decoded.prefix.key, decoded.bodies))
+        assert (again.message, again.bodies) == (decoded.message, decoded.bodies)
+        assert not any(isinstance(event, ProposalReady) for event in down)
 
 
 @FEW
@@ -107,18 +118,29 @@ def test_a_rewritten_control_with_right_checksums_is_accepted_or_refused_in_orde
     st.sampled_from([0, 1, 2**32 - 1]),
     st.booleans(),
 )
-def test_any_key_on_any_frame_is_handled(index: int, slot: int, generation: int, round_: int, damage: bool) -> None:
+def test_a_frame_that_is_damaged_or_not_of_the_slot_gives_nothing(
+    index: int, slot: int, generation: int, round_: int, damage: bool
+) -> None:
     frame = bytearray(frames()[index])
+    is_of_a_slot = decode_frame(frame).prefix.slot == 0
     struct.pack_into("<QII", frame, 24, generation, slot, round_)
     struct.pack_into("<I", frame, 44, crc32c(bytes(frame[:44])))
     if damage:
         frame[48] ^= 1
     pair = connect()
     pair.open(0)
-    pair.verifier.step([pair.item(1)], 0)
-    pair.up(frame)
-    pair.down(frame)
+    step = pair.verifier.step([pair.item(1)], 0)
+    up, down = pair.up(frame), pair.down(frame)
+    refused = refusals(pair)
     pair.settle()
+    if damage:
+        assert (up, refused) == ([], (1, 1))
+        assert all(isinstance(event, StepFailed) for event in down)
+    if is_of_a_slot and (slot != 0 or generation == 0):
+        assert (up, down, refused) == ([], [], (1, 1))
+        (arrived,) = pair.up(step)
+        (ready,) = pair.down(*pair.drafter.reply(arrived.items[0], **reply_arrays(token=9)))
+        assert ready.tokens == (9,) * 5, "the round under way is unharmed"
 
 
 @FEW

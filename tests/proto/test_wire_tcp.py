@@ -10,6 +10,7 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from transport_ends import context_frame, copies, ping, receive_down, send_up, wait_until
@@ -132,11 +133,17 @@ def test_a_connection_that_sends_no_whole_frame_in_time_is_closed(server: TcpSer
 
 
 @impatient
-def test_a_frame_that_came_while_the_server_was_busy_is_in_time(server: TcpServer) -> None:
+def test_a_frame_that_came_while_the_server_was_busy_is_in_time(
+    server: TcpServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = time.monotonic()
+    monkeypatch.setattr("dspark_proto.transports.tcp.time", SimpleNamespace(monotonic=lambda: now))
     with raw(server) as peer:
         wait_until(lambda: not server.poll(0) and server._peers)
+        (accepted,) = server._peers.values()
         peer.sendall(ping(1))
-        time.sleep(0.6)
+        assert select.select([accepted.stream.socket], [], [], 60)[0]
+        now += 2 * IMPATIENT.first_frame_ms / 1000
         assert [frame for _, frame in copies(server.poll(0))] == [ping(1)]
     assert server.counters.overdue == 0
 

@@ -297,6 +297,7 @@ def test_zmq_tries_again_after_a_peer_that_speaks_something_else(
         return bool(arrived)
 
     wait_until(has_arrived)
+    assert arrived[0][1] == ping(1)
     client.close()
     server.close()
 
