@@ -24,7 +24,7 @@ pytest_plugins = ["tests.required", "tests.ucx"]
 
 
 SYSTEM = (
-    *("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "training", "test_docs.py"),
+    *("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "training"),
     *(f"app/test_{name}.py" for name in ("chat", "cli", "conformance_command", "wire_fuzz_command")),
     "models/test_embedded.py",
 )

@@ -80,6 +80,13 @@ def test_test_tools_come_with_the_tests_only(make, tmp_path):
     assert "pip " not in make("serve").stdout
 
 
+def test_make_serve_hands_its_variables_to_dspark(make, tmp_path):
+    (tmp_path / "bin" / "dspark").write_text('#!/bin/sh\necho "$*"\n')
+    said = make("serve", PORT="8123", SPEC="3", DTYPE="fp32", SPARK_TP="2", TARGET="a/b").stdout.splitlines()[-1]
+    config = '{"num_speculative_tokens":3}'
+    assert said == f"serve --port 8123 --dtype fp32 --tp 2 --target a/b --speculative-config {config}"
+
+
 def test_a_failed_build_fails_the_set_up(make, tmp_path):
     assert make("setup", BUILD_FAILS="1").returncode != 0
     assert not (tmp_path / ".ready").exists()

@@ -1,0 +1,310 @@
+"""What becomes of each printed command: a check that runs it, or the reason why none does.
+
+A command goes to the first pattern that matches its beginning, and `NOT_RUN` comes first. A check gets a `Terminal`
+and the command.
+"""
+
+import json
+import re
+
+import httpx
+
+from tests.manual.blocks import printed
+from tests.manual.terminal import end, value_of
+from tests.processes import ROOT
+
+NOT_RUN = {
+    r".*--device cuda": "it needs a GPU",
+    r"dspark spark --nnodes 2|dspark launch deploy/examples/two-sparks": "it needs a second host",
+    r"vllm |for topic |\S*vllm-cpu-rig|DSPARK_VLLM_RIG=": "it needs vLLM, a download of 1.3 GB",
+    r"dspark plan --target deepseek-ai/": "it needs a download",
+    r"st run |python tests/proto/atheris_frames": "it needs a program that the tests do not install",
+    r"pip install|make setup|deploy/setup.sh": "it installs into the environment of the running tests",
+    r"cp tests/|mv requirements|python -m dspark_proto.(standard|conformance.case_list)": "it rewrites the checkout",
+    r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
+    r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/workers/test_new_kind.py serves with it",
+    r"\(umask 077; .*~/link.secret|dspark (check|worker|spark) .*HuggingFaceTB/SmolLM2-360M.*10\.0\.0\.7"
+    r"|dspark check .*SmolLM2-360M": "tests/e2e/test_two_machines.py runs it in the order of its guide",
+    r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
+    r"dspark chaos --judge": "it needs the record of a run of hours",
+    r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
+    r"dspark bench plan": "it takes minutes; tests/launcher/test_plan.py has a short run",
+    r"dspark bench ranks": "it takes minutes; tests/lab/bench/test_serving_benchmarks.py has a short run",
+    r"python -m dspark.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
+    r"dspark conformance run --listen": "it waits for the reader's own verifier",
+}
+"""Of these, the shell's syntax and dspark's options are parsed."""
+
+TINY = "--target tiny/target"
+SMALL = "--threads 1 --max-context 128"
+DRAFTING = """--speculative-config '{"model":"tiny/drafter"}'"""
+URL = "--url http://127.0.0.1:8000"
+INSTALLED = "-C checkout VENV=$HOME/.venv -o $HOME/.venv/.ready -o $HOME/.venv/.servable"
+"""Added to make's commands: it must take this environment as it is, and install nothing."""
+FACTS = "dspark conformance facts --target embedded --draft-identity my-draft@1 --taps 2,14,26 > facts.json"
+PEER = "python proto/examples/plain_peer.py --listen tcp://127.0.0.1:7777 --facts facts.json"
+
+
+def says(expected, options="", status=0):
+    def check(terminal, command):
+        output = terminal.run(command, options, status)
+        assert re.search(expected, output), output
+
+    return check
+
+
+def writes(*files, options=""):
+    def check(terminal, command):
+        terminal.run(command, options)
+        assert [file for file in files if not any(p.stat().st_size for p in terminal.folder.glob(file))] == []
+
+    return check
+
+
+def after(prepare, check):
+    def both(terminal, command):
+        prepare(terminal)
+        check(terminal, command)
+
+    return both
+
+
+def a_trained_drafter(terminal):
+    terminal.copy("tiny/drafter", "runs/my-drafter/checkpoint")
+
+
+def keys_and_secret(terminal):
+    terminal.write("link.secret", "a secret of sixteen bytes or more")
+    terminal.run("dspark keys worker.key; dspark keys spark.key")
+
+
+def a_worker(terminal, options=""):
+    worker = terminal.start(
+        f"dspark worker --listen tcp://127.0.0.1:7777 {options}", f"{TINY} --drafter tiny/drafter {SMALL}"
+    )
+    worker.wait_for("(worker ready)")
+    return worker
+
+
+def a_server(terminal):
+    server = terminal.start(
+        "dspark serve --fixed-depth --draft-deadline-ms 60000", f"{TINY} {DRAFTING} {SMALL} --port 8000"
+    )
+    server.wait_for("^(ready): ")
+
+
+def the_example_peer(terminal):
+    terminal.run(FACTS)
+    terminal.start(PEER).wait_for("(tcp://)")
+
+
+def engine_of(server):
+    url = server.wait_for(r"^ready: (\S+)")
+    return httpx.get(f"{url}/ready", timeout=120, trust_env=False).json()["engine"]
+
+
+def names_a_drafter(command):
+    return re.search(r'--drafter|"model"|"suffix"|"ngram"', command)
+
+
+def serves(terminal, command):
+    """With the printed method, depth and number of workers."""
+    a_trained_drafter(terminal)
+    drafter = "" if names_a_drafter(command) else "--drafter tiny/drafter"
+    engine = engine_of(terminal.start(command, f"{TINY} {SMALL} --port 0 {drafter}".strip()))
+    config = json.loads(value_of(command, "--speculative-config", "{}"))
+    workers = 0 if config.get("method") in ("suffix", "ngram") else int(value_of(command, "--workers", 1))
+    assert (engine["worker"], len(engine.get("workers", ()))) == ("up" if workers else "none", workers)
+    assert (
+        engine["num_speculative_tokens"] == config.get("num_speculative_tokens", engine["num_speculative_tokens"]) > 0
+    )
+
+
+def make_serves(terminal, command):
+    assert engine_of(terminal.start(f"{command} {INSTALLED}", "PORT=0 TARGET=embedded"))["worker"] == "up"
+
+
+def listens(terminal, command):
+    if "--curve" in command or "--secret" in command:
+        keys_and_secret(terminal)
+    address = "" if "--listen" in command else " --listen tcp://127.0.0.1:7777"
+    worker = terminal.start(command, f"{TINY} --drafter tiny/drafter {SMALL}{address}")
+    assert worker.wait_for("worker ready (.*)") == terminal.here("tcp://127.0.0.1:7777")
+    assert end(worker.process) == 0
+
+
+def joins(terminal, command):
+    curve = "--curve-secret-key worker.key --curve-clients spark.key.pub" if "--curve" in command else ""
+    if curve:
+        keys_and_secret(terminal)
+    if "facts.json" in command:
+        the_example_peer(terminal)
+    else:
+        a_worker(terminal, curve)
+    terminal.write("workers.txt", "tcp://127.0.0.1:7777\n")
+    drafter = "" if names_a_drafter(command) else f" {DRAFTING}"
+    verifier = terminal.start(command, f"{TINY} {SMALL} --port 8000{drafter}")
+    assert verifier.wait_for(r"worker (\S+) joined") == terminal.here("tcp://127.0.0.1:7777")
+    assert verifier.wait_for(r"^ready: (\S+)") == terminal.here("http://127.0.0.1:8000")
+
+
+def chats(terminal, command):
+    a_server(terminal)
+    output = terminal.run(command, f"{URL} --max-tokens 12" + ("" if "--prompt" in command else " --prompt hello"))
+    assert "draft tokens accepted" in output
+    assert ("The text is the same." in " ".join(output.split())) == ("--compare" in command)
+
+
+def a_guarded_worker(terminal):
+    terminal.write("link.secret", "a secret of sixteen bytes or more")
+    a_worker(terminal, "--secret-file link.secret")
+
+
+def soaks(terminal, command):
+    """So short a soak has too few drafts for a good verdict."""
+    a_worker(terminal, "--http-port 7778")
+    a_server(terminal)
+    assert "too few drafts" in terminal.run(command, f"{URL} --hours 0.0001 --max-tokens 4", status=1)
+
+
+def a_cluster_file(terminal):
+    """Of this host, in place of the guide's three."""
+    models = {"target": "tiny/target", "drafter": "tiny/drafter", "threads": 1, "max_context": 128}
+    roles = {"groups": {"main": {"port": 0}}, "workers": {"pool": {}}}
+    terminal.write("cluster.yaml", json.dumps(models | roles | {"deadlines": {"health_s": 120, "step_s": 120}}))
+
+
+def launches(terminal, command):
+    a_cluster_file(terminal)
+    terminal.start(command).wait_for("(ready): ")
+
+
+def trains(terminal, command):
+    initial = " --initial tiny/drafter" if "--initial-target" in command else ""
+    terminal.run(command, f"--tokens 1000 --blocks 400 --draft-vocab 192 --rows 8 --threads 1{initial}")
+    run = terminal.folder / value_of(command, "--output")
+    assert (run / "checkpoint" / "model.safetensors").is_file()
+    assert "data:image/png" in (run / "report.html").read_text()
+
+
+def measures_speculation(terminal, command):
+    a_trained_drafter(terminal)
+    drafter = "" if names_a_drafter(command) else f" {DRAFTING}"
+    options = f"{TINY} --prompts 2 --max-tokens 12 --max-context 256 --threads 1{drafter}"
+    assert "tokens per step" in terminal.run(command, options)
+
+
+def measures_peers(terminal, command):
+    terminal.write("tiny.gguf", "GGUF")
+    models = f"--model tiny/target --peer-model tiny.gguf {DRAFTING} --serve-args=--threads=1"
+    output = terminal.run(command, f"{models} --turns 1 --max-tokens 8 --max-context 128 --case 1_t0")
+    assert "resident memory, ratio" in output
+
+
+def measures_perplexity(terminal, command):
+    terminal.write("text.txt", "some words that are judged one byte after the other")
+    assert "over 50 tokens of text.txt" in terminal.run(command, f"{TINY} --text text.txt --threads 1")
+
+
+def measures_deepseek_v4(terminal, command):
+    output = terminal.run(command, "--rounds 2 --threads 1 --small --json")
+    result = json.loads(output[output.index("{") :])
+    assert result["rounds_with_equal_drafts"] == len(result["rank_resident_gb"]) == 2
+    assert 3 * 2 <= result["experts_a_round"] <= 3 * 5 * 2
+    assert 0 < result["touched_gb"] < result["files_gb"]
+
+
+def counts_on_a_device(terminal, command):
+    """Its counts are exact, so the guide has the very table."""
+    table = terminal.run(f"{command} 2>/dev/null")
+    assert "| verifier" in table
+    assert table in (ROOT / "docs" / "guides" / "gpus.md").read_text("utf-8")
+
+
+def a_capture(terminal):
+    """Of the harness, which talks to the example peer."""
+    the_example_peer(terminal)
+    recorder = terminal.start(
+        "dspark conformance capture --to tcp://127.0.0.1:7777 --listen tcp://127.0.0.1:7778 --output first.dspcap"
+    )
+    recorder.wait_for("(tcp://)")
+    terminal.run("dspark conformance run --drafter tcp://127.0.0.1:7778 --facts facts.json", "--case DSP2-CMT-001")
+    end(recorder.process)
+
+
+def captures(terminal, command):
+    recorder = terminal.start(command)
+    assert recorder.wait_for(r"ready:? (\S+)").startswith("tcp://127.0.0.1:")
+    assert end(recorder.process) == 0
+
+
+def the_peer_listens(terminal, command):
+    terminal.run(FACTS)
+    assert terminal.start(command).wait_for(r"(tcp://\S+)") == terminal.here("tcp://127.0.0.1:7777")
+
+
+def make_tests(terminal, command):
+    """Of all tests it runs one small file, since this is one of them."""
+    terminal.environment["PYTEST_ADDOPTS"] = "tests/proto/test_philox.py"
+    assert re.search(r"\d+ passed", terminal.run(f"{command} {INSTALLED}"))
+
+
+SERVING = {
+    r"make serve": make_serves,
+    r"make test$": make_tests,
+    r"dspark doctor": says("threads per role"),
+    r"dspark serve": serves,
+    r"dspark worker": listens,
+    r"dspark spark": joins,
+    r"dspark chat": chats,
+    r"dspark status": after(a_server, says(r"WORKER +STATE")),
+    r"curl -o trace.json": after(a_server, writes("trace.json")),
+    r"dspark soak": soaks,
+    r"dspark check": after(a_guarded_worker, says(": ok", "--timeout 60")),
+    r"dspark keys": writes("*.key", "*.key.pub"),
+    r"\(umask 077": writes("link.secret"),
+    r"openssl req": writes("ca.pem", "worker.key", "worker.pem"),
+    r"dspark launch cluster.yaml --check": after(a_cluster_file, says("is valid")),
+    r"dspark launch cluster.yaml --preflight": after(a_cluster_file, says("weights +ok")),
+    r"dspark launch": launches,
+    r"dspark restart": after(lambda terminal: launches(terminal, "dspark launch cluster.yaml"), says("pool")),
+}
+MEASURING = {
+    r"dspark train": trains,
+    r"dspark export": after(a_trained_drafter, writes("exported-drafter/model.safetensors")),
+    r"dspark plan": says("workers needed"),
+    r"dspark bench spec": measures_speculation,
+    r"dspark bench peers": measures_peers,
+    r"dspark bench perplexity": measures_perplexity,
+    r"dspark bench deepseek-v4": measures_deepseek_v4,
+    r"dspark bench device": counts_on_a_device,
+    r"dspark bench acceptance": says(
+        "accepted per position", f"{TINY} {DRAFTING} --prompts 1 --max-tokens 12 --threads 1"
+    ),
+    r"dspark bench rows": says("dense validate", "--rounds 2"),
+    r"dspark bench wire": says("zmq", "--turns 8 --transports zmq"),
+}
+CHECKING = {
+    r"dspark fuzz": says("escapes", "--frames 400"),
+    r"dspark sim": says("wrong", "--rounds 300 --seed 1"),
+    r"dspark conformance list": says("DSP2-"),
+    r"dspark conformance show": says("hunts:"),
+    r"dspark conformance run --self": says('"must_failed": 0', "--transport inproc --case LIV"),
+    r"dspark conformance run --drafter": after(the_example_peer, writes("out/*", options="--case DSP2-CMT-001")),
+    r"dspark conformance selftest": says(r'"mutants_killed": [1-9]', "--case DSP2-PFX-001", status=1),  # others live
+    r"dspark conformance codec": says(r"[1-9]\d* passed"),
+    r"dspark conformance facts": writes("facts.json"),
+    r"dspark conformance capture": captures,
+    r"dspark conformance explain": after(a_capture, says("HELLO")),
+    r"dspark conformance replay": after(a_capture, says("identical|equivalent")),
+    r"python proto/examples/plain_peer.py": the_peer_listens,
+}
+RUN = SERVING | MEASURING | CHECKING
+
+
+def pattern_of(command):
+    return next((pattern for pattern in NOT_RUN | RUN if re.match(rf"(\.venv/bin/)?({pattern})", command)), None)
+
+
+def commands_for(table):
+    return [command for command in printed() if pattern_of(command) in table]

@@ -1,0 +1,95 @@
+"""The documents as text: their paths and links lead somewhere, and none of their commands escapes the tests."""
+
+import json
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+import typer
+
+from dspark import speculative
+from dspark.app.cli import app
+from tests.manual.blocks import DOCUMENTS, commands_in, printed
+from tests.manual.runs import NOT_RUN, RUN, commands_for, pattern_of
+from tests.manual.terminal import value_of
+from tests.processes import ROOT
+
+
+def test_commands_are_found_in_every_kind_of_block() -> None:
+    text = """
+```console
+$ dspark plan \\
+    --depth 3  # a comment
+dspark's answer
+```
+1. A step:
+
+   ```text
+   make ci
+   dspark serve --speculative-config '{
+     "model": "x"}'
+   ```
+```
+dspark: an error
+```
+```bash
+unheard-of
+```
+"""
+    serve = """dspark serve --speculative-config '{\n "model": "x"}'"""
+    assert list(commands_in(text)) == ["dspark plan --depth 3", "make ci", serve, "unheard-of"]
+
+
+def test_every_command_is_run_or_listed_with_a_reason() -> None:
+    assert {command: page for command, page in printed().items() if not pattern_of(command)} == {}, "see runs.py"
+
+
+def test_no_check_and_no_reason_is_left_over() -> None:
+    assert (NOT_RUN | RUN).keys() - set(map(pattern_of, printed())) == set()
+    named = re.findall(r"tests/\S+\.py", " ".join(NOT_RUN.values()))
+    assert [file for file in named if not (ROOT / file).is_file()] == []
+
+
+@pytest.fixture(scope="module")
+def dspark():
+    return typer.main.get_command(app)
+
+
+@pytest.mark.parametrize("command", commands_for(NOT_RUN))
+def test_a_command_that_is_not_run_parses(command, dspark, monkeypatch) -> None:
+    monkeypatch.chdir(ROOT)
+    assert subprocess.run(["sh", "-nc", command]).returncode == 0
+    program, *words = shlex.split(command.removeprefix(".venv/bin/"))
+    if program == "make":
+        assert re.search(f"^{words[0]}:", (ROOT / "Makefile").read_text(), re.M)
+    if program == "dspark":
+        parser = dspark
+        while hasattr(parser, "commands"):
+            parser = parser.commands[words.pop(0)]
+        parser.make_context(command, words)
+        config = json.loads(value_of(command, "--speculative-config", "{}"))
+        assert config.keys() <= speculative.SpeculativeConfig.model_fields.keys()
+
+
+def anchors_of(page: Path) -> list[str]:
+    """Of its headings, as GitHub makes them, and of the glossary's terms."""
+    text = page.read_text("utf-8")
+    headings = [re.sub(r"[^\w -]", "", name).lower().replace(" ", "-") for name in re.findall(r"^#+ (.*)", text, re.M)]
+    return headings + re.findall(r'<a id="([\w-]+)">', text)
+
+
+@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
+def test_source_paths_and_linked_headings_exist(document: Path) -> None:
+    text = document.read_text("utf-8")
+    paths = re.findall(r"`((?:dspark\w*|proto|workers|spark|tests|deploy|docs)/[\w./*-]*)`", text)
+    assert [path for path in paths if not any(ROOT.glob(path))] == []
+    for page, anchor in re.findall(r"\]\(([\w./-]*)#([\w-]+)\)", text):
+        assert anchor in anchors_of(document.parent / (page or document.name))
+
+
+def test_the_readme_links_to_every_page() -> None:
+    readme = (ROOT / "README.md").read_text("utf-8")
+    pages = [str(page.relative_to(ROOT)) for page in DOCUMENTS[1:] if page.parent.name != "reports"]
+    assert [page for page in pages if f"({page})" not in readme] == []
