@@ -79,3 +79,16 @@ def lie(monkeypatch, worker):
 def known_text(worker, draft):
     """What a worker's block drafter takes for the text of this draft's request."""
     return list(worker._chains.drafter._histories[draft.chain.slot].tokens)
+
+
+def passes(worker, monkeypatch):
+    """The lengths of the segments of each pass that the worker's model makes from now on."""
+    model, seen = worker._chains.drafter._contexts._model, []
+    forward = model.forward
+
+    def counted(cache, segments, **named):
+        seen.append([len(segment.tokens) for segment in segments])
+        return forward(cache, segments, **named)
+
+    monkeypatch.setattr(model, "forward", counted)
+    return seen

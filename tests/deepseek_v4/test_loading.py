@@ -32,7 +32,7 @@ from dspark_proto import Lane
 from dspark_vllm.pair import find_pair
 from dspark_workers.server import WorkerSettings, build, find_drafter
 from tests.deepseek_v4.checkpoints import CODED, KNOWN, as_published, raw, write_model
-from tests.models.test_hub import COMMIT, Hub, hub  # noqa: F401
+from tests.models.local_hub import COMMIT, Hub, hub  # noqa: F401
 
 FLASH = KNOWN | {
     "vocab_size": 129280,

@@ -31,6 +31,7 @@ NOT_RUN = {
     r"dspark bench plan": "it takes minutes; tests/launcher/test_plan.py has a short run",
     r"dspark bench ranks": "it takes minutes; tests/lab/bench/test_serving_benchmarks.py has a short run",
     r"python -m dspark.lab.model_check": "it takes minutes; tests/lab/test_model_check.py runs its checks",
+    r"python -m tests.damaged_files.campaign": "it takes minutes; tests/damaged_files/test_readers.py has a short run",
     r"dspark conformance run --listen": "it waits for the reader's own verifier",
 }
 """Of these, the shell's syntax and dspark's options are parsed."""
@@ -291,12 +292,12 @@ CHECKING = {
     r"dspark conformance show": says("hunts:"),
     r"dspark conformance run --self": says('"must_failed": 0', "--transport inproc --case LIV"),
     r"dspark conformance run --drafter": after(the_example_peer, writes("out/*", options="--case DSP2-CMT-001")),
-    r"dspark conformance selftest": says(r'"mutants_killed": [1-9]', "--case DSP2-PFX-001", status=1),  # others live
+    r"dspark conformance selftest": says(r'"mutants_killed": [1-9]', "--case DSP2-PFX-001", status=6),  # others live
     r"dspark conformance codec": says(r"[1-9]\d* passed"),
     r"dspark conformance facts": writes("facts.json"),
     r"dspark conformance capture": captures,
     r"dspark conformance explain": after(a_capture, says("HELLO")),
-    r"dspark conformance replay": after(a_capture, says("identical|equivalent")),
+    r"dspark conformance replay": after(a_capture, says("no requirement is broken")),
     r"python proto/examples/plain_peer.py": the_peer_listens,
 }
 RUN = SERVING | MEASURING | CHECKING

@@ -15,6 +15,7 @@ from dspark.models.files.source import GgufSource, TargetSource, open_target
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.loading import load_target
 from dspark.models.text.tokenizer import ChatTokenizer
+from tests.models.local_hub import hub  # noqa: F401 (a fixture)
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,7 @@ from dspark.models.files import download
 from dspark.models.files.source import open_target
 from dspark.models.outline import open_outline
 from dspark.models.serving import load_for_serving
-from tests.models.test_hub import Hub, hub  # noqa: F401
+from tests.models.local_hub import Hub
 
 WEIGHTS = "model.safetensors"
 DAMAGES = {"cut": lambda data: data[: len(data) // 2], "zeroed": lambda data: data[:-9000].ljust(len(data), b"\0")}
@@ -40,7 +40,7 @@ class Ranges(Hub):
 
 
 @pytest.fixture
-def served(hub, monkeypatch):  # noqa: F811
+def served(hub, monkeypatch):
     hub.RequestHandlerClass, hub.starts, hub.most, hub.weights = Ranges, [], None, hub.files[WEIGHTS]
     monkeypatch.setattr(download, "RETRY_S", 0)
     return hub
@@ -61,7 +61,7 @@ def test_ctrl_c_keeps_what_has_come_and_a_cut_connection_goes_on(served, monkeyp
     assert not list(tmp_path.rglob("*.incomplete"))
 
 
-def test_a_mirror_that_tells_no_digests_is_left_to_the_client(hub, monkeypatch):  # noqa: F811
+def test_a_mirror_that_tells_no_digests_is_left_to_the_client(hub, monkeypatch):
     monkeypatch.setattr(download, "_LARGEST_IN_GIT", 100_000)
     assert download.listing("org/Tiny").files[WEIGHTS].digest == ""
     assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == hub.files[WEIGHTS]

@@ -7,7 +7,6 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from dspark.drafter_kinds.kind import DraftPolicy
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_weights, write_target
 from dspark.models.drafters.drafter_config import from_json
@@ -18,8 +17,8 @@ from dspark.models.packed.drafter import PackedDrafter
 from dspark.models.serving import load_drafter
 from dspark.models.shapes import EMBED, HEAD
 from dspark.training import portable
-from dspark_proto import Lane
-from tests.drafts import GivenBlocks, compatibility
+from tests.drafts import compatibility
+from tests.models.drafter_rounds import TAPS, difference, rounds
 from tests.models.plain_drafter import plain_draft
 
 LAYERS = {
@@ -88,7 +87,6 @@ CASES = {
     "specforge": (specforge(), {}),
     "specforge causal": (specforge(causal=True), {"causal": (0, 1)}),
 }
-TAPS = torch.randn(23, 128, generator=torch.Generator().manual_seed(3)).bfloat16()
 
 
 @pytest.fixture(scope="module")
@@ -114,20 +112,6 @@ def publish(directory, raw, source):
     (directory / "config.json").write_text(json.dumps(raw))
     shared = {EMBED: as_tensor(target_embedding(source)), HEAD: as_tensor(target_head(source))}
     return {name: weight.double().numpy() for name, weight in (shared | own).items()}
-
-
-def rounds(drafter, ids):
-    """Rounds that fill a window, wrap around it, and jump over it: context end, tokens, logits, confidences."""
-    contexts, chain = drafter.new_contexts(2, 32), GivenBlocks(drafter, ids)
-    for first, end in ((0, 3), (3, 6), (6, 8), (8, 13), (13, 23)):
-        contexts.extend(1, first, TAPS[first:end].view(torch.uint16).numpy())
-        [(base, hidden)], chain.logits = contexts.blocks([(1, end, 5)], [7]), []
-        previous = [5, *chain.sample(base, 5, end, DraftPolicy(0, 1, Lane.RATIO), None, hidden=hidden).tokens[:-1]]
-        yield end, previous, np.array(chain.logits), list(map(drafter.confidence_logit, hidden, previous))
-
-
-def difference(ours, plain):
-    return float(np.linalg.norm(ours - plain) / np.linalg.norm(plain))
 
 
 @pytest.mark.parametrize("dtype", ["fp32", "packed"])

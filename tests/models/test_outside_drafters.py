@@ -27,8 +27,8 @@ from dspark.speculative import SpeculativeConfig, resolve
 from dspark.training import portable
 from dspark_proto import Lane
 from tests.drafts import GivenBlocks
+from tests.models.drafter_rounds import TAPS, difference, rounds
 from tests.models.outside_drafters import MASK, SECOND, SIZES, VOCAB, DFlash, Gemma4, rewrite
-from tests.models.test_drafter_layouts import TAPS, difference, rounds
 from tests.parallel.threads import groups_of, on_all
 
 WINDOW = {"layer_types": ["sliding_attention"] * 2, "sliding_window": 6, "use_sliding_window": True}

@@ -1,9 +1,7 @@
 """The plugin between made-up vLLM batches and a real worker."""
 
-import math
 import random
 import threading
-from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -13,27 +11,19 @@ import torch
 
 from dspark import native
 from dspark.lab.bench import plugin_step
-from dspark.lab.fake_vllm import input_batch, request_data
+from dspark.lab.fake_vllm import request_data
 from dspark.sampling.dyadic import MASS, Row, RowError
-from dspark_proto import MessageType, prefix_digest
+from dspark_proto import MessageType
 from dspark_spark.drafting.client import DraftClient
-from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.proposals import read_tokens
-from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm import metrics_relay
-from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import Options
-from dspark_vllm.proposer import Proposer
 from dspark_vllm.requests import new_request
 from tests.drafts import tamper
-from tests.rig import Wire, check_link_idle, type_of
-
-SLOTS, DEPTH, VOCAB, SUPPORT = 4, 4, 288, 256
-PROMPT = list(range(50, 90))
-FILLERS = [0] * DEPTH
-TABLE = torch.randn(1009, 128, generator=torch.Generator().manual_seed(0))
+from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, VOCAB, Runner
+from tests.rig import type_of
 
 
 def another_token(proposal):
@@ -43,102 +33,6 @@ def another_token(proposal):
 
 def another_sum(proposal):
     return replace(proposal, rows=[*proposal.rows[:-1], Row(proposal.rows[-1].ids, proposal.rows[-1].counts + 1)])
-
-
-def taps_of(ids, positions):
-    return TABLE[(31 * ids + positions) % len(TABLE)]
-
-
-class Runner:
-    """Two ranks of vLLM's model runner. Tests say what is scheduled and accepted; the link's clock stands still."""
-
-    def __init__(self, parts, rows=False, device="cpu", largest=math.inf, dtype=torch.float32, **hello):
-        self.dtype = dtype
-        self.now, self.tick, self.device, self.cost = 0, 0, device, nullcontext
-        self.wire = Wire(parts.worker(step_deadline_ms=600_000, **hello))
-        self.link = DraftLink("memory", parts.parameters(step_deadline_ms=50), 50, self.wire, self.clock)
-        while not self.link.up:
-            self.link.pump()
-        self.client = DraftClient(parts.drafter, self.link, None if parts.load else TapStore(1024, 128, 1024))
-        self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
-        self.temperature, self.last = torch.zeros(SLOTS), torch.zeros(SLOTS, 1, dtype=torch.int64)
-        self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf, device=device) if rows else None for _ in range(2)]
-        casts = (self.messages.append, lambda message: message.copy_(self.messages.pop()))
-        self.ranks = [Proposer(SLOTS, DEPTH, torch.device(device), casts[i], self.q[i], SUPPORT) for i in range(2)]
-        metrics = Metrics(DEPTH)
-        self.drafter = BatchDrafter(self.client, metrics, self.running, self.history, rows=rows, largest=largest)
-        self.ranks[0].drafter = self.drafter
-        self.series = metrics_relay.DraftingSeries(metrics, self.client.taps, 0)
-
-    def history(self, slot, start, end):
-        (name,) = (name for name in self.running if self.running[name] == slot)
-        return self.texts[name][start:end]
-
-    def clock(self):
-        self.now += self.tick
-        return self.now
-
-    def add(self, name, slot, tokens=PROMPT, computed=0, adapter=None, block=1, **params):
-        self.running[name], self.texts[name], self.computed[name] = slot, list(tokens), computed
-        self.drafts.pop(name, None)
-        self.temperature[slot] = params.get("temperature", 0)
-        data = request_data(name, tokens, **params)
-        data.num_computed_tokens, data.block_ids = computed, ([block],)
-        data.lora_request = adapter and SimpleNamespace(lora_name=adapter)
-        self.ranks[0].add(slot, data)
-
-    def finish(self, *names):
-        self.ranks[0].finish(set(names))
-        for name in names:
-            del self.running[name]
-
-    def step(self, depth=None, **plan):
-        """For each request the length of its chunk, or, once it has drafts, how many of them are accepted."""
-        scheduled, counts = [], []
-        for name, number in plan.items():
-            text, first, drafts = self.texts[name], self.computed[name], self.drafts.get(name)
-            decodes = drafts is not None
-            scheduled.append((self.running[name], first, [text[-1], *drafts] if decodes else text[first:][:number]))
-            self.computed[name] += number + decodes
-            counts.append((number + 1, len(drafts) - number) if decodes else (int(first + number == len(text)), 0))
-            if counts[-1][0]:
-                text += [*(drafts or [])[:number], 100 + self.computed[name]]
-                self.last[self.running[name]] = text[-1]
-        batch = input_batch(scheduled)
-        taps = taps_of(batch.input_ids, batch.positions).to(self.dtype).chunk(2, dim=1) if self.client.taps else ()
-        numbers = [*torch.tensor(counts, dtype=torch.int32).T, self.last, self.temperature]
-        taps, numbers = ([one.contiguous().to(self.device) for one in some] for some in (taps, numbers))
-        arguments = (input_batch(scheduled, self.device), taps, *numbers, depth)
-        with self.cost():
-            first = self.ranks[0].propose(*arguments)
-        for tensor in taps:  # a CUDA graph writes the next step's to the same place
-            tensor.zero_()
-        first = first.tolist()
-        assert first == self.ranks[1].propose(*arguments).tolist()
-        ended = zip(plan, first, counts, strict=True)
-        self.drafts |= {name: row[:depth] for name, row, (sampled, _) in ended if sampled}
-        return first
-
-    def count(self, name, *labels):
-        self.drafter.publish()
-        samples = (sample for family in self.series.collect() for sample in family.samples)
-        return sum(s.value for s in samples if s.name == f"dspark:{name}" and set(labels) <= set(s.labels.values()))
-
-    def check(self):
-        """Every lease holds the committed text and its taps, and ending all requests frees everything."""
-        self.finish()
-        for name, slot in self.running.items():
-            lease, text = self.link._slots.leases[slot], self.texts[name]
-            assert (lease.tokens, lease.known) == (text, self.computed[name])
-            if self.client.taps is None:
-                assert lease.digest == prefix_digest(text[:-1], lease.start_digest)
-                continue
-            taps = taps_of(torch.tensor(text), torch.arange(len(text)))[lease.start : lease.known]
-            assert bytes(lease.raw_taps(lease.start)) == taps.bfloat16().view(torch.int16).numpy().tobytes()
-        self.finish(*self.running)
-        check_link_idle(self.link)
-        assert (self.count("tap_memory_bytes", "running"), self.wire.worker.free_slots) == (0, SLOTS)
-        assert self.drafter.failures == 0
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ import torch
 
 from dspark.lab.fake_vllm import input_batch
 from tests.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
-from tests.plugin.test_batches import FILLERS, PROMPT, Runner
+from tests.plugin.runner import FILLERS, PROMPT, Runner
 
 
 @pytest.mark.parametrize("depth", [0, 4])

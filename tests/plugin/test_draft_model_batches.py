@@ -4,9 +4,9 @@ import pytest
 
 from dspark.drafter_kinds.small_model import drafter as small_drafter
 from dspark.models.packed import step_library
-from tests.plugin.test_batches import DEPTH, FILLERS, PROMPT, SLOTS, Runner
+from tests.drafts import passes
+from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, Runner
 from tests.rig import load_parts, with_draft_model
-from tests.spark.drafting.test_draft_model import passes
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
 

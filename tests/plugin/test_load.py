@@ -12,7 +12,7 @@ from dspark_proto import MessageType
 from dspark_spark.drafting.leases import WorkerStatus
 from dspark_vllm import batch_drafter, load
 from dspark_vllm.options import parse
-from tests.plugin.test_batches import DEPTH, FILLERS, PROMPT, Runner
+from tests.plugin.runner import DEPTH, FILLERS, PROMPT, Runner
 
 WORKERS = ["tcp://127.0.0.1:7777", "tcp://127.0.0.1:7778"]
 

@@ -34,7 +34,7 @@ from dspark.training.trainer import Trainer, read_state
 from dspark.training.transfer import fitted_fc
 from dspark.training.vocabulary import renewed_ids, renewed_weights
 from tests.training.conftest import no_head
-from tests.workers.test_phrases import trusting
+from tests.workers.given_phrases import trusting
 
 
 def options_for(target: Path, output: Path) -> TrainOptions:

@@ -11,7 +11,7 @@ from dspark_proto import CONFIDENCE_MAX, Lane, LocalProtocolError, ProposalReady
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
 from tests.conftest import TinyPair
 from tests.rig import Parts, load_parts
-from tests.workers.test_worker import Spark, drafts, open_lane, spark_of
+from tests.workers.verifier_side import Spark, drafts, open_lane, spark_of
 
 VOCAB = 288
 

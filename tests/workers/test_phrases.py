@@ -17,24 +17,15 @@ from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading, Outlook
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.drafters import phrases
-from dspark.models.drafters.phrases import BREAK, FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases
+from dspark.models.drafters.phrases import BREAK, PhraseIndex
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.outline import open_outline
 from dspark_proto import Lane
+from tests.workers.given_phrases import FOUND, KINSHIP, MATCH, SAID, VOTES, trusting
 
 pytestmark = pytest.mark.skipif(native.choice().library is None, reason="phrases need the compiled library")
 
 VOCAB, DRAFT_IDS = 300, np.arange(0, 200)
-MATCH, SAID, KINSHIP, VOTES, ONE, FOUND = 3, 6, 9, 11, 15, 24
-"""Places among the features."""
-
-
-def trusting(corpus, feature=VOTES + 1, cold=20.0, sampled=2.0):
-    """Phrases that add a multiple of one feature to a logit, and believe 1 + lead or 2 + lead, logarithmically."""
-    first, second = np.zeros((FEATURES, HIDDEN), np.float32), np.zeros((OUTPUTS, HIDDEN), np.float32)
-    first[feature, 0] = first[ONE, 1] = 1
-    second[:2, 0], second[2:, 1] = (cold, sampled), (1, 2)
-    return Phrases(np.array(corpus, np.int32), first, second, np.ones(2, np.float32))
 
 
 def index_of(found, vocab=VOCAB):

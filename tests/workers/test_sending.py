@@ -18,7 +18,7 @@ from dspark_workers.server import turn
 from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
 from tests.rig import Parts, load_parts, type_of
-from tests.workers.test_worker import Spark, drafts, open_lane, spark_of
+from tests.workers.verifier_side import Spark, drafts, open_lane, spark_of
 
 ROW, COMPLETION = MessageType.ROW, MessageType.COMPLETION
 DENSE_ROW_BYTES = 16 + 4 * 288

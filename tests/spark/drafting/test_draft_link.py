@@ -14,12 +14,10 @@ from dspark_spark.drafting.draft_link import DraftLink
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.link import handshake
 from tests.drafts import lie
-from tests.rig import CLOCK, Parts, Reader, Rig, build_rig, plain_settings, type_of
+from tests.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
+from tests.spark.drafting.long_request import PROMPT, TOKENS, start
 
 pytestmark = pytest.mark.usefixtures("retry_at_once")
-
-PROMPT = [3, 14, 15, 92, 65, 35]
-TOKENS = 40
 
 
 @pytest.fixture(scope="module")
@@ -54,15 +52,6 @@ def flip(frame: bytes) -> list[bytes]:
 
 def drop(_frame: bytes) -> list[bytes]:
     return []
-
-
-def start(rig: Rig, steps: int = 3, **params: Any) -> Reader:
-    """A long greedy request that is being drafted for."""
-    reader = rig.ask(PROMPT, max_tokens=TOKENS, **params)
-    while len(reader.deltas) < steps:
-        rig.engine.turn()
-    assert rig.link.up
-    return reader
 
 
 # -- the worker is not there, or goes --------------------------------------------------------------------------

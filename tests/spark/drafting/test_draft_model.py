@@ -20,7 +20,7 @@ from dspark.speculative import CopySettings
 from dspark_proto import Lane, MessageType
 from dspark_workers.ahead import Guesses, is_elsewhere
 from dspark_workers.chain import ChainSampler, Draft
-from tests.drafts import tamper
+from tests.drafts import passes, tamper
 from tests.rig import LENGTH, build_pool_rig, build_rig, plain_settings, type_of, with_draft_model
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs the compiled pass")
@@ -53,19 +53,6 @@ def folders(tmp_path_factory):
 def make(parts, folders):
     model, _ = load_for_serving(open_target(str(folders[0])), device="cpu", dtype="packed", threads=1)
     return lambda **how: with_draft_model(replace(parts, model=model), *folders, **how)
-
-
-def passes(worker, monkeypatch):
-    """The lengths of the segments of each pass that the worker's model makes from now on."""
-    model, seen = worker._chains.drafter._contexts._model, []
-    forward = model.forward
-
-    def counted(cache, segments, **named):
-        seen.append([len(segment.tokens) for segment in segments])
-        return forward(cache, segments, **named)
-
-    monkeypatch.setattr(model, "forward", counted)
-    return seen
 
 
 @pytest.mark.parametrize("stop_below", [0.0, 0.4])

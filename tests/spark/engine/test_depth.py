@@ -22,18 +22,7 @@ from dspark_spark.engine.pacing.depth import (
 )
 from dspark_spark.engine.pacing.draft_times import DraftTimes
 from dspark_spark.engine.pacing.step_times import StepTimes
-
-DEPTH = 4
-
-
-def flat(_rows: int) -> float:
-    """Rows that cost nothing: memory-bound."""
-    return 0.010
-
-
-def steep(rows: int) -> float:
-    """Every row costs a whole step: compute-bound."""
-    return 0.010 * rows
+from tests.spark.engine.pass_times import DEPTH, flat, steep
 
 
 def planner(measure: Callable[[int], float], slots: int = 2) -> DepthPlanner:

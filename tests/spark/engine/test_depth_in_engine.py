@@ -18,7 +18,7 @@ from dspark_spark.engine.pacing.depth import (
 from dspark_spark.engine.pacing.step_times import _profile_points
 from tests.conftest import TinyPair
 from tests.rig import CLOCK, Parts, Rig, build_rig, load_parts, plain_settings, type_of
-from tests.spark.engine.test_depth import DEPTH, flat, steep
+from tests.spark.engine.pass_times import DEPTH, flat, steep
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 

@@ -8,7 +8,7 @@ import pytest
 
 from dspark_proto import Buffer, MessageType
 from tests.rig import Rig, type_of
-from tests.spark.drafting.test_draft_link import start
+from tests.spark.drafting.long_request import start
 
 
 def test_a_round_writes_its_step_where_the_round_before_did(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
