@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import re
 import subprocess
 import sys
 import tempfile
@@ -27,7 +26,7 @@ def outcomes(folder, seed, numbers, instructions, *, with_torch=False, program=P
         ended = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
         lines = [json.loads(line) for line in ended.stdout.splitlines()]
         if len(lines) % 2:
-            report = re.sub(r"(?s)Shadow bytes around.*", "", ended.stderr)[-6000:]
+            report = ended.stderr.partition("Shadow bytes around")[0][:6000]
             lines.append(f"the process ended with status {ended.returncode}\n{report}")
         else:
             assert ended.returncode == 0, ended.stderr

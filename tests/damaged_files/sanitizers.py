@@ -38,7 +38,8 @@ def build(folder, instructions):
 def environment():
     """Of the process that loads them. To ask for much memory at once, or to hold much, is an error too."""
     options = "detect_leaks=0:max_allocation_size_mb=200:hard_rss_limit_mb=2500:quarantine_size_mb=16"
-    return os.environ | {"LD_PRELOAD": runtime(), "ASAN_OPTIONS": options, "OMP_NUM_THREADS": "2"}
+    preloaded = f"{runtime()} libstdc++.so.6"  # without the second, an exception within torch ends the process
+    return os.environ | {"LD_PRELOAD": preloaded, "ASAN_OPTIONS": options, "OMP_NUM_THREADS": "2"}
 
 
 def install(folder):

@@ -108,6 +108,16 @@ def test_a_gguf_with_more_than_a_plain_llama_is_refused(
         _ = open_target(str(tmp_path / "more.gguf")).config
 
 
+def test_rotary_rows_of_another_shape_are_refused_before_they_are_reordered(tmp_path: Path) -> None:
+    def one_row_less(writer: gguf.GGUFWriter) -> None:
+        del writer.tensors[0]["blk.0.attn_q.weight"]
+        writer.add_tensor("blk.0.attn_q.weight", np.ones((63, 64), np.float32))
+
+    write_gguf(tmp_path / "short.gguf", one_row_less)
+    with pytest.raises(ModelConfigError, match=r"q_proj\.weight has shape \(63, 64\)"):
+        dict(read_weights(open_target(str(tmp_path / "short.gguf"))))
+
+
 def test_a_gguf_of_another_architecture_is_refused(tmp_path: Path) -> None:
     writer = gguf.GGUFWriter(str(tmp_path / "phi.gguf"), "phi2")
     writer.add_block_count(1)
