@@ -53,12 +53,6 @@ def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
     return shapes if c.tied_embeddings else shapes | {"lm_head.weight": (c.vocab_size, c.hidden_size)}
 
 
-def check_shape(name: str, tensor: Shaped, wanted: tuple[int, ...]) -> None:
-    """Of one tensor of a target. Raises ModelConfigError."""
-    if tuple(tensor.shape) != wanted:
-        raise ModelConfigError(f"{name} has shape {tuple(tensor.shape)}, the config implies {wanted}: {_REMEDY}")
-
-
 def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
     """Raise ModelConfigError for the first tensor that is missing, misshapen, or left over.
 
@@ -69,7 +63,10 @@ def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
     for name, shape in shapes.items():
         if name not in weights:
             raise ModelConfigError(f"the checkpoint lacks the tensor {name}: {_REMEDY}")
-        check_shape(name, weights[name], shape)
+        if tuple(weights[name].shape) != shape:
+            raise ModelConfigError(
+                f"{name} has shape {tuple(weights[name].shape)}, the config implies {shape}: {_REMEDY}"
+            )
     for name in weights:
         if name not in shapes and name != "lm_head.weight" and not name.endswith("rotary_emb.inv_freq"):
             raise ModelConfigError(f"the checkpoint has the tensor {name}, which the config does not imply")

@@ -14,7 +14,7 @@ from dspark.models.files.source import TargetSource
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.placing import prepare_device
-from dspark.models.shapes import EMBED, HEAD, check_shape, check_target, target_shapes
+from dspark.models.shapes import EMBED, HEAD, check_target
 from dspark.models.shares import Share
 
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
@@ -39,9 +39,9 @@ def as_tensor(stored: StoredTensor) -> Tensor:
 
 def read_weights(source: TargetSource, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
     """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves."""
-    shapes = target_shapes(source.config)
+    if only is None:
+        check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
     for name, stored in source.stored(only):
-        check_shape(name, stored, shapes.get(name, stored.shape))
         tensor = as_tensor(stored)
         if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight")):
             pairs = tensor.view(-1, source.config.head_dim // 2, 2, tensor.shape[1])
@@ -83,11 +83,8 @@ def load_target(
 
 def _shares(source: TargetSource, share: Share) -> Iterator[tuple[str, Tensor]]:
     """One tensor at a time: a rank need not have room for the whole target."""
-    shapes = {}
     for name, whole in read_weights(source):
-        shapes[name] = whole.to("meta")
         yield name, share.tensor(name, whole)
-    check_target(source.config, shapes)
 
 
 def load_embedding(source: TargetSource) -> Tensor:
