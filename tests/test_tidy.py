@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import ast
+import gc
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 FOLDERS = ("dspark", "proto", "workers", "spark")
 SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]
+FIRST_RECORDER = ROOT / "tests" / "compatibility" / "record.py"
+"""It runs in the first release, whose helpers lie in test files."""
+STILL_IMPORTS_ONE = ROOT / "tests" / "device" / "test_training.py"
+TEST_FILES = sorted(set(ALL) - {*SOURCES, FIRST_RECORDER, STILL_IMPORTS_ONE})
 LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ROOMS = {
@@ -96,6 +103,29 @@ def parsed(path: Path) -> ast.Module:
     return ast.parse(path.read_text("utf-8"))
 
 
+@cache
+def nodes_by_kind(tree: ast.AST) -> dict[type, list[ast.AST]]:
+    """One walk serves all rules."""
+    found = defaultdict(list)
+    for node in ast.walk(tree):
+        found[type(node)].append(node)
+    return found
+
+
+def nodes(tree: ast.AST, *kinds: type) -> list[ast.AST]:
+    return [node for kind in kinds for node in nodes_by_kind(tree)[kind]]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def trees_are_not_collected() -> Iterator[None]:
+    """They are a million objects, which the garbage collector would walk again and again, here and in later tests."""
+    gc.disable()
+    yield
+    nodes_by_kind.cache_clear()
+    parsed.cache_clear()
+    gc.enable()
+
+
 def holds_for(paths: list[Path]) -> Callable[[Callable[[Path], None]], Callable[[], None]]:
     """Makes one test of a rule for a file, which names every file that breaks it."""
 
@@ -116,7 +146,7 @@ def holds_for(paths: list[Path]) -> Callable[[Callable[[Path], None]], Callable[
 
 
 def imports(tree: ast.AST) -> Iterator[str]:
-    for node in ast.walk(tree):
+    for node in nodes(tree, ast.Import, ast.ImportFrom):
         if isinstance(node, ast.Import):
             yield from (alias.name.partition(".")[0] for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.level == 0 and node.module:
@@ -136,14 +166,14 @@ def test_functions_are_short_and_modules_say_what_they_are(path: Path) -> None:
     tree = parsed(path)
     if tree.body:
         assert ast.get_docstring(tree), "a module head says what the module is for"
-    functions = [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef)]
+    functions = nodes(tree, ast.FunctionDef, ast.AsyncFunctionDef)
     long = {f.name: (f.end_lineno or 0) - f.lineno + 1 for f in functions}
     assert {n: size for n, size in long.items() if size > LONGEST_FUNCTION} == {}
 
 
-def method_counts(texts: dict[str, str]) -> dict[str, int]:
+def method_counts(trees: dict[str, ast.Module]) -> dict[str, int]:
     """Methods of every class, with those that it inherits from classes of ours. Properties count as attributes."""
-    classes = [(file, n) for file in texts for n in ast.walk(ast.parse(texts[file])) if isinstance(n, ast.ClassDef)]
+    classes = [(file, node) for file, tree in trees.items() for node in nodes(tree, ast.ClassDef)]
 
     def is_method(node: ast.stmt) -> bool:
         function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
@@ -165,11 +195,11 @@ def method_counts(texts: dict[str, str]) -> dict[str, int]:
 def test_inherited_methods_count_once_and_properties_not_at_all() -> None:
     parent = "class A:\n def f(s): ...\n def g(s): ...\n @property\n def p(s): ..."
     child = "class B(a.A[int]):\n def g(s): ...\n def h(s): ..."
-    assert method_counts({"a": parent, "b": child}) == {"a: A": 2, "b: B": 3}
+    assert method_counts({"a": ast.parse(parent), "b": ast.parse(child)}) == {"a: A": 2, "b: B": 3}
 
 
 def test_classes_have_few_methods() -> None:
-    counts = method_counts({name(path): path.read_text("utf-8") for path in SOURCES})
+    counts = method_counts({name(path): parsed(path) for path in SOURCES})
     large = {where: count for where, count in counts.items() if count > MOST_METHODS}
     assert large == {}, "give the class a part that owns some of its state; a parent class does not help"
 
@@ -178,7 +208,7 @@ def test_classes_have_few_methods() -> None:
 def test_nothing_deserialises_foreign_code(path: Path) -> None:
     tree = parsed(path)
     assert FORBIDDEN_IMPORTS & set(imports(tree)) == set()
-    calls = [n.func for n in ast.walk(tree) if isinstance(n, ast.Call)]
+    calls = [n.func for n in nodes(tree, ast.Call)]
     assert [c.id for c in calls if isinstance(c, ast.Name) and c.id in ("eval", "exec")] == []
     loads = [c for c in calls if isinstance(c, ast.Attribute) and c.attr == "load"]
     assert [c for c in loads if isinstance(c.value, ast.Name) and c.value.id == "torch"] == []
@@ -194,10 +224,10 @@ def room_of(module: str) -> str:
 def imported(path: Path) -> Iterator[tuple[str, bool]]:
     """Modules of ours that a file imports, and whether it does so before anything runs."""
     tree = parsed(path)
-    late = {n for f in ast.walk(tree) if isinstance(f, ast.FunctionDef | ast.AsyncFunctionDef) for n in ast.walk(f)}
-    types = {n for i in ast.walk(tree) if isinstance(i, ast.If) and "TYPE_CHECKING" in ast.dump(i.test) for n in i.body}
-    for node in ast.walk(tree):
-        at_once = node not in late and node not in types
+    late = [range(f.lineno, f.end_lineno + 1) for f in nodes(tree, ast.FunctionDef, ast.AsyncFunctionDef)]
+    types = {n for i in nodes(tree, ast.If) if "TYPE_CHECKING" in ast.dump(i.test) for n in i.body}
+    for node in nodes(tree, ast.Import, ast.ImportFrom):
+        at_once = not any(node.lineno in lines for lines in late) and node not in types
         if isinstance(node, ast.ImportFrom) and node.level == 0 and (node.module or "").split(".")[0] in PACKAGES:
             yield from ((f"{node.module}.{alias.name}", at_once) for alias in node.names)
         elif isinstance(node, ast.Import):
@@ -218,6 +248,14 @@ def test_rooms_import_what_they_may(path: Path) -> None:
         assert {room for room, _ in used} - {own} <= ROOMS[own]
     if own == "dspark_proto":
         assert set(imports(parsed(path))) & {"torch", "numpy"} == set()
+
+
+@holds_for(TEST_FILES)
+def test_no_test_file_is_imported(path: Path) -> None:
+    """What two test files share belongs in a module of helpers."""
+    modules = [node.module or "" for node in nodes(parsed(path), ast.ImportFrom)]
+    modules += [alias.name for node in nodes(parsed(path), ast.Import, ast.ImportFrom) for alias in node.names]
+    assert [module for module in modules if module.rpartition(".")[2].startswith("test_")] == []
 
 
 def test_documents_link_to_files_that_exist() -> None:

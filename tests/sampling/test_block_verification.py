@@ -17,8 +17,7 @@ from dspark.sampling.dyadic import MASS, Int64s, Row, RowError, RowFault, greedy
 from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, TOTAL, Grid, ResidualIdentityError, TicketError, one_hot_tickets
 from dspark.sampling.verify import Keys, Kind, Verdict, verify_ratio
-
-from .test_verify import Recorder, make_round
+from tests.sampling.given_rounds import Recorder, make_round
 
 DOMAINS = {"acceptance": Domain.ACCEPTANCE, "correction": Domain.CORRECTION, "bonus": Domain.BONUS}
 

@@ -50,8 +50,7 @@ from dspark.sampling.stopping_rules import (
 )
 from dspark.sampling.tickets import Grid
 from dspark.sampling.verify import Draws, Verdict, verify_match
-
-from .test_seed_regressions import APPENDIX_A, DRAFT, TARGET, admitted_law, first_token
+from tests.sampling.small_laws import APPENDIX_A, DRAFT, TARGET, admitted_law, first_token
 
 
 def verdicts(case: Case) -> dict[Verdict, Fraction]:

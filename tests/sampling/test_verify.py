@@ -8,24 +8,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dspark.lab import oracle
-from dspark.sampling.dyadic import MASS, Int64s, Row, RowError, RowFault, draw, greedy_row, sparse_row
+from dspark.sampling.dyadic import MASS, Int64s, RowError, RowFault, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain
-from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import STANDARD, TOTAL, ResidualIdentityError, one_hot_tickets
 from dspark.sampling.verify import Keys, Kind, Verdict, sample_target_only, verify_greedy, verify_ratio
+from tests.sampling.given_rounds import Recorder, make_round
 
 DOMAINS = {"acceptance": Domain.ACCEPTANCE, "correction": Domain.CORRECTION, "bonus": Domain.BONUS}
-
-
-def make_round(seed: int, vocab: int, depth: int, keys: Keys) -> tuple[list[Int64s], list[Row], list[int]]:
-    """Target rows under a random policy, and a proposal as the worker makes it."""
-    rng = np.random.default_rng(seed)
-    policy = SamplingPolicy(float(rng.choice([0.0, 0.5, 1.0, 2.0])), int(rng.choice([0, 3])), 0.9)
-    logits = (rng.standard_normal((depth + 1, vocab)) * 3).astype(np.float32)
-    drafts = logits[:depth] + rng.standard_normal((depth, vocab)).astype(np.float32)
-    rows = [sparse_row(draft, None, float(rng.choice([0.0, 0.7, 1.5])), 8) for draft in drafts]
-    tokens = [draw(row, keys.draw24(Domain.PROPOSAL, 50 + i)) for i, row in enumerate(rows)]
-    return [target_row(row, policy) for row in logits], rows, tokens
 
 
 @settings(max_examples=200, deadline=None, derandomize=True)
@@ -50,18 +39,6 @@ def test_round_equals_the_oracle(seed: int, vocab: int, depth: int, round_: int)
     )
     assert (verdict.accepted, verdict.token, verdict.kind.value) == wanted
     assert target[verdict.accepted][verdict.token] > 0, "a token without target mass was emitted"
-
-
-class Recorder:
-    """Scripted draws that remember what was asked."""
-
-    def __init__(self, value: int) -> None:
-        self.value = value
-        self.asked: list[tuple[Domain, int]] = []
-
-    def draw64(self, domain: Domain, position: int) -> int:
-        self.asked.append((domain, position))
-        return self.value
 
 
 def test_positions_and_domains_of_a_fully_accepted_round() -> None:
