@@ -18,8 +18,7 @@ SOURCES = sorted(p for room in FOLDERS for p in (ROOT / room).rglob("*.py"))
 ALL = [*SOURCES, *sorted((ROOT / "tests").rglob("*.py"))]
 FIRST_RECORDER = ROOT / "tests" / "compatibility" / "record.py"
 """It runs in the first release, whose helpers lie in test files."""
-STILL_IMPORTS_ONE = ROOT / "tests" / "device" / "test_training.py"
-TEST_FILES = sorted(set(ALL) - {*SOURCES, FIRST_RECORDER, STILL_IMPORTS_ONE})
+TEST_FILES = sorted(set(ALL) - {*SOURCES, FIRST_RECORDER})
 LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ROOMS = {

@@ -24,7 +24,7 @@ from dspark.training.shards import Best, Conversation
 from dspark.training.trainer import Trainer, TrainSettings, read_state
 from tests.compatibility import surface
 from tests.training.conftest import no_head
-from tests.training.test_run import options_for
+from tests.training.tiny_run import options_for
 
 pytestmark = pytest.mark.system
 ROOT = Path(__file__).parents[2]

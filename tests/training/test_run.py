@@ -34,24 +34,8 @@ from dspark.training.trainer import Trainer, read_state
 from dspark.training.transfer import fitted_fc
 from dspark.training.vocabulary import renewed_ids, renewed_weights
 from tests.training.conftest import no_head
+from tests.training.tiny_run import options_for
 from tests.workers.given_phrases import trusting
-
-
-def options_for(target: Path, output: Path) -> TrainOptions:
-    return TrainOptions(
-        output=output,
-        target=str(target),
-        tokens=1500,
-        blocks=4 * 320,
-        layers=1,
-        taps="0,1,2",
-        block=3,
-        rank=8,
-        draft_vocab=120,
-        learning_rate=2e-3,
-        rows=8,
-        seed=5,
-    )
 
 
 @pytest.fixture(scope="module")
