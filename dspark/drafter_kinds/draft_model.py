@@ -22,7 +22,8 @@ from dspark.models.drafters.drafter_layouts import LAYOUTS
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.files.model_files import described
-from dspark.models.files.source import EMBEDDED, TargetSource, open_target
+from dspark.models.files.source import EMBEDDED, open_target
+from dspark.models.files.target_source import TargetSource
 from dspark.models.outline import TargetOutline
 from dspark.models.shares import Share
 from dspark_proto import Compatibility, Dtype

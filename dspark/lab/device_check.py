@@ -113,7 +113,8 @@ def rounds(target: Path, drafter: Path, device: str) -> str:
     outline, kind = open_outline(str(target)), kind_of(str(drafter))
     spec, made, graphs = kind.read(str(drafter), outline.config), [], set()
     for place, dtype in (("cpu", "fp32"), (device, "fp32"), (device, "bf16")):
-        loading = Loading(place, dtype, slots=5, length=64)
+        # Whole chains: a CPU ends a sampled one by another rule than a GPU, which runs all passes anyway.
+        loading = Loading(place, dtype, slots=5, length=64, stop_below=0.0)
         drafting = DraftedRounds(kind.load(drafter, outline, loading), spec, loading)
         made.append(drafting.mixed(min(spec.max_depth, DEPTH), 6))
         if isinstance(drafting.sampler, DeviceSampler):

@@ -22,8 +22,9 @@ from dspark.models.engines.register import read_tokenizer
 from dspark.models.files import safetensors_file
 from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
 from dspark.models.files.safetensors_file import RawTensor
-from dspark.models.files.source import EMBEDDED, GgufSource, TargetSource, open_target
+from dspark.models.files.source import EMBEDDED, GgufSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer

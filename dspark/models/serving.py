@@ -11,7 +11,7 @@ from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.engine import PACKED as PACKED
 from dspark.models.engines.engine import PACKED16 as PACKED16
-from dspark.models.files.source import TargetSource
+from dspark.models.files.target_source import TargetSource
 from dspark.models.outline import TargetOutline
 from dspark.models.packed import drafter as packed_drafter
 from dspark.models.packed.drafter import PackedDrafter

@@ -26,7 +26,8 @@ from dspark.models.drafters import phrases
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter, target_head
 from dspark.models.files import hub
-from dspark.models.files.source import TargetSource, open_target
+from dspark.models.files.source import open_target
+from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.on_torch.loading import as_tensor, load_target, read_weights

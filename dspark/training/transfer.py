@@ -17,7 +17,7 @@ from torch.nn import functional as F
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.files.source import TargetSource
+from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, load_for_serving

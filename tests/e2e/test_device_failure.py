@@ -30,7 +30,9 @@ def started(pair, idle_s, *words):
         *map(str, [*words, *machine]),
     ]
     options = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True, "cwd": TESTS.parent}
-    with psutil.Popen(command, env=os.environ | {"IDLE_S": str(idle_s)}, **options) as process:
+    # Its ranks run `tests.failing_cuda` too, and import nothing from the working directory.
+    path = os.pathsep.join(filter(None, [str(TESTS.parent), os.environ.get("PYTHONPATH")]))
+    with psutil.Popen(command, env=os.environ | {"IDLE_S": str(idle_s), "PYTHONPATH": path}, **options) as process:
         try:
             yield process
         finally:

@@ -16,8 +16,9 @@ from dspark.lab.bench import step
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.files.source import GgufSource, TargetSource, open_target
+from dspark.models.files.source import GgufSource, open_target
 from dspark.models.files.stored_tensor import as_floats
+from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.loading import load_target
 from dspark.models.on_torch.target import TorchTarget

@@ -13,8 +13,9 @@ from dspark.app import roles
 from dspark.app.settings import Decoding, Machine
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
-from dspark.models.files.source import GgufSource, TargetSource, open_target
+from dspark.models.files.source import GgufSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.files.target_source import TargetSource
 from dspark.models.packed import quantize, step_library
 from dspark.models.packed.quantize import rows_in
 from dspark.models.packed.target import PackedTarget

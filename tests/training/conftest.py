@@ -11,7 +11,8 @@ import torch
 
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
 from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.files.source import TargetSource, open_target
+from dspark.models.files.source import open_target
+from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.text.tokenizer import ChatTokenizer

@@ -36,7 +36,8 @@ from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.drafters import drafter_config
 from dspark.models.files import hub
 from dspark.models.files.model_files import ModelFiles
-from dspark.models.files.source import GgufSource, TargetSource, file_digest, open_target
+from dspark.models.files.source import GgufSource, file_digest, open_target
+from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import weight_files
 from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
 from dspark.models.shares import check_ranks

@@ -21,7 +21,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.errors import UserError
-from dspark.models.files.source import TargetSource, open_target
+from dspark.models.files.source import open_target
+from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment, Target
 from dspark.models.serving import load_for_serving
 

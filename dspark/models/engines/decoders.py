@@ -10,7 +10,7 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, naming
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.files.source import TargetSource
+from dspark.models.files.target_source import TargetSource
 from dspark.models.files.zeroed import zeroed
 from dspark.models.segments import Target
 from dspark.models.shapes import target_shapes

@@ -12,7 +12,7 @@ from dspark.models.config import ModelConfigError
 
 if TYPE_CHECKING:
     from dspark.models.description import Description
-    from dspark.models.files.source import TargetSource
+    from dspark.models.files.target_source import TargetSource
     from dspark.models.segments import Target
     from dspark.models.shares import Share
     from dspark.models.text.tokenizer import ChatTokenizer

@@ -11,7 +11,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine, parameters
 from dspark.models.engines.engine import AUTO, Options
-from dspark.models.files.source import TargetSource
+from dspark.models.files.target_source import TargetSource
 from dspark.models.packed import step_library
 from dspark.models.packed.weights import best_instructions
 from dspark.models.segments import Target

@@ -6,7 +6,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine, parameters
 from dspark.models.engines.engine import PACKED, Options
-from dspark.models.files.source import TargetSource
+from dspark.models.files.target_source import TargetSource
 from dspark.models.packed import native_support, quantize, step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.packed.weights import best_instructions

@@ -13,7 +13,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import AUTO, ModelEngine, Options
 
 if TYPE_CHECKING:
-    from dspark.models.files.source import TargetSource
+    from dspark.models.files.target_source import TargetSource
     from dspark.models.text.tokenizer import ChatTokenizer
 
 ENGINES = {

@@ -11,7 +11,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from pathlib import Path
-from typing import Protocol
 
 import xxhash
 
@@ -22,37 +21,13 @@ from dspark.models.files import hub, safetensors_file, tensor_names
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
+from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, weight_files
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
 
 EMBEDDED = "embedded"
 END_BYTES = 1 << 20
-
-
-class TargetSource(Protocol):
-    """A target on disk, of any architecture. `config` and `stored` raise ModelConfigError for one of no family."""
-
-    name: str
-    path: Path
-    digest_whole_files: bool
-
-    @property
-    def config(self) -> DecoderConfig: ...
-
-    def tokenizer(self) -> ChatTokenizer: ...
-
-    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        """The weights as the files have them, without a copy."""
-        ...
-
-    def close(self) -> None:
-        """Let go of what was read of the files; it is read again when it is wanted."""
-        ...
-
-    def identity(self) -> str:
-        """A digest of the weights file(s): verifier and worker must name the same target."""
-        ...
 
 
 @dataclass

@@ -10,8 +10,8 @@ from gguf import GGMLQuantizationType as Kind
 from torch import Tensor
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.source import TargetSource
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.placing import prepare_device
 from dspark.models.shapes import EMBED, HEAD, check_target

@@ -8,7 +8,7 @@ from typing import cast
 import torch
 
 from dspark.models.description import Description
-from dspark.models.files.source import TargetSource
+from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import KVCache, TargetModel
 from dspark.models.on_torch.device_logits import TorchLogits
 from dspark.models.on_torch.loading import DTYPES, load_target

@@ -1,0 +1,36 @@
+"""What an engine may ask of a target's files. `source` opens them, and for that asks the engines in turn."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Protocol
+
+from dspark.models.config import DecoderConfig
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.text.tokenizer import ChatTokenizer
+
+
+class TargetSource(Protocol):
+    """A target on disk, of any architecture. `config` and `stored` raise ModelConfigError for one of no family."""
+
+    name: str
+    path: Path
+    digest_whole_files: bool
+
+    @property
+    def config(self) -> DecoderConfig: ...
+
+    def tokenizer(self) -> ChatTokenizer: ...
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        """The weights as the files have them, without a copy."""
+        ...
+
+    def close(self) -> None:
+        """Let go of what was read of the files; it is read again when it is wanted."""
+        ...
+
+    def identity(self) -> str:
+        """A digest of the weights file(s): verifier and worker must name the same target."""
+        ...
