@@ -16,6 +16,7 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
+from dspark.models.shapes import target_shapes
 
 GIB = 1 << 30
 LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, False)
@@ -24,7 +25,9 @@ compiled = pytest.mark.skipif(step_library.library() is None, reason="no compile
 
 
 def engine(config=LLAMA_8B, device="cuda", dtype="bf16"):
-    return register.choose(SimpleNamespace(config=config, stored=list), Options(device=device, dtype=dtype))
+    shapes = target_shapes(config).items()
+    stored = [(name, SimpleNamespace(kind=0, packed_kind=None, shape=shape)) for name, shape in shapes]
+    return register.choose(SimpleNamespace(config=config, stored=stored.copy), Options(device=device, dtype=dtype))
 
 
 def chosen(memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, **options):

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
-from dspark.models.engines.decoders import DecoderEngine, parameters
+from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import PACKED, Options
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.packed import native_support, quantize, step_library
 from dspark.models.packed.target import PackedTarget
-from dspark.models.packed.weights import best_instructions
+from dspark.models.packed.weights import best_instructions, packed_bytes, packed_kind
 from dspark.models.shares import Share, in_blocks
-
-_WEIGHT_BYTES = {"int8": 1.1, "int4": 0.6}
 
 
 class PackedEngine(DecoderEngine):
@@ -46,9 +45,14 @@ class PackedEngine(DecoderEngine):
             raise ModelConfigError("it does not compute in bf16: leave it out, or leave out --dtype bf16")
 
     def weight_bytes(self) -> float:
-        if width := _WEIGHT_BYTES.get(self._quantization()) if self.options.packed else 4:
-            return width * parameters(self.source.config)
-        return sum(tensor.data.nbytes for _, tensor in self.source.stored())
+        return sum(packed_bytes(packed_kind(tensor), tensor.shape) for tensor in self._tensors().values())
+
+    def _tensors(self) -> dict[str, StoredTensor]:
+        """Each marked with the format that it gets at load."""
+        stored = self.source.stored()
+        if self.options.packed:
+            return dict(quantize.quantized(stored, self._quantization()))
+        return dict(quantize.expanded(stored))
 
     def _quantization(self) -> str:
         """A draft model's floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
@@ -57,10 +61,10 @@ class PackedEngine(DecoderEngine):
         return self.options.quantization
 
     def _load(self, positions: int | None, share: Share | None) -> PackedTarget:
-        options, stored = self.options, self.source.stored()
+        options = self.options
         model = PackedTarget(
             self.source.config,
-            dict(quantize.quantized(stored, self._quantization()) if options.packed else quantize.expanded(stored)),
+            self._tensors(),
             max_positions=positions,
             narrow=options.dtype == PACKED,
             threads=options.threads,

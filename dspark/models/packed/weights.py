@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import math
 import mmap
 from collections.abc import Mapping
 from contextlib import suppress
@@ -123,6 +124,17 @@ def _to_be_expanded(name: str, tensor: StoredTensor) -> StoredTensor:
 @cache
 def _warn_once(kind: str) -> None:
     logger.warning("%s matrices expand to 4 bytes a weight: a Q4_K or Q8_0 file needs less time and memory", kind)
+
+
+def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:
+    """The memory that a tensor in one of GGUF's formats takes once it is loaded. shape: the inputs come last.
+
+    Vectors are kept in fp32, and without the compiled library everything is.
+    """
+    native, floats = step_library.library(), 4 * math.prod(shape)
+    if native is None or len(shape) < 2:
+        return floats
+    return int(native.dspark_step_matrix_bytes(kind, math.prod(shape[:-1]), shape[-1])) or floats
 
 
 def packed_kind(tensor: StoredTensor) -> int:
