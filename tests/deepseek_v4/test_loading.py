@@ -168,6 +168,12 @@ def changed(name, change):
     return lambda stored: stored.update({name: change(stored.get(name))})
 
 
+def test_the_routing_bias_for_images_changes_no_draft(model, tmp_path):
+    biases = {f"mtp.{stage}.ffn.gate.bias_vl": raw(np.arange(CODED["n_routed_experts"])) for stage in range(3)}
+    with_vision = write_model(tmp_path, edit=lambda stored: stored.update(biases))
+    assert np.array_equal(first_logits(with_vision), first_logits(model))
+
+
 @pytest.mark.parametrize(
     ("edit", "message"),
     [
@@ -176,7 +182,7 @@ def changed(name, change):
         (without("head."), "lacks the tensor head.weight"),
         (without("mtp.2."), "lacks the tensor mtp.1.norm.weight"),
         (without("mtp."), "has no tensor mtp"),
-        (changed("mtp.0.ffn.gate.tid2eid", lambda _: raw([1.0])), "has the tensor mtp.0.ffn.gate.tid2eid"),
+        (changed("mtp.0.ffn.gate.tid2eid", lambda _: raw([1.0])), "mtp.0.ffn.gate.tid2eid, .*: use another drafter"),
         (changed("mtp.2.attn.attn_sink", lambda _: raw(np.ones(5))), r"attn_sink is F32 \[5\], .* F32 \[4\]"),
         (
             changed("mtp.0.main_proj.scale", lambda t: t.rows(range(1))),

@@ -16,6 +16,8 @@ from dspark.models.files.weight_files import DRAFTER_PREFIX
 from dspark.models.outline import TargetOutline
 
 _REMEDY = "fetch the checkpoint as DeepSeek publishes it"
+_FOR_IMAGES = ".ffn.gate.bias_vl"
+"""The routing bias of image tokens. A block holds none: its anchor and its drafts are text."""
 
 
 class V4Checkpoint:
@@ -33,8 +35,11 @@ class V4Checkpoint:
         known = {stored for name, entry in self._table.items() for stored in tensors.in_file(name, entry)}
         if missing := next((name for name in self._table if name not in places), None):
             raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {_REMEDY}")
-        if other := next((name for name in places if name.startswith(DRAFTER_PREFIX) and name not in known), None):
-            raise ModelConfigError(f"{self._name} has the tensor {other}, which no stage computes with: {_REMEDY}")
+        for name in places:
+            if name.startswith(DRAFTER_PREFIX) and name not in known and not name.endswith(_FOR_IMAGES):
+                raise ModelConfigError(
+                    f"{self._name} has the tensor {name}, which no stage computes with: use another drafter"
+                )
         self._places = {name: file for name, file in places.items() if name in known}
 
     def paths(self) -> list[Path]:
