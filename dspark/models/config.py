@@ -48,6 +48,8 @@ class TargetSizes:
     vocab_size: int
     layers: int
     tied_embeddings: bool
+    gemma: bool = False
+    """The files say that it is a Gemma, whose embedding module multiplies by the root of `hidden_size`."""
 
     def __post_init__(self) -> None:
         check_sizes(hidden_size=self.hidden_size, vocab_size=self.vocab_size, num_hidden_layers=self.layers)

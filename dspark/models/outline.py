@@ -97,12 +97,13 @@ class DirectoryOutline:
     def config(self) -> TargetSizes:
         file = self.files.first_of(CONFIGS)
         raw = read_json(file)
+        gemma = "gemma" in f"{raw.get('architectures')} {raw.get('model_type')}".lower()
         for part in _TEXT_CONFIGS:
             if isinstance(raw.get(part), dict):
                 raw = {"tie_word_embeddings": raw.get("tie_word_embeddings")} | raw[part]
         with naming(file):
             hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
-            return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")))
+            return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")), gemma)
 
     def tokenizer(self) -> ChatTokenizer | bytes:
         file = self.files.first_of(VOCABULARIES)

@@ -70,6 +70,7 @@ def specforge(**fields):
 
 CASES = {
     "native": (NATIVE, {}),
+    "flat": (NATIVE | {"architectures": ["DSparkDraftModel"]}, {}),
     "gated": (NATIVE | {"markov_head_type": "gated"}, {"head": "gated"}),
     "rnn": (NATIVE | {"markov_head_type": "rnn"}, {"head": "rnn"}),
     "is_causal": (NATIVE | {"is_causal": True}, {"causal": (0, 1)}),
@@ -130,6 +131,11 @@ def test_a_layout_drafts_like_the_plain_implementation(case, dtype, source, tmp_
         assert confidences == pytest.approx(beliefs, abs=min(5 * bound, 0.25))
     print(f"{case}, {type(drafter).__name__}: {worst:.1e}")
     assert worst < bound
+
+
+def test_the_flat_name_is_refused_beside_other_layers_than_qwen3s():
+    with pytest.raises(UserError, match="model_type 'llama' is not supported in a DSparkDraftModel"):
+        from_json(CASES["flat"][0] | {"model_type": "llama"})
 
 
 def test_what_a_speculators_config_leaves_open_is_refused(source):

@@ -16,6 +16,7 @@ from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.on_torch.batched_attention import BatchedAttention
 from dspark.models.on_torch.loading import load_target, read_weights
+from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
@@ -103,6 +104,10 @@ def sources(case, reference, tmp_path_factory):
     if case.gguf is not None:
         convert(reference, directory / "model.gguf", case.family.lower(), case.gguf)
     return [open_target(str(path)) for path in (directory, *directory.glob("*.gguf"))]
+
+
+def test_an_outline_knows_a_gemma(case, sources):
+    assert {open_outline(str(source.path)).config.gemma for source in sources} == {case.family.startswith("Gemma")}
 
 
 def error(logits, reference):

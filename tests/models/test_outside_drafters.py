@@ -1,6 +1,7 @@
 """DFlash, DFlash 2 and Gemma 4's DSpark against code that is not ours. `-s` prints the differences."""
 
 import json
+import shutil
 from dataclasses import replace
 
 import numpy as np
@@ -18,6 +19,7 @@ from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.drafters.drafter_config import from_json, read
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import open_target
+from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
 from dspark.models.packed.drafter import PackedDrafter
 from dspark.models.serving import load_drafter
@@ -118,6 +120,31 @@ def test_the_comparison_sees_a_convention_that_is_misread(case, mistake, made, t
     stored.config = replace(stored.config, **mistake)
     ours = load_drafter(stored, open_target(str(target)), device="cpu", dtype="fp32", max_positions=24)
     assert worst_error(ours, theirs) > 1e-2
+
+
+@pytest.mark.parametrize(
+    ("names", "stated_scale", "brings_embedding", "wanted"),
+    [
+        ({"architectures": ["Gemma4ForConditionalGeneration"]}, None, False, 8.0),
+        ({"architectures": None, "model_type": "gemma3_text"}, None, False, 8.0),
+        ({"architectures": ["Gemma4ForCausalLM"]}, 1.0, False, 1.0),
+        ({"architectures": ["Gemma4ForCausalLM"]}, None, True, 1.0),
+        ({"architectures": ["GraniteForCausalLM"], "embedding_multiplier": 12.0}, None, False, 1.0),
+    ],
+)
+def test_an_embedding_from_a_gemma_comes_with_its_factor(
+    names, stated_scale, brings_embedding, wanted, target, tmp_path
+):
+    lender, theirs = (
+        shutil.copytree(target, tmp_path / "target"),
+        DFlash(target, {"input_embedding_scale": stated_scale}),
+    )
+    rewrite(lender, lambda raw: raw | names)
+    file, theirs.scale = theirs.save(tmp_path / "drafter") / "model.safetensors", wanted
+    if brings_embedding:
+        save_file(load_file(file) | {"embed_tokens.weight": theirs.embedding}, file)
+    ours = load_drafter(StoredDrafter(file.parent), open_outline(str(lender)), device="cpu", dtype="fp32")
+    assert worst_error(ours, theirs) < 2e-5
 
 
 def test_a_selectors_row_has_its_sixteen_candidates_with_their_probabilities(made, target):
@@ -228,17 +255,20 @@ def test_a_config_without_taps_gets_those_of_the_package(layers, taps, made):
 
 
 def test_other_spellings_mean_the_same(made):
+    def unscaled(raw):
+        return from_json(raw | {"input_embedding_scale": 1})
+
     plain, windows, second, gemma = (stated(made(c)[1]) for c in ("dflash", "open windows", "dflash 2", "gemma 4"))
     by_switch = plain | {"dflash_config": plain["dflash_config"] | {"use_swa": True, "swa_window_size": 6}}
     assert from_json(by_switch) == from_json(windows)
     layers = {name: plain[name] for name in (*SIZES, "rms_norm_eps", "rope_parameters", "num_target_layers")}
     speculators = {"transformer_layer_config": layers, "aux_hidden_state_layer_ids": [1, 3]}
     speculators |= {"block_size": 8, "mask_token_id": MASK}
-    assert from_json(speculators | {"speculators_model_type": "dflash"}) == from_json(plain)
-    assert from_json(speculators | SECOND | {"speculators_model_type": "dflash2"}) == from_json(second)
+    assert from_json(speculators | {"speculators_model_type": "dflash"}) == unscaled(plain)
+    assert from_json(speculators | SECOND | {"speculators_model_type": "dflash2"}) == unscaled(second)
     deepspec = {"architectures": ["Qwen3DSparkModel"], "markov_rank": 0, "enable_confidence_head": False}
     deepspec |= layers | plain["dflash_config"] | {"block_size": 7}
-    assert from_json(deepspec) == replace(from_json(plain), first_row=0)
+    assert from_json(deepspec) == replace(unscaled(plain), first_row=0)
     published = {name: value for name, value in gemma.items() if name != "per_layer_config"}
     assert from_json(published | {"global_head_dim": 32, "num_global_key_value_heads": 1}) == from_json(gemma)
 

@@ -91,6 +91,8 @@ class DrafterConfig:
     window_slides: bool = False
     """A row sees only what is less than the window away from itself, instead of the window before the anchor."""
     embedding_scale: float = 1.0
+    scales_like_target: bool = False
+    """No `embedding_scale` is stated, and the trainer calls the target's embedding module, which may have one."""
     logit_multiplier: float = 1.0
     logit_cap: float | None = None
     convolution: Convolution | None = None
@@ -306,6 +308,7 @@ def _with_additions(config: DrafterConfig, raw: Mapping[str, Any], architecture:
     config = replace(
         config,
         embedding_scale=positive(raw, "input_embedding_scale", 1.0),
+        scales_like_target=bool(raw.get("scales_like_target")),
         logit_multiplier=positive(raw, "output_multiplier", 1.0),
         logit_cap=positive(raw, "final_logit_softcapping") if raw.get("final_logit_softcapping") else None,
     )

@@ -12,7 +12,8 @@ from dspark.models.config import ModelConfigError, integer
 
 ARCHITECTURE = "Qwen3DSparkModel"
 DFLASH, DFLASH2, GEMMA4 = "DFlashDraftModel", "DFlash2DraftModel", "Gemma4DSparkModel"
-_SPECFORGE_ARCHITECTURES = (ARCHITECTURE, "DSparkDraftModel", DFLASH)
+_ANY_DSPARK = "DSparkDraftModel"
+_SPECFORGE_ARCHITECTURES = (ARCHITECTURE, _ANY_DSPARK, DFLASH)
 _NO_HEADS = {"markov_rank": 0, "enable_confidence_head": False, "sample_from_anchor": False}
 _UNSTATED = {"num_target_layers": 0, "max_position_embeddings": 131072}
 
@@ -80,6 +81,13 @@ def _specforge(raw: Fields) -> Fields:
     return fields
 
 
+def _flat(raw: Fields) -> Fields:
+    """The native fields under a name that does not say whose layers they are, so `model_type` must."""
+    if (kind := raw.get("model_type")) != "qwen3":
+        raise ModelConfigError(f"model_type {kind!r} is not supported in a {_ANY_DSPARK}: only 'qwen3' is")
+    return raw
+
+
 def _dflash(raw: Fields) -> Fields:
     """Z Lab's. What `dflash_config` says goes before the fields beside it, which are mostly a copy of the target's."""
     nested = raw.get("dflash_config") or {}
@@ -89,6 +97,7 @@ def _dflash(raw: Fields) -> Fields:
             raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a {_architecture(raw)}")
     if fields.get("is_causal") is None:
         fields["is_causal"] = nested.get("causal")
+    fields["scales_like_target"] = fields.get("input_embedding_scale") is None
     if fields.get("target_layer_ids") is None:
         fields["target_layer_ids"] = _spread_taps(integer(raw, "num_target_layers"), integer(raw, "num_hidden_layers"))
     if nested.get("use_swa") and "sliding_attention" not in (raw.get("layer_types") or ()):
@@ -141,6 +150,7 @@ def _check_architecture(raw: Fields, known: tuple[str, ...]) -> str:
 
 _ARCHITECTURES: dict[str, Callable[[Fields], Fields]] = {
     ARCHITECTURE: dict,
+    _ANY_DSPARK: _flat,
     GEMMA4: _gemma4,
     DFLASH: _dflash,
     DFLASH2: _dflash,

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
-from dspark.models.config import ModelConfigError, naming
+from dspark.models.config import ModelConfigError, TargetSizes, naming
 from dspark.models.drafters import drafter_config
+from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_files import listed_weights
@@ -40,6 +42,14 @@ class StoredDrafter:
             for file in self.files
             for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
         }
+
+    def config_beside(self, source: TargetOutline) -> DrafterConfig:
+        """An embedding that is borrowed from a Gemma comes with Gemma's factor, the root of its width."""
+        target, root = source.config, source.config.hidden_size**0.5
+        gemma = target.gemma if isinstance(target, TargetSizes) else target.embedding_scale == root
+        if gemma and self.config.scales_like_target and EMBED not in self.tensors():
+            return replace(self.config, embedding_scale=root)
+        return self.config
 
     def with_embedding(self, source: TargetOutline) -> dict[str, StoredTensor]:
         """All weights: embedding and head are the target's, unless the checkpoint brings its own."""

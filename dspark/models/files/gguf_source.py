@@ -84,7 +84,8 @@ class GgufFile:
             raise ModelConfigError(f"{self.path} lacks the tensor token_embd.weight: fetch it again")
         vocab = int(tensors["token_embd.weight"].shape[-1])
         with naming(self.path), fields_of("the GGUF metadata"):
-            return TargetSizes(int(hidden), vocab, int(blocks - heads), "output.weight" not in tensors)
+            tied = "output.weight" not in tensors
+            return TargetSizes(int(hidden), vocab, int(blocks - heads), tied, self._architecture.startswith("gemma"))
 
     def outside_layers(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """Embedding, last norm and head of any architecture, under Llama's names."""
