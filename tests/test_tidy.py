@@ -213,6 +213,13 @@ def test_nothing_deserialises_foreign_code(path: Path) -> None:
     assert [c for c in loads if isinstance(c.value, ast.Name) and c.value.id == "torch"] == []
 
 
+@holds_for(SOURCES)
+def test_no_child_process_imports_from_the_working_directory(path: Path) -> None:
+    """Without `-P`, a `typer.py` that lies there would run in place of the library."""
+    commands = (ast.unparse(n) for n in nodes(parsed(path), ast.List) if n.elts and type(n.elts[0]) is ast.Attribute)
+    assert [command for command in commands if re.match(r"\[sys.executable, (?!'-P')", command)] == []
+
+
 def room_of(module: str) -> str:
     """The room that a module of ours lies in: a package of a root, or the root itself."""
     root, _, rest = module.partition(".")

@@ -185,7 +185,7 @@ class DelayedLink:
     def __init__(self, endpoint: str) -> None:
         """`endpoint`: tcp://host:port of the far end."""
         scheme, _, address = endpoint.rpartition("://")
-        command = [sys.executable, "-m", "dspark.lab.relay", address]
+        command = [sys.executable, "-P", "-m", "dspark.lab.relay", address]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert self._process.stdout is not None
         line = self._process.stdout.readline().strip()

@@ -143,7 +143,7 @@ def dspark_child(name: str, words: Sequence[str], ready_prefix: str, program: Pa
 
     Neither it nor its worker may import the other build: not from the working directory, nor through our PYTHONPATH.
     """
-    command = [str(program)] if program else [sys.executable, "-m", "dspark.cli"]
+    command = [str(program)] if program else [sys.executable, "-P", "-m", "dspark.cli"]
     environment = {"PYTHONSAFEPATH": "1", **({"PYTHONPATH": ""} if program else {})}
     return Child(name, [*command, *words], ready_prefix, Path(os.devnull), environment=environment)
 

@@ -170,4 +170,4 @@ def _common(pair: Pair) -> dict[str, object]:
 
 def _command(role: str, options: dict[str, object]) -> list[str]:
     module = "dspark.lab.chaos.endpoint" if role == "spark" else "dspark.cli"
-    return [sys.executable, "-m", module, role, *(str(part) for option in options.items() for part in option)]
+    return [sys.executable, "-P", "-m", module, role, *(str(part) for option in options.items() for part in option)]

@@ -28,7 +28,7 @@ class ProxyHandle:
     """A running proxy in front of `worker`; `endpoint` is where verifiers connect to."""
 
     def __init__(self, name: str, worker: str, seed: int, log: Path) -> None:
-        command = [sys.executable, "-m", "dspark.lab.chaos.proxy", "--worker", worker, "--seed", str(seed)]
+        command = [sys.executable, "-P", "-m", "dspark.lab.chaos.proxy", "--worker", worker, "--seed", str(seed)]
         self._answers: queue.SimpleQueue[str] = queue.SimpleQueue()
         self._asking = threading.Lock()
         self._asked = 0
