@@ -137,7 +137,7 @@ class DraftRounds:
                 sequence.last_accepted = None
         curve = None
         if self._planner is not None and pending.asked:
-            curve = self._planner.curve
+            curve = self._planner.curve(len(batch.decoding))
             self._planner.plan_ahead()
         return GroupRound(batch, pending.asked, reasons | pending.reasons, pending.replies, tokens, curve)
 

@@ -41,7 +41,7 @@ from dspark_spark.engine.mask_waits import with_masks
 from dspark_spark.engine.pacing.depth import DepthPlanner
 from dspark_spark.engine.pacing.early_stop import cut_proposals, within_grammar
 from dspark_spark.engine.pacing.group_choice import GroupChoice
-from dspark_spark.engine.pacing.step_times import forward_timer
+from dspark_spark.engine.pacing.step_times import PROFILED_TEXT, forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
 from dspark_spark.engine.prefix_cache import PrefixCache
 from dspark_spark.engine.scheduler import Scheduler
@@ -110,8 +110,9 @@ class Engine:
         self._copies, widest = copies, max(depth, copies.depth if copies else 0)
         self.planner: DepthPlanner | None = None
         if settings.adaptive_depth and widest:
-            measure, in_passes = pass_seconds or forward_timer(model), bool(drafter and not drafter.config.tap_width)
-            self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes)
+            measure = pass_seconds or forward_timer(model, tokenizer.encode(PROFILED_TEXT))
+            in_passes, even = bool(drafter and not drafter.config.tap_width), model.description.even_passes
+            self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes, even_passes=even)
         self.contexts: DraftContexts | None = None
         caching = settings.enable_prefix_caching and model.description.copies_prefixes
         if drafter and link:
@@ -288,7 +289,7 @@ class Engine:
         usual = turn.asked and not batch.prefilling and not self._tally.target_only["discarded"]
         waited_s = laps.get("drafter", 0.0) + laps.get("link", 0.0)
         if self.planner is not None and usual and len(batch.decoding) > 1:
-            waited_s = max(0.0, waited_s - self.planner.halving_s(batch.decode_rows()))
+            waited_s = max(0.0, waited_s - self.planner.halving_s(len(batch.decoding), batch.decode_rows()))
         self.groups.turned(len(batch.decoding), sum(round_.tokens for round_ in turn.due), waited_s, usual=usual)
         if self.planner is not None and turn.outcomes and batch.decoding and self.rounds.rest.is_timed:
             refused = self.link is not None and "draft_failed" in self.link.discards

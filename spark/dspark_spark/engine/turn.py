@@ -72,6 +72,7 @@ class Turn:
         """What the planner learns from it. refused: a worker has said that it cannot draft for some request."""
         times = TurnTimes(self.batch.decode_rows(), len(self.batch.decoding), laps["verify"], laps["sample"], None)
         times.prefill, times.depth = bool(self.batch.prefilling), self.drafted
+        times.requests = len(self.batch.decoding)
         for outcome in self.outcomes:
             times.tokens += outcome.accepted
             if outcome.proposal and outcome.proposal.copied:

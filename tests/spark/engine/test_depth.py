@@ -272,7 +272,7 @@ def test_each_kind_of_load_rests_by_itself() -> None:
 def test_drafts_that_are_paid_for_count_in_the_time_of_a_round() -> None:
     made = planner(dear)
     turns(made, 10, draft_s=0.007)
-    assert made.curve.seconds(2) == pytest.approx(dear(2) + 0.007)
+    assert made.curve(1).seconds(2) == pytest.approx(dear(2) + 0.007)
 
 
 def test_drafting_that_does_not_pay_rests_and_is_tried_ever_more_rarely() -> None:
@@ -358,13 +358,13 @@ def test_wide_passes_that_were_profiled_on_a_busy_machine_are_timed_again() -> N
     def serve(steps):
         passes.clear()
         for _ in range(steps):
-            times.observe(3, 0.01)
+            times.observe(1, 3, 0.01)
             if times.doubted:
                 times.refine()
         return len(passes)
 
     serve(100)
-    assert times.curve.seconds(6) == pytest.approx(0.2)
+    assert times.curve(1).seconds(6) == pytest.approx(0.2)
     serve(60)
-    assert times.curve.seconds(6) == pytest.approx(0.01)
+    assert times.curve(1).seconds(6) == pytest.approx(0.01)
     assert 0 < serve(10_000) < 10

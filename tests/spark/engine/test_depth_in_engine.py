@@ -30,7 +30,7 @@ def parts(tiny_pair: TinyPair) -> Parts:
 
 def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch, **others) -> Rig:
     """An engine whose clock is `measure`; what its steps really take is left out."""
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: measure)
+    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: measure)
     monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
     settings = replace(build_rig(parts).engine.settings, adaptive_depth=True, **others)
     return build_rig(parts, settings=settings)
@@ -197,8 +197,8 @@ def test_the_engine_measures_itself(parts: Parts) -> None:
     assert made is not None
     assert made._times is not None
     assert any(kind.draft_times for kind in made._kinds.values())
-    assert set(made._times._shape) >= set(_profile_points(4 * (DEPTH + 1)))
-    assert made._times._scale > 0
+    assert set(made._times._of(1)._shape) >= set(_profile_points(4 * (DEPTH + 1)))
+    assert made._times._of(1)._scale > 0
     rig.check_idle()
 
 
@@ -234,11 +234,11 @@ def test_a_slow_model_starts_after_one_sweep_and_is_profiled_further_when_idle(p
         return rows * (3.0 if len(passes) <= 8 else 1.0)
 
     engine = adaptive(parts, measure, monkeypatch).engine
-    assert (engine.core.planner.curve.seconds(2), len(passes)) == (6.0, 8)
+    assert (engine.core.planner.curve(1).seconds(2), len(passes)) == (6.0, 8)
     engine.start()
     assert complete.wait(120)
     engine.stop()
-    assert (engine.core.planner.curve.seconds(2), len(passes)) == (2.0, 24)
+    assert (engine.core.planner.curve(1).seconds(2), len(passes)) == (2.0, 24)
 
 
 def test_a_server_that_is_never_idle_makes_the_pass_that_is_due(parts, monkeypatch) -> None:

@@ -43,7 +43,7 @@ def sloped(rows: int) -> float:
 
 
 def curve(measure: Callable[[int], float] = sloped, rows: int = 40) -> StepCurve:
-    return DepthPlanner(DEPTH, rows, measure).curve
+    return DepthPlanner(DEPTH, rows, measure).curve(1)
 
 
 def proposal(*confidences: float) -> Proposal:
@@ -181,7 +181,7 @@ def parts(tiny_pair: TinyPair) -> Parts:
 
 def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch) -> Rig:
     """An engine whose clock is `measure`, and that plans the full depth: only the early stop cuts."""
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: measure)
+    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: measure)
     monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
     monkeypatch.setattr(DepthPlanner, "plan", lambda self, limits, rows: dict.fromkeys(limits, DEPTH))
     settings = replace(build_rig(parts).engine.settings, adaptive_depth=True)

@@ -351,7 +351,7 @@ def test_stop_with_a_round_under_way(rig: Rig) -> None:
 
 
 def test_adaptive_depths_and_early_stops_in_two_groups(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010 + 0.002 * rows)
+    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
     readers = ask_all(rig, temperature=0.0)
     rig.finish(*readers)
@@ -366,7 +366,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     parts: Parts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Step times that were measured since then would tell how many drafts of the other group survived."""
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010 + 0.002 * rows)
+    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: lambda rows: 0.010 + 0.002 * rows)
     rig = grouped(parts, 2, settings={"adaptive_depth": True})
     monkeypatch.setattr("dspark_spark.engine.pacing.step_times.REDRAWN_AFTER", 1)
     planner = rig.engine.core.planner
@@ -378,7 +378,7 @@ def test_a_stop_uses_what_was_known_when_the_drafts_were_asked_for(
     def note_ask(batch: Batch, *more: Any) -> GroupRound:
         round_ = ask(batch, *more)
         if round_.asked:
-            known.append(planner.curve.seconds(3))
+            known.append(planner.curve(1).seconds(3))
         return round_
 
     def note_cut(curve: object, batch: Batch, proposals: dict[int, Any], asked: object) -> dict[int, Any]:
@@ -456,7 +456,7 @@ def test_a_worker_that_drafts_before_the_send_returns_is_timed_as_the_drafter(pa
 
 @pytest.mark.parametrize(("wait_ms", "tried"), [(8, False), (30, True)])
 def test_two_groups_are_tried_only_where_the_wait_is_longer_than_a_second_pass(parts, monkeypatch, wait_ms, tried):
-    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda model: lambda rows: 0.010)
+    monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: lambda rows: 0.010)
     monkeypatch.setattr(DepthPlanner, "timed", lambda *_: None)
     rig = grouped(parts, None, settings={"adaptive_depth": True})
     rig.laps_take(verify=10, link=wait_ms)

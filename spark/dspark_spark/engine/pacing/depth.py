@@ -6,6 +6,9 @@ with fresh random numbers in every round keeps the ratio lane exact (see `dspark
 lanes need nothing. What the worker says of the drafts themselves, confidences, decides only in `early_stop`, where a
 stopping rule sees them in the order in which they were made.
 
+With experts, the time of a pass tells of its tokens, rejected drafts included. It is learned when the pass is over, and
+a round keeps the times with which it was asked for, so it decides only about rounds that have not drawn yet.
+
 Because times of this machine enter, the depths of two runs differ: a seeded text of the ratio lane is then no longer
 the same twice, its law is. Texts of the match and greedy lanes do not depend on depth.
 
@@ -86,6 +89,7 @@ class TurnTimes:
 
     prefill: prompts shared the pass, so `verify_s` and `sample_s` say nothing about these rows. depth: of the
     workers' deepest chain. copied_rows, copied_tokens: the part of `rows` and `tokens` that is due to copies.
+    requests: those that the rows belong to.
     """
 
     rows: int
@@ -97,6 +101,7 @@ class TurnTimes:
     depth: int = 0
     copied_rows: int = 0
     copied_tokens: int = 0
+    requests: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,11 +145,19 @@ class LoadKind:
 class DepthPlanner:
     """Plans the depths of a turn. depth: the deepest proposal; measure: see `forward_timer`.
 
-    in_passes: each draft takes the drafter a pass of its own.
+    in_passes: each draft takes the drafter a pass of its own. even_passes: as in the target's `Description`.
     """
 
-    def __init__(self, depth: int, most_rows: int, measure: Callable[[int], float], *, in_passes: bool = False) -> None:
-        self._in_passes = in_passes
+    def __init__(
+        self,
+        depth: int,
+        most_rows: int,
+        measure: Callable[[int], float],
+        *,
+        in_passes: bool = False,
+        even_passes: bool = True,
+    ) -> None:
+        self._in_passes, self._even_passes = in_passes, even_passes
         self._depth, self._most_rows, self._measure = depth, most_rows, measure
         self._times: StepTimes | None = None
         self._lanes: dict[Lane, AcceptanceHistory] = defaultdict(lambda: AcceptanceHistory(depth))
@@ -212,7 +225,7 @@ class DepthPlanner:
         return StandingPlan(limits, rows, depths, tokens)
 
     def _depths(self, limits: Mapping[int, tuple[Lane, int]], rates: list[list[float]], load: Load) -> dict[int, int]:
-        costs = self._costs
+        costs = self._costs(load.requests)
         # A first draft's time counts for no drafts too: else a drafter that was slow once would never be timed again.
         curve = costs.target.plus(costs.drafting.seconds(1), 0.0)
         toll_s = toll(load.requests) * costs.target.seconds(load.rows)  # a trial that expects less is bound to fail
@@ -230,15 +243,13 @@ class DepthPlanner:
             return paid
         return 2 * paid + 1 if lane is Lane.GREEDY else paid + 1
 
-    @property
-    def curve(self) -> StepCurve:
-        """Times of whole rounds by their rows: drafting, the pass and sampling."""
-        return self._costs.rounds
+    def curve(self, requests: int) -> StepCurve:
+        """Times of whole rounds of so many requests by their rows: drafting, the pass and sampling."""
+        return self._costs(requests).rounds
 
-    @property
-    def _costs(self) -> Costs:
-        """Of the load at hand. They are added up anew whenever the curve of passes is, every few turns."""
-        kind, passes = self._kind, self._step_times().curve
+    def _costs(self, requests: int) -> Costs:
+        """Of the load at hand, with so many requests in a pass. They are added up anew with each curve of passes."""
+        kind, passes = self._kind, self._step_times().curve(requests)
         if kind.costs is None or kind.costs.passes is not passes:
             target, drafting = passes.plus(0.0, median(kind.row_times)), kind.draft_times.line()
             kind.costs = Costs(passes, target, target.plus(drafting.usual_s, 0.0), drafting)
@@ -246,7 +257,7 @@ class DepthPlanner:
 
     def without_copies(self, depths: Mapping[int, int], requests: int) -> Plan:
         """What a round of so many requests is expected to be if they ask a worker for the planned depths."""
-        costs = self._costs
+        costs = self._costs(requests)
         kept = {slot: (depth, self.expected_tokens(slot, depth) - 1) for slot, depth in depths.items() if depth}
         rows, tokens = requests + sum(n for n, _ in kept.values()), requests + sum(more for _, more in kept.values())
         draft_s = costs.drafting.seconds(max(depths.values())) if kept else 0.0
@@ -258,12 +269,12 @@ class DepthPlanner:
 
         It is the mean of one for each request: between neighbouring sizes the curve has mostly noise.
         """
-        seconds = self._costs.target.seconds
+        seconds = self._costs(requests).target.seconds
         return float(seconds(2 * requests)) / float(seconds(requests)) - 1 > DEAR_ROW
 
-    def halving_s(self, rows: int) -> float:
-        """How much longer so many rows take in two passes than in one."""
-        seconds = self._step_times().curve.seconds
+    def halving_s(self, requests: int, rows: int) -> float:
+        """How much longer the rows of so many requests take in two passes than in one."""
+        seconds = self._step_times().curve(requests).seconds
         return max(0.0, float(seconds(rows // 2) + seconds(rows - rows // 2) - seconds(rows)))
 
     def expected_tokens(self, slot: int, depth: int) -> float:
@@ -290,14 +301,14 @@ class DepthPlanner:
         """Learn from the turn's times, and book what its drafts have gained."""
         times, kind = self._step_times(), self._kind
         if not turn.prefill:
-            times.observe(turn.rows, turn.verify_s)
+            times.observe(turn.requests, turn.rows, turn.verify_s)
             kind.row_times.append(turn.sample_s / turn.rows)
         if turn.draft_s is None or kind.account.resting:
             return
         if kind.account.warm and not turn.prefill:
             kind.draft_times.observe(turn.depth, turn.draft_s)
             kind.rounds += 1
-        seconds = self._costs.target.seconds
+        seconds = self._costs(turn.requests).target.seconds
         alone_s = float(seconds(self._decoding))
         target_s = seconds(turn.rows) if turn.prefill else turn.verify_s + turn.sample_s
         if turn.copied_rows:
@@ -329,7 +340,7 @@ class DepthPlanner:
 
     def _step_times(self) -> StepTimes:
         if self._times is None:
-            self._times = StepTimes(self._most_rows, self._measure)
+            self._times = StepTimes(self._most_rows, self._measure, even_passes=self._even_passes)
         return self._times
 
     def _fade(self, limits: Mapping[int, tuple[Lane, int]], turns: int) -> None:

@@ -4,15 +4,21 @@ from __future__ import annotations
 
 import math
 import time
-from collections import Counter
-from collections.abc import Callable
-from itertools import cycle
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from itertools import combinations, cycle
 
 from dspark.models.segments import Segment, Target
 from dspark.sampling.stopping_rules import StepCurve
 
 PROFILED_ROWS, SWEEPS = 16, 3
 """Further rows are taken to cost what the last ones did, until steps say otherwise; sizes are timed this often."""
+PROFILED_TEXT = (
+    "When the ferry stopped running in March, the village had to decide how its children would get to school. One "
+    "neighbour offered a boat, another wrote to the council, and a third worked out that a bridge would cost less than "
+    "twelve years of repairs. Nobody agreed at first."
+)
+"""Tokens choose their experts: rows that repeat one token would share all of them, and look cheap."""
 REDRAWN_AFTER = 8
 """Observations before a curve is made again: making one takes a percent of a small model's step."""
 START_S = 0.3
@@ -31,15 +37,15 @@ steps. Each moves it by this share at most, since a size that looks too slow is 
 class StepTimes:
     """Seconds of a step by its rows: the shape is profiled once, what steps really take keeps it up to date.
 
-    A long context makes steps of every size slower, and only a few sizes occur at a time: so an observation moves the
-    whole curve at once, and the place of its own size on the curve slowly.
+    Without `even_passes`, each number of requests keeps its own corrections: a request's rows share more experts than
+    those of different requests do, so four rows of four requests say little about four rows of one.
 
     A size that was profiled as too slow is never planned, and so never observed. Therefore wide passes are timed again
     now and then, in turn, and one that is much quicker has all sizes timed again. doubted: such a pass is due.
     """
 
-    def __init__(self, most_rows: int, measure: Callable[[int], float]) -> None:
-        self._most_rows, self._measure = most_rows, measure
+    def __init__(self, most_rows: int, measure: Callable[[int], float], *, even_passes: bool = True) -> None:
+        self._most_rows, self._measure, self._even_passes = most_rows, measure, even_passes
         points = _profile_points(min(most_rows, PROFILED_ROWS))
         # Sweep after sweep, not size after size: a moment in which the machine is busy then spoils no size for good.
         self._untimed, self._quickest = points * SWEEPS, dict.fromkeys(points, math.inf)
@@ -74,12 +80,41 @@ class StepTimes:
         return seconds
 
     def _draw_profile(self) -> None:
-        seconds, most_rows = dict(self._quickest), self._most_rows
+        seconds, most_rows = dict(self._quickest) if self._even_passes else _concave(self._quickest), self._most_rows
         if most_rows > PROFILED_ROWS:
             half = PROFILED_ROWS // 2
             row_s = max(0.0, seconds[PROFILED_ROWS] - seconds[half]) / half
             seconds[most_rows] = seconds[PROFILED_ROWS] + row_s * (most_rows - PROFILED_ROWS)
-        self._profile = self._curve = StepCurve(seconds)
+        profile = StepCurve(seconds)
+        self._loads: dict[int, _Corrected] = defaultdict(lambda: _Corrected(profile, most_rows))
+
+    def curve(self, requests: int) -> StepCurve:
+        """For a pass of so many requests."""
+        return self._of(requests).curve
+
+    def observe(self, requests: int, rows: int, seconds: float) -> None:
+        """A step of so many requests and rows took `seconds`; larger steps than the profile's are left out."""
+        if not 0 < rows <= self._most_rows or seconds <= 0:
+            return
+        self._unchecked += 1
+        if self._unchecked >= self._check_after:
+            self._unchecked, self.doubted = 0, True
+            del self._untimed[len(self._quickest) :]  # a server that was never idle finishes one sweep, not all
+        self._of(requests).observe(rows, seconds)
+
+    def _of(self, requests: int) -> _Corrected:
+        return self._loads[0 if self._even_passes else requests]
+
+
+class _Corrected:
+    """A profile, and what steps have shown since.
+
+    A long context makes steps of every size slower, and only a few sizes occur at a time: so an observation moves the
+    whole curve at once, and the place of its own size on the curve slowly.
+    """
+
+    def __init__(self, profile: StepCurve, most_rows: int) -> None:
+        self._profile = self._curve = profile
         self._scale, self._news = 0.0, 0
         self._shape = dict.fromkeys(_profile_points(most_rows), 1.0)
         self._steps: Counter[int] = Counter()
@@ -92,13 +127,6 @@ class StepTimes:
         return self._curve
 
     def observe(self, rows: int, seconds: float) -> None:
-        """A step of `rows` rows took `seconds`; larger steps than the profile's are left out."""
-        if not 0 < rows <= self._most_rows or seconds <= 0:
-            return
-        self._unchecked += 1
-        if self._unchecked >= self._check_after:
-            self._unchecked, self.doubted = 0, True
-            del self._untimed[len(self._quickest) :]  # a server that was never idle finishes one sweep, not all
         place = self._shape.get(rows, 1.0)
         ratio = seconds / self._profiled(rows)
         self._news += 1 if self._scale else REDRAWN_AFTER
@@ -113,6 +141,19 @@ class StepTimes:
         return float(self._profile.seconds(rows))
 
 
+def _concave(seconds: Mapping[int, float]) -> dict[int, float]:
+    """The lowest curve above these times on which no row costs more than the row before it.
+
+    So it is with experts on average, while one text's rows share many of them or few by chance. A dip in the curve
+    would draw drafts that do not pay, and the steep row behind it would stop those that do.
+    """
+    found = dict(seconds)
+    for left, rows, right in combinations(sorted(seconds), 3):
+        between = seconds[left] + (seconds[right] - seconds[left]) * (rows - left) / (right - left)
+        found[rows] = max(found[rows], between)
+    return found
+
+
 def _profile_points(most_rows: int) -> list[int]:
     """1, 2, 3, 4, 6, 8, 12, 16, 24 .. and the largest."""
     points = {most_rows}
@@ -123,13 +164,19 @@ def _profile_points(most_rows: int) -> list[int]:
     return sorted(points)
 
 
-def forward_timer(model: Target) -> Callable[[int], float]:
-    """Measures one forward pass over at most PROFILED_ROWS rows, in a cache of its own."""
-    cache = model.new_cache(1, PROFILED_ROWS)
+def forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
+    """Measures one forward pass over at most PROFILED_ROWS rows, in a cache of its own. text: `PROFILED_TEXT`, encoded.
+
+    A size has the same tokens each time, so that its times can be compared. The next size has others, so that it does
+    not find its experts in the processor's cache.
+    """
+    cache, vocab = model.new_cache(1, PROFILED_ROWS), model.description.vocab_size
 
     def seconds(rows: int) -> float:
+        first = sum(_profile_points(rows)[:-1])
+        segment = Segment(0, 0, [text[at % len(text)] % vocab for at in range(first, first + rows)])
         started = time.perf_counter()
-        model.forward(cache, [Segment(0, 0, (0,) * rows)], logit_rows=list(range(rows)))
+        model.forward(cache, [segment], logit_rows=list(range(rows)))
         return time.perf_counter() - started
 
     return seconds

@@ -1,0 +1,108 @@
+"""A target that writes given answers, on a clock by which a pass takes as long as its experts take to read."""
+
+from __future__ import annotations
+
+import random
+import re
+from functools import cache
+from types import SimpleNamespace
+
+import numpy as np
+
+from dspark.models.description import Description
+from dspark.models.segments import ForwardResult
+from dspark.speculative import CopySettings
+from dspark_spark.engine.api import GenerateRequest, SamplingParams
+from dspark_spark.engine.engine import Engine, EngineSettings
+from dspark_spark.engine.events import Submit
+
+VOCAB, ACTIVE, STEP_S = 8192, 8, 0.02
+EXPERT_SHARE, ROW_SHARE = 0.71, 0.04
+"""Of a pass with one row: reading its experts, and the arithmetic that each further row adds."""
+
+
+class Words:
+    eos_ids = ()
+
+    def __init__(self):
+        self._ids = {}
+
+    def encode(self, text):
+        return [self._ids.setdefault(word, len(self._ids)) for word in re.findall(r" ?\w{1,5}|\s+|.", text)]
+
+    def decode_bytes(self, token_ids):
+        return b"x" * len(token_ids)
+
+
+@cache
+def chosen(experts, slot, token):
+    """Two of a row's experts go with its request's subject, and the others with its token."""
+    subject = random.Random(-1 - slot).sample(range(experts), 2)
+    return {*subject, *random.Random(token).sample([e for e in range(experts) if e not in subject], ACTIVE - 2)}
+
+
+class ExpertTarget:
+    """passes: the rows of each. scripts: whole texts by their first token."""
+
+    def __init__(self, experts):
+        self.experts, self.now_s, self.passes, self.scripts = experts, 0.0, [], {}
+        self.description = Description(
+            1, VOCAB, 1, True, max_context=2048, even_passes=False, position_bytes=1, rollback=None, cut_invariant=True
+        )
+
+    def new_cache(self, slots, length):
+        return {}
+
+    def free_slot(self, cache, slot):
+        pass
+
+    def seconds(self, rows):
+        """rows: pairs of slot and token."""
+        read = len(set().union(*(chosen(self.experts, *row) for row in rows)))
+        return STEP_S * (1 + EXPERT_SHARE * (read / ACTIVE - 1) + ROW_SHARE * (len(rows) - 1))
+
+    def forward(self, cache, segments, *, tap_layers=(), logit_rows=None):
+        best = []
+        for segment in segments:
+            if not segment.start:
+                cache[segment.slot] = self.scripts.get(segment.tokens[0], [0] * 64)
+            best += cache[segment.slot][segment.start + 1 : segment.start + 1 + len(segment.tokens)]
+        self.now_s += self.seconds([(segment.slot, token) for segment in segments for token in segment.tokens])
+        self.passes.append(len(best))
+        return ForwardResult(None, np.empty((len(best), 0), np.uint16), best=[best[row] for row in logit_rows])
+
+
+class Served:
+    """The engine as it serves such a target without a drafter: with copies, and with its own profile."""
+
+    def __init__(self, experts, monkeypatch):
+        self.target, self.words = ExpertTarget(experts), Words()
+        clock = SimpleNamespace(perf_counter=lambda: self.target.now_s)
+        monkeypatch.setattr("dspark_spark.engine.pacing.step_times.time", clock)
+        self.engine = Engine(self.target, self.words, EngineSettings(), copies=CopySettings())
+        self.engine.planner.warm_up()
+        self.at_start = list(self.target.passes), self.target.now_s
+        while self.engine.planner.refine():
+            pass
+
+    def seconds(self, conversations, speculate):
+        """For these pairs of prompt and answer at once, from sending to the end."""
+        began, events = self.target.now_s, []
+        for number, (prompt, answer) in enumerate(conversations):
+            prompt = (VOCAB - 1 - number, *prompt)
+            self.target.scripts[prompt[0]] = [*prompt, *answer]
+            params = SamplingParams(temperature=0.0, max_tokens=len(answer))
+            events.append(Submit(GenerateRequest(str(number), prompt, params, speculate), print))
+        written = 0
+        while events or self.engine.busy:
+            output, events = self.engine.step(events, round(self.target.now_s * 1e9)), []
+            written += sum(len(delta.token_ids) for _, delta in output.deltas)
+            if self.engine.planner.doubts_profile:
+                self.engine.planner.refine()
+        assert written == sum(len(answer) for _, answer in conversations)
+        return self.target.now_s - began
+
+    def speedup(self, conversations, at_once=1):
+        batches = [conversations[first : first + at_once] for first in range(0, len(conversations), at_once)]
+        drafted, plain = (sum(self.seconds(batch, speculate) for batch in batches) for speculate in (True, False))
+        return plain / drafted
