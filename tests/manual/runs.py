@@ -202,6 +202,11 @@ def measures_peers(terminal, command):
     assert "resident memory, ratio" in output
 
 
+def writes_a_random_model(terminal, command):
+    assert "wrote random.gguf, 0.84 GB" in terminal.run(command, "--layers 1")
+    terminal.run("rm random.gguf")
+
+
 def measures_perplexity(terminal, command):
     terminal.write("text.txt", "some words that are judged one byte after the other")
     assert "over 50 tokens of text.txt" in terminal.run(command, f"{TINY} --text text.txt --threads 1")
@@ -276,6 +281,7 @@ MEASURING = {
     r"dspark plan": says("workers needed"),
     r"dspark bench spec": measures_speculation,
     r"dspark bench peers": measures_peers,
+    r"dspark bench random-model": writes_a_random_model,
     r"dspark bench perplexity": measures_perplexity,
     r"dspark bench deepseek-v4": measures_deepseek_v4,
     r"dspark bench device": counts_on_a_device,

@@ -38,6 +38,7 @@ REASONS = {
     "--timeout": "a busy machine must not fail the test",
     "--json": "the test reads figures",
     "--tokens --blocks --rows --prompts --max-tokens --text --turns --rounds --small": "the full size takes minutes",
+    "--layers": "the full size takes 19 GB",
     "--frames --case --transport --transports --hours": "the full size takes minutes",
     "--seed": "every run is the same",
 }

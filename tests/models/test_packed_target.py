@@ -232,5 +232,5 @@ def test_the_benchmark_of_steps_reads_the_weights_that_a_pass_reads(source) -> N
     assert model.read_weights() == pytest.approx(sum(matrices.values()) - looked_up, rel=0.02)
     multiplied = [t.shape for name, t in source.stored() if name in matrices and not (looked_up and "embed" in name)]
     assert model.only_multiply(6) == 6 * sum(outputs * inputs for outputs, inputs in multiplied)
-    result = step.run(model, context=8, turns=1)
+    result = step.run(model, context=8, turns=1, text=range(50))
     assert {"ms, 1 row(s)", "ms, 16 requests", "ratio_step_to_reading", "ratio_6_rows_to_multiplying"} <= set(result)

@@ -31,6 +31,7 @@ def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command("spec")(bench_spec)
     app.command("step")(bench_step)
+    app.command("random-model")(bench_random_model)
     app.command("deepseek-v4")(bench_deepseek_v4)
     app.command("features")(bench_features)
     app.command("load")(bench_load)
@@ -156,18 +157,35 @@ def bench_step(
     """Time the target's passes from packed weights by batch size, beside a plain read of the weights."""
     machine = roles.prepare_machine(target, "cpu", dtype, threads, 1, 16, quantization)
     from dspark.lab.bench import step
+    from dspark.lab.bench.perplexity import OWN_TEXT
     from dspark.models.files.source import open_target
     from dspark.models.serving import load_for_serving
 
+    source = open_target(target)
+    text = source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))
     model, _ = load_for_serving(
-        open_target(target),
+        source,
         device="cpu",
         dtype=machine.dtype,
         quantization=quantization,
         kv_cache_dtype=kv_cache_dtype,
         max_positions=context + max(step.ROWS),
     )
-    typer.echo(step.shown(step.run(model, context, turns), as_json=as_json))
+    typer.echo(step.shown(step.run(model, context, turns, text), as_json=as_json))
+
+
+def bench_random_model(
+    name: Annotated[str, typer.Argument(help="The published model whose sizes it gets: qwen3-30b-a3b.")],
+    output: Annotated[Path, typer.Option(help="The new .gguf file.")],
+    mix: Annotated[str, typer.Option(help="The formats of its tensors, as in llama.cpp: Q4_K_M or Q8_0.")] = "Q4_K_M",
+    layers: Annotated[int | None, typer.Option(min=1, help="Write only so many layers, for a quick trial.")] = None,
+) -> None:
+    """Write a GGUF with the sizes of a published model and random weights, to measure speed without a download."""
+    from dspark.lab.bench import random_gguf
+
+    file = output.expanduser()
+    random_gguf.write(file, random_gguf.named(name, layers), mix.upper(), progress)
+    typer.echo(f"wrote {file}, {file.stat().st_size / 1e9:.2f} GB")
 
 
 def bench_deepseek_v4(

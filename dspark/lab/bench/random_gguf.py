@@ -1,0 +1,146 @@
+"""`dspark bench random-model`: a GGUF with the sizes and formats of a published model, and random weights.
+
+Its answers mean nothing, but a pass does the work of the real one. The embedding stays the largest part of the residual
+stream, so that each token chooses its own experts: layers of full size would make all rows alike.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import gguf
+import numpy as np
+from gguf import GGMLQuantizationType as Format
+from numpy.typing import NDArray
+
+from dspark.errors import UserError
+from dspark.lab.bench.random_blocks import RandomBlocks
+from dspark.lab.bench.random_models import MODELS, Model
+from dspark.lab.chaos.processes import left_on_signals
+from dspark.models.files.gguf_source import GgufFile, GgufTokenizer, embedded_gguf
+
+MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
+_INTO_THE_STREAM = ("attn_output", "ffn_down")
+_RARE = 0.25
+"""The size of the rows of tokens that are no plain text, so that no greedy answer has one: servers differ on them."""
+_REPORT_EVERY = 1e9
+
+
+def named(name: str, layers: int | None) -> Model:
+    """One of `MODELS`, or its first layers. Raises UserError."""
+    if (model := MODELS.get(name.lower())) is None:
+        raise UserError(f"the sizes of {name!r} are not known: name one of {', '.join(MODELS)}")
+    if layers is not None and layers > model.layers:
+        raise UserError(f"--layers {layers}: {name} has {model.layers}: give that many or fewer")
+    return replace(model, metadata={**model.metadata, "block_count": layers or model.layers})
+
+
+def formats(model: Model, mix: str) -> dict[str, Format]:
+    """What `llama-quantize` chooses for each tensor. Raises UserError."""
+    if mix not in MIXES:
+        raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
+    shapes = model.shapes()
+    matrices = [name for name, shape in shapes.items() if len(shape) > 1 and "ffn_gate_inp" not in name]
+    found = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(matrices, Format.Q8_0 if mix == "Q8_0" else Format.Q4_K)
+    if mix == "Q4_K_M":
+        found["token_embd.weight" if model.tied else "output.weight"] = Format.Q6_K
+        for kind in ("attn_v", "ffn_down"):
+            found |= dict.fromkeys(_finer([name for name in matrices if kind in name]), Format.Q6_K)
+    return found
+
+
+def _finer(names: list[str]) -> list[str]:
+    """The first and the last eighth of the layers, and every third between them."""
+    first, last = len(names) // 8, 7 * len(names) // 8
+    return names[:first] + names[first + 2 : last : 3] + names[last:]
+
+
+def write(file: Path, model: Model, mix: str, log: Callable[[str], None]) -> None:
+    """The file gets its name when it is whole. Raises UserError, and then leaves nothing behind."""
+    kinds, shapes = formats(model, mix), model.shapes()
+    sizes = {name: _bytes(kinds[name], shape) for name, shape in shapes.items()}
+    if file.suffix != ".gguf" or file.exists():
+        raise UserError(f"--output {file}: name a .gguf file that does not exist yet")
+    total, part = sum(sizes.values()), file.with_name(f"{file.name}.{os.getpid()}.part")
+    try:
+        if (free := shutil.disk_usage(file.parent).free) < total:
+            raise UserError(f"the model takes {total / 1e9:.1f} GB, and {file.parent} has {free / 1e9:.1f} free")
+        tokenizer, blocks, done = _tokenizer(model.vocab), RandomBlocks(), 0
+        with left_on_signals():
+            try:
+                _write_header(part, model, mix, tokenizer, sizes)
+                with part.open("ab") as out:
+                    for name, shape in shapes.items():
+                        out.write(bytes(-out.tell() % gguf.GGUF_DEFAULT_ALIGNMENT))
+                        for piece in _tensor(blocks, name, kinds[name], shape, model.layers, tokenizer):
+                            out.write(piece.data)
+                        done += sizes[name]
+                        if done // _REPORT_EVERY > (done - sizes[name]) // _REPORT_EVERY:
+                            log(f"{done / 1e9:.1f} of {total / 1e9:.1f} GB")
+                    out.flush()
+                    os.fsync(out.fileno())
+                part.replace(file)
+            finally:
+                part.unlink(missing_ok=True)
+    except OSError as error:
+        raise UserError(f"--output {file}: {error.strerror}: name a file in a directory that can be written") from None
+
+
+def _bytes(kind: Format, shape: tuple[int, ...]) -> int:
+    weights, size = gguf.GGML_QUANT_SIZES[kind]
+    return int(math.prod(shape) // weights * size)
+
+
+def _tensor(
+    blocks: RandomBlocks, name: str, kind: Format, shape: tuple[int, ...], layers: int, tokenizer: GgufTokenizer
+) -> Iterator[NDArray[np.generic]]:
+    """A matrix keeps the size of what it multiplies, but all layers together add only as much as the embedding."""
+    if len(shape) == 1:
+        return iter([np.ones(shape, np.float32)])
+    size = 1.0 if name == "token_embd.weight" else 1 / math.sqrt(shape[-1])
+    if any(part in name for part in _INTO_THE_STREAM):
+        size /= math.sqrt(2 * layers)
+    sizes = np.full(math.prod(shape[:-1]), size, np.float32)
+    if name in ("token_embd.weight", "output.weight"):
+        texts = zip(tokenizer.tokens, tokenizer.token_types, strict=True)
+        sizes[[role != gguf.TokenType.NORMAL or not text.lstrip("\u0120").isascii() for text, role in texts]] *= _RARE
+    return blocks.matrix(kind, sizes, shape[-1])
+
+
+def _tokenizer(vocab: int) -> GgufTokenizer:
+    """The embedded target's, which cuts a text into a usual number of tokens, and made-up words behind its own."""
+    own = GgufFile(embedded_gguf()).tokenizer()
+    words = [f"\u0120w{token}" for token in range(len(own.tokens), vocab)]
+    return replace(own, tokens=own.tokens + words, token_types=own.token_types + [gguf.TokenType.NORMAL] * len(words))
+
+
+def _write_header(path: Path, model: Model, mix: str, tokenizer: GgufTokenizer, sizes: dict[str, int]) -> None:
+    writer, kinds = gguf.GGUFWriter(path, model.architecture), formats(model, mix)
+    writer.add_name("random weights")
+    writer.add_file_type(MIXES[mix])
+    writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
+    for key, value in model.metadata.items():
+        kind = gguf.GGUFValueType.UINT32 if type(value) is int else gguf.GGUFValueType.get_type(value)
+        writer.add_key_value(f"{model.architecture}.{key}", value, kind)
+    writer.add_tokenizer_model(tokenizer.model)
+    writer.add_tokenizer_pre(tokenizer.pre)
+    writer.add_token_list(tokenizer.tokens)
+    writer.add_token_types(list(map(int, tokenizer.token_types)))
+    writer.add_token_merges(tokenizer.merges)
+    writer.add_bos_token_id(tokenizer.bos_id)
+    writer.add_eos_token_id(tokenizer.eos_id)
+    writer.add_add_bos_token(False)
+    writer.add_chat_template(tokenizer.chat_template)
+    for name, shape in model.shapes().items():
+        writer.add_tensor_info(name, shape, np.dtype(np.float32), sizes[name], kinds[name])
+    try:
+        writer.write_header_to_file()
+        writer.write_kv_data_to_file()
+        writer.write_ti_data_to_file()
+    finally:
+        writer.close()

@@ -1,0 +1,87 @@
+"""`dspark bench random-model`: sizes and formats as published, weights of a sound size, and no half file."""
+
+from __future__ import annotations
+
+import errno
+import math
+from dataclasses import replace
+from types import SimpleNamespace
+
+import gguf
+import numpy as np
+import pytest
+from gguf import GGMLQuantizationType as Format
+
+from dspark.errors import UserError
+from dspark.lab.bench import random_gguf
+from dspark.lab.bench.random_blocks import RandomBlocks
+from dspark.models.files.gguf_source import GgufFile
+from dspark.models.text.tokenizer import from_gguf
+
+REAL = random_gguf.named("Qwen3-30B-A3B", None)
+_SIZES = {"block_count": 2, "embedding_length": 256, "expert_feed_forward_length": 256, "expert_count": 16}
+SMALL = replace(REAL, vocab=50_000, metadata={**REAL.metadata, **_SIZES, "attention.head_count": 4})
+
+
+def test_the_model_has_the_published_number_of_weights_and_mix_of_formats():
+    assert sum(map(math.prod, REAL.shapes().values())) == pytest.approx(30.5e9, rel=0.002)
+    kinds = random_gguf.formats(REAL, "Q4_K_M")
+    finer = [layer for layer in range(48) if kinds[f"blk.{layer}.ffn_down_exps.weight"] == Format.Q6_K]
+    assert finer == [*range(6), *range(8, 42, 3), *range(42, 48)]
+    assert (kinds["token_embd.weight"], kinds["output.weight"]) == (Format.Q4_K, Format.Q6_K)
+    assert set(random_gguf.formats(REAL, "Q8_0").values()) == {Format.F32, Format.Q8_0}
+
+
+@pytest.mark.parametrize("kind", [Format.F32, Format.Q8_0, Format.Q4_K, Format.Q6_K])
+def test_rows_are_centred_have_their_sizes_and_differ(kind):
+    sizes = np.repeat(np.float32([1, 0.002]), 600)
+    data = np.concatenate([piece.view(np.uint8).ravel() for piece in RandomBlocks().matrix(kind, sizes, 1024)])
+    weights = gguf.dequantize(data.reshape(1200, -1), kind) / sizes[:, None]
+    for half in np.split(weights, 2):
+        assert (half.mean(), half.std()) == pytest.approx((0, 1), abs=0.02)
+    assert len({row.tobytes() for row in weights}) == 1200
+
+
+def test_the_file_has_its_tensors_and_a_tokenizer_of_its_size(tmp_path):
+    random_gguf.write(tmp_path / "small.gguf", SMALL, "Q4_K_M", print)
+    (path,) = tmp_path.iterdir()
+    file = GgufFile(path)
+    assert {name: file.container.stored(name).shape for name in file.container.tensors} == SMALL.shapes()
+    last = file.container.tensors["blk.1.ffn_down_exps.weight"]
+    assert gguf.dequantize(last.data, last.tensor_type).std() == pytest.approx(1 / 32, rel=0.05)
+    tokenizer = from_gguf(file.tokenizer())
+    assert tokenizer.vocab_size == 50_000
+    assert "Why? w49999" in tokenizer.decode(
+        [*tokenizer.encode_chat([{"role": "user", "content": "Hi"}]), *tokenizer.encode("Why?"), 49_999]
+    )
+
+
+@pytest.mark.parametrize(
+    ("error", "seen"), [(KeyboardInterrupt(), KeyboardInterrupt), (OSError(errno.ENOSPC, ""), UserError)]
+)
+def test_a_broken_run_leaves_nothing(tmp_path, monkeypatch, error, seen):
+    def fail(_line):
+        assert [path.suffix for path in tmp_path.iterdir()] == [".part"]
+        raise error
+
+    monkeypatch.setattr(random_gguf, "_REPORT_EVERY", 1)
+    with pytest.raises(seen):
+        random_gguf.write(tmp_path / "small.gguf", SMALL, "Q8_0", fail)
+    assert not any(tmp_path.iterdir())
+
+
+def test_what_cannot_be_written_is_refused(tmp_path, monkeypatch):
+    (tmp_path / "real.gguf").write_text("weights")
+    for name, mix, message in (
+        ("real.gguf", "Q8_0", "does not exist yet"),
+        ("none/a.gguf", "Q8_0", "a directory that can be written"),
+        ("a.gguf", "Q2_K", "use Q4_K_M or Q8_0"),
+    ):
+        with pytest.raises(UserError, match=message):
+            random_gguf.write(tmp_path / name, SMALL, mix, print)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1e9))
+    with pytest.raises(UserError, match=r"takes 18\.6 GB, .* has 1\.0 free"):
+        random_gguf.write(tmp_path / "a.gguf", REAL, "Q4_K_M", print)
+    for name, layers, message in (("llama", None, "name one of qwen3-30b-a3b"), ("qwen3-30b-a3b", 49, "has 48")):
+        with pytest.raises(UserError, match=message):
+            random_gguf.named(name, layers)
