@@ -36,7 +36,9 @@ def options() -> argparse.Namespace:
     parser.add_argument("--spec-type")
     parser.add_argument("-md", type=Path)
     parser.add_argument("--die-at", type=int, default=0)
-    for flag in ("--short", "--spin", "--cached"):
+    parser.add_argument("--cache-ram", choices=["0"])
+    parser.add_argument("--ubatch-size", type=int)
+    for flag in ("--run-time-repack", "--short", "--spin", "--cached"):
         parser.add_argument(flag, action="store_true")
     return parser.parse_args()
 

@@ -16,10 +16,10 @@ from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
 
 _PeerModels = Annotated[
     list[Path] | None,
-    typer.Option(help="The same model in another GGUF format, for llama.cpp alone; repeat it. The fastest counts."),
+    typer.Option(help="The same model in another GGUF format, for the peers alone; repeat it. The fastest counts."),
 ]
 _PeerDraftModel = Annotated[
-    Path | None, typer.Option(help="A draft model's GGUF. llama.cpp is then also tried with it, and with n-grams.")
+    Path | None, typer.Option(help="A draft model's GGUF. The peers are then also tried with it, and with n-grams.")
 ]
 _PeerSpec = Annotated[
     list[str] | None,
@@ -28,16 +28,31 @@ _PeerSpec = Annotated[
         "more. With a draft model the default is draft-simple, ngram-simple and ngram-mod."
     ),
 ]
+_IkSpec = Annotated[
+    list[str] | None,
+    typer.Option(help="As --peer-spec, for ik_llama.cpp and in its words, such as ngram-simple:n_max=8."),
+]
+_Starts = Annotated[
+    int,
+    typer.Option(
+        min=0,
+        help="For a model that fits into memory only once: run one server at a time, and start each so often. "
+        "With 0, all run side by side.",
+    ),
+]
 
 
 def peers(
-    llama_server: Annotated[str, typer.Option(help="llama.cpp's llama-server, built for this processor.")],
-    model: Annotated[str, typer.Option(help="The model of both servers: 'embedded', or a .gguf file.")] = "embedded",
+    llama_server: Annotated[str | None, typer.Option(help="llama.cpp's llama-server, built for this CPU.")] = None,
+    ik_server: Annotated[str | None, typer.Option(help="ik_llama.cpp's llama-server; give one or both.")] = None,
+    model: Annotated[str, typer.Option(help="The model of all servers: 'embedded', or a .gguf file.")] = "embedded",
     peer_model: _PeerModels = None,
     peer_draft_model: _PeerDraftModel = None,
     peer_spec: _PeerSpec = None,
+    ik_spec: _IkSpec = None,
     speculative: Speculative = DEFAULT_SPECULATIVE,
     turns: Annotated[int, typer.Option(min=1, help="How often each case is measured; the result is the median.")] = 8,
+    starts: _Starts = 0,
     max_tokens: Annotated[int, typer.Option(min=2, help="The tokens of each answer.")] = 128,
     slots: Annotated[int, typer.Option(min=1, max=256, help="How many requests decode at once, on both sides.")] = 16,
     max_context: Annotated[
@@ -46,23 +61,26 @@ def peers(
     prompt_set: Prompts = PromptSet.SELF,
     case: Cases = None,
     peer_threads: Annotated[
-        int | None, typer.Option(min=1, help="llama.cpp's threads; by default one for each physical core.")
+        int | None, typer.Option(min=1, help="The peers' threads; by default one for each physical core.")
     ] = None,
-    peer_args: Annotated[str, typer.Option(help="More options for llama-server, in one string.")] = "",
+    peer_args: Annotated[str, typer.Option(help="More options for llama.cpp, in one string.")] = "",
+    ik_args: Annotated[str, typer.Option(help="More options for ik_llama.cpp, in one string.")] = "",
     serve_args: Annotated[str, typer.Option(help="More options for `dspark serve`, in one string.")] = "",
     plot: Annotated[Path | None, typer.Option(help="Also draw the result into this .svg or .png file.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Compare `dspark serve` with llama.cpp's server, on the same model and prompts, through HTTP."""
+    """Compare `dspark serve` with llama.cpp and ik_llama.cpp, on the same model and prompts, through HTTP."""
     from dspark.lab.bench import peers as peers_benchmark
     from dspark.lab.bench import peers_plot, peers_report
     from dspark.lab.bench.held_out import PROMPT_SETS
+    from dspark.lab.bench.llama_servers import IK, LLAMA, Peer
     from dspark.lab.bench.peer_servers import Room, physical_cores
 
     if plot:
         plots.check_output(plot, "--plot")
+    given = ((LLAMA, llama_server, peer_args, peer_spec or ()), (IK, ik_server, ik_args, ik_spec or ()))
     options = peers_benchmark.PeersOptions(
-        llama_server,
+        [peer for words in given if (peer := Peer.of(*words, peer_draft_model))],
         model,
         peers_benchmark.peer_files(model, peer_model or ()),
         speculative,
@@ -73,8 +91,7 @@ def peers(
         room=Room(slots, max_context),
         cases=peers_benchmark.chosen_cases(case or ()),
         serve_arguments=shlex.split(serve_args),
-        peer_arguments=shlex.split(peer_args),
-        peer_modes=peers_benchmark.peer_modes(peer_spec or (), peer_draft_model),
+        starts=starts,
     )
     result = peers_benchmark.run(options, progress)
     typer.echo(json.dumps(result, indent=1) if as_json else peers_report.as_table(result))

@@ -97,6 +97,12 @@ class Prompts:
         self._after_prefill = after_prefill
         self._tokens = cache(tokenize)
 
+    def tokenize_all(self, cases: Sequence[Case]) -> None:
+        """From then on, the requests of these cases need no server."""
+        for texts in (PROMPT_SETS["people"], *map(self.texts, cases)):
+            for text in texts:
+                self._tokens(text)
+
     def texts(self, case: Case) -> Sequence[str]:
         return PROMPT_SETS[case.prompt_set] if case.prompt_set else self._texts
 

@@ -1,4 +1,4 @@
-"""The servers that benchmarks compare, as their children: `dspark serve`, and llama.cpp's `llama-server`.
+"""The servers that benchmarks compare, as their children: `dspark serve` here, and others' in `llama_servers`.
 
 Each listens on a loopback port of its own, is waited for with a deadline, and is ended by its process id. What it
 printed last is in the error when it does not start, or ends while it answers.
@@ -7,7 +7,6 @@ printed last is in the error when it does not start, or ends while it answers.
 from __future__ import annotations
 
 import os
-import shutil
 import sys
 import time
 import uuid
@@ -17,17 +16,16 @@ from pathlib import Path
 from typing import Any
 
 from dspark.app import cores
-from dspark.app.local_worker import free_port
 from dspark.errors import UserError
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
 from dspark.lab.chaos.endpoint_view import EndpointView
-from dspark.lab.chaos.processes import Child, cpu_seconds, family, rss_kib
+from dspark.lab.chaos.processes import Child, cpu_seconds, family, peak_rss_kib, rss_kib
 
-START_TIMEOUT_S = 300.0
+START_TIMEOUT_S = 900.0
+SETTLE_S, LONGEST_SETTLING_S, SETTLED_CORES = 0.1, 60.0, 0.25
+"""A server has come to rest when it uses less than so many cores for such a moment."""
 CPU_TOPOLOGY = Path("/sys/devices/system/cpu")
 NO_DRAFTS = '{"method": "dspark", "num_speculative_tokens": 0}'
-NEVER = "\0"
-"""A ready line that no process prints."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +67,9 @@ class Server:
         """As a chat, with the model's template."""
         return list(call(self.url, "/tokenize", {"messages": [{"role": "user", "content": question}]})["tokens"])
 
+    def settle(self) -> None:
+        """Wait for the end of any work that a start leaves behind."""
+
     def counters(self) -> dict[str, float]:
         """The series of its `/metrics`, where a report needs them. Raises UserError."""
         return {}
@@ -102,6 +103,10 @@ class ChildServer(Server):
         """Resident memory of the process that listens, then of its descendants."""
         return [round(rss_kib(pid) / 1024, 1) for pid in family(self.child.pid)]
 
+    def peak_mib(self) -> float:
+        """The sum of the most memory that each of its processes has had resident."""
+        return round(sum(map(peak_rss_kib, family(self.child.pid))) / 1024, 1)
+
     def cpu_seconds(self) -> float:
         """Processor time used so far, descendants included."""
         return sum(cpu_seconds(pid) for pid in family(self.child.pid))
@@ -129,6 +134,14 @@ class DsparkServer(ChildServer):
         words = [self.ROLE, "--port", "0", "--speculative-config", speculative, "--no-enable-prefix-caching"]
         super().__init__(name, dspark_child(name, [*words, *room.arguments(target), *arguments], "ready: ", program))
 
+    def settle(self) -> None:
+        """Its planner completes its profile once it is idle, which would slow down whoever is measured first."""
+        for _ in range(round(LONGEST_SETTLING_S / SETTLE_S)):
+            before = self.cpu_seconds()
+            time.sleep(SETTLE_S)
+            if self.cpu_seconds() - before < SETTLED_CORES * SETTLE_S:
+                return
+
     def counters(self) -> dict[str, float]:
         return counters_at(self.url)
 
@@ -154,60 +167,6 @@ def counters_at(url: str) -> dict[str, float]:
         return EndpointView(url).metrics().series
     except OSError as error:
         raise RequestFailed(f"{url}/metrics: {error}") from None
-
-
-class LlamaServer(ChildServer):
-    """llama.cpp's server with one model file, set up for speed; `arguments` come last and win.
-
-    mode: what tells it from others with the same file, in its name.
-    """
-
-    def __init__(
-        self, program: str, model: Path, threads: int, room: Room, arguments: Sequence[str] = (), mode: str = ""
-    ) -> None:
-        port = free_port()
-        command = [program, "--model", str(model), "--host", "127.0.0.1", "--port", str(port)]
-        command += ["--threads", str(threads), "-fa", "on"]
-        command += ["-np", str(room.slots), "-c", str(room.slots * room.context), *arguments]
-        # Finished prompts would be copied into a store that no request here may use. Versions without it ignore this.
-        no_store = {"LLAMA_ARG_CACHE_RAM": "0"}
-        name = f"llama-server with {model.name}" + (f", {mode}" if mode else "")
-        super().__init__(name, Child(name, command, NEVER, Path(os.devnull), environment=no_store))
-        self.url = f"http://127.0.0.1:{port}"
-
-    def _wait(self) -> None:
-        self.child.wait_until(self._healthy, START_TIMEOUT_S)
-
-    def _healthy(self) -> bool:
-        try:
-            call(self.url, "/health")
-        except RequestFailed:
-            time.sleep(0.05)
-            return False
-        return True
-
-    def _adapted(self, body: Body) -> Body:
-        """The shortest chain of samplers that has the law asked for, and no prompt of before."""
-        chain = {"samplers": ["temperature"]} if body["temperature"] else {"samplers": ["top_k"], "top_k": 1}
-        return {**body, **chain, "cache_prompt": False}
-
-    def version(self) -> str:
-        """The build as the server names it; '' from one that does not."""
-        try:
-            return str(call(self.url, "/props").get("build_info", ""))
-        except RequestFailed:
-            return ""
-
-
-def program_path(name: str) -> str:
-    """The llama-server that is meant: a path, or a name on the PATH. Raises UserError."""
-    found = shutil.which(name)
-    if found is None:
-        raise UserError(
-            f"--llama-server {name}: no program there that can be run: give the path of llama.cpp's llama-server, "
-            "built for this processor (docs/reference/benchmark-methods.md says how)"
-        )
-    return found
 
 
 def cores_by_siblings() -> list[tuple[int, ...]]:

@@ -1,12 +1,11 @@
-"""`dspark bench peers`: `dspark serve` against llama.cpp's `llama-server`, same model and prompts, through HTTP.
+"""`dspark bench peers`: `dspark serve` against llama.cpp and ik_llama.cpp, same model and prompts, through HTTP.
 
-The servers take turns (see `turns`). Where the peer is given several model files, or ways to speculate, each is a
+The servers take turns (see `turns`). Where a peer has several model files, settings or ways to speculate, each is a
 server of its own, and each case is held against the one that is fastest in it.
 """
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -16,9 +15,13 @@ from dspark.app import cores
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts, named_case
 from dspark.lab.bench.held_out import PROMPT_SETS
-from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, LlamaServer, Room, physical_cores, program_path
+from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer
+from dspark.lab.bench.peer_servers import NO_DRAFTS, DsparkServer, Room, Server, physical_cores
 from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_PREDICTED, result_of
 from dspark.lab.bench.turns import Arm, Turns
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import embedded_gguf
+from dspark.models.files.source import EMBEDDED
 
 INSTRUCTION_SETS = (
     "avx2",
@@ -36,8 +39,6 @@ INSTRUCTION_SETS = (
     "sve",
 )
 ROOM = Room(slots=16, context=2048)
-USUAL_MODES = ("draft-simple", "ngram-simple", "ngram-mod")
-"""The peer's ways to speculate that are tried when it has a draft model, and none is named."""
 CASES = (
     Case("1_t0", 1),
     Case("1_t1", 1, temperature=1.0),
@@ -55,33 +56,14 @@ def chosen_cases(names: Sequence[str]) -> Sequence[Case]:
     return list(dict.fromkeys(case for name in names for case in known.get(name) or [named_case(name)])) or list(CASES)
 
 
-def peer_modes(named: Sequence[str], draft_model: Path | None) -> dict[str, list[str]]:
-    """llama-server's options for each way to speculate: a `--spec-type`, and perhaps more options. Raises UserError."""
-    if draft_model is not None and not draft_model.is_file():
-        raise UserError(f"--peer-draft-model {draft_model}: no such file: give the draft model as a GGUF")
-    modes = {}
-    for mode in named or (USUAL_MODES if draft_model else ()):
-        words = shlex.split(mode)
-        if not words or words[0].startswith("-"):
-            raise UserError(f"--peer-spec {mode!r}: begin with a --spec-type of llama-server, such as ngram-mod")
-        if "draft" in words[0]:
-            if draft_model is None:
-                raise UserError(f"--peer-spec {words[0]} needs a draft model: name its GGUF with --peer-draft-model")
-            words += ["-md", str(draft_model)]
-        modes[mode] = ["--spec-type", *words]
-    return modes
-
-
 def peer_files(target: str, others: Sequence[Path]) -> list[Path]:
     """The GGUF files that the peer is tried with: the target's own, where it is one, and others. Raises UserError."""
-    from dspark.models.files.gguf_source import embedded_gguf
-    from dspark.models.files.source import EMBEDDED
-
     own = embedded_gguf() if target == EMBEDDED else Path(target)
     files = [*([] if own.is_dir() and others else [own]), *others]
     for file in files:
         if not file.is_file():
             raise UserError(f"{file} is no GGUF file, and llama-server reads no other: name one with --peer-model")
+        gguf_paths(file)
     if len({file.name for file in files}) < len(files):
         raise UserError("--peer-model: two of the files have the same name, by which the result tells them apart")
     return files
@@ -89,9 +71,12 @@ def peer_files(target: str, others: Sequence[Path]) -> list[Path]:
 
 @dataclass(frozen=True, slots=True)
 class PeersOptions:
-    """What is compared. `target` and `speculative` are those of `dspark serve`; `peer_models` are GGUF files."""
+    """What is compared. `target` and `speculative` are those of `dspark serve`; `peer_models` are GGUF files.
 
-    llama_server: str
+    starts: how often each server is started, one at a time; 0 where all run side by side.
+    """
+
+    peers: Sequence[Peer]
     target: str
     peer_models: Sequence[Path]
     speculative: str
@@ -102,52 +87,76 @@ class PeersOptions:
     room: Room = ROOM
     cases: Sequence[Case] = CASES
     serve_arguments: Sequence[str] = ()
-    peer_arguments: Sequence[str] = ()
-    peer_modes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    starts: int = 0
+
+    def __post_init__(self) -> None:
+        if not self.peers:
+            raise UserError(f"name a server to compare with: give {LLAMA.option}, {IK.option} or both")
+        if self.starts > self.turns:
+            raise UserError(f"--starts {self.starts}: each start needs a turn: give at most --turns, {self.turns}")
 
 
 def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
     """Run the benchmark; returns the result object (see docs/reference/benchmark-methods.md for the keys)."""
-    program = program_path(options.llama_server)
-
-    def peer(model: Path, mode: str = "") -> LlamaServer:
-        arguments = [*options.peer_arguments, *options.peer_modes.get(mode, ())]
-        return LlamaServer(program, model, options.peer_threads, options.room, arguments, mode)
-
-    plain = [peer(model) for model in options.peer_models]
-    drafting = [peer(model, mode) for model in options.peer_models for mode in options.peer_modes]
+    peers = [
+        server
+        for peer in options.peers
+        for model in options.peer_models
+        for server in peer.servers(model, options.peer_threads, options.room, alone=bool(options.starts))
+    ]
+    peers.sort(key=lambda server: server.drafts)
+    own = {
+        alone: DsparkServer(name, options.target, speculative, options.room, options.serve_arguments)
+        for alone, name, speculative in ((False, OWN, options.speculative), (True, OWN_ALONE, NO_DRAFTS))
+    }
+    plan = {case: _arms(case, own[case.alone], peers) for case in sorted(options.cases, key=lambda case: case.alone)}
+    first, peers = own[next(iter(plan)).alone], [peer for peer in peers if _cases_of(peer, plan)]
     with Turns(log) as turns:
-        turns.start(*plain, *drafting)
-        version, dtype = plain[0].version(), ""
-        for name, speculative in ((OWN, options.speculative), (OWN_ALONE, NO_DRAFTS)):
-            cases = [case for case in options.cases if case.alone == (name == OWN_ALONE)]
-            if not cases:
-                continue
-            own = DsparkServer(name, options.target, speculative, options.room, options.serve_arguments)
-            turns.start(own)
-            dtype = own.facts()["dtype"]
-            prompts = Prompts(own.tokenize, options.prompts, options.max_tokens, ignore_eos=True)
-            for case in cases:
-                arms = [Arm(name, own), *(Arm(server.name, server) for server in plain)]
-                if not (case.alone or case.prefill):
-                    arms += [*(Arm(server.name, server) for server in drafting), Arm(OWN_PREDICTED, own, predicts=True)]
-                turns.measure(case, arms, prompts, options.turns)
-            turns.stop(own)
-        for server in (*plain, *drafting):
-            turns.stop(server)
-    return {**_facts(options, version), "dtype": dtype, **result_of(turns.record)}
+        turns.start(*([] if options.starts else peers), first)
+        dtype = first.facts()["dtype"]
+        prompts = Prompts(first.tokenize, options.prompts, options.max_tokens, ignore_eos=True)
+        prompts.tokenize_all(options.cases)
+        if options.starts:
+            turns.measure_one_at_a_time(plan, prompts, options.turns, options.starts)
+        else:
+            for server in own.values():
+                if cases := _cases_of(server, plan):
+                    turns.start(server)
+                    for case in cases:
+                        turns.measure(case, plan[case], prompts, options.turns)
+                    turns.stop(server)
+            for peer in peers:
+                turns.stop(peer)
+    files = {peer.name: peer.model for peer in peers}
+    if not Path(options.target).is_dir():
+        files |= dict.fromkeys((OWN, OWN_ALONE), peer_files(options.target, ())[0])
+    file_mib = {name: sum(part.stat().st_size for part in gguf_paths(file)) / 2**20 for name, file in files.items()}
+    return {**_facts(options, peers), "dtype": dtype, **result_of(turns.record, file_mib)}
 
 
-def _facts(options: PeersOptions, version: str) -> dict[str, object]:
-    flags = cores.cpu_flags()
+def _arms(case: Case, own: DsparkServer, peers: Sequence[LlamaServer]) -> list[Arm]:
+    drafts = not (case.alone or case.prefill)
+    arms = [Arm(server.name, server) for server in (own, *(peer for peer in peers if drafts or not peer.drafts))]
+    return [*arms, Arm(OWN_PREDICTED, own, predicts=True)] if drafts else arms
+
+
+def _cases_of(server: Server, plan: Mapping[Case, Sequence[Arm]]) -> list[Case]:
+    return [case for case, arms in plan.items() if any(arm.server is server for arm in arms)]
+
+
+def _facts(options: PeersOptions, servers: Sequence[LlamaServer]) -> dict[str, object]:
+    flags, first = cores.cpu_flags(), options.peers[0]
+    versions = {server.kind.engine: server.version for server in servers}
     return {
         "target": options.target,
         "version": __version__,
-        "peer_version": version,
+        "peer_versions": versions,
+        "peer_version": versions[first.kind.engine],
+        "peer_options": {server.name: server.tuning for server in servers},
         "peer_models": [model.name for model in options.peer_models],
         "peer_threads": options.peer_threads,
-        "peer_arguments": list(options.peer_arguments),
-        "peer_modes": list(options.peer_modes),
+        "peer_arguments": list(first.arguments),
+        "peer_modes": list(first.modes),
         "speculative_config": options.speculative,
         "serve_arguments": list(options.serve_arguments),
         "prompt_set": next((name for name, texts in PROMPT_SETS.items() if texts == options.prompts), None),
@@ -158,4 +167,5 @@ def _facts(options: PeersOptions, version: str) -> dict[str, object]:
         "max_context": options.room.context,
         "max_tokens": options.max_tokens,
         "turns": options.turns,
+        "starts": options.starts,
     }

@@ -16,8 +16,9 @@ from typing import Any
 
 from dspark import plots
 from dspark.errors import UserError
+from dspark.lab.bench.llama_servers import IK, LLAMA
 from dspark.lab.bench.peers import chosen_cases
-from dspark.lab.bench.peers_report import OWN, OWN_ALONE
+from dspark.lab.bench.peers_report import OWN, OWN_ALONE, peer_builds
 from dspark.lab.bench.record import NOTABLE_CORES
 from dspark.lab.bench.report import three_quartiles
 
@@ -51,9 +52,11 @@ class Panel:
         pairs = {}
         for case, arms in result["raw"].items():
             own, best = arms.get(OWN) or arms[OWN_ALONE], result[f"peer_{case}"]
-            peer = best.removeprefix("llama-server with ").removeprefix(model).removeprefix(", ")
+            server, _, how = best.partition(" with ")
+            how = _without_common_start(how.removeprefix(model).removeprefix(", "), model)
+            engine = "" if server == LLAMA.server else server
             rates = three_quartiles(own["tok_s"]), three_quartiles(arms[best]["tok_s"])
-            pairs[case] = Pair(*rates, float(result[f"ratio_{case}"]), _without_common_start(peer, model))
+            pairs[case] = Pair(*rates, float(result[f"ratio_{case}"]), ", ".join(filter(None, (engine, how))))
         return cls(model, pairs, _method(result))
 
     def __post_init__(self) -> None:
@@ -113,9 +116,9 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
             axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
             axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)
-        heading = "Tokens per second, and dspark's speed over llama.cpp's"
+        heading = f"Tokens per second, and dspark's speed over {_rival(panels)}'s"
         figure.text(0.2, total - 0.36, heading, size=12.5, weight="bold", transform=inches)
-        sides = [Patch(color=_OURS, label="dspark"), Patch(color=_THEIRS, label="llama.cpp")]
+        sides = [Patch(color=_OURS, label="dspark"), Patch(color=_THEIRS, label=_rival(panels))]
         figure.legend(handles=sides, loc="upper right", ncols=2, frameon=False, borderaxespad=1.0)
         figure.text(0.2, 0.15, "\n".join(caption), size=8.5, color=_FAINT, linespacing=1.5, transform=inches)
         plots.save(figure, file)
@@ -140,6 +143,10 @@ def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> 
         axes.text(limit, row - 0.19, f"{pair.ratio:.2f}\N{MULTIPLICATION SIGN}", ha="right", va="center", weight="bold")
 
 
+def _rival(panels: Sequence[Panel]) -> str:
+    return "the faster peer" if any(IK.engine in panel.method for panel in panels) else LLAMA.engine
+
+
 def _label(name: str) -> str:
     (case,) = chosen_cases([name])
     if case.prefill:
@@ -161,11 +168,10 @@ def _method(result: Mapping[str, Any]) -> str:
     own = f"dspark {result.get('version', '')}".rstrip()
     if not result.get("dtype", "packed").startswith("packed"):
         own += f" in {result['dtype']}"
-    peer = f"llama.cpp {result['peer_version'].removesuffix('-unknown')}".rstrip()
     prompts = f", prompts of the set '{result['prompt_set']}'" if result.get("prompt_set") else ""
     others: float = result["other_programs_cores"]
     return (
-        f"{machine} ({sets}); {own}, {peer}; "
+        f"{machine} ({sets}); {own}, {peer_builds(result)}; "
         f"{result['turns']} turns, answers of {result['max_tokens']} tokens{prompts}."
         + f" Other programs used {others:.1f} cores meanwhile."
         * (others > NOTABLE_CORES)
@@ -177,7 +183,7 @@ def _caption(panels: Sequence[Panel]) -> list[str]:
     if len(methods) > 1:
         methods = [f"{panel.model}: {panel.method}" for panel in panels]
     reading = (
-        "Time counts from sending the request. Bars are medians, scaled to llama.cpp's; whiskers span the middle half "
-        "of the turns. A ratio is the median of those within each turn."
+        f"Time counts from sending the request. Bars are medians, scaled to {_rival(panels)}'s; whiskers span the "
+        "middle half of the turns. A ratio is the median of those within each turn."
     )
     return [line for text in (*methods, reading) for line in textwrap.wrap(text, 130)]

@@ -13,8 +13,8 @@ OWN, OWN_ALONE, OWN_PREDICTED = "dspark", "dspark, target alone", "dspark with p
 _LINE = "{:>9}{:>8}{:>10}{:>8}{:>16}  {}".format
 
 
-def result_of(record: Record) -> dict[str, object]:
-    """The measured part of the result object. Our server is the first of each case."""
+def result_of(record: Record, file_mib: Mapping[str, float] | None = None) -> dict[str, object]:
+    """The measured part of the result object. Our server is the first of each case. file_mib: of servers' models."""
     result: dict[str, object] = {}
     quartiles: dict[str, list[float]] = {}
     for case, turns in record.turns.items():
@@ -29,6 +29,11 @@ def result_of(record: Record) -> dict[str, object]:
         "ratio_memory": round(own[0] / min(peers), 3),
         "quartiles": quartiles,
         "memory_mib": record.memory,
+        "memory_over_file": {
+            name: {"steady": round(sum(record.memory[name]) / size, 3), "peak": round(record.peaks[name] / size, 3)}
+            for name, size in (file_mib or {}).items()
+            if name in record.memory
+        },
         **record.shared_keys(),
     }
 
@@ -61,13 +66,18 @@ def _median(turns: Sequence[Turn], figure: str) -> float:
     return float(statistics.median(getattr(turn, figure) for turn in turns))
 
 
+def peer_builds(result: Mapping[str, Any]) -> str:
+    """Results of earlier releases know only llama.cpp."""
+    versions = result.get("peer_versions") or {"llama.cpp": result["peer_version"]}
+    return ", ".join(f"{engine} {version.removesuffix('-unknown')}".rstrip() for engine, version in versions.items())
+
+
 def as_table(result: Mapping[str, Any]) -> str:
     """The same figures for people: every arm of every case, then memory, texts and what disturbed."""
     lines = [
         f"{result['target']} on {result['cores']} cores ({' '.join(result['instruction_sets'])}), "
         f"{result['turns']} turns, answers of {result['max_tokens']} tokens; medians, ratios to the fastest peer",
-        f"llama-server {result['peer_version']}, {result['peer_threads']} threads; "
-        f"models: {', '.join(result['peer_models'])}",
+        f"{peer_builds(result)}, {result['peer_threads']} threads; models: {', '.join(result['peer_models'])}",
         "",
         f"{'from sending':>17}{'after the first':>18}",
         _LINE("tok/s", "ratio", "tok/s", "ratio", "first token, ms", "").rstrip(),
@@ -81,7 +91,11 @@ def as_table(result: Mapping[str, Any]) -> str:
             lines.append(_LINE(*whole, *behind, shown(arm["ttft_ms"], 0), name))
     lines += ["", f"resident memory, ratio {result['ratio_memory']:.2f}:"]
     for name, sizes in result["memory_mib"].items():
-        lines.append(f"  {name}: {' + '.join(f'{size:.0f}' for size in sizes)} MiB")
+        over = result["memory_over_file"].get(name)
+        shares = f", {over['steady']:.2f} times the file, and {over['peak']:.2f} at its peak" if over else ""
+        lines.append(f"  {name}: {' + '.join(f'{size:.0f}' for size in sizes)} MiB{shares}")
+    if result.get("starts"):
+        lines.append(f"the servers ran one at a time, each started {result['starts']} time(s)")
     if not result.get("dtype", "packed").startswith("packed"):
         lines.append(f"dspark ran on torch in {result['dtype']}, not from packed weights: see `dspark doctor`")
     return "\n".join([*lines, *remarks(result)])

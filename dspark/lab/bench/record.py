@@ -87,28 +87,31 @@ class Cores:
 @dataclass
 class Record:
     """turns: by case and arm; idle: of servers while another one worked; others: of programs that are no part of
-    the benchmark; memory: MiB of each process of a server, the one that listens first; differences: greedy answers
-    that are not those of their case's first arm.
+    the benchmark; memory: MiB of each process of a server, the one that listens first; peaks: the most of all of
+    them; differences: greedy answers that are not those of their case's first arm.
     """
 
     turns: dict[str, dict[str, list[Turn]]] = field(default_factory=dict)
     idle: dict[str, Cores] = field(default_factory=dict)
     others: Cores = field(default_factory=Cores)
     memory: dict[str, list[float]] = field(default_factory=dict)
+    peaks: dict[str, float] = field(default_factory=dict)
     compared: int = 0
     differences: list[dict[str, object]] = field(default_factory=list)
 
-    def compare_texts(self, case: str) -> None:
-        """Hold the answers of a case's last turn against those of its first arm."""
+    def compare_texts(self, case: str, turn: int) -> None:
+        """Hold the answers of a case's turn, counted from 0, against those of its first arm, unless any has failed."""
         (first, expected), *others = self.turns[case].items()
+        if any(turns[turn].failures for turns in self.turns[case].values()):
+            return
         for arm, turns in others:
-            for ours, theirs in zip(expected[-1].answers, turns[-1].answers, strict=True):
+            for ours, theirs in zip(expected[turn].answers, turns[turn].answers, strict=True):
                 self.compared += 1
                 # Some tokenizers begin a completion with a space, and a chat's answer without.
                 texts = [ours.text.lstrip(), theirs.text.lstrip()]
                 if texts[0] != texts[1]:
                     at = next(at for at, (a, b) in enumerate(zip_longest(*texts)) if a != b)
-                    self.differences.append({"case": case, "turn": len(turns), "arm": arm, "from": first, "at": at})
+                    self.differences.append({"case": case, "turn": turn + 1, "arm": arm, "from": first, "at": at})
 
     def shared_keys(self) -> dict[str, object]:
         """What every result has: texts, what disturbed, and every turn."""

@@ -67,25 +67,57 @@ class Turns(ExitStack):
                 self._servers.append(server)
 
     def stop(self, server: ChildServer) -> None:
-        """End a server, and note its memory."""
-        self.record.memory[server.name] = server.resident_mib()
+        """End a server, and note its memory: the most of all its starts."""
+        record, name = self.record, server.name
+        record.memory[name] = max(server.resident_mib(), record.memory.get(name, []), key=sum)
+        record.peaks[name] = max(server.peak_mib(), record.peaks.get(name, 0.0))
+        self._warm = {kind for kind in self._warm if kind[0] is not server}
         self._servers.remove(server)
         server.stop()
 
     def measure(self, case: Case, arms: Sequence[Arm], prompts: Prompts, turns: int) -> dict[str, list[Turn]]:
         """The turns of each arm. Raises UserError for a server that fails, and for answers that cannot be compared."""
-        arms = [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
+        found = self.record.turns[case.name] = {}
+        self._take_turns(case, arms, prompts, range(turns))
+        self._compare(case, turns)
+        return found
+
+    def measure_one_at_a_time(
+        self, plan: Mapping[Case, Sequence[Arm]], prompts: Prompts, turns: int, starts: int
+    ) -> None:
+        """As `measure` for each case, but a server runs only while it answers its part of them all.
+
+        Each is started `starts` times, in an order that rotates, and takes an equal share of the turns each time.
+        """
+        for case, arms in plan.items():
+            self.record.turns[case.name] = {arm.name: [] for arm in _taking_part(case, arms, prompts)}
+        everyone = dict.fromkeys(arm.server for arms in plan.values() for arm in arms)
+        servers = [server for server in everyone if isinstance(server, ChildServer)]
+        for start in range(starts):
+            first, numbers = start % len(servers), range(start * turns // starts, (start + 1) * turns // starts)
+            for server in (*servers[first:], *servers[:first]):
+                self.start(server)
+                for case, arms in plan.items():
+                    if own := [arm for arm in arms if arm.server is server]:
+                        self._take_turns(case, own, prompts, numbers)
+                self.stop(server)
+        for case in plan:
+            self._compare(case, turns)
+
+    def _take_turns(self, case: Case, arms: Sequence[Arm], prompts: Prompts, turns: range) -> None:
+        arms = _taking_part(case, arms, prompts)
         self._warm_up(case, arms, prompts)
-        found = self.record.turns[case.name] = {arm.name: list[Turn]() for arm in arms}
-        for turn in range(turns):
+        found = {arm.name: self.record.turns[case.name].setdefault(arm.name, []) for arm in arms}
+        for turn in turns:
             requests, first = prompts.requests(case, turn), turn % len(arms)
             for arm in (*arms[first:], *arms[:first]):
                 found[arm.name].append(self._turn(case, arm, requests))
-            if not case.temperature and not any(of_arm[-1].failures for of_arm in found.values()):
-                self.record.compare_texts(case.name)
             rates = ", ".join(f"{name} {of_arm[-1].rate:.1f}" for name, of_arm in found.items())
-            self._log(f"{case.name}, turn {turn + 1}/{turns}, tokens/s: {rates}")
-        return found
+            self._log(f"{case.name}, turn {turn + 1}/{turns.stop}, tokens/s: {rates}")
+
+    def _compare(self, case: Case, turns: int) -> None:
+        for turn in range(0 if case.temperature else turns):
+            self.record.compare_texts(case.name, turn)
 
     def _warm_up(self, case: Case, arms: Sequence[Arm], prompts: Prompts) -> None:
         """Each server answers once, with drafts, under every kind of load that its planner tells apart."""
@@ -94,6 +126,7 @@ class Turns(ExitStack):
             if kind not in self._warm:
                 self._warm.add(kind)
                 self._ask(Arm("warm-up", server), prompts.warm_up(case), case.streams)
+                server.settle()
 
     def _turn(self, case: Case, arm: Arm, requests: Sequence[Request]) -> Turn:
         arm.prepare()
@@ -124,6 +157,10 @@ class Turns(ExitStack):
         for server, cpu_s in zip(self._servers, used, strict=True):
             if server is not working:
                 self.record.idle.setdefault(server.name, Cores()).add(cpu_s, seconds)
+
+
+def _taking_part(case: Case, arms: Sequence[Arm], prompts: Prompts) -> list[Arm]:
+    return [arm for arm in arms if not arm.predicts or prompts.have_predictions(case)]
 
 
 def _check(arm: Arm, requests: Sequence[Request], answers: Sequence[Answer]) -> None:

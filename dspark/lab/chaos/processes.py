@@ -188,6 +188,15 @@ def rss_kib(pid: int) -> int:
     return int(fields[21]) * PAGE_KIB if fields else 0
 
 
+def peak_rss_kib(pid: int) -> int:
+    """The most that `rss_kib` has been."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        for line in Path(f"/proc/{pid}/status").read_text("utf-8").splitlines():
+            if line.startswith("VmHWM:"):
+                return int(line.split()[1])
+    return 0
+
+
 def open_files(pid: int) -> int:
     """Descriptors of every kind, sockets among them; 0 when there is no such process."""
     try:

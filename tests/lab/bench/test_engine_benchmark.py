@@ -130,7 +130,7 @@ def test_the_overhead_of_a_round_is_a_share_of_a_plain_step() -> None:
 def test_a_greedy_text_that_differs_is_reported() -> None:
     record = Record({"t0": {"alone": [turn(2)], "speculative": [turn(2, "abd")], "cut": [turn(2, "a")]}})
     record.turns["t0"]["same"] = [turn(2)]
-    record.compare_texts("t0")
+    record.compare_texts("t0", 0)
     facts = dict.fromkeys(["model", "dtype", "device", "speculative_config", "num_speculative_tokens"], "x")
     result = {**facts, "max_tokens": 7, "prompt_set": "self", **speculation_report.result_of(record, {})}
     assert [(one["arm"], one["at"]) for one in result["text_differences"]] == [("speculative", 2), ("cut", 1)]

@@ -16,13 +16,14 @@ import pytest
 from dspark.errors import UserError
 from dspark.lab.bench import peers as peers_benchmark
 from dspark.lab.bench import peers_report
-from dspark.lab.bench.peer_servers import LlamaServer, Room, program_path
-from dspark.lab.bench.peers import CASES, PeersOptions, chosen_cases, peer_files, peer_modes
+from dspark.lab.bench.llama_servers import IK, LLAMA, LlamaServer, Peer, peer_modes
+from dspark.lab.bench.peer_servers import Room
+from dspark.lab.bench.peers import CASES, PeersOptions, chosen_cases, peer_files
 from dspark.lab.bench.peers_plot import Panel
 from dspark.lab.bench.record import Cores, Record, Turn
 from dspark.lab.bench.streamed_completions import _read
 from dspark.lab.bench.turns import Turns
-from dspark.lab.chaos.processes import process_state
+from dspark.lab.chaos.processes import peak_rss_kib, process_state, rss_kib
 from tests.conftest import TinyPair
 from tests.stand_in_peer import stand_in
 
@@ -40,7 +41,7 @@ def gguf(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def options(packed_pair: TinyPair, tmp_path: Path, gguf: Path) -> PeersOptions:
     return PeersOptions(
-        str(stand_in(tmp_path)),
+        [Peer(LLAMA, str(stand_in(tmp_path)))],
         str(packed_pair.target),
         [gguf],
         packed_pair.speculative(3),
@@ -54,12 +55,16 @@ def options(packed_pair: TinyPair, tmp_path: Path, gguf: Path) -> PeersOptions:
     )
 
 
+def with_peer(options: PeersOptions, **changes) -> PeersOptions:
+    return replace(options, peers=[replace(options.peers[0], **changes)])
+
+
 def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, gguf: Path) -> None:
     lines: list[str] = []
     other = gguf.with_name("other.gguf")
     other.write_bytes(b"GGUF")
-    modes = peer_modes(["draft-simple"], other)
-    result = peers_benchmark.run(replace(options, peer_models=[gguf, other], peer_modes=modes), lines.append)
+    modes = peer_modes(LLAMA, ["draft-simple"], other)
+    result = peers_benchmark.run(replace(with_peer(options, modes=modes), peer_models=[gguf, other]), lines.append)
     peers = ["llama-server with tiny.gguf", "llama-server with other.gguf"]
     assert json.loads(json.dumps(result)) == result
     raw, memory, idle = result["raw"], result["memory_mib"], result["idle_cores"]
@@ -89,6 +94,45 @@ def test_every_case_has_its_ratio_and_its_raw_figures(options: PeersOptions, ggu
     assert [pair.ratio for pair in panel.pairs.values()] == [result[f"ratio_{case}"] for case in raw]
     assert "llama.cpp b1-straw" in panel.method
     assert "ran on torch in fp32" in peers_report.as_table(result | {"dtype": "fp32"})
+
+
+def test_two_peers_that_are_started_one_at_a_time(options: PeersOptions, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, start = [], Turns.start
+
+    def start_alone(turns, server):
+        if server not in turns._servers:
+            assert not any(process_state(pid) for _, pid in started)
+            start(turns, server)
+            started.append((server.name, server.child.pid))
+
+    monkeypatch.setattr(Turns, "start", start_alone)
+    peers = [*options.peers, Peer(IK, options.peers[0].program)]
+    result = peers_benchmark.run(replace(options, peers=peers, cases=CASES[6:], turns=3, starts=2), lambda line: None)
+    ik = "ik_llama.cpp with tiny.gguf"
+    names = ["dspark, target alone", "llama-server with tiny.gguf", ik, f"{ik}, repacked"]
+    assert [name for name, _ in started] == [*names, *names[1:], names[0]]
+    rates = {name: arm["tok_s"] for name, arm in result["raw"]["target_only"].items()}
+    assert {name: len(turns) for name, turns in rates.items()} == dict.fromkeys(names, 3)
+    assert result["peer_target_only"] == max(names[1:], key=lambda name: sorted(rates[name])[1])
+    assert result["greedy_texts_compared"] == 9
+    for name in names[1:]:
+        over = result["memory_over_file"][name]
+        assert over["steady"] == pytest.approx(result["memory_mib"][name][0] * 2**20 / len(b"GGUF"))
+        assert over["peak"] >= 0.9 * over["steady"]
+    assert "times the file" in peers_report.as_table(result)
+    panel = Panel.of(result | {"peer_target_only": names[3], "target": "tiny.gguf"})
+    assert panel.pairs["target_only"].peer == "ik_llama.cpp, repacked"
+    assert "llama.cpp b1-straw, ik_llama.cpp b1-straw" in panel.method
+
+
+def test_the_peak_of_memory_outlasts_the_memory() -> None:
+    program = "b'x' * (64 << 20) if input() else 0; print(flush=True); input()"
+    with subprocess.Popen([sys.executable, "-c", program], stdin=-1, stdout=-1, bufsize=0) as child:
+        child.stdin.write(b"go\n")
+        child.stdout.readline()
+        assert peak_rss_kib(child.pid) > rss_kib(child.pid) + 50_000
+        child.stdin.write(b"\n")
+    assert peak_rss_kib(child.pid) == 0
 
 
 def test_ratios_are_taken_inside_a_turn_and_against_the_fastest_format() -> None:
@@ -123,19 +167,21 @@ def test_our_prediction_is_no_peer_and_each_rate_has_its_own_fastest() -> None:
 
 
 def test_the_peer_s_ways_to_speculate(gguf: Path) -> None:
-    assert peer_modes([], None) == {}
-    assert list(peer_modes([], gguf)) == ["draft-simple", "ngram-simple", "ngram-mod"]
-    assert list(peer_modes(["ngram-mod", "draft-simple --spec-draft-n-max 7"], gguf).values()) == [
+    assert peer_modes(LLAMA, [], None) == {}
+    assert peer_modes(IK, [], gguf)["draft"] == ["--spec-type", "draft", "-md", str(gguf)]
+    assert list(peer_modes(LLAMA, [], gguf)) == ["draft-simple", "ngram-simple", "ngram-mod"]
+    assert list(peer_modes(LLAMA, ["ngram-mod", "draft-simple --spec-draft-n-max 7"], gguf).values()) == [
         ["--spec-type", "ngram-mod"],
         ["--spec-type", "draft-simple", "--spec-draft-n-max", "7", "-md", str(gguf)],
     ]
     for named, file, message in (
         (["draft-simple"], None, "needs a draft model"),
         ([""], gguf, "begin with a --spec-type"),
+        (["ngram-mod 'a"], gguf, "No closing quotation"),
         ([], gguf.with_name("none"), "no such file"),
     ):
         with pytest.raises(UserError, match=message):
-            peer_modes(named, file)
+            peer_modes(LLAMA, named, file)
 
 
 def test_the_table_names_what_disturbed() -> None:
@@ -152,7 +198,7 @@ def test_the_table_names_what_disturbed() -> None:
 
 
 def test_a_spinning_peer_is_seen(options: PeersOptions) -> None:
-    spinning = replace(options, peer_arguments=["--spin"], cases=[CASES[6]], turns=4, max_tokens=40)
+    spinning = replace(with_peer(options, arguments=["--spin"]), cases=[CASES[6]], turns=4, max_tokens=40)
     idle = peers_benchmark.run(spinning, lambda line: None)["idle_cores"]
     assert isinstance(idle, dict)
     assert idle["llama-server with tiny.gguf"] > idle["dspark, target alone"]
@@ -180,7 +226,7 @@ def test_a_peer_that_cannot_be_compared(
 
     monkeypatch.setattr(Turns, "start", start)
     with pytest.raises(UserError, match=message):
-        peers_benchmark.run(replace(options, peer_arguments=arguments, cases=CASES[6:]), lambda line: None)
+        peers_benchmark.run(replace(with_peer(options, arguments=arguments), cases=CASES[6:]), lambda line: None)
     assert [process_state(pid) for pid in started] == [""] * len(started)
 
 
@@ -195,12 +241,18 @@ def test_models_that_a_side_refuses(options: PeersOptions, tmp_path: Path) -> No
 
 def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, packed_pair: TinyPair, gguf: Path) -> None:
     with pytest.raises(UserError, match=r"--llama-server .*no program there"):
-        program_path(str(tmp_path / "llama-server"))
+        Peer.of(LLAMA, str(tmp_path / "llama-server"), "", (), None)
+    with pytest.raises(UserError, match="give --ik-server"):
+        Peer.of(IK, None, "-muge", (), None)
+    with pytest.raises(UserError, match="give --llama-server, --ik-server or both"):
+        PeersOptions([], "embedded", [gguf], "", ())
+    with pytest.raises(UserError, match="--starts 9: each start needs a turn"):
+        PeersOptions([Peer(IK, "ik")], "embedded", [gguf], "", (), starts=9)
     broken = tmp_path / "broken"
     broken.write_bytes(b"\x7fELF?")
     broken.chmod(0o755)
     with pytest.raises(UserError, match=r"tiny.gguf cannot be started: "):
-        LlamaServer(program_path(str(broken)), gguf, 1, ROOM).start()
+        LlamaServer(Peer(LLAMA, str(broken)), gguf, 1, ROOM).start()
     with pytest.raises(UserError, match="--peer-model"):
         peer_files(str(packed_pair.target), [])
     assert peer_files(str(packed_pair.target), [gguf]) == [gguf]
@@ -214,7 +266,7 @@ def test_programs_files_and_cases_that_are_not_there(tmp_path: Path, packed_pair
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_the_servers_end_with_the_benchmark(options: PeersOptions, number: signal.Signals, gguf: Path) -> None:
-    command = [sys.executable, "-m", "dspark.cli", "bench", "peers", "--llama-server", options.llama_server]
+    command = [sys.executable, "-m", "dspark.cli", "bench", "peers", "--llama-server", options.peers[0].program]
     command += ["--model", options.target, "--peer-model", str(gguf), "--speculative-config", options.speculative]
     command += ["--turns", "100000", "--case", "target_only", "--max-tokens", "8", "--slots", "1"]
     command += ["--max-context", "128", "--serve-args", "--threads 1"]

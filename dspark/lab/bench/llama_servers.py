@@ -1,0 +1,155 @@
+"""The peers of `dspark bench peers`: the `llama-server` of llama.cpp and that of ik_llama.cpp, set up for speed."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from dspark.app.local_worker import free_port
+from dspark.errors import UserError
+from dspark.lab.bench.peer_servers import START_TIMEOUT_S, ChildServer, Room
+from dspark.lab.bench.streamed_completions import Body, RequestFailed, call
+from dspark.lab.chaos.processes import Child
+
+NEVER = "\0"
+"""A ready line that no process prints."""
+_ENVIRONMENT = {"LLAMA_ARG_CACHE_RAM": "0"}
+"""Finished prompts would be copied into a store that no request here may use. Versions without it ignore this."""
+_ALONE = {"LLAMA_ARG_LOAD_MODE": "none", "LLAMA_ARG_NO_MMAP": "1", "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
+"""Where memory is short, llama.cpp's repacked weights would push its mapped ones out. So it reads all of them into its
+own memory, which old and new versions are told in different words, and that memory gets huge pages."""
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """An engine. server: what results call its program. option, prefix: ours for the program, and for its settings.
+
+    settings: sets of its options, by name, of which none is the fastest for all models and loads: each gets a server.
+    usual_modes: its ways to speculate that are tried when it has a draft model, and none is named.
+    """
+
+    engine: str
+    server: str
+    option: str
+    prefix: str
+    settings: Mapping[str, Sequence[str]]
+    usual_modes: Sequence[str]
+
+
+LLAMA = Kind(
+    "llama.cpp", "llama-server", "--llama-server", "--peer", {"": ()}, ("draft-simple", "ngram-simple", "ngram-mod")
+)
+_IK_OPTIONS = ("--cache-ram", "0", "--ubatch-size", "2048")
+"""Fused experts and reused graphs are its defaults. Experts gain from large batches, in which each gets more rows."""
+IK = Kind(
+    "ik_llama.cpp",
+    "ik_llama.cpp",
+    "--ik-server",
+    "--ik",
+    {"": _IK_OPTIONS, "repacked": (*_IK_OPTIONS, "--run-time-repack")},
+    ("draft", "ngram-simple", "ngram-mod"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """An engine as the user has given it. arguments: come last and win. modes: options for each way to speculate."""
+
+    kind: Kind
+    program: str
+    arguments: Sequence[str] = ()
+    modes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    @staticmethod
+    def of(kind: Kind, name: str | None, arguments: str, modes: Sequence[str], draft_model: Path | None) -> Peer | None:
+        """name: a path, or a name on the PATH; without one the engine takes no part. Raises UserError."""
+        if name is None:
+            if arguments or modes:
+                raise UserError(f"{kind.prefix}-args and {kind.prefix}-spec are for {kind.engine}: give {kind.option}")
+            return None
+        if (program := shutil.which(name)) is None:
+            raise UserError(
+                f"{kind.option} {name}: no program there that can be run: give the path of {kind.engine}'s "
+                "llama-server, built for this processor (docs/reference/benchmark-methods.md says how)"
+            )
+        return Peer(kind, program, _words(f"{kind.prefix}-args", arguments), peer_modes(kind, modes, draft_model))
+
+    def servers(self, model: Path, threads: int, room: Room, *, alone: bool) -> list[LlamaServer]:
+        """One for each of its settings, without drafts and with each way to speculate. alone: memory is short."""
+        return [
+            LlamaServer(self, model, threads, room, setting, mode, alone=alone)
+            for mode in ("", *self.modes)
+            for setting in self.kind.settings
+        ]
+
+
+def peer_modes(kind: Kind, named: Sequence[str], draft_model: Path | None) -> dict[str, list[str]]:
+    """A peer's options for each way to speculate: a `--spec-type`, and perhaps more options. Raises UserError."""
+    if draft_model is not None and not draft_model.is_file():
+        raise UserError(f"--peer-draft-model {draft_model}: no such file: give the draft model as a GGUF")
+    modes, option = {}, f"{kind.prefix}-spec"
+    for mode in named or (kind.usual_modes if draft_model else ()):
+        words = _words(option, mode)
+        if not words or words[0].startswith("-"):
+            raise UserError(f"{option} {mode!r}: begin with a --spec-type of {kind.engine}, such as ngram-mod")
+        if "draft" in words[0]:
+            if draft_model is None:
+                raise UserError(f"{option} {words[0]} needs a draft model: name its GGUF with --peer-draft-model")
+            words += ["-md", str(draft_model)]
+        modes[mode] = ["--spec-type", *words]
+    return modes
+
+
+def _words(option: str, text: str) -> list[str]:
+    try:
+        return shlex.split(text)
+    except ValueError as error:
+        raise UserError(f"{option} {text!r}: {error}: write the options as for a shell") from None
+
+
+class LlamaServer(ChildServer):
+    """A peer's server with one model file, one of its settings, and one of its ways to speculate or none.
+
+    tuning: its options beyond model, address, threads and room. version: its build, once it has run and if it names it.
+    """
+
+    def __init__(
+        self, peer: Peer, model: Path, threads: int, room: Room, setting: str = "", mode: str = "", alone: bool = False
+    ) -> None:
+        self.kind, self.model, self.drafts, self.version = peer.kind, model, bool(mode), ""
+        self.tuning = ["-fa", "on", *peer.kind.settings[setting], *peer.arguments, *peer.modes.get(mode, ())]
+        self._command = [peer.program, "--model", str(model), "--host", "127.0.0.1", "--threads", str(threads)]
+        self._command += ["-np", str(room.slots), "-c", str(room.slots * room.context), *self.tuning]
+        name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", setting, mode)))
+        environment = _ENVIRONMENT | (_ALONE if alone else {})
+        super().__init__(name, Child(name, self._command, NEVER, Path(os.devnull), environment=environment))
+
+    def start(self) -> None:
+        """On a port that is free now: the last start may have been minutes ago."""
+        port = free_port()
+        self.url, self.child.command = f"http://127.0.0.1:{port}", [*self._command, "--port", str(port)]
+        super().start()
+
+    def _wait(self) -> None:
+        self.child.wait_until(self._healthy, START_TIMEOUT_S)
+        with suppress(RequestFailed):
+            self.version = str(call(self.url, "/props").get("build_info", ""))
+
+    def _healthy(self) -> bool:
+        try:
+            call(self.url, "/health")
+        except RequestFailed:
+            time.sleep(0.05)
+            return False
+        return True
+
+    def _adapted(self, body: Body) -> Body:
+        """The shortest chain of samplers that has the law asked for, and no prompt of before."""
+        chain = {"samplers": ["temperature"]} if body["temperature"] else {"samplers": ["top_k"], "top_k": 1}
+        return {**body, **chain, "cache_prompt": False}
