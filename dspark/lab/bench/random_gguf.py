@@ -132,7 +132,7 @@ def _write_header(path: Path, model: Model, mix: str, tokenizer: GgufTokenizer, 
     writer.add_token_list(tokenizer.tokens)
     writer.add_token_types(list(map(int, tokenizer.token_types)))
     writer.add_token_merges(tokenizer.merges)
-    writer.add_bos_token_id(tokenizer.bos_id)
+    writer.add_bos_token_id(tokenizer.bos_id or 0)
     writer.add_eos_token_id(tokenizer.eos_id)
     writer.add_add_bos_token(False)
     writer.add_chat_template(tokenizer.chat_template)
