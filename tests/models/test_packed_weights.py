@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import re
+import sys
+from contextlib import suppress
+from pathlib import Path
+
 import gguf
 import numpy as np
 import pytest
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files import safetensors_file
+from dspark.models.files.gguf_container import GgufContainer
+from dspark.models.files.stored_tensor import StoredTensor, from_floats, stored_bytes
 from dspark.models.packed import step_library
-from dspark.models.packed.weights import Panels, best_instructions
+from dspark.models.packed.weights import Panels, anonymous_memory, best_instructions, packed_bytes
 
 Kind = gguf.GGMLQuantizationType
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
@@ -17,18 +24,32 @@ pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the comp
 OUTPUTS, INPUTS, ROWS = 53, 768, 11
 FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
 # Formats that the library can write itself; blocks of the others are made of random codes.
-WRITTEN = (Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q5_0, Kind.Q5_1)
-SCALED_TWICE = {Kind.Q4_K: (144, (0, 2)), Kind.Q5_K: (176, (0, 2)), Kind.Q6_K: (210, (208,))}
+WRITTEN = (Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q5_0, Kind.Q5_1, Kind.MXFP4)
+HIGH_BYTES = {
+    **dict.fromkeys([Kind.Q4_K, Kind.Q5_K], (1, 3)),
+    **dict.fromkeys([Kind.Q6_K, Kind.Q3_K, Kind.TQ1_0, Kind.TQ2_0, Kind.IQ1_M], (-1,)),
+    **dict.fromkeys([Kind.IQ4_NL, Kind.IQ4_XS, Kind.IQ3_S, Kind.IQ3_XXS, Kind.IQ2_S, Kind.IQ2_XS], (1,)),
+    **dict.fromkeys([Kind.IQ2_XXS, Kind.IQ1_S], (1,)),
+    Kind.Q2_K: (-3, -1),
+    Kind.NVFP4: (),
+}
+"""Where a block has the sign and the exponent of a half."""
+CODED = (*WRITTEN, *HIGH_BYTES)
+BOUNDED = (Kind.Q8_0, Kind.IQ4_NL, Kind.IQ4_XS, Kind.IQ3_XXS, Kind.IQ2_S, Kind.IQ2_XS, Kind.IQ2_XXS)
+"""Their values have more than 6 bits, which costs the activations up to one."""
+
+
+def named(kind: Kind) -> str:
+    return kind.name
 
 
 def stored(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
     """A random matrix as a file has it, and its values."""
     rng = np.random.default_rng(int(kind))
-    if kind in SCALED_TWICE:
-        size, halves = SCALED_TWICE[kind]
-        data = rng.integers(0, 256, (OUTPUTS, INPUTS // 256, size), dtype=np.uint8)
-        for place in halves:
-            data[..., place : place + 2] = np.array([rng.uniform(0.001, 0.02)], np.float16).view(np.uint8)
+    if kind in HIGH_BYTES:
+        weights, size = gguf.GGML_QUANT_SIZES[kind]
+        data = rng.integers(0, 256, (OUTPUTS, INPUTS // weights, size), dtype=np.uint8)
+        data[..., HIGH_BYTES[kind]] &= 0x9F  # up to 2^-7, subnormal ones among them
         data = data.reshape(OUTPUTS, -1)
     else:
         data = gguf.quantize(rng.standard_normal((OUTPUTS, INPUTS)).astype(np.float32), kind)
@@ -45,7 +66,7 @@ def relative_error(found: np.ndarray, wanted: np.ndarray) -> float:
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
-@pytest.mark.parametrize("kind", [*FLOATS, *WRITTEN, *SCALED_TWICE], ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", [*FLOATS, *CODED], ids=named)
 def test_products_are_those_of_the_stored_values(kind: Kind, instructions: str) -> None:
     tensor, values = stored(kind)
     panels = Panels({"w": tensor}, instructions)
@@ -55,20 +76,59 @@ def test_products_are_those_of_the_stored_values(kind: Kind, instructions: str) 
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
-@pytest.mark.parametrize("kind", [*WRITTEN, *SCALED_TWICE], ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", CODED, ids=named)
 def test_narrow_activations_cost_a_percent(kind: Kind, instructions: str) -> None:
     tensor, values = stored(kind)
     panels = Panels({"w": tensor}, instructions)
     x = activations()
     found = panels.product(panels.matrix("w", narrow=True), x)
-    assert 1e-4 < relative_error(found, x @ values.T) < (0.012 if kind == Kind.Q8_0 else 0.01)
+    assert 1e-4 < relative_error(found, x @ values.T) < (0.012 if kind in BOUNDED else 0.01)
+
+
+@pytest.mark.parametrize("instructions", step_library.usable_instructions())
+@pytest.mark.parametrize("kind", CODED, ids=named)
+def test_an_embedding_has_the_stored_values(kind: Kind, instructions: str) -> None:
+    tensor, values = stored(kind)
+    for narrow in (False, True):
+        panels, row = Panels({"w": tensor}, instructions), np.empty(INPUTS, np.float32)
+        table = panels.matrix("w", narrow=narrow)
+        work = step_library.Product(table, row.ctypes.data, rows=1)  # without scratch memory it multiplies nothing
+        for token in (0, 9, 18, OUTPUTS - 1):
+            assert panels.native.dspark_step_markov(panels.code, table, token, None, work, 1)
+            assert np.array_equal(row, values[token])
+
+
+def test_every_format_that_has_values_stays_near_its_size() -> None:
+    def has_values(kind: Kind) -> bool:
+        with suppress(NotImplementedError):
+            return gguf.dequantize(np.zeros(gguf.GGML_QUANT_SIZES[kind][1], np.uint8), kind).size > 0
+        return False
+
+    assert set(filter(has_values, Kind)) == {*FLOATS, *CODED}
+    grown = {kind.name: packed_bytes(kind, (2, 32, 512)) / stored_bytes(kind, (2, 32, 512)) for kind in CODED}
+    assert {name: round(ratio, 1) for name, ratio in grown.items() if ratio > 1.05} == {
+        **{"Q5_0": 1.1, "NVFP4": 1.1, "TQ2_0": 1.1, "IQ3_S": 1.3, "IQ3_XXS": 1.4, "IQ2_S": 1.4, "TQ1_0": 1.4},
+        **{"IQ2_XS": 1.5, "IQ1_S": 1.5, "IQ2_XXS": 1.7, "IQ1_M": 2.0},
+    }
+
+
+CODES = {
+    **dict.fromkeys([Kind.Q8_0, Kind.Q4_0, Kind.IQ4_NL], slice(2, None)),
+    **dict.fromkeys([Kind.IQ3_S, Kind.IQ3_XXS, Kind.IQ2_S, Kind.IQ1_S], slice(2, None)),
+    Kind.Q5_1: slice(4, None),
+    Kind.Q6_K: slice(192),
+    Kind.Q3_K: slice(96),
+    Kind.Q2_K: slice(16, 80),
+    Kind.IQ4_XS: slice(8, None),
+    Kind.MXFP4: slice(1, None),
+    Kind.NVFP4: slice(4, None),
+}
 
 
 def extremes(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
     """Outputs whose codes are all one byte, among them the lowest and the highest, and outputs of mixed extremes."""
     tensor, _ = stored(kind)
-    codes = {Kind.Q8_0: slice(2, 34), Kind.Q4_0: slice(2, 18), Kind.Q5_1: slice(4, 24), Kind.Q6_K: slice(0, 192)}[kind]
-    blocks = tensor.data.reshape(OUTPUTS, -1, gguf.GGML_QUANT_SIZES[kind][1])[..., codes]
+    blocks = tensor.data.reshape(OUTPUTS, -1, gguf.GGML_QUANT_SIZES[kind][1])[..., CODES[kind]]
     ends = np.array([0x00, 0xFF, 0x7F, 0x80], np.uint8)
     blocks[:] = np.random.default_rng(2).choice(ends, blocks.shape)
     blocks[:4] = ends[:, None, None]
@@ -76,12 +136,12 @@ def extremes(kind: Kind) -> tuple[StoredTensor, np.ndarray]:
 
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
-@pytest.mark.parametrize("kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q5_1, Kind.Q6_K], ids=lambda kind: kind.name)
+@pytest.mark.parametrize("kind", CODES, ids=named)
 def test_no_weights_and_activations_overflow_a_sum_of_bytes(kind: Kind, instructions: str) -> None:
     """The identity tells what the activations were rounded to; beyond that rounding, products must be exact."""
     tensor, values = extremes(kind)
-    eye_kind = Kind.Q8_0 if kind == Kind.Q8_0 else Kind.Q4_0
-    eye = gguf.quantize(np.eye(INPUTS, dtype=np.float32) * (127 if kind == Kind.Q8_0 else 8), eye_kind)
+    eye_kind = Kind.Q8_0 if kind in BOUNDED else Kind.Q4_0
+    eye = gguf.quantize(np.eye(INPUTS, dtype=np.float32) * (127 if kind in BOUNDED else 8), eye_kind)
     panels = Panels({"w": tensor, "eye": StoredTensor(int(eye_kind), eye, (INPUTS, INPUTS))}, instructions)
     rng, place = np.random.default_rng(3), np.arange(INPUTS) % 32
     level = np.array([place < count for count in range(1, 33)], np.float32)
@@ -96,7 +156,7 @@ def test_no_weights_and_activations_overflow_a_sum_of_bytes(kind: Kind, instruct
 
 @pytest.mark.parametrize("instructions", step_library.usable_instructions())
 @pytest.mark.parametrize("narrow", [False, True])
-@pytest.mark.parametrize("kind", [Kind.BF16, Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q5_1, Kind.Q4_K, Kind.Q6_K])
+@pytest.mark.parametrize("kind", [Kind.BF16, *CODED], ids=named)
 def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instructions: str) -> None:
     panels = Panels({"w": stored(kind)[0]}, instructions)
     weight, x = panels.matrix("w", narrow=narrow), activations()
@@ -107,7 +167,7 @@ def test_a_row_has_the_same_bits_in_any_company(kind: Kind, narrow: bool, instru
             assert part.tobytes() == together[first : first + count].tobytes()
 
 
-@pytest.mark.parametrize("kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q4_1])
+@pytest.mark.parametrize("kind", [Kind.Q8_0, Kind.Q4_0, Kind.Q4_1, Kind.Q2_K, Kind.MXFP4], ids=named)
 def test_a_value_that_is_no_number_reaches_every_output_of_its_row_alone(kind: Kind) -> None:
     panels = Panels({"w": stored(kind)[0]})
     for bad in (np.nan, np.inf, -np.inf):
@@ -130,12 +190,53 @@ def test_rotary_rows_become_neighbours_unless_they_are() -> None:
     assert np.array_equal(pairs.product(pairs.matrix("w", heads=2), x), values.T)
 
 
-@pytest.mark.parametrize("kind", [Kind.Q2_K, Kind.Q3_K, Kind.IQ4_NL, Kind.IQ4_XS], ids=lambda kind: kind.name)
-def test_formats_without_code_keep_their_values_in_fp32(kind) -> None:
-    weights, size = gguf.GGML_QUANT_SIZES[kind]
-    data = np.random.default_rng(2).integers(0, 60, (OUTPUTS, INPUTS // weights * size), dtype=np.uint8)
-    panels, x = Panels({"w": StoredTensor(int(kind), data, (OUTPUTS, INPUTS))}), activations()
-    assert relative_error(panels.product(panels.matrix("w"), x), x @ gguf.dequantize(data, kind).T) < 2e-6
+@pytest.mark.parametrize(("kind", "becomes"), [(Kind.IQ4_XS, None), (Kind.BF16, Kind.Q8_0), (Kind.Q3_K, Kind.F32)])
+@pytest.mark.parametrize("heads", [0, 7])
+def test_a_matrix_is_the_same_in_pieces(kind, becomes, heads, monkeypatch) -> None:
+    data = np.tile(stored(kind)[0].data, (7, 1))[: 7 * 48]
+    tensor, found = StoredTensor(int(kind), data, (len(data), INPUTS), packed_kind=becomes), []
+    for piece in (1 << 30, 1):
+        monkeypatch.setattr("dspark.models.packed.weights._PIECE", piece)
+        panels = Panels({"w": tensor})
+        found.append(panels.product(panels.matrix("w", heads), activations()))
+    assert found[0].any()
+    assert np.array_equal(*found)
+
+
+def resident_bytes(file: Path) -> int:
+    """Of this process's mapping of it."""
+    return 1024 * int(
+        re.search(rf"{re.escape(str(file))}\n(?s:.*?)Rss: +(\d+)", Path("/proc/self/smaps").read_text())[1]
+    )
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("container", ["gguf", "safetensors"])
+def test_a_file_leaves_the_process_while_it_is_packed(container, tmp_path, monkeypatch) -> None:
+    file, values = tmp_path / f"w.{container}", np.ones((4096, 1024), np.float32)
+    if container == "gguf":
+        writer = gguf.GGUFWriter(file, "llama")
+        writer.add_tensor("w", values)
+        for write in writer.write_header_to_file, writer.write_kv_data_to_file, writer.write_tensors_to_file:
+            write()
+        writer.close()
+    else:
+        safetensors_file.write(file, {"w": from_floats(values)})
+    tensor = GgufContainer(file).stored("w") if container == "gguf" else dict(safetensors_file.stored(file))["w"]
+    panels, pack, seen = Panels({"w": tensor}), Panels._pack, []
+    monkeypatch.setattr("dspark.models.packed.weights._PIECE", 1 << 20)
+    monkeypatch.setattr(Panels, "_pack", lambda *arguments: (pack(*arguments), seen.append(resident_bytes(file))))
+    panels.matrix("w")
+    assert 1 << 20 <= max(seen) < values.nbytes / 2
+    assert tensor.data.tobytes() == values.tobytes()
+
+
+def test_memory_that_is_no_file_keeps_its_contents() -> None:
+    data = np.frombuffer(anonymous_memory(1 << 16), np.uint8).reshape(32, -1)
+    data[:] = 1
+    data.flags.writeable = False
+    Panels({"w": StoredTensor(0, data, (32, 512))}).matrix("w")
+    assert data.all()
 
 
 def test_formats_that_nobody_reads_are_refused_by_name() -> None:

@@ -11,34 +11,43 @@
 
 int dspark_step_instructions(void);
 int64_t dspark_step_matrix_bytes(int, int64_t, int64_t);
-void dspark_step_pack(int, matrix *, int, const uint8_t *, size_t, int);
+void dspark_step_pack(int, matrix *, int, const uint8_t *, size_t, const uint8_t *, int);
 size_t dspark_step_pass(int, const network *, const key_values *, const pass *, const tapped *, int);
 void dspark_step_stored_product(int, const stored_product *, const crew *);
 size_t dspark_step_experts(int, const experts *, const routed *, const crew *);
 
 enum { WIDTH = 256, HEAD = 64, ROWS = 36, LENGTH = 64, VOCABULARY = 64 };
 
-/* GGUF's number; bytes and weights of a block; where its scales lie, and the high byte that keeps them small. */
+/* GGUF's number; bytes and weights of a block; where its scales lie, and the high byte that keeps them small. FP4 has
+ * no halves: its scales are that byte or the next. */
 typedef struct {
     int stored, bytes, weights, scales_at, scales, high;
 } format;
 static const format formats[] = {
-    {0, 4, 1, 2, 1, 0x3c},      {1, 2, 1, 0, 1, 0x24},      {30, 2, 1, 0, 1, 0x3c},       {8, 34, 32, 0, 1, 0x0c},
-    {2, 18, 32, 0, 1, 0x1c},    {3, 20, 32, 0, 2, 0x18},    {6, 22, 32, 0, 1, 0x18},      {7, 24, 32, 0, 2, 0x14},
-    {12, 144, 256, 0, 2, 0x04}, {13, 176, 256, 0, 2, 0x02}, {14, 210, 256, 208, 1, 0x01},
+    {0, 4, 1, 2, 1, 0x3c},        {1, 2, 1, 0, 1, 0x24},      {30, 2, 1, 0, 1, 0x3c},       {8, 34, 32, 0, 1, 0x0c},
+    {2, 18, 32, 0, 1, 0x1c},      {3, 20, 32, 0, 2, 0x18},    {6, 22, 32, 0, 1, 0x18},      {7, 24, 32, 0, 2, 0x14},
+    {12, 144, 256, 0, 2, 0x04},   {13, 176, 256, 0, 2, 0x02}, {14, 210, 256, 208, 1, 0x01}, {10, 84, 256, 80, 2, 0x14},
+    {11, 110, 256, 108, 1, 0x10}, {20, 18, 32, 0, 1, 0x0c},   {23, 136, 256, 0, 1, 0x00},   {21, 110, 256, 0, 1, 0x0c},
+    {18, 98, 256, 0, 1, 0x0c},    {22, 82, 256, 0, 1, 0x0c},  {19, 50, 256, 0, 1, 0x18},    {29, 56, 256, 54, 1, 0x10},
+    {34, 54, 256, 52, 1, 0x24},   {39, 17, 32, 0, 0, 0x78},   {40, 36, 64, 0, 0, 0x05},
 };
 
 static matrix random_matrix(int code, const format *f, int narrow, int outputs)
 {
-    static uint8_t rows[WIDTH * WIDTH * 4];
+    static uint8_t rows[WIDTH * WIDTH * 4], grid[2048 * 8];
     const int row_bytes = WIDTH / f->weights * f->bytes;
     for (int i = 0; i < outputs * row_bytes; i++)
         rows[i] = (uint8_t)rand();
-    for (int block = 0; block < outputs * row_bytes; block += f->bytes)
+    for (size_t i = 0; i < sizeof grid; i++)
+        grid[i] = (uint8_t)(i * i / 7 % 3);
+    for (int block = 0; block < outputs * row_bytes; block += f->bytes) {
+        for (int s = 0; !f->scales && s < f->bytes - f->weights / 2; s++)
+            rows[block + s] = (uint8_t)(f->high + rand() % 2);
         for (int s = 0; s < f->scales; s++)
             rows[block + f->scales_at + 2 * s + 1] = (uint8_t)(f->high | (rand() & 0x80));
+    }
     matrix m = {calloc(dspark_step_matrix_bytes(f->stored, outputs, WIDTH), 1), .narrow = narrow, outputs, WIDTH};
-    dspark_step_pack(code, &m, f->stored, rows, row_bytes, 2);
+    dspark_step_pack(code, &m, f->stored, rows, row_bytes, grid, 2);
     return m;
 }
 

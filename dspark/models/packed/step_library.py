@@ -14,7 +14,7 @@ from functools import cache
 from dspark.native import kernels
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 9
+INTERFACE = 10
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
@@ -146,7 +146,7 @@ _SIGNATURES: Signatures = {
     "dspark_step_interface": ((), _INT),
     "dspark_step_instructions": ((), _INT),
     "dspark_step_matrix_bytes": ((_INT, _LONG, _LONG), _LONG),
-    "dspark_step_pack": ((_INT, ctypes.POINTER(Matrix), _INT, _POINTER, _SIZE, _INT), None),
+    "dspark_step_pack": ((_INT, ctypes.POINTER(Matrix), _INT, _POINTER, _SIZE, _POINTER, _INT), None),
     "dspark_step_quantize": ((_POINTER, _POINTER, _POINTER, _LONG, _INT), None),
     "dspark_step_pass": ((_INT, *(ctypes.POINTER(s) for s in (Network, KeyValues, Pass, Tapped)), _INT), _SIZE),
     "dspark_step_product": ((_INT, ctypes.POINTER(Product), _INT), _SIZE),

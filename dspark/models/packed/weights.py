@@ -1,32 +1,32 @@
 """Weights in the order in which the compiled pass reads them, and as their file has them: no value changes.
 
 A `StoredTensor` is a matrix of a GGUF file or of a safetensors checkpoint, byte for byte. `Panels` puts them in groups
-of outputs (`dspark/native/step/panels.h`), which takes a fraction of a second, so nothing is kept on disk.
+of outputs (`dspark/native/step/panels.h`), which is about as quick as reading them, so nothing is kept on disk.
 """
 
 from __future__ import annotations
 
 import ctypes
-import logging
 import math
 import mmap
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import replace
 from functools import cache
 
 import gguf
 import numpy as np
 
-from dspark.models.files.stored_tensor import StoredTensor, check_format
+from dspark.models.config import ModelConfigError
+from dspark.models.files import mapped_pages
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.packed import step_library
 from dspark.models.packed.quantize import rows_in
 from dspark.models.packed.step_library import padded
 
-logger = logging.getLogger(__name__)
-
 _HUGE_PAGE = 1 << 21
 _LINE = 64
+_PIECE = 1 << 23
+"""About so many bytes of a matrix are packed at a time. Only those are in memory twice."""
 
 
 def anonymous_memory(size: int) -> mmap.mmap:
@@ -74,9 +74,11 @@ class Panels:
         for name, tensor in stored.items():
             if len(tensor.shape) != 2:
                 continue
-            if not native.dspark_step_matrix_bytes(packed_kind(tensor), *tensor.shape):
-                tensor = self._stored[name] = _to_be_expanded(name, tensor)
             matrix_bytes = native.dspark_step_matrix_bytes(packed_kind(tensor), *tensor.shape)
+            if not matrix_bytes and all(tensor.shape):
+                raise ModelConfigError(
+                    f"{name} is stored in GGUF format {tensor.kind}, which is not supported: use a Q8_0 or Q4_K_M file"
+                )
             self._offsets[name] = size
             size += matrix_bytes + -matrix_bytes % _LINE
         self.size = size
@@ -94,15 +96,28 @@ class Panels:
     def matrix(self, name: str, heads: int = 0, narrow: bool = False) -> step_library.Matrix:
         """Pack one matrix. heads: rotary heads, whose rows are put in pairs when they are not. narrow: see `step.h`."""
         tensor = self._stored[name]
-        rows, inputs = tensor.shape
-        kind = packed_kind(tensor)
-        data = tensor.data if kind == tensor.kind else rows_in(tensor, kind)
-        if heads and not tensor.paired:
-            data = data.reshape(heads, 2, rows // heads // 2, -1).transpose(0, 2, 1, 3).reshape(rows, -1)
-        data = np.ascontiguousarray(data)
-        matrix = step_library.Matrix(self.base + self._offsets[name], narrow=narrow, outputs=rows, inputs=inputs)
-        self.native.dspark_step_pack(self.code, matrix, kind, data.ctypes.data, data.shape[1], step_library.threads())
+        (rows, inputs), data, kind = tensor.shape, tensor.data, packed_kind(tensor)
+        # Whole heads and whole panels.
+        unit = math.lcm(head := rows // heads if heads and not tensor.paired else 1, step_library.BLOCK)
+        step = unit * max(1, _PIECE // max(unit * data.shape[1], packed_bytes(kind, (unit, inputs))))
+        matrix = step_library.Matrix(narrow=narrow, inputs=inputs)
+        for first in range(0, rows or 1, step):
+            piece = in_file = data[first : first + step]
+            # What follows a matrix in its file is wanted soon too.
+            mapped_pages.read_ahead(in_file, beyond=2 * _PIECE)
+            if kind != tensor.kind:
+                piece = rows_in(StoredTensor(tensor.kind, piece, (len(piece), inputs)), kind)
+            if head > 1:
+                piece = piece.reshape(-1, 2, head // 2, piece.shape[1]).transpose(0, 2, 1, 3).reshape(piece.shape)
+            matrix.panels, matrix.outputs = self.base + self._offsets[name] + first * matrix.column_bytes, len(piece)
+            self._pack(matrix, kind, np.ascontiguousarray(piece))
+            mapped_pages.release(in_file)
+        matrix.panels, matrix.outputs = self.base + self._offsets[name], rows
         return matrix
+
+    def _pack(self, matrix: step_library.Matrix, kind: int, rows: np.ndarray) -> None:
+        threads = step_library.threads()
+        self.native.dspark_step_pack(self.code, matrix, kind, rows.ctypes.data, rows.shape[1], _grid(kind), threads)
 
     def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
         """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
@@ -114,16 +129,14 @@ class Panels:
         return out[:, : weight.outputs]
 
 
-def _to_be_expanded(name: str, tensor: StoredTensor) -> StoredTensor:
-    """A matrix in a format without code of its own runs in fp32. Raises ModelConfigError where nobody can read it."""
-    check_format(name, tensor)
-    _warn_once(gguf.GGMLQuantizationType(tensor.kind).name)
-    return replace(tensor, packed_kind=int(gguf.GGMLQuantizationType.F32))
-
-
 @cache
-def _warn_once(kind: str) -> None:
-    logger.warning("%s matrices expand to 4 bytes a weight: a Q4_K or Q8_0 file needs less time and memory", kind)
+def _grid(kind: int) -> bytes | None:
+    """The points that the blocks of an IQ format name, as `unpack.h` reads them: by the rank of each magnitude."""
+    reader = getattr(gguf.quants, gguf.GGMLQuantizationType(kind).name, None)
+    if reader is None or reader.grid_hex is None:
+        return None
+    reader.init_grid()
+    return np.searchsorted(reader.grid_map, reader.grid).astype(np.uint8).tobytes()
 
 
 def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:

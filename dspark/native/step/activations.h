@@ -8,17 +8,21 @@
 #include "fetching.h"
 #include "panels.h"
 
-/* NARROW and BOUNDED both have 8 bits. BOUNDED is for weights of 8 bits where sums have 16: see `room_needed`. */
+/* NARROW and BOUNDED both have 8 bits. BOUNDED is for weights of more than 6 bits where sums have 16: see
+ * `room_needed`. */
 enum form { WIDE, NARROW, BOUNDED, FORMS };
 
 INLINE int form_of(int64_t format, int64_t narrow)
 {
 #ifdef UNSIGNED_WEIGHTS
-    if (narrow && format == FORMAT_Q8)
+    if (narrow && (format == FORMAT_Q8 || value_tables[format].largest > centre(FORMAT_Q6K)))
         return BOUNDED;
 #endif
     return (void)format, narrow ? NARROW : WIDE;
 }
+
+/* What is added to the weights that meet this form, where they must lose their sign. */
+INLINE int raise_of(int form) { return form == BOUNDED ? 128 : centre(FORMAT_Q6K); }
 
 /* Up to TILE rows of one block lie together, so that one register addresses them. */
 typedef struct {
@@ -131,15 +135,16 @@ INLINE float room_needed(const float *x)
 #endif
 }
 
-/* Where the sums of half a block begin if its weights were raised to lose their sign: at minus what that adds. */
-INLINE int32_t start_of(float first, float second, int raise)
+/* Where the sums of half a block begin if its weights were raised to lose their sign: at minus what that adds. Q2_K's
+ * minima take the sum of that half from it, in the wide form too. */
+INLINE int32_t start_of(const int form, float first, float second)
 {
-    const int64_t low = (int64_t)first * -raise, high = (int64_t)second * -raise;
+    const int64_t low = (int64_t)first * -raise_of(form), high = (int64_t)second * -raise_of(form);
 #ifdef SHORT_SUMS
-    return (int32_t)((low & 0xffff) + high * 0x10000);
-#else
-    return (int32_t)(low + high);
+    if (form != WIDE)
+        return (int32_t)((low & 0xffff) + high * 0x10000);
 #endif
+    return (int32_t)(low + high);
 }
 
 /* Returns the totals of the codes, see `by_sums`. */
@@ -159,9 +164,8 @@ INLINE void write_sums(const int form, coded *to, int64_t r, float scale, four t
     to->scale[r] = scale;
     to->sum[r] = scale * ((totals[0] + totals[1]) + (totals[2] + totals[3]));
     to->centring[r] = to->sum[r] * -(float)centre(FORMAT_Q40);
-    if (form != WIDE)
-        BOTH
-            to->start[h][r] = start_of(totals[2 * h], totals[2 * h + 1], form == BOUNDED ? 128 : centre(FORMAT_Q6K));
+    BOTH
+        to->start[h][r] = start_of(form, totals[2 * h], totals[2 * h + 1]);
 }
 
 INLINE char *coded_at(const activations *a, int form, int64_t row, int64_t input)

@@ -166,7 +166,7 @@ static void multiply_short(const product *p, const activations *a, range columns
         tile_sums y;
         fetch((const char *)(p->base + column + 16 * COLUMNS), 4 * COLUMNS);
         fetch_to_write(p->y + column + 16 * COLUMNS, COLUMNS / 16, 64);
-        coded_rows(1, FORMAT_Q8, CACHED, panel_at(&m, column), codes, m.inputs / BLOCK, y);
+        coded_rows(1, FORMAT_Q8, CACHED, panel_at(&m, column), codes, m.inputs / BLOCK, y, (ints){0});
         BOTH
             store(p->y + column + h * LANES, load(p->base + column + h * LANES) + y[0][h]);
     }

@@ -8,6 +8,7 @@
  *                           they collect until then in the lane's 16-bit halves, two bytes in each, where a sum may
  *                           wrap around but the two products together must fit. With UNSIGNED_WEIGHTS w has no sign
  *   look_up(table, places)  for each byte of `places` that byte of the table's same 16; 0 for the place 128
+ *   bytes_as_ints(from)     LANES bytes without a sign, one in each lane
  *   first_longs(a, b)       of each 16 bytes, the first 8 of a and of b; `second_longs` has the others
  *   KEEP(v)                 holds a sum in its register: left alone the compiler reorders a block and spills
  *
@@ -37,6 +38,7 @@ typedef int32_t ints __attribute__((vector_size(4 * LANES)));
 typedef uint64_t longs __attribute__((vector_size(4 * LANES)));
 typedef uint16_t shorts __attribute__((vector_size(4 * LANES)));
 typedef int16_t signed_shorts __attribute__((vector_size(4 * LANES)));
+typedef uint8_t octets __attribute__((vector_size(4 * LANES)));
 typedef uint16_t halves __attribute__((vector_size(2 * LANES)));
 
 INLINE floats load(const void *from)

@@ -15,6 +15,10 @@ INLINE floats from_bytes(const void *from)
 {
     return as_floats(vmovl_s16(vget_low_s16(vmovl_s8(vget_low_s8((int8x16_t)repeated(from))))));
 }
+INLINE ints bytes_as_ints(const void *from)
+{
+    return (ints)vmovl_u16(vget_low_u16(vmovl_u8(vget_low_u8((uint8x16_t)repeated(from)))));
+}
 INLINE shorts bytes_as_shorts(const void *from) { return (shorts)vmovl_s8(vld1_s8(from)); }
 INLINE ints first_longs(ints a, ints b) { return (ints)vzip1q_s64((int64x2_t)a, (int64x2_t)b); }
 INLINE ints second_longs(ints a, ints b) { return (ints)vzip2q_s64((int64x2_t)a, (int64x2_t)b); }

@@ -1,6 +1,7 @@
 /* What simd.h asks for, in the compiler's own vectors of four lanes. */
 typedef int8_t bytes __attribute__((vector_size(LANES)));
 
+#define PLAIN_VECTORS
 #define KEEP(v) (void)(v)
 
 INLINE float sum_of(floats v) { return (v[0] + v[2]) + (v[1] + v[3]); }
@@ -17,6 +18,11 @@ INLINE floats from_bytes(const void *from)
     bytes b;
     memcpy(&b, from, sizeof b);
     return __builtin_convertvector(b, floats);
+}
+INLINE ints bytes_as_ints(const void *from)
+{
+    const uint8_t *b = from;
+    return (ints){b[0], b[1], b[2], b[3]};
 }
 INLINE void to_shorts(void *to, ints v)
 {
@@ -51,10 +57,12 @@ INLINE shorts bytes_as_shorts(const void *from)
 INLINE ints first_longs(ints a, ints b) { return (ints){a[0], a[1], b[0], b[1]}; }
 INLINE ints second_longs(ints a, ints b) { return (ints){a[2], a[3], b[2], b[3]}; }
 INLINE floats from_bf16(const void *from) { return (floats)(widened(from) << 16); }
-INLINE ints look_up(ints table, ints places)
+/* Not inlined: it is long, and products have hundreds of them. */
+static __attribute__((noinline)) ints look_up(ints table, ints places)
 {
-    uint8_t values[129] = {0}, found[sizeof places];
+    uint8_t values[129], found[sizeof places];
     memcpy(values, &table, sizeof table);
+    values[128] = 0;
     memcpy(found, &places, sizeof found);
     UNROLLED for (unsigned i = 0; i < sizeof found; i++)
         found[i] = values[found[i]];

@@ -50,6 +50,7 @@ INLINE floats fused(floats a, floats b, floats c) { return X86(fmadd_ps)(a, b, c
 INLINE floats larger(floats a, floats b) { return X86(max_ps)(a, b); }
 INLINE ints larger_ints(ints a, ints b) { return (ints)X86(max_epi32)((whole)a, (whole)b); }
 INLINE floats from_bytes(const void *from) { return as_floats((ints)X86(cvtepi8_epi32)(load_bytes(from))); }
+INLINE ints bytes_as_ints(const void *from) { return (ints)X86(cvtepu8_epi32)(load_bytes(from)); }
 INLINE half_of_whole load_half(const void *from)
 {
     half_of_whole h;

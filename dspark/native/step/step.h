@@ -37,6 +37,20 @@ enum format {
     FORMAT_Q4K, /* 4-bit codes, scales and minima that are themselves scaled over 256 inputs: Q4_K */
     FORMAT_Q5K, /* the same with 5-bit codes: Q5_K */
     FORMAT_Q6K, /* 6-bit codes, a scale per 16 inputs, scaled over 256: Q6_K */
+    FORMAT_Q2K, /* 2-bit codes, a scale and a minimum of 4 bits per 16 inputs, scaled over 256: Q2_K */
+    /* From here on a code is a place in a table of values, see panels.h. */
+    FORMAT_MXFP4, /* 4-bit places, a power of two per block */
+    FORMAT_NVFP4, /* 4-bit places, a scale per 16 inputs */
+    FORMAT_IQ4NL, /* 4-bit places, a scale per block */
+    FORMAT_IQ4XS, /* 4-bit places, a scale per block, scaled over 256 */
+    FORMAT_Q3K,   /* 3-bit places, a scale per 16 inputs, scaled over 256 */
+    FORMAT_TQ,    /* 2-bit places, a scale per block, scaled over 256: TQ1_0, TQ2_0 */
+    /* These lie like one of the above, and have a table of their own. */
+    FORMAT_IQ3S,
+    FORMAT_IQ3XXS,
+    FORMAT_IQ2, /* IQ2_XXS, IQ2_XS, IQ2_S */
+    FORMAT_IQ1M,
+    FORMAT_IQ1S,
     FORMATS
 };
 
