@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable
+from pathlib import Path
 
 from dspark.drafter_kinds import deepseek_v4, draft_model
 from dspark.drafter_kinds.kind import DrafterSpec
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.files import hub
+from dspark.models.files.source import Admit, servable
 from dspark.models.outline import TargetOutline, open_outline
-from dspark.siblings import sibling_of
+from dspark.siblings import Sibling, sibling_of
 from dspark.speculative import SHIPPED, SUFFIX, NoDrafterError, SpeculativeConfig, model_mark
 
 _OTHERWISE = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
@@ -36,13 +38,19 @@ def usual_drafter(
 
     option: how to name another. outline: the target's, where the caller has opened it.
     """
-    return _usual(target_name, option, say, revision, outline)[0]
+    return _usual(target_name, option, say, revision, outline, is_needed=True)[0]
 
 
 def _usual(
-    target_name: str, option: str, say: Callable[[str], None], revision: str | None, outline: TargetOutline | None
+    target_name: str,
+    option: str,
+    say: Callable[[str], None],
+    revision: str | None,
+    outline: TargetOutline | None,
+    *,
+    is_needed: bool,
 ) -> tuple[str, DrafterSpec | None]:
-    """Its name, and its spec where the choice had to read it."""
+    """Its name, and its spec where the choice had to read it. is_needed: the hub is asked though it has refused."""
     if (own := deepseek_v4.inside(target_name, revision)) is not None:
         say(f"drafts come from the DSpark drafter in the target's checkpoint; choose otherwise with {option}")
         return own, None
@@ -55,23 +63,43 @@ def _usual(
             f"no drafter ships for this target, and no small sibling is known: name a small model with its tokens, or "
             f"what `dspark train --target {shlex.quote(target_name)} --output run` makes, with {option}"
         )
-    cost = "in the cache" if hub.is_cached(sibling.name) else f"a download of {sibling.megabytes:,} MB"
-    say(f"drafts come from the target's small sibling {sibling.name} ({cost}); choose otherwise with {option}")
+    cached = cached_name(sibling)
+    name = cached or _on_offer(sibling, is_needed)
+    cost = "in the cache" if cached else f"a download of {sibling.megabytes:,} MB"
+    say(f"drafts come from the target's small sibling {name} ({cost}); choose otherwise with {option}")
     try:
-        spec = draft_model.read(sibling.name, target.config)
+        spec = draft_model.read(name, target.config)
         spec.compatibility(target, tokenizer_hash(target.tokenizer()))
     except ModelConfigError as error:
         raise NoSiblingError(str(error)) from None
-    return sibling.name, spec
+    return name, spec
 
 
-def needs_worker(wanted: SpeculativeConfig, target_name: str) -> bool:
-    """Whether the choice would be a drafter in a worker. Downloads no drafter."""
+def cached_name(sibling: Sibling) -> str | None:
+    return next(filter(hub.is_cached, sibling.names), None)
+
+
+def _on_offer(sibling: Sibling, ask_again: bool) -> str:
+    """The first of its names that the hub gives to this user. Raises NoSiblingError."""
+    reasons = []
+    for name in sibling.names:
+        if Path(name).exists() or not hub.NAME.fullmatch(name):
+            return name
+        if (failure := hub.obstacle(name, ask_again=ask_again)) is None:
+            return name
+        reasons.append(f"{name} cannot be downloaded ({failure})")
+        if failure.cause in ("silence", "limit"):  # the same would hold for the next
+            break
+    raise NoSiblingError(f"the target's small sibling {', and '.join(reasons)}: once it can, run `hf download {name}`")
+
+
+def needs_worker(wanted: SpeculativeConfig, target_name: str, admit: Admit = servable) -> bool:
+    """Whether the choice would be a drafter in a worker. Downloads no drafter, but a target that is a GGUF."""
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted.enabled and not wanted.copies_only
     if deepseek_v4.inside(target_name):
         return True
-    target = open_outline(target_name)
+    target = open_outline(target_name, admit=admit)
     return sibling_of(target.config) is not None or model_mark(target) in SHIPPED
 
 
@@ -92,7 +120,7 @@ def choose(
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted, None
     try:
-        model, spec = _usual(target_name, _OTHERWISE, say, None, outline)
+        model, spec = _usual(target_name, _OTHERWISE, say, None, outline, is_needed=has_workers)
         return wanted.model_copy(update={"model": model}), spec
     except NoSiblingError as error:
         say(f"warning: drafts are copied from each request's own text instead, because {error}")

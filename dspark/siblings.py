@@ -12,11 +12,19 @@ from dspark.models.config import DecoderConfig, TargetSizes
 
 
 class Sibling(NamedTuple):
-    """name: on the hub. megabytes: of its weights. targets: (vocabulary, hidden size, layers) of those it pays for."""
+    """name: on the hub. megabytes: of its weights. targets: (vocabulary, hidden size, layers) of those it pays for.
+
+    mirror: of a gated one, a copy that needs no account, as most GGUFs of its targets need none.
+    """
 
     name: str
     megabytes: int
     targets: tuple[tuple[int, int, int], ...]
+    mirror: str | None = None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return (self.name, self.mirror) if self.mirror else (self.name,)
 
 
 SIBLINGS = (
@@ -28,18 +36,30 @@ SIBLINGS = (
         988,
         ((151936, 2048, 36), (152064, 3584, 28), (152064, 5120, 48), (152064, 5120, 64), (152064, 8192, 80)),
     ),
-    # 4B, 8B, 14B, 32B
-    Sibling("Qwen/Qwen3-0.6B", 1503, ((151936, 2560, 36), (151936, 4096, 36), (151936, 5120, 40), (151936, 5120, 64))),
+    # 4B, 8B, 14B, 32B, 235B-A22B
+    Sibling(
+        "Qwen/Qwen3-0.6B",
+        1503,
+        ((151936, 2560, 36), (151936, 4096, 36), (151936, 5120, 40), (151936, 5120, 64), (151936, 4096, 94)),
+    ),
     # 8B, 70B, 405B
-    Sibling("meta-llama/Llama-3.2-1B-Instruct", 2472, ((128256, 4096, 32), (128256, 8192, 80), (128256, 16384, 126))),
+    Sibling(
+        "meta-llama/Llama-3.2-1B-Instruct",
+        2472,
+        ((128256, 4096, 32), (128256, 8192, 80), (128256, 16384, 126)),
+        "unsloth/Llama-3.2-1B-Instruct",
+    ),
     # 4B; a GGUF leaves out the ids that pad the vocabulary
-    Sibling("google/gemma-3-270m-it", 536, ((262208, 2560, 34), (262144, 2560, 34))),
+    Sibling("google/gemma-3-270m-it", 536, ((262208, 2560, 34), (262144, 2560, 34)), "unsloth/gemma-3-270m-it"),
     # 12B, 27B
     Sibling(
-        "google/gemma-3-1b-it", 2000, ((262208, 3840, 48), (262144, 3840, 48), (262208, 5376, 62), (262144, 5376, 62))
+        "google/gemma-3-1b-it",
+        2000,
+        ((262208, 3840, 48), (262144, 3840, 48), (262208, 5376, 62), (262144, 5376, 62)),
+        "unsloth/gemma-3-1b-it",
     ),
 )
-"""Each has at most a sixth of its targets' weights: at a third, 135M for 360M, chat gains nothing."""
+"""Each has at most a sixth of its targets' active weights: at a third, 135M for 360M, chat gains nothing."""
 
 
 def sibling_of(target: DecoderConfig | TargetSizes) -> Sibling | None:

@@ -53,7 +53,7 @@ _INSTEAD = {
     "--revision": "fetch it with `hf download ORG/NAME --revision REVISION --local-dir DIR`, and give --target DIR",
     "--download-dir": "downloads go where the variable HF_HUB_CACHE or HF_HOME says",
     "--hf-token -hft": "run `hf auth login`, or set the variable HF_TOKEN",
-    "-hff --hf-file": "name a repository's GGUF by its ending, as in --target ORG/NAME:Q8_0",
+    "-hff --hf-file": "name a repository's GGUF by its tag or its name, as in --target ORG/NAME:Q8_0",
     "--max-num-batched-tokens --enable-chunked-prefill --chunked-prefill-size -b --batch-size -ub --ubatch-size "
     "-cb --cont-batching": "requests are always batched and prompts computed in chunks; --slots bounds the batch",
     "--block-size": "the cache has a slot for each request and no blocks; --kv-cache-tokens bounds all slots together",

@@ -120,7 +120,7 @@ def follow_spark(place: Place, machine: Machine, secret_file: Path | None) -> No
     machine = roles.prepare(place.share_of(machine))
     from dspark_spark.ranks import group_target
 
-    engine = roles.open_engine(machine, place.size)
+    engine = roles.open_engine(machine, place)
     with _spark_process(place, machine, engine, secret_file).joined() as group:
         group_target.follow(group, engine.source.config, place.options.tp_sampler, engine.load)
 

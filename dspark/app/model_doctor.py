@@ -11,7 +11,7 @@ from dspark.models.drafters import phrases
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
-from dspark.models.files import cache_digests, hub, safetensors_file
+from dspark.models.files import cache_digests, hub, hub_cache, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.source import EMBEDDED, open_target
@@ -28,7 +28,7 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
     """`facts` has a verdict for each file. Nothing is downloaded. Raises UserError for a model that is not here."""
     path = embedded_gguf() if model == EMBEDDED else Path(model).expanduser()
     is_cached = not path.exists()
-    if is_cached and not (hub.NAME.fullmatch(model) and (path := hub.cached_snapshot(model.partition(":")[0]) or path)):
+    if is_cached and not (hub.NAME.fullmatch(model) and (path := _in_cache(model) or path)):
         raise UserError(f"{model}: it is not a file, a directory or ORG/NAME")
     if not path.exists():
         raise UserError(
@@ -53,6 +53,11 @@ def examine(model: str, device: str = "cpu", engine: str = AUTO) -> Report:
     if report.usable:
         _ask_engines(report, path, engine_options(device, engine))
     return report
+
+
+def _in_cache(model: str) -> Path | None:
+    repository, _, tag = model.partition(":")
+    return hub_cache.cached_gguf(repository, tag) or hub_cache.cached_snapshot(repository)
 
 
 def _ask_engines(report: Report, path: Path, options: Options) -> None:

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.app.placement import Place
+    from dspark.models.files.source import Admit
     from dspark.pair import Pair
     from dspark.speculative import ResolvedDrafter
     from dspark_proto.transports import Security, TlsFiles
@@ -115,23 +116,46 @@ def check_device(device: str) -> None:
         raise UserError(f"--device {device}: {reason}: use --device cpu, or a torch build that has it") from None
 
 
-def open_engine(machine: Machine, ranks: int = 1) -> ModelEngine:
+def admission(machine: Machine, place: Place | None = None) -> Admit:
+    """What the target of a prepared machine must pass before it is downloaded."""
+    from dspark.admission import for_verifier
+
+    def memory() -> float:
+        from dspark import context_length
+
+        check_device(machine.device)
+        memories = place.memories(machine.device) if place else 1
+        return context_length.free_memory(machine.device, steady=True) * memories
+
+    return for_verifier(_verifier_options(machine, place), memory)
+
+
+def _verifier_options(machine: Machine, place: Place | None) -> Options:
+    return binding.fill(Options, machine, ranks=place.size if place else 1, role="verifier")
+
+
+def open_engine(machine: Machine, place: Place | None = None) -> ModelEngine:
     """Open the target of a prepared machine, and choose its engine. May download; raises UserError."""
     from dspark.models.files.source import open_target
 
-    source = open_target(machine.target, machine.digest_whole_files)
-    return register.choose(source, binding.fill(Options, machine, ranks=ranks, role="verifier"))
+    source = open_target(machine.target, machine.digest_whole_files, admission(machine, place))
+    return register.choose(source, _verifier_options(machine, place))
 
 
 def open_pair(
-    machine: Machine, speculative: str, log: Callable[[str], None] = say, *, ranks: int = 1, has_workers: bool = False
+    machine: Machine,
+    speculative: str,
+    log: Callable[[str], None] = say,
+    *,
+    place: Place | None = None,
+    has_workers: bool = False,
 ) -> Pair:
     """`open_engine`, and the drafter that a --speculative-config names or leaves open."""
     from dspark.pair import find_pair
     from dspark.speculative import parse
 
     wanted = parse(speculative)
-    return find_pair(machine.target, open_engine(machine, ranks), wanted, log, has_workers=has_workers)
+    return find_pair(machine.target, open_engine(machine, place), wanted, log, has_workers=has_workers)
 
 
 def with_context(machine: Machine, pair: Pair, place: Place | None = None, workers: int = 0) -> Machine:
@@ -220,6 +244,11 @@ def read_sampling_defaults(target: str, generation_config: str, override: str) -
 
     typed, config = typed_defaults(override), recommended(generation_config, target)
     return defaults.read_defaults({**config, **typed}, f"--generation-config {generation_config}")
+
+
+def check_sampling_options(generation_config: str, override: str) -> None:
+    """As far as that needs no target, whose download takes long. Raises UserError."""
+    read_sampling_defaults("", "vllm" if generation_config == "auto" else generation_config, override)
 
 
 def sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:

@@ -300,8 +300,8 @@ class Http:
     generation_config: Annotated[
         str,
         Option(
-            help="Where sampling defaults come from: 'auto' (the target's generation_config.json), 'vllm' (no file), "
-            "or a folder that holds such a file."
+            help="Where sampling defaults come from: 'auto' (the target's generation_config.json or GGUF), "
+            "'vllm' (no file), or a folder that holds a generation_config.json."
         ),
     ] = "auto"
     override_generation_config: Annotated[

@@ -21,7 +21,7 @@ from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafters.drafter_layouts import LAYOUTS
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.files.model_files import described
+from dspark.models.files.model_files import OnlyGgufError, described
 from dspark.models.files.source import EMBEDDED, open_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.outline import TargetOutline
@@ -94,8 +94,8 @@ def claims(where: str) -> bool:
         return True
     try:
         raw = described(where)
-    except ModelConfigError:
-        return False
+    except ModelConfigError as error:
+        return isinstance(error, OnlyGgufError)
     # A model of a known family is claimed even where every engine refuses it, so that `read` gives their reasons.
     for check in (families.of_directory, register.check_config):
         with suppress(ModelConfigError):

@@ -22,7 +22,7 @@ from dspark.models.engines.register import read_tokenizer
 from dspark.models.files import safetensors_file
 from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
 from dspark.models.files.safetensors_file import RawTensor
-from dspark.models.files.source import EMBEDDED, GgufSource, open_target
+from dspark.models.files.source import EMBEDDED, Admit, GgufSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE
@@ -178,11 +178,16 @@ def _find(name: str, places: Mapping[str, str]) -> str | None:
     return name if name in places else min(filter(pattern.fullmatch, places), default=None)
 
 
-def open_outline(where: str, digest_whole_files: bool = False, revision: str | None = None) -> TargetOutline:
-    """Takes the names that `open_target` takes. revision: of a model on the hub. Raises ModelConfigError."""
+def open_outline(
+    where: str, digest_whole_files: bool = False, revision: str | None = None, admit: Admit = read_tokenizer
+) -> TargetOutline:
+    """Takes the names that `open_target` takes. Raises ModelConfigError.
+
+    revision: of a model on the hub. admit: is asked about a GGUF, which is downloaded whole.
+    """
     files = None if where == EMBEDDED else find_files(where, revision)
     if files is None:
-        source = open_target(where, digest_whole_files)
+        source = open_target(where, digest_whole_files, admit)
         assert isinstance(source, GgufSource)
         return SourceOutline(source, source.file.sizes())
     return DirectoryOutline(files.repository or files.directory.resolve().name.lower(), files, digest_whole_files)

@@ -3,11 +3,9 @@
 import json
 import logging
 from collections import Counter
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
-import huggingface_hub
 import numpy as np
 import pytest
 import torch
@@ -244,35 +242,20 @@ def test_experts_stay_in_fp4_on_a_gpu_and_two_ranks_halve_them():
 
 
 class CountingHub(Hub):
-    """Sends parts of files too, and counts the bytes of each."""
+    """Counts the bytes that it sends of each shard."""
 
     def do_GET(self):
-        name = self.path.rpartition("/")[2]
-        if "Range" in self.headers:
-            data = self.server.files[name]
-            first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
-            body = data[first : last + 1]
-            self.send_response(206)
-            self.send_header("Content-Range", f"bytes {first}-{first + len(body) - 1}/{len(data)}")
-            self.end_headers()
-        else:
-            body = self.do_HEAD()
-        if name.endswith(".safetensors"):
-            (self.server.parts if "Range" in self.headers else self.server.wholes)[name] += len(body)
+        body = self.do_HEAD()
+        if self.name.endswith(".safetensors"):
+            (self.server.parts if self.is_part else self.server.wholes)[self.name] += len(body)
             self.server.on_weights()
         self.wfile.write(body)
 
 
 @pytest.fixture
-def served(hub, model, tmp_path, monkeypatch):  # noqa: F811
+def served(hub, model):  # noqa: F811
     hub.RequestHandlerClass, hub.parts, hub.wholes, hub.on_weights = CountingHub, Counter(), Counter(), lambda: None
     hub.files = {file.name: file.read_bytes() for file in model.iterdir()}
-    endpoint = f"http://127.0.0.1:{hub.server_port}"
-    monkeypatch.setattr(huggingface_hub, "hf_hub_url", partial(huggingface_hub.hf_hub_url, endpoint=endpoint))
-    monkeypatch.setattr(
-        huggingface_hub, "hf_hub_download", huggingface_hub.HfApi(endpoint, token=False).hf_hub_download
-    )
-    monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
     return hub
 
 
@@ -299,7 +282,7 @@ def test_a_verifier_reads_only_the_ends_of_the_shards(served, model):
 
 def test_the_drafter_comes_from_the_revision_that_vllm_serves(served, model):
     assert plugins_hello("org/Tiny", revision=COMMIT) == hello(model).compatibility
-    assert not [path for path in served.asked if "main" in path or path.endswith("org/Tiny")]
+    assert not [path for path in served.asked if "main" in path or "org/Tiny?" in path]
 
 
 def test_what_cannot_work_is_refused_before_any_shard_comes(served):

@@ -1,7 +1,14 @@
 """GGUF files as llama.cpp's converter writes them; the tensors' names come from the `gguf` library's own table."""
 
+from collections.abc import Callable
+from pathlib import Path
+
 import gguf
 import torch
+
+from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights
+from dspark.models.config import DecoderConfig
+from dspark.models.families import from_hf
 
 
 def interleave(weight, heads):
@@ -16,6 +23,38 @@ def finish(writer):
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
     writer.close()
+
+
+def write_gguf(
+    path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda writer: None, **split: int
+) -> DecoderConfig:
+    """The tiny Llama of `dspark.lab.proof.tiny_pair` as an fp32 GGUF."""
+    config = from_hf(hf_config())
+    writer = gguf.GGUFWriter(str(path), "llama", **split)
+    writer.add_context_length(config.max_context)
+    writer.add_embedding_length(config.hidden_size)
+    writer.add_block_count(config.layers)
+    writer.add_feed_forward_length(config.intermediate_size)
+    writer.add_head_count(config.heads)
+    writer.add_head_count_kv(config.kv_heads)
+    writer.add_layer_norm_rms_eps(config.rms_eps)
+    writer.add_rope_freq_base(config.rope_theta)
+    writer.add_rope_dimension_count(config.head_dim)
+    vocabulary = sorted(byte_tokenizer(config.vocab_size).get_vocab(with_added_tokens=True).items(), key=lambda v: v[1])
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre("gpt-2")
+    writer.add_token_list([*(token for token, _ in vocabulary[:-1]), "ab"])
+    writer.add_token_types([1] * 256 + [3] * (config.vocab_size - 257) + [1])
+    writer.add_token_merges(["a b"])
+    writer.add_bos_token_id(256)
+    writer.add_eos_token_id(257)
+    for name, value in target_weights(config).items():
+        if name.endswith(("q_proj.weight", "k_proj.weight")):
+            value = interleave(value, config.heads if "q_proj" in name else config.kv_heads)
+        writer.add_tensor(gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, 4).get_name(name, [".weight"]), value.numpy())
+    extra(writer)
+    finish(writer)
+    return config
 
 
 def convert(model, path, architecture, metadata):

@@ -1,11 +1,11 @@
-"""A model hub on loopback."""
+"""A model hub on loopback. Every repository has the same files."""
 
 import hashlib
 import json
 import socket
 import threading
-from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import unquote
 
 import huggingface_hub
 import pytest
@@ -15,35 +15,57 @@ from dspark.lab.proof.tiny_pair import write_target
 COMMIT = "c" * 40
 
 
+def digest_of(content):
+    return hashlib.sha1(b"blob %d\0" % len(content) + content).hexdigest()
+
+
 class Hub(BaseHTTPRequestHandler):
+    """What a test sets on the server:
+
+    status: of every reply. answer(request): a status and headers in place of the usual reply, or None. sizes: of files
+    that go on with zeros. send(request, name, content): writes a file that is downloaded, not read by a range.
+    """
+
     def do_GET(self):
-        self.wfile.write(self.do_HEAD())
+        body = self.do_HEAD()
+        if self.name and self.status < 300 and not self.is_part:
+            self.server.downloads.append(self.name)
+            self.server.send(self, self.name, body)
+        else:
+            self.wfile.write(body)
 
     def do_HEAD(self):
-        self.server.asked.append(self.path)
-        files = self.server.files
-        listing = [
-            {"type": "file", "path": n, "rfilename": n, "size": len(files[n])}
-            | dict.fromkeys(("oid", "blobId"), self.etag(files[n]))
-            for n in files
-        ]
-        if "/resolve/" in self.path:
-            body = files[self.path.rpartition("/")[2]]
-        else:
-            info = {"id": "org/Tiny", "sha": COMMIT, "siblings": listing}
-            if "blobs=" in self.path:
-                self.server.edit_listing(info)
-            body = json.dumps(listing if "/tree/" in self.path else info).encode()
-        status, code = self.server.status
-        self.send_response(status)
-        headers = {"X-Repo-Commit": COMMIT, "ETag": self.etag(body), "Content-Length": len(body), "X-Error-Code": code}
-        for name, value in headers.items():
+        server = self.server
+        server.asked.append(self.path)
+        self.name = unquote(self.path.partition("/resolve/")[2].partition("/")[2])
+        self.is_part = server.has_ranges and not self.headers.get("Range", "-").endswith("-")
+        self.status, code = server.status
+        self.status, headers = server.answer(self) or (self.status, {"X-Error-Code": code})
+        if self.name and self.name not in server.files:
+            self.status, headers = 404, {"X-Error-Code": "EntryNotFound"}
+        body = b"" if self.status != 200 else self.file(headers) if self.name else self.listing()
+        self.send_response(self.status)
+        for name, value in (headers | {"X-Repo-Commit": server.commit, "Content-Length": len(body)}).items():
             self.send_header(name, str(value))
         self.end_headers()
         return body
 
-    def etag(self, body):
-        return hashlib.sha1(b"blob %d\0" % len(body) + body).hexdigest()
+    def file(self, headers):
+        content = self.server.files[self.name]
+        headers["ETag"], size = digest_of(content), self.server.sizes.get(self.name, len(content))
+        if not (self.server.has_ranges and "Range" in self.headers):
+            return content
+        first, _, last = self.headers["Range"].removeprefix("bytes=").partition("-")
+        first, end = int(first), min(size, int(last or size) + 1)
+        self.status, headers["Content-Range"] = 206, f"bytes {first}-{end - 1}/{size}"
+        return content[first:end].ljust(end - first, b"\0")
+
+    def listing(self):
+        sizes = {name: len(content) for name, content in self.server.files.items()} | self.server.sizes
+        files = [{"rfilename": n, "size": sizes[n], "blobId": digest_of(c)} for n, c in self.server.files.items()]
+        info = {"id": "org/Tiny", "sha": self.server.commit, "siblings": files}
+        self.server.edit_listing(info)
+        return json.dumps(info).encode()
 
     def log_message(self, *_):
         pass
@@ -53,11 +75,10 @@ class Hub(BaseHTTPRequestHandler):
 def hub(tmp_path, monkeypatch):
     server = ThreadingHTTPServer(("127.0.0.1", 0), Hub)
     server.files = {file.name: file.read_bytes() for file in write_target(tmp_path / "original").iterdir()}
-    server.asked, server.status, server.edit_listing = [], (200, ""), lambda info: None
-    client = huggingface_hub.HfApi(f"http://127.0.0.1:{server.server_port}", token=False)
-    monkeypatch.setattr(huggingface_hub, "hf_hub_url", partial(huggingface_hub.hf_hub_url, endpoint=client.endpoint))
-    for call in ("model_info", "snapshot_download", "hf_hub_download"):
-        monkeypatch.setattr(huggingface_hub, call, getattr(client, call))
+    server.asked, server.downloads, server.sizes, server.commit, server.has_ranges = [], [], {}, COMMIT, True
+    server.status, server.edit_listing, server.answer = (200, ""), lambda info: None, lambda request: None
+    server.send = lambda request, name, content: request.wfile.write(content)
+    server.endpoint, server.cache = f"http://127.0.0.1:{server.server_port}", tmp_path / "cache"
 
     def only_this_hub(address, *rest, connect=socket.create_connection, **options):
         if address != server.server_address:
@@ -66,8 +87,22 @@ def hub(tmp_path, monkeypatch):
 
     huggingface_hub.close_session()
     monkeypatch.setattr(socket, "create_connection", only_this_hub)
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(tmp_path / "cache"))
-    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
+    settings = {
+        "HF_HUB_CACHE": str(server.cache),
+        "HF_ASSETS_CACHE": str(tmp_path / "assets"),
+        "HF_TOKEN_PATH": str(tmp_path / "token"),
+        "HF_HUB_DISABLE_TELEMETRY": "1",
+        "HF_HUB_OFFLINE": "",
+    }
+    for name, value in settings.items():
+        monkeypatch.setattr(huggingface_hub.constants, name, value)
+        monkeypatch.setenv(name, value)  # for the process of a download
+    monkeypatch.setenv("HF_ENDPOINT", server.endpoint)
+    monkeypatch.setenv("HF_XET_CACHE", str(tmp_path / "xet"))
+    monkeypatch.delenv("HF_TOKEN", raising=False)
+    monkeypatch.setattr(huggingface_hub.constants, "ENDPOINT", server.endpoint)
+    template = server.endpoint + "/{repo_id}/resolve/{revision}/{filename}"
+    monkeypatch.setattr(huggingface_hub.constants, "HUGGINGFACE_CO_URL_TEMPLATE", template)
     threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
     yield server
     server.shutdown()

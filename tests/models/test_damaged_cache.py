@@ -1,4 +1,4 @@
-"""Downloads that break, and a cache that is damaged, full or read-only; the hub is the one on loopback."""
+"""A cache that is damaged, full or read-only; the hub is the one on loopback."""
 
 import errno
 import json
@@ -14,103 +14,40 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.models.config import ModelConfigError
-from dspark.models.files import download
 from dspark.models.files.source import open_target
 from dspark.models.outline import open_outline
 from dspark.models.serving import load_for_serving
-from tests.models.local_hub import Hub
 
 WEIGHTS = "model.safetensors"
 DAMAGES = {"cut": lambda data: data[: len(data) // 2], "zeroed": lambda data: data[:-9000].ljust(len(data), b"\0")}
 
 
-class Ranges(Hub):
-    """Sends at most `server.most` bytes of the weights at a time."""
-
-    def do_GET(self):
-        if not self.path.endswith(WEIGHTS):
-            return super().do_GET()
-        first = int(self.headers.get("Range", "=0-").partition("=")[2].rstrip("-"))
-        self.server.starts.append(first)
-        rest = self.server.weights[first:]
-        self.send_response(206 if first else 200)
-        self.send_header("Content-Length", str(len(rest)))
-        self.end_headers()
-        return self.wfile.write(rest[: self.server.most])
-
-
-@pytest.fixture
-def served(hub, monkeypatch):
-    hub.RequestHandlerClass, hub.starts, hub.most, hub.weights = Ranges, [], None, hub.files[WEIGHTS]
-    monkeypatch.setattr(download, "RETRY_S", 0)
-    return hub
-
-
-def test_ctrl_c_keeps_what_has_come_and_a_cut_connection_goes_on(served, monkeypatch, tmp_path):
-    served.most = len(served.weights) // 3 + 1
-
-    def interrupt(seconds):
-        if served.starts:
-            raise KeyboardInterrupt
-
-    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-        patch.setattr(download, "time", SimpleNamespace(sleep=interrupt))
-        open_target("org/Tiny")
-    assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == served.weights
-    assert served.starts == [0, served.most, 2 * served.most]
-    assert not list(tmp_path.rglob("*.incomplete"))
-
-
-def test_a_mirror_that_tells_no_digests_is_left_to_the_client(hub, monkeypatch):
-    monkeypatch.setattr(download, "_LARGEST_IN_GIT", 100_000)
-    assert download.listing("org/Tiny").files[WEIGHTS].digest == ""
-    assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == hub.files[WEIGHTS]
-
-
-@pytest.mark.parametrize("size", [0, 5])
-def test_the_bar_counts_bytes_only_where_the_hub_tells_sizes(served, monkeypatch, capsys, size):
-    monkeypatch.setenv("TTY_COMPATIBLE", "1")
-    monkeypatch.setenv("FORCE_COLOR", "1")
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr(download, "_bring", lambda *_: None)
-    listed = download.Listing("org/Tiny", "commit", {WEIGHTS: download.HubFile(WEIGHTS, size, "")})
-    download.fetch(listed, [WEIGHTS])
-    shown = capsys.readouterr().err
-    assert ("bytes" in shown, "0:00:" in shown) == (bool(size), not size)
-
-
-def test_wrong_bytes_never_enter_the_cache(served):
-    served.weights = bytes(len(served.weights))
-    with pytest.raises(ModelConfigError, match="wrong digest"):
-        open_target("org/Tiny")
-
-
 @pytest.mark.parametrize("damage", DAMAGES)
 @pytest.mark.parametrize("name", [WEIGHTS, "tokenizer.json", "config.json"])
-def test_a_damaged_file_is_fetched_again_or_named_with_the_command(served, name, damage):
+def test_a_damaged_file_is_fetched_again_or_named_with_the_command(hub, name, damage):
     file = open_target("org/Tiny").path / name
-    file.write_bytes(DAMAGES[damage](served.files[name]))
+    file.write_bytes(DAMAGES[damage](hub.files[name]))
     os.utime(file, (1, 1))  # the clock of file times is coarse
-    served.status = (403, "")
+    hub.status = (403, "")
     with pytest.raises(ModelConfigError, match=f"{name} is damaged.*hf download org/Tiny {name} --force-download"):
         open_target("org/Tiny")
-    served.status = (200, "")
+    hub.status = (200, "")
     (open_outline if damage == "cut" else open_target)("org/Tiny").identity()
-    assert file.read_bytes() == served.files[name]
+    assert file.read_bytes() == hub.files[name]
 
 
-def test_a_missing_tokenizer_config_is_fetched_and_asked_for_once(served):
+def test_a_missing_tokenizer_config_is_fetched_and_asked_for_once(hub):
     file = open_target("org/Tiny").path / "tokenizer_config.json"
     file.unlink()
     assert open_target("org/Tiny").tokenizer().has_chat_template
     file.unlink()
-    del served.files[file.name]
+    del hub.files[file.name]
     open_target("org/Tiny")
-    served.asked.clear()
-    assert (open_target("org/Tiny").tokenizer().has_chat_template, served.asked) == (False, [])
+    hub.asked.clear()
+    assert (open_target("org/Tiny").tokenizer().has_chat_template, hub.asked) == (False, [])
 
 
-def test_a_full_or_read_only_cache_is_not_blamed_on_the_network(served, monkeypatch):
+def test_a_full_or_read_only_cache_is_not_blamed_on_the_network(hub, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=0))
     with pytest.raises(ModelConfigError, match=r"the cache \S+ is full .*HF_HUB_CACHE"):
         open_target("org/Tiny")
@@ -123,15 +60,15 @@ def test_a_full_or_read_only_cache_is_not_blamed_on_the_network(served, monkeypa
         open_target("org/Tiny")
 
 
-def test_doctor_finds_damage_that_kept_size_and_time(served):
+def test_doctor_finds_damage_that_kept_size_and_time(hub):
     file = open_target("org/Tiny").path / WEIGHTS
     assert CliRunner().invoke(app, ["doctor", "org/Tiny"]).exit_code == 0
     before = file.stat()
-    file.write_bytes(DAMAGES["zeroed"](served.weights))
+    file.write_bytes(DAMAGES["zeroed"](hub.files[WEIGHTS]))
     os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))
     result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
     assert (result.exit_code, f"{WEIGHTS}: its digest is not the hub's" in result.output) == (1, True)
-    assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == served.weights
+    assert (open_target("org/Tiny").path / WEIGHTS).read_bytes() == hub.files[WEIGHTS]
 
 
 def test_a_directory_of_ones_own(tiny_pair, tmp_path):
@@ -146,37 +83,19 @@ def test_a_directory_of_ones_own(tiny_pair, tmp_path):
         open_target(str(folder)).tokenizer()
 
 
-def test_a_config_that_was_edited_in_the_cache_is_kept(served):
+def test_a_config_that_was_edited_in_the_cache_is_kept(hub):
     file = open_target("org/Tiny").path / "config.json"
     file.write_text(json.dumps(json.loads(file.read_text()) | {"max_position_embeddings": 777}))
     os.utime(file, (1, 1))
-    served.asked.clear()
-    assert (open_target("org/Tiny").config.max_context, served.asked) == (777, [])
+    hub.asked.clear()
+    assert (open_target("org/Tiny").config.max_context, hub.asked) == (777, [])
     result = CliRunner().invoke(app, ["doctor", "org/Tiny"])
     assert (result.exit_code, "counts as edited" in result.output) == (1, True)
     assert open_target("org/Tiny").config.max_context == 777
 
 
-@pytest.mark.parametrize("has_links", [True, False])
-def test_a_process_that_waited_for_the_lock_takes_what_the_other_brought(served, monkeypatch, has_links):
-    listed = download.listing("org/Tiny")
-
-    def wait_for_the_other(*_):
-        monkeypatch.setattr(download.fcntl, "flock", lambda *_: None)
-        download.fetch(listed, [WEIGHTS])
-
-    def refuse(*_):
-        raise OSError(errno.EPERM, "Operation not permitted")
-
-    monkeypatch.setattr(download.fcntl, "flock", wait_for_the_other)
-    if not has_links:
-        monkeypatch.setattr(Path, "symlink_to", refuse)
-    assert (download.fetch(listed, [WEIGHTS]) / WEIGHTS).read_bytes() == served.weights
-    assert served.starts == [0]
-
-
-def test_a_chat_template_that_was_edited_in_the_cache_is_never_lost(served, capsys):
-    served.files["chat_template.jinja"] = original = b"{% for m in messages %}{{ m.content }}{% endfor %}"
+def test_a_chat_template_that_was_edited_in_the_cache_is_never_lost(hub, capsys):
+    hub.files["chat_template.jinja"] = original = b"{% for m in messages %}{{ m.content }}{% endfor %}"
     file = open_target("org/Tiny").path / "chat_template.jinja"
 
     def template_after(edit):

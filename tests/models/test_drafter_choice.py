@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import socket
 
 import pytest
 
@@ -120,6 +121,57 @@ def test_a_sibling_that_cannot_be_had_is_a_warning_and_copies_take_over(tiny_pai
     config, said = chosen(tiny_pair.target)
     assert (config.method, config.model) == ("suffix", None)
     assert said[-1].startswith("warning: drafts are copied")
+
+
+@pytest.fixture
+def gated(hub, monkeypatch):
+    """The sibling is for those who have logged in, and its mirror for all."""
+    monkeypatch.setattr(siblings, "SIBLINGS", (siblings.Sibling("maker/Small", 1, ((288, 64, 4),), "open/Small"),))
+    hub.closed = ["/maker/"]
+
+    def answer(request):
+        is_closed = request.path.startswith(tuple(hub.closed)) and "Authorization" not in request.headers
+        return (401, {"X-Error-Code": "GatedRepo"}) if is_closed else None
+
+    hub.answer = answer
+    return hub
+
+
+def test_a_gated_sibling_gives_way_to_its_mirror(tiny_pair, gated):
+    assert drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter") == "open/Small"
+    gated.asked.clear()
+    config, (line,) = chosen(tiny_pair.target)
+    assert (config.model, "open/Small (in the cache)" in line, gated.asked) == ("open/Small", True, [])
+
+
+@pytest.mark.parametrize("change", ["a login", "a day", "a worker"])
+def test_a_refusal_is_remembered_until(tiny_pair, gated, monkeypatch, change):
+    gated.closed.append("/open/")
+    config, (line,) = chosen(tiny_pair.target)
+    assert (config.method, "it is gated" in line, "hf download" in line) == ("suffix", True, True)
+    gated.asked, gated.closed = [], []
+    assert (chosen(tiny_pair.target)[0].method, gated.asked) == ("suffix", [])
+    if change == "a login":
+        monkeypatch.setenv("HF_TOKEN", "made up")
+    elif change == "a day":
+        monkeypatch.setattr("dspark.models.files.hub.REMEMBERED_S", 0)
+    config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), print, has_workers=change == "a worker")
+    assert config.model == "maker/Small"
+
+
+def test_a_silent_hub_is_waited_for_once(tiny_pair, gated, monkeypatch):
+    monkeypatch.setattr("dspark.models.files.hub_api.TIMEOUT_S", 0.01)
+    waited = []
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setattr(socket, "create_connection", lambda *_, **__: waited.append(1) or connected(silent))
+        assert [chosen(tiny_pair.target)[0].method for _ in range(2)] == ["suffix"] * 2
+    assert waited == [1]
+
+
+def connected(server):
+    client = socket.socket()
+    client.connect(server.getsockname())
+    return client
 
 
 def test_without_a_sibling_copies_draft(tiny_pair):

@@ -2,15 +2,15 @@
 
 import hashlib
 import json
-from pathlib import Path
 
 import pytest
 
 from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
-from dspark.models.files import cache_digests, download
+from dspark.models.files import cache_digests, hub_api
 from dspark.models.files.generation_config import generation_config
-from dspark.models.files.hub import cached_snapshot, locate_drafter
+from dspark.models.files.hub import locate, locate_drafter
+from dspark.models.files.hub_cache import cached_snapshot
 from dspark.models.files.source import open_target
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
 from dspark.models.outline import open_outline
@@ -62,29 +62,6 @@ def test_an_unknown_family_is_refused_before_its_weights_come(hub):
     assert not any("safetensors" in path for path in hub.asked)
 
 
-def test_one_gguf_of_several(hub):
-    hub.files = {"tiny-bf16.gguf": b"a", "tiny-f16.gguf": b"b", "mmproj-f16.gguf": b"c"}
-    assert open_target("org/Tiny:F16").path.read_bytes() == b"b"
-    with pytest.raises(ModelConfigError, match="as in org/Tiny:tiny-bf16"):
-        open_target("org/Tiny")
-    hub.status = (403, "")
-    assert open_target("org/Tiny:tiny-f16.gguf").path.read_bytes() == b"b"
-
-
-@pytest.mark.parametrize("tag", ["Q8_0", "tiny-Q8_0", "tiny-Q8_0-00001-of-00002", "tiny-Q8_0-00002-of-00002.gguf"])
-def test_all_parts_of_a_split_gguf_are_downloaded(hub, tag):
-    parts = {f"tiny-Q8_0-0000{n}-of-00002.gguf": bytes([n]) for n in (1, 2)}
-    hub.files = parts | {"tiny-f16.gguf": b"b"}
-    with pytest.raises(ModelConfigError, match=r"as in org/Tiny:tiny-Q8_0; it has tiny-Q8_0\.gguf, tiny-f16"):
-        open_target("org/Tiny")
-    folder = open_target(f"org/Tiny:{tag}").path.parent
-    (folder / max(parts)).unlink()  # an interrupted download
-    open_target("org/Tiny:Q8_0")
-    assert {file.name: file.read_bytes() for file in folder.iterdir()} == parts
-    hub.asked.clear()
-    assert (open_target(f"org/Tiny:{tag}").path.name, hub.asked) == (min(parts), [])
-
-
 @pytest.mark.parametrize(
     ("status", "remedy"),
     [((404, "RepoNotFound"), "check the name"), ((403, "GatedRepo"), "accept"), ((403, ""), "hf download org/Tiny ")],
@@ -126,12 +103,6 @@ def test_a_repository_with_both_layouts_gives_the_shards(hub):
         "1.safetensors",
         "2.safetensors",
     ]
-
-
-def test_a_gguf_is_offered_beside_the_config_and_index_of_its_original(hub):
-    hub.files = {"config.json": hub.files["config.json"], INDEX: INDEX_OF_TWO, "tiny-f16.gguf": b"b"}
-    with pytest.raises(ModelConfigError, match="name one file or its ending, as in org/Tiny:tiny-f16"):
-        open_target("org/Tiny")
 
 
 def test_weights_that_another_tool_has_put_into_the_snapshot_do_not_count(hub):
@@ -181,7 +152,7 @@ def test_a_listing_without_commit_or_files_is_named_as_the_cause(hub, field):
 
 def test_an_empty_reference_names_no_snapshot(hub):
     snapshot = open_target("org/Tiny").path
-    (download.folder_of("org/Tiny") / "refs" / "main").write_text("")
+    (hub_api.folder_of("org/Tiny") / "refs" / "main").write_text("")
     assert cached_snapshot("org/Tiny") is None
     assert open_target("org/Tiny").path == snapshot
 
@@ -199,16 +170,6 @@ def test_a_rank_that_has_opened_reference_or_note_reads_them_whole(hub):
     assert list(reference.parent.iterdir()) == [reference]
 
 
-def test_a_file_never_vanishes_while_its_link_is_renewed(hub, monkeypatch):
-    file = open_target("org/Tiny").path / "config.json"
-    hub.files[file.name] += b" "
-    cache_digests.blob_of(file).write_bytes(b"cut")
-    seen, link = [], Path.symlink_to
-    monkeypatch.setattr(Path, "symlink_to", lambda *paths: (seen.append(file.is_symlink()), link(*paths)))
-    open_target("org/Tiny")
-    assert (seen, file.read_bytes()) == ([True], hub.files[file.name])
-
-
 def test_a_slower_rank_does_not_overwrite_the_copy_of_an_edited_file(hub):
     file = open_target("org/Tiny").path / "config.json"
     file.write_bytes(b"{ an edit with a slip")
@@ -216,3 +177,11 @@ def test_a_slower_rank_does_not_overwrite_the_copy_of_an_edited_file(hub):
     open_target("org/Tiny")
     cache_digests.set_aside(file)
     assert copy.read_bytes() == b"{ an edit with a slip"
+
+
+@pytest.mark.parametrize("has_both", [True, False])
+def test_mistrals_vocabulary_is_fetched_where_there_is_no_other(hub, has_both):
+    hub.files["tekken.json"] = hub.files["tokenizer.json"] if has_both else hub.files.pop("tokenizer.json")
+    assert (locate("org/Tiny") / "tekken.json").is_file() != has_both
+    hub.asked.clear()
+    assert (locate("org/Tiny").name, hub.asked) == (COMMIT, [])

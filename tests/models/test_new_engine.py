@@ -19,7 +19,8 @@ from typer.testing import CliRunner
 
 from dspark import context_length
 from dspark.app import cli, roles
-from dspark.app.settings import Machine
+from dspark.app.placement import place
+from dspark.app.settings import Machine, Ranks
 from dspark.drafter_kinds import draft_model
 from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
 from dspark.drafter_kinds.small_model.contexts import ModelContexts
@@ -249,7 +250,7 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
     machine, said = Machine(reciter, dtype="packed"), []
     with pytest.raises(ModelConfigError, match="the engine toy gives no taps: name a draft model"):
         roles.open_pair(machine, json.dumps({"model": str(tmp_path)}))
-    monkeypatch.setattr("dspark.drafter_choice._usual", lambda *_: (str(tmp_path), None))
+    monkeypatch.setattr("dspark.drafter_choice._usual", lambda *_, **__: (str(tmp_path), None))
     with pytest.raises(ModelConfigError, match="gives no taps"):
         roles.open_pair(machine, "{}", has_workers=True)
     pair = roles.open_pair(machine, "{}", said.append)
@@ -269,7 +270,7 @@ def test_a_refusal_has_the_reason_of_every_engine(reciter, tmp_path):
     with pytest.raises(ModelConfigError, match=r"^--engine toy: it has no story$"):
         roles.open_engine(replace(silent, engine="toy"))
     with pytest.raises(ModelConfigError, match=r"^--tensor-parallel-size 2: the engine runs on one rank only"):
-        roles.open_engine(Machine(reciter, dtype="packed", engine="toy"), ranks=2)
+        roles.open_engine(Machine(reciter, dtype="packed", engine="toy"), place(Ranks(tensor_parallel_size=2), {}))
 
 
 def test_doctor_says_which_engine_serves_it(reciter):

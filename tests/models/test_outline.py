@@ -1,11 +1,7 @@
 """Targets as workers and the vLLM plugin read them: of any family, and without most of their weights."""
 
 import json
-import shutil
-import threading
-from http.server import BaseHTTPRequestHandler, HTTPServer
 
-import huggingface_hub
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
@@ -82,42 +78,19 @@ def test_a_worker_says_the_same_hello_with_the_outline_as_with_the_model(tiny_pa
         hello(model, tiny_pair.drafter)
 
 
-def test_a_cached_model_without_an_index_has_its_identity_offline(tmp_path, monkeypatch):
-    def offline(*_, **__):
-        raise OSError("offline")
-
+def test_a_cached_model_without_an_index_has_its_identity_offline(hub, tmp_path):
     model = foreign(tmp_path / "model")
     (model / INDEX).unlink()
-    monkeypatch.setattr(huggingface_hub, "snapshot_download", lambda *_, **__: model)
-    monkeypatch.setattr(huggingface_hub, "list_repo_files", offline)
+    hub.files = {file.name: file.read_bytes() for file in model.iterdir()}
+    open_outline("some/model", digest_whole_files=True).identity()
+    hub.status = (403, "")
     assert open_outline("some/model").identity() == open_outline(str(model)).identity()
 
 
-def test_of_a_model_on_the_hub_a_worker_downloads_the_embeddings_shard_only(tiny_pair, tmp_path, monkeypatch):
-    model, snapshot = foreign(tmp_path / "model"), tmp_path / ("c" * 40)
-    shutil.copytree(model, snapshot, ignore=shutil.ignore_patterns("*.safetensors"))
-
-    class Ranges(BaseHTTPRequestHandler):
-        def do_GET(self):
-            data = (model / self.path[1:]).read_bytes()
-            first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))
-            self.send_response(206)
-            self.send_header("Content-Range", f"bytes {first}-{min(last, len(data) - 1)}/{len(data)}")
-            self.end_headers()
-            self.wfile.write(data[first : last + 1])
-
-    with HTTPServer(("127.0.0.1", 0), Ranges) as server:
-        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
-        url = f"http://127.0.0.1:{server.server_port}"
-        monkeypatch.setattr(huggingface_hub, "snapshot_download", lambda *_, **__: snapshot)
-        monkeypatch.setattr("dspark.models.files.download.listing", lambda *_: None)
-        monkeypatch.setattr(
-            "dspark.models.files.download.fetch", lambda _, names: shutil.copy(model / names[0], snapshot) and snapshot
-        )
-        monkeypatch.setattr(huggingface_hub, "hf_hub_url", lambda _, name, **__: f"{url}/{name}")
-        monkeypatch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", str(tmp_path / "assets"))
-        monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
-        first = hello("some/model", tiny_pair.drafter)
-        server.shutdown()
+def test_of_a_model_on_the_hub_a_worker_downloads_the_embeddings_shard_only(hub, tiny_pair, tmp_path):
+    model = foreign(tmp_path / "model")
+    hub.files = {file.name: file.read_bytes() for file in model.iterdir()}
+    first = hello("some/model", tiny_pair.drafter)
+    hub.status = (403, "")
     assert first == hello("some/model", tiny_pair.drafter) == hello(model, tiny_pair.drafter)
-    assert [file.name for file in snapshot.glob("*.safetensors")] == ["1.safetensors"]
+    assert [name for name in hub.downloads if name.endswith(".safetensors")] == ["1.safetensors"]

@@ -13,45 +13,12 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights, write_target
-from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.families import from_hf
+from dspark.lab.proof.tiny_pair import hf_config, write_target
+from dspark.models.config import ModelConfigError
 from dspark.models.files.source import DirectorySource, GgufSource, file_digest, open_target
 from dspark.models.on_torch.loading import load_embedding, load_target, read_weights
 from dspark.models.segments import Segment
-from tests.models.gguf_files import finish, interleave
-
-
-def write_gguf(
-    path: Path, extra: Callable[[gguf.GGUFWriter], None] = lambda writer: None, **split: int
-) -> DecoderConfig:
-    """The tiny Llama of `dspark.lab.proof.tiny_pair` as an fp32 GGUF."""
-    config = from_hf(hf_config())
-    writer = gguf.GGUFWriter(str(path), "llama", **split)
-    writer.add_context_length(config.max_context)
-    writer.add_embedding_length(config.hidden_size)
-    writer.add_block_count(config.layers)
-    writer.add_feed_forward_length(config.intermediate_size)
-    writer.add_head_count(config.heads)
-    writer.add_head_count_kv(config.kv_heads)
-    writer.add_layer_norm_rms_eps(config.rms_eps)
-    writer.add_rope_freq_base(config.rope_theta)
-    writer.add_rope_dimension_count(config.head_dim)
-    vocabulary = sorted(byte_tokenizer(config.vocab_size).get_vocab(with_added_tokens=True).items(), key=lambda v: v[1])
-    writer.add_tokenizer_model("gpt2")
-    writer.add_tokenizer_pre("gpt-2")
-    writer.add_token_list([*(token for token, _ in vocabulary[:-1]), "ab"])
-    writer.add_token_types([1] * 256 + [3] * (config.vocab_size - 257) + [1])
-    writer.add_token_merges(["a b"])
-    writer.add_bos_token_id(256)
-    writer.add_eos_token_id(257)
-    for name, value in target_weights(config).items():
-        if name.endswith(("q_proj.weight", "k_proj.weight")):
-            value = interleave(value, config.heads if "q_proj" in name else config.kv_heads)
-        writer.add_tensor(gguf.get_tensor_name_map(gguf.MODEL_ARCH.LLAMA, 4).get_name(name, [".weight"]), value.numpy())
-    extra(writer)
-    finish(writer)
-    return config
+from tests.models.gguf_files import write_gguf
 
 
 def test_a_gguf_and_a_directory_of_one_model_are_the_same_network(tmp_path: Path) -> None:

@@ -79,8 +79,9 @@ def serve(
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
     machine = roles.prepare(place.share_of(machine))
     roles.mention_gpu(machine)
+    roles.check_sampling_options(http.generation_config, http.override_generation_config)
+    pair = roles.open_pair(machine, decoding.speculative, place=place)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    pair = roles.open_pair(machine, decoding.speculative, ranks=place.size)
     machine = roles.with_context(machine, pair, place, workers)
     whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
@@ -135,14 +136,15 @@ def spark(
     if place.rank:
         groups.follow_spark(place, machine, link.secret_file)
         return
-    _check_workers(machine, decoding, bool(worker) + bool(workers_file))
+    machine = roles.prepare(place.share_of(machine))
+    _check_workers(machine, place, decoding, bool(worker) + bool(workers_file))
     security = roles.link_security(link)
     endpoint = roles.open_endpoint(http)
-    machine = roles.prepare(place.share_of(machine))
     roles.mention_gpu(machine)
-    defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    roles.check_sampling_options(http.generation_config, http.override_generation_config)
     has_workers = bool(worker or workers_file)
-    pair = roles.open_pair(machine, decoding.speculative, ranks=place.size, has_workers=has_workers)
+    pair = roles.open_pair(machine, decoding.speculative, place=place, has_workers=has_workers)
+    defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     if has_workers and pair.speculative.copies_only:
         roles.say("warning: copies need no drafter, so the workers are not asked")
     machine = roles.with_context(machine, pair, place)
@@ -153,11 +155,12 @@ def spark(
     groups.serve(place, machine, pair.engine, link.secret_file, endpoint, load, run)
 
 
-def _check_workers(machine: Machine, decoding: Decoding, options_given: int) -> None:
+def _check_workers(machine: Machine, place: placement.Place, decoding: Decoding, options_given: int) -> None:
     from dspark.drafter_choice import needs_worker
     from dspark.speculative import parse
 
-    if options_given > 1 or (not options_given and needs_worker(parse(decoding.speculative), machine.target)):
+    admit = roles.admission(machine, place)
+    if options_given > 1 or (not options_given and needs_worker(parse(decoding.speculative), machine.target, admit)):
         raise typer.BadParameter(
             "give the drafter's address (repeat it for several), or a --workers-file FILE, and not both",
             param_hint="--worker",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import json
+import math
 import os
 import shutil
 import socket
@@ -19,13 +20,14 @@ from typing import Any
 import psutil
 
 from dspark import __version__
+from dspark.admission import for_verifier
 from dspark.api_keys import read_api_keys
 from dspark.app import cores
 from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
-from dspark.context_length import memory_limits
+from dspark.context_length import free_memory, memory_limits
 from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds import deepseek_v4, draft_model
 from dspark.drafter_kinds.register import METHODS, kind_of
@@ -36,7 +38,7 @@ from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.drafters import drafter_config
 from dspark.models.files import hub
 from dspark.models.files.model_files import ModelFiles
-from dspark.models.files.source import GgufSource, file_digest, open_target
+from dspark.models.files.source import GgufSource, file_digest, open_target, servable
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import weight_files
 from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
@@ -66,7 +68,7 @@ def inspect(services: dict[str, Facts], salt: str, gpus: bool) -> Facts:
 
 
 def _service(wanted: Facts, salt: str) -> Facts:
-    target = _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"])
+    target = _tried(_target, wanted["target"], wanted["kind"], wanted["ranks"], wanted["whole"], wanted.get("demands"))
     drafters = _drafters(wanted)
     keys = {flag: _tried(_key, flag, path, salt, wanted["kind"]) for flag, path in wanted["keys"].items()}
     facts = {"target": target, "drafters": drafters, "keys": keys}
@@ -85,8 +87,13 @@ def _files(wanted: Facts) -> Facts:
     return {}
 
 
+def _demands(sent: Facts) -> Demands:
+    known: Facts = {field.name: sent.get(field.name) for field in fields(Demands)}
+    return Demands(**known)
+
+
 def _options(wanted: Facts, drafters: list[str]) -> Facts:
-    demands = Demands(**{field.name: wanted["demands"].get(field.name) for field in fields(Demands)})
+    demands = _demands(wanted["demands"])
     demands.check_target(wanted["target"])
     demands.check_drafters(wanted["target"], drafters)
     return {}
@@ -118,7 +125,7 @@ def _interfaces() -> dict[str, str]:
     }
 
 
-def _target(name: str, kind: str, ranks: int, whole: bool) -> Facts:
+def _target(name: str, kind: str, ranks: int, whole: bool, demands: Facts | None = None) -> Facts:
     if kind != SPARK:  # workers and vLLM take any family, and a worker does not have all its weights
         outline = open_outline(name, whole)
         facts: Facts = {"digest": outline.identity()}
@@ -126,8 +133,16 @@ def _target(name: str, kind: str, ranks: int, whole: bool) -> Facts:
             with suppress(UserError):  # vLLM has yet to download them
                 facts["gpu_bytes"] = _bytes_on_gpu(outline.files.directory)
         return facts
-    source = open_target(name, whole)
+    options = _demands(demands).engine_options() if demands else None
+    admit = for_verifier(options, lambda: ranks * _memory_of_a_rank(options.device)) if options else servable
+    source = open_target(name, whole, admit)
     return {"digest": source.identity(), **_weights(source, ranks, "ranks")}
+
+
+def _memory_of_a_rank(device: str) -> float:
+    """The most that it can have; `room` judges the ranks of a host together, after the download."""
+    host = free_memory("cpu", steady=True)
+    return host if device == "cpu" else max((card["total"] or host for card in host_gpus.cards()), default=math.inf)
 
 
 def _weights(source: TargetSource, ranks: int, key: str) -> Facts:

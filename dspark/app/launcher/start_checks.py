@@ -99,7 +99,7 @@ class Demands:
             service.kind, options.ranks, service.max_context, depth, method, options.needs_packed, asdict(options)
         )
 
-    def _options(self) -> Options:
+    def engine_options(self) -> Options:
         """Of a later launcher, those that this release has."""
         flag, _, value = (self.packed_for or "").partition(" ")
         given = self.options or {flag[2:].replace("-", "_"): value, "ranks": self.ranks}
@@ -111,7 +111,7 @@ class Demands:
         from dspark.models.files.source import open_target
 
         if self.kind == SPARK:
-            context_length.check(self.context, register.choose(open_target(target), self._options()).description)
+            context_length.check(self.context, register.choose(open_target(target), self.engine_options()).description)
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raises UserError."""
@@ -130,7 +130,7 @@ class Demands:
             if not found.config.target_layer_ids:
                 found.config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
             if self.kind == WORKER and isinstance(found.config, ModelSpec):
-                found.config.engine(self._options())
+                found.config.engine(self.engine_options())
             elif self.kind == WORKER:
                 check_ranks(kind_of(drafter).sizes(found.directory), self.ranks)
 
@@ -140,7 +140,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
     Nothing is downloaded. Raises UserError.
     """
-    from dspark.drafter_choice import usual_drafter
+    from dspark.drafter_choice import cached_name, usual_drafter
     from dspark.models.outline import open_outline
     from dspark.siblings import sibling_of
     from dspark.speculative import SHIPPED, model_mark
@@ -157,7 +157,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
         sibling = None if model_mark(target) in SHIPPED else sibling_of(open_outline(target).config)
         if sibling is None:
             demands.check_drafters(target, [usual_drafter(target, "a pool's `drafter`")])
-        names = [sibling.name] if sibling else []
+        names = [cached_name(sibling) or sibling.name] if sibling else []
     found = {name: _here(cluster, host, name) for name in names}
     demands.check_drafters(target, [where for where in found.values() if where])
     return [*(name for name, where in found.items() if where is None), *files]

@@ -14,6 +14,8 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.shared_files import put_bytes
 
 DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
+LARGEST_IN_GIT = 10 << 20
+"""Git keeps no larger file itself: the id of one is that of the pointer to its content."""
 _NOTES, _DAMAGED = "dspark-checked", "damaged"
 _SMALL, _LARGE = 64 << 20, 2 << 30
 
@@ -54,10 +56,7 @@ def is_damaged(file: Path) -> bool:
         return False
     if not blob.is_file():
         return True
-    noted = None
-    with suppress(OSError, ValueError):
-        noted = _note(blob).read_text("ascii")
-    size = blob.stat().st_size
+    noted, size = _noted(blob), blob.stat().st_size
     # In a cache that takes no notes, every start would read all weights: `dspark doctor MODEL` does that.
     if noted == _stamp(blob) or (noted is None and size > _SMALL and not os.access(blob.parent.parent, os.W_OK)):
         return False
@@ -68,6 +67,19 @@ def is_damaged(file: Path) -> bool:
         print(f"{file} was edited in the cache, and is used as it is", file=sys.stderr, flush=True)
     remember(blob, is_whole)
     return not is_whole
+
+
+def confirm(file: Path, digest: str) -> bool:
+    """Whether a file that was just fetched has the listing's digest, or without one that of its blob's name."""
+    blob = blob_of(file)
+    if blob is None:
+        return not digest or matches(file, digest)
+    if not digest and (len(blob.name) == 64 or blob.stat().st_size <= LARGEST_IN_GIT):
+        digest = blob.name
+    if digest and _noted(blob) != _stamp(blob) and not matches(blob, digest):
+        return False
+    remember(blob, True)
+    return True
 
 
 def is_edited(file: Path) -> bool:
@@ -104,6 +116,12 @@ def remember(blob: Path, is_whole: bool) -> None:
 
 def _note(blob: Path) -> Path:
     return blob.parent.parent / _NOTES / blob.name
+
+
+def _noted(blob: Path) -> str | None:
+    with suppress(OSError, ValueError):
+        return _note(blob).read_text("ascii")
+    return None
 
 
 def _stamp(blob: Path) -> str:

@@ -1,189 +1,146 @@
-"""Brings files of the hub into its client's cache: under one bar, checked by digest, and on from where it stopped.
-
-The client itself downloads in threads that Ctrl-C does not reach, and begins an interrupted file anew.
-"""
+"""Has the hub's client bring files into its cache: under one bar, and in a way that Ctrl-C stops at once."""
 
 from __future__ import annotations
 
 import errno
-import fcntl
-import importlib
-import os
+import json
 import shutil
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, NamedTuple
+from typing import Any
 
-from dspark.models.files import cache_digests, shared_files
+from dspark.models.files import cache_digests, download_process
+from dspark.models.files.download_process import Job
+from dspark.models.files.hub_api import HubError, HubFile, Listing, folder_of
 
-RETRIES, RETRY_S = 5, 1.0
-_LARGEST_IN_GIT = 10 << 20
-_PART = ".dspark.incomplete"
+WITHOUT_PROCESS = 32 << 20
+"""So few bytes come sooner than a process starts. One file after the other is fetched in the caller's thread."""
+_ABANDONED_S, _STOP_S = 60, 5
 
-
-class HubFile(NamedTuple):
-    """size: 0, and digest: empty, where a mirror does not tell them."""
-
-    name: str
-    size: int
-    digest: str
-
-
-class Listing(NamedTuple):
-    repository: str
-    commit: str
-    files: dict[str, HubFile]
-
-    @property
-    def snapshot(self) -> Path:
-        return folder_of(self.repository) / "snapshots" / self.commit
-
-
-def folder_of(repository: str) -> Path:
-    from huggingface_hub import constants
-
-    return Path(constants.HF_HUB_CACHE) / f"models--{repository.replace('/', '--')}"
-
-
-def listing(repository: str, revision: str | None = None) -> Listing:
-    import huggingface_hub
-
-    try:
-        info = huggingface_hub.model_info(repository, revision=revision, files_metadata=True, timeout=30)
-    except KeyError:  # the client insists on every field of `lfs`
-        info = huggingface_hub.model_info(repository, revision=revision, timeout=30)
-    if not info.sha or info.siblings is None:
-        raise OSError("the hub's listing lacks the commit or the files")
-    files = {one.rfilename: _file(one) for one in info.siblings if one.rfilename}
-    # Names and commit become parts of paths.
-    safe = {name: file for name, file in files.items() if ".." not in Path(name).parts and name[0] != "/"}
-    return Listing(repository, Path(info.sha).name, safe)
-
-
-def _file(entry: Any) -> HubFile:
-    """A mirror may leave out any field. Without size or digest, the client fetches the file."""
-    if entry.lfs:
-        size, digest = entry.lfs.size or entry.size, entry.lfs.sha256
-    else:  # git keeps no larger file itself: its id would be that of the pointer to the content
-        size, digest = entry.size, entry.blob_id if (entry.size or 0) <= _LARGEST_IN_GIT else None
-    is_known = size and cache_digests.DIGEST.fullmatch(digest or "")
-    return HubFile(entry.rfilename, size or 0, digest if is_known else "")
-
-
-@contextmanager
-def without_bars() -> Iterator[None]:
-    """The client's own, which overwrite our lines."""
-    bars = importlib.import_module("huggingface_hub.utils")
-    if bars.are_progress_bars_disabled() or "HF_HUB_DISABLE_PROGRESS_BARS" in os.environ:
-        yield
-        return
-    bars.disable_progress_bars()
-    try:
-        yield
-    finally:
-        bars.enable_progress_bars()
+Progress = Callable[[str, int], None]
+"""Gets the name of a file, and its bytes that have come."""
 
 
 def fetch(listed: Listing, names: Sequence[str]) -> Path:
-    """Those of the files that the snapshot lacks or has damaged; returns it. Raises the client's errors and OSError."""
+    """Those of the files that the snapshot lacks or has damaged; returns it. Raises what `hub_api.diagnosis` reads."""
+    from huggingface_hub import constants
+
+    snapshot, folder = listed.snapshot, folder_of(listed.repository)
+
+    def damaged() -> list[str]:
+        return [name for name in names if cache_digests.is_damaged(snapshot / name)]
+
+    found = damaged()
+    # The client's own lock would let each of the ranks that start together replace a damaged file in turn.
+    with _locked(folder, "dspark-mending") if found else nullcontext():
+        found = found and damaged()
+        if files := listed.named([name for name in names if name in found or not (snapshot / name).is_file()]):
+            _clear_up(folder)
+            _check_room(folder, files)
+            job = Job(constants.ENDPOINT, str(folder.parent), listed.repository, listed.commit, files, found)
+            is_little = all(file.size for file in files) and sum(file.size for file in files) <= WITHOUT_PROCESS
+            with _bar(files) as show:
+                (_here if is_little else _in_a_process)(job, show)
+            _clear_up(folder)
+    return snapshot
+
+
+def _locked(folder: Path, name: str, timeout: float | None = None) -> AbstractContextManager[object]:
+    """By a blob's name, it is the lock that the client and llama.cpp hold while they write it."""
+    from huggingface_hub.utils import WeakFileLock  # type: ignore[attr-defined]
+
+    return WeakFileLock(_locks(folder) / f"{name}.lock", timeout=timeout)
+
+
+def _locks(folder: Path) -> Path:
+    """Makes it. The repository's own folder is left to the client, which makes none for a download that is refused."""
+    locks = folder.parent / ".locks" / folder.name
+    locks.mkdir(parents=True, exist_ok=True)
+    return locks
+
+
+def _clear_up(folder: Path) -> None:
+    """Partial files of downloads that were killed, and of earlier releases. Some file systems only pretend to lock."""
+    for file in (folder / "blobs").glob(download_process.PARTIAL):
+        with suppress(OSError), _locked(folder, file.name.partition(".")[0], timeout=0.01):
+            (folder / "snapshots").mkdir(exist_ok=True)  # without it, the client calls the repository corrupt
+            if time.time() - file.stat().st_mtime > _ABANDONED_S:
+                file.unlink()
+
+
+def _check_room(folder: Path, files: Sequence[HubFile]) -> None:
+    """The client only warns. What another process has begun takes its room already."""
+    blobs, needed = folder / "blobs", 0
+    for file in files:
+        with suppress(FileNotFoundError):  # it has just become whole
+            have = [one.stat().st_size for one in blobs.glob(f"{file.digest}*")] if file.digest else []
+            needed += max(0, file.size - max(have, default=0))
+    free = shutil.disk_usage(blobs if blobs.exists() else _locks(folder)).free
+    if needed > free:
+        raise OSError(errno.ENOSPC, f"{needed / 1e6:,.0f} MB are needed and {free / 1e6:,.0f} MB are free")
+
+
+@contextmanager
+def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
     from rich import progress
     from rich.console import Console
 
-    snapshot, blobs = listed.snapshot, folder_of(listed.repository) / "blobs"
-    wanted = [name for name in names if not (snapshot / name).is_file() or cache_digests.is_damaged(snapshot / name)]
-    if lacking := [name for name in wanted if name not in listed.files]:
-        raise FileNotFoundError(f"the repository has no {lacking[0]}")
-    files = [listed.files[name] for name in wanted]
-    if not files:
-        return snapshot
-    blobs.mkdir(parents=True, exist_ok=True)
-    total, begun = sum(file.size for file in files), sum(_size(blobs / f"{file.digest}{_PART}") for file in files)
-    if total - begun > (free := shutil.disk_usage(blobs).free):
-        raise OSError(errno.ENOSPC, f"{(total - begun) / 1e6:,.0f} MB are needed and {free / 1e6:,.0f} MB are free")
-    console = Console(stderr=True)
+    console, total, have = Console(stderr=True), sum(file.size for file in files), {}
     counts = (progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
     # A mirror may tell no sizes. Then the bar only pulses.
     columns = (progress.BarColumn(None), *(counts if total else [progress.TimeElapsedColumn()]))
     bar = progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
-    task, done = bar.add_task("", total=total or None, completed=begun), 0
+    task = bar.add_task("", total=total or None)
+
+    def show(name: str, size: int) -> None:
+        have[name] = size
+        bar.update(task, completed=sum(have.values()))
+
     try:
         with bar:
-            for file in files:
-                _bring(listed, file, blobs, lambda have: bar.update(task, completed=done + have))  # noqa: B023
-                done += file.size
+            yield show
     except KeyboardInterrupt:
-        print("the download is stopped; the next start goes on with it", file=sys.stderr, flush=True)
+        print("the download is stopped; the next start keeps the files that are whole", file=sys.stderr, flush=True)
         raise
-    return snapshot
 
 
-def _size(file: Path) -> int:
-    return file.stat().st_size if file.is_file() else 0
+def _here(job: Job, show: Progress) -> None:
+    for file in job.files:
+        download_process.bring(job, file, partial(show, file.name))
 
 
-def _bring(listed: Listing, file: HubFile, blobs: Path, on_progress: Callable[[int], None]) -> None:
-    import huggingface_hub
-    from huggingface_hub import constants
-
-    link, blob, part = listed.snapshot / file.name, blobs / file.digest, blobs / f"{file.digest}{_PART}"
-    if not file.digest or file.size > constants.MAX_HTTP_DOWNLOAD_SIZE:  # the hub has such files in Xet only
-        with without_bars():
-            again = cache_digests.is_damaged(link)
-            huggingface_hub.hf_hub_download(listed.repository, file.name, revision=listed.commit, force_download=again)
-        return
-    with part.open("a+b") as out:
-        with suppress(OSError):  # a file system without locks: the digest still catches a mix
-            fcntl.flock(out, fcntl.LOCK_EX)  # ranks and workers of one host start together
-        if link.is_file() and not link.is_symlink():  # without links, one of them has moved `out` itself there
-            part.unlink(missing_ok=True)
-            return
-        if not cache_digests.matches(blob, file.digest):
-            url = huggingface_hub.hf_hub_url(listed.repository, file.name, revision=listed.commit)
-            for was_begun in (_size(part) > 0, False):
-                _complete(url, out, file.size, on_progress)
-                if cache_digests.matches(part, file.digest):
-                    break
-                out.truncate(0)
-                if not was_begun:
-                    raise OSError(f"{file.name} arrived with a wrong digest")
-            part.replace(blob)
-        part.unlink(missing_ok=True)
-        cache_digests.remember(blob, True)
-        if cache_digests.blob_of(link) != blob:
-            try:
-                shared_files.put(link, lambda own: own.symlink_to(os.path.relpath(blob, link.parent)))
-            except OSError:  # a file system without links
-                blob.replace(link)
+def _in_a_process(job: Job, show: Progress) -> None:
+    """What else the process writes, such as the wait for a rate limit, is shown above the bar."""
+    command, failure = [sys.executable, "-P", "-m", download_process.__name__], None
+    child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    assert child.stdin is not None
+    assert child.stdout is not None
+    try:
+        with suppress(BrokenPipeError):  # it could not start, and has said why
+            child.stdin.write(json.dumps(job).encode() + b"\n")
+            child.stdin.flush()
+        for line in child.stdout:
+            match _message(line):
+                case ["have", name, size]:
+                    show(name, size)
+                case ["failed", cause, reason]:
+                    failure = HubError(cause, reason)
+                case _:
+                    print(line.decode(errors="replace").rstrip(), file=sys.stderr, flush=True)
+    finally:
+        with suppress(subprocess.TimeoutExpired):
+            child.communicate(timeout=_STOP_S)  # closes its input
+        child.kill()
+    if child.wait():
+        raise failure or HubError("other", f"its process ended with status {child.returncode}")
 
 
-def _complete(url: str, out: BinaryIO, size: int, on_progress: Callable[[int], None]) -> None:
-    """A connection that breaks is opened again, as long as the attempts bring something."""
-    from huggingface_hub import constants, get_session
-    from huggingface_hub.errors import HfHubHTTPError
-    from huggingface_hub.utils import build_hf_headers, hf_raise_for_status  # type: ignore[attr-defined]
-
-    fruitless = 0
-    while (have := out.seek(0, os.SEEK_END)) < size:
-        headers = build_hf_headers() | ({"Range": f"bytes={have}-"} if have else {})
-        timeout, trouble = constants.HF_HUB_DOWNLOAD_TIMEOUT, Exception("the connection was closed")
-        try:
-            with get_session().stream("GET", url, headers=headers, follow_redirects=True, timeout=timeout) as reply:
-                hf_raise_for_status(reply)
-                out.truncate(written := have if reply.status_code == 206 else 0)
-                for piece in reply.iter_bytes():
-                    on_progress(written := written + out.write(piece))
-                    if written > size:
-                        break
-        except Exception as error:  # those of the client's HTTP library, which changes with its releases
-            status = error.response.status_code if isinstance(error, HfHubHTTPError) else None
-            if (status and status < 500 and status not in (408, 429)) or getattr(error, "errno", None):
-                raise
-            trouble = error
-        out.flush()
-        fruitless = 0 if out.seek(0, os.SEEK_END) > have else fruitless + 1
-        if fruitless > RETRIES:
-            raise trouble
-        time.sleep(RETRY_S * fruitless)
+def _message(line: bytes) -> Any:
+    with suppress(ValueError):
+        return json.loads(line)
+    return None

@@ -1,4 +1,4 @@
-"""What the makers of a model recommend for sampling: its `generation_config.json`, as vLLM reads it."""
+"""What the makers of a model recommend for sampling: its `generation_config.json`, or the keys of a GGUF."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
+
 from dspark.errors import UserError
 from dspark.models.config import read_json
 from dspark.models.files import hub
+from dspark.models.files.gguf_container import GgufContainer
 
 AUTO: Final = "auto"
 NOTHING: Final = "vllm"
@@ -17,6 +20,15 @@ FILE: Final = "generation_config.json"
 EMBEDDED_SAMPLING: Final[Mapping[str, Any]] = {"temperature": 0.2, "top_p": 0.9, "max_new_tokens": 256}
 """For the embedded target, which is a GGUF and has no such file. A model of this size wanders off at temperature 1, and
 may then never end."""
+
+_GGUF_KEYS = {
+    "temp": "temperature",
+    "top_p": "top_p",
+    "top_k": "top_k",
+    "min_p": "min_p",
+    "penalty_repeat": "repetition_penalty",
+}
+"""Under `general.sampling.`, those that a request has too."""
 
 
 def generation_config(choice: str, target: str) -> Mapping[str, Any]:
@@ -28,9 +40,17 @@ def generation_config(choice: str, target: str) -> Mapping[str, Any]:
         return {}
     if choice == AUTO and target == "embedded":
         return EMBEDDED_SAMPLING
-    file = (hub.locate(target) if choice == AUTO else Path(choice).expanduser()) / FILE
-    if file.is_file():
+    path = hub.locate(target) if choice == AUTO else Path(choice).expanduser()
+    if choice == AUTO and path.suffix == ".gguf" and path.is_file():
+        return _of_gguf(GgufContainer(path).under("general.sampling."))
+    if (file := path / FILE).is_file():
         return read_json(file)
     if choice == AUTO:
         return {}
     raise UserError(f"--generation-config {choice}: give 'auto', 'vllm', or a folder that has a {FILE}")
+
+
+def _of_gguf(keys: Mapping[str, Any]) -> dict[str, Any]:
+    """A GGUF has 32-bit floats. The shortest decimal of each is what its maker wrote in the JSON file."""
+    found = {name: keys[key] for key, name in _GGUF_KEYS.items() if key in keys}
+    return {name: float(str(np.float32(one))) if isinstance(one, float) else one for name, one in found.items()}

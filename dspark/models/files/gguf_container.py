@@ -41,6 +41,10 @@ _WORDS = {
 }
 
 
+class _CutOffError(ValueError):
+    """The header goes on behind the bytes that may be read."""
+
+
 class _Reader(gguf.GGUFReader):
     """The library's reader, which trusts a file, with bounds. Raises ValueError that says what is damaged.
 
@@ -48,7 +52,7 @@ class _Reader(gguf.GGUFReader):
     lists: by the offset that stands in a field's last part, an array of numbers or the bytes of strings.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, longest: int = _LONGEST_HEADER) -> None:
         with path.open("rb") as file:
             magic, version, *counts = _PREFIX.unpack(file.read(_PREFIX.size).ljust(_PREFIX.size, b"\0"))
         if magic != b"GGUF":
@@ -58,7 +62,7 @@ class _Reader(gguf.GGUFReader):
         if max(counts) > _MOST_ENTRIES:
             raise ValueError(f"it claims {counts[0]} tensors and {counts[1]} keys")
         self.lists: dict[int, npt.NDArray[Any] | list[bytes]] = {}
-        self._end = min(path.stat().st_size, _LONGEST_HEADER)
+        self._end = min(path.stat().st_size, longest)
         super().__init__(path)
 
     def contents(self, field: gguf.ReaderField) -> Any:
@@ -116,7 +120,7 @@ class _Reader(gguf.GGUFReader):
 
     def _get(self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None) -> npt.NDArray[Any]:
         if int(offset) + int(count) * np.dtype(dtype).itemsize > self._end:
-            raise ValueError("its header is cut off")
+            raise _CutOffError("its header is cut off")
         return np.frombuffer(self.data, dtype, int(count), int(offset))
 
 
@@ -127,7 +131,7 @@ def _strings(data: memoryview, begin: int, count: int) -> tuple[list[bytes], int
         text = begin + 8
         begin = text + int.from_bytes(data[text - 8 : text], "little")
         if begin > len(data):
-            raise ValueError("it ends in the middle of a list")
+            raise _CutOffError("it ends in the middle of a list")
         items.append(bytes(data[text:begin]))
     return items, begin
 
@@ -148,6 +152,19 @@ def _read(path: Path) -> _Reader:
         raise ModelConfigError(f"{path} cannot be read ({error.strerror}): check its path and permissions") from None
     except ValueError as error:
         raise ModelConfigError(f"{path} is no GGUF file that can be read ({error}): fetch it again") from None
+
+
+def places_in_header(path: Path, known: int) -> dict[str, tuple[int, int]] | None:
+    """Offset and length of each tensor, from the first `known` bytes of a file; None if its header is longer.
+
+    There are none in a damaged file, and `GgufContainer` says why.
+    """
+    try:
+        return {one.name: (one.data_offset, int(one.n_bytes)) for one in _Reader(path, known).tensors}
+    except _CutOffError:
+        return None if known < min(path.stat().st_size, _LONGEST_HEADER) else {}
+    except ValueError:
+        return {}
 
 
 class GgufContainer:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
-from dspark.models.files import download, hub, safetensors_file, shared_files
+from dspark.models.files import download, gguf_names, hub, hub_api, hub_cache, safetensors_file, shared_files
 from dspark.models.files.source import END_BYTES, ends_digest, file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, is_single_in_cache, listed_weights
 
@@ -20,6 +20,10 @@ logger = logging.getLogger(__name__)
 CONFIGS = ("config.json", "params.json")
 VOCABULARIES = ("tokenizer.json", "tekken.json", "tokenizer.model*", "*.model", "*.tiktoken", "vocab.json", "vocab.txt")
 _WEIGHTS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
+
+
+class OnlyGgufError(ModelConfigError):
+    """A name on the hub stands for a GGUF, though it has no tag."""
 
 
 @dataclass
@@ -54,12 +58,9 @@ class ModelFiles:
             raise
 
     def _weights_on_hub(self, repository: str) -> list[str]:
-        import huggingface_hub
-
         with hub.explained(repository):
-            names = sorted(huggingface_hub.list_repo_files(repository, revision=self.directory.name))
-        kinds = ([name for name in names if "/" not in name and Path(name).match(kind)] for kind in (SINGLE, *_WEIGHTS))
-        return next(filter(None, kinds), [SINGLE])
+            listed = hub_api.listing(repository, self.directory.name)
+        return next(filter(None, (_on_top(listed, [kind]) for kind in (SINGLE, *_WEIGHTS))), [SINGLE])
 
     def tensors(self) -> dict[str, str]:
         """The file of each tensor. Only safetensors are read."""
@@ -81,7 +82,7 @@ class ModelFiles:
             )
         logger.info("downloading %s of %s", name, self.repository)
         with hub.explained(self.repository):
-            return download.fetch(download.listing(self.repository, self.directory.name), [name]) / name
+            return download.fetch(hub_api.listing(self.repository, self.directory.name), [name]) / name
 
     def fetch(self, names: Sequence[str]) -> list[Path]:
         """`path` of several weight files. What they weigh is said before the first is downloaded."""
@@ -89,7 +90,7 @@ class ModelFiles:
         if missing and self.repository is not None:
             commit, everything = self.directory.name, self.weights()
             with hub.explained(self.repository):
-                listed = download.listing(self.repository, commit)
+                listed = hub_api.listing(self.repository, commit)
                 sizes = {file.name: file.size for file in listed.files.values()}
                 wanted, total = (sum(sizes.get(name, 0) for name in part) for part in (missing, everything))
                 unit, label = (1e9, "GB") if wanted >= 1e9 else (1e6, "MB")
@@ -132,21 +133,13 @@ class ModelFiles:
 
     def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
         """Size, beginning and end of a file on the hub, by two range requests."""
-        from huggingface_hub import get_session, hf_hub_url
-        from huggingface_hub.utils import build_hf_headers, hf_raise_for_status  # type: ignore[attr-defined]
+        size, first = hub_api.part_of(repository, self.directory.name, name, 0, END_BYTES)
+        _, last = hub_api.part_of(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
+        return size, first, last
 
-        url = hf_hub_url(repository, name, revision=self.directory.name)
 
-        def read(start: int) -> tuple[int, bytes]:
-            headers = {**build_hf_headers(), "Range": f"bytes={start}-{start + END_BYTES - 1}"}
-            with get_session().stream("GET", url, headers=headers, follow_redirects=True, timeout=30) as reply:
-                hf_raise_for_status(reply)
-                if "Content-Range" not in reply.headers:
-                    raise OSError("the server does not send parts of files")
-                return int(reply.headers["Content-Range"].rpartition("/")[2]), reply.read()
-
-        size, first = read(0)
-        return size, first, read(max(0, size - END_BYTES))[1]
+def _on_top(listed: hub_api.Listing, patterns: Sequence[str]) -> list[str]:
+    return sorted(name for name in listed.files if "/" not in name and any(map(Path(name).match, patterns)))
 
 
 def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
@@ -157,33 +150,50 @@ def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
 def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
     """Of a directory or of ORG/NAME; None for anything else, such as a GGUF. Raises ModelConfigError."""
     path = Path(where).expanduser()
-    is_name = not path.exists() and hub.NAME.fullmatch(where) and ":" not in where
-    files = ModelFiles(_snapshot(where, revision), where) if is_name else ModelFiles(path)
-    return files if _matching(files.directory, CONFIGS) else None
+    folder, repository = (_snapshot(where, revision), where) if _is_untagged(where) else (path, None)
+    return ModelFiles(folder, repository) if folder and _matching(folder, CONFIGS) else None
+
+
+def _is_untagged(where: str) -> bool:
+    return not Path(where).expanduser().exists() and bool(hub.NAME.fullmatch(where)) and ":" not in where
 
 
 def described(where: str, revision: str | None = None) -> dict[str, Any]:
     """The config.json of a directory or of ORG/NAME, without a request if the cache has it. Raises ModelConfigError."""
     folder = Path(where).expanduser()
-    cached = None if folder.exists() else hub.cached_snapshot(where, revision)
+    cached = None if folder.exists() else hub_cache.cached_snapshot(where, revision)
     if cached is not None and (cached / "config.json").is_file():
         folder = cached
     # `run/checkpoint` of a training that has not ended is no name on the hub.
-    elif not folder.parent.is_dir() and (files := find_files(where, revision)):
-        folder = files.directory
+    elif not folder.parent.is_dir() and _is_untagged(where):
+        if (snapshot := _snapshot(where, revision)) is None:
+            raise OnlyGgufError(f"{where} has GGUF files only")
+        folder = snapshot if _matching(snapshot, CONFIGS) else folder
     return read_json(folder / "config.json")
 
 
-def _snapshot(repository: str, revision: str | None) -> Path:
-    """The cached snapshot with all files but the weights. No request is made if they are there."""
-    folder = hub.cached_snapshot(repository, revision)
+def _snapshot(repository: str, revision: str | None) -> Path | None:
+    """The cached snapshot with all files but the weights, or None for a GGUF. No request is made if they are there."""
+    folder = hub_cache.cached_snapshot(repository, revision)
     if folder:
         hub.mend(repository, folder, hub.DESCRIPTIONS)
+    if hub_cache.cached_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
+        return None
     if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
         return folder
-    from huggingface_hub import snapshot_download
-
     with hub.explained(repository):
+        try:
+            listed = hub_api.listing(repository, revision)
+        except Exception:  # offline: what the cache has must do
+            if hub_cache.any_cached_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
+                return None
+            if folder and _matching(folder, CONFIGS):
+                return folder
+            raise
+        if gguf_names.models(list(listed.files)) and not (hub.has_safetensors(listed) or _on_top(listed, _WEIGHTS)):
+            return None
         # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
-        wanted = [*hub.DESCRIPTIONS, *CONFIGS, *VOCABULARIES]
-        return Path(snapshot_download(repository, revision=revision, allow_patterns=wanted))
+        wanted = {*hub.DESCRIPTIONS, *_on_top(listed, [*CONFIGS, *VOCABULARIES])} & listed.files.keys()
+        if download.fetch(listed, sorted(wanted)).is_dir():
+            hub_cache.refer_to(listed, revision)
+        return listed.snapshot

@@ -125,6 +125,11 @@ def integers(file: Path, name: str) -> np.ndarray | None:
     return tensor.data.reshape(-1).view(_INTEGERS[tensor.dtype]).reshape(tensor.shape)
 
 
+def header_bytes(start: bytes) -> int:
+    """How much of a file that begins so `parsed` reads."""
+    return 8 + min(int.from_bytes(start[:8], "little"), _LONGEST_HEADER)
+
+
 def parsed(content: np.ndarray) -> dict[str, RawTensor]:
     """The tensors of a file. Raises ValueError unless each has bytes of its own, as many as its shape needs."""
     length = int.from_bytes(content[:8].tobytes(), "little")

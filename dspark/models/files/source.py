@@ -7,7 +7,7 @@ lazily, so that a worker can read the embedding alone and `--help` reads nothing
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from pathlib import Path
@@ -16,6 +16,8 @@ import xxhash
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
+from dspark.models.engines import register
+from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.families.family import Family
 from dspark.models.files import hub, safetensors_file, tensor_names
 from dspark.models.files.gguf_container import gguf_paths
@@ -142,14 +144,29 @@ def _ends(path: Path) -> tuple[int, bytes, bytes]:
         return size, first, file.read(END_BYTES)
 
 
-def open_target(where: str, digest_whole_files: bool = False) -> TargetSource:
+Admit = Callable[[TargetSource], object]
+"""Gets a model of the hub with its headers only, and raises ModelConfigError where its download would be of no use."""
+
+
+def servable(source: TargetSource, options: Options | None = None) -> ModelEngine:
+    """An `Admit`: some engine computes the model, and some engine reads its tokenizer."""
+    engine = register.choose(source, options or Options())
+    register.read_tokenizer(source)
+    return engine
+
+
+def open_target(where: str, digest_whole_files: bool = False, admit: Admit = servable) -> TargetSource:
     """`embedded` (SmolLM2-135M-Instruct from its wheel), a .gguf file, a model directory, or ORG/NAME.
 
     Raises ModelConfigError that says what was looked for and where.
     """
     if where == EMBEDDED:
         return GgufSource("smollm2-135m-instruct", embedded_gguf(), digest_whole_files)
-    path = hub.locate(where)
+
+    def ask(hollow: Path) -> None:
+        admit(DirectorySource(where, hollow) if hollow.is_dir() else GgufSource(where, hollow))
+
+    path = hub.locate(where, admit=ask)
     hub_name = where if path != Path(where).expanduser() else None
     if path.suffix == ".gguf" and path.is_file():
         return GgufSource(hub_name or Path(GGUF_PART.sub("", path.name)).stem.lower(), path, digest_whole_files)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import gguf
 import pytest
 
 from dspark.app import roles
@@ -52,6 +53,22 @@ def test_the_operator_wins_over_the_model(folder: str, capsys: pytest.CaptureFix
     said = capsys.readouterr().out
     assert said.count("\n") == 1
     assert "temperature 0.1, top_p 0.95, top_k 20, repetition_penalty 1.05, max_tokens 5" in said
+
+
+def test_a_gguf_has_the_defaults_of_its_directory(folder: str, tmp_path: Path) -> None:
+    writer = gguf.GGUFWriter(tmp_path / "model.gguf", "llama")
+    writer.add_sampling_temp(MODEL["temperature"])
+    writer.add_sampling_top_p(MODEL["top_p"])
+    writer.add_sampling_top_k(MODEL["top_k"])
+    writer.add_sampling_penalty_repeat(MODEL["repetition_penalty"])
+    writer.add_sampling_min_p(0.05)
+    writer.add_sampling_mirostat(2)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.close()
+    expected = roles.sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
+    assert roles.sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
+    assert generation_config("vllm", str(tmp_path / "model.gguf")) == {}
 
 
 def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:

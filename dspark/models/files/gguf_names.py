@@ -1,0 +1,44 @@
+"""Which of a repository's GGUF files a tag stands for. The rule is that of llama.cpp's `-hf`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from pathlib import PurePosixPath
+
+from dspark.models.files.weight_files import GGUF_PART, gguf_files
+
+USUAL = ("Q4_K_M", "Q8_0")
+"""Without a tag, in this order."""
+_NEVER_A_MODEL = "mmproj"
+_BESIDE_A_MODEL = (_NEVER_A_MODEL, "imatrix", "mtp-", "dflash-", "eagle3-", "dspark-")
+"""In the names of image encoders, calibration data and drafters."""
+
+
+def models(names: Sequence[str], *, is_whole_list: bool = True) -> list[str]:
+    """The GGUFs that are models, split ones by their first part.
+
+    is_whole_list: of all that the repository has. If each has one of those words in its name, that means nothing.
+    """
+    return _without(names, _BESIDE_A_MODEL) or (_without(names, [_NEVER_A_MODEL]) if is_whole_list else [])
+
+
+def pick(names: Sequence[str], tag: str, *, is_whole_list: bool = True) -> str | None:
+    """The first part of the file. Beyond llama.cpp's rule, a whole name wins, and `_` may stand before the tag."""
+    wanted, offered = tag.removesuffix(".gguf").lower(), models(names, is_whole_list=is_whole_list)
+    for name in names:
+        if name.endswith(".gguf") and wanted in (short_name(name).lower(), PurePosixPath(name).stem.lower()):
+            return gguf_files(name)[0]
+    patterns = [rf"(^|[-./]){re.escape(one)}[.-]" for one in ([wanted] if tag else USUAL)]
+    patterns.append(rf"(^|[-./_]){re.escape(wanted)}(-\d{{5}}-of-\d{{5}})?\.gguf$" if tag else "")
+    return next((name for pattern in patterns for name in offered if re.search(pattern, name, re.IGNORECASE)), None)
+
+
+def short_name(name: str) -> str:
+    """The tag that names this file and no other quantisation."""
+    return PurePosixPath(GGUF_PART.sub("", name)).stem
+
+
+def _without(names: Sequence[str], words: Iterable[str]) -> list[str]:
+    firsts = (name for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name)
+    return [name for name in firsts if not any(word in PurePosixPath(name).name for word in words)]
