@@ -6,6 +6,7 @@ enough for the same tokens, and once more in bf16, as they are served.
 
 from __future__ import annotations
 
+import itertools
 import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -19,7 +20,12 @@ from dspark.drafter_kinds.register import kind_of
 from dspark.lab.bench import random_v4
 from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_target
+from dspark.models.config import DecoderConfig
 from dspark.models.files.source import open_target
+from dspark.models.on_torch.attention import lay_out
+from dspark.models.on_torch.kv_cache import KVCache
+from dspark.models.on_torch.ragged_attention import RaggedAttention
+from dspark.models.on_torch.staging import Staging
 from dspark.models.outline import open_outline
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
@@ -33,6 +39,12 @@ CLOSE_IN_BF16 = 0.1
 """Of the logits' norm."""
 PROMPTS = ([100, 7, 31], [*range(20, 60)], [5], [*range(200, 212)])
 VOCAB, TOKENS, DEPTH = 151_936, 24, 5
+HEADS = ((8, 2, 128, 0, False), (8, 1, 64, 300, True), (2, 1, 512, 0, False))
+"""Heads, KV heads, their size, the window, and whether there are sinks: like Qwen3, gpt-oss and Gemma 4."""
+PASSES = (
+    (Segment(2, 1100, [0]), Segment(0, 0, [0])),
+    (Segment(1, 20, [0] * 40), Segment(2, 900, [0] * (DEPTH + 1)), Segment(0, 310, [0] * 2)),
+)
 
 
 class MismatchError(Exception):
@@ -48,6 +60,7 @@ def run(device: str) -> Iterator[tuple[str, bool, str]]:
         random_v4.write(v4 := folder / "v4", {**random_v4.SMALL, "dspark_round_keys": False}, log=lambda line: None)
         checks: dict[str, Callable[[str], str]] = {
             "rows and draws": rows,
+            "attention": attention,
             "greedy text": partial(greedy_text, target),
             "rounds of a DSpark drafter": partial(rounds, target, write_drafter(folder / "dspark", target)),
             "rounds of a draft model": partial(rounds, target, write_sibling(folder / "sibling", target)),
@@ -78,6 +91,40 @@ def rows(device: str) -> str:
                 raise MismatchError(f"a row of {entries[n]} entries has other counts or another draw than the CPU's")
             compared += len(row)
     return f"{compared:,} counts are the CPU's"
+
+
+def attention(device: str) -> str:
+    """Over contexts that are long enough for their keys to be split."""
+    ways = set()
+    for heads, (dtype, close) in itertools.product(HEADS, ((torch.float32, CLOSE), (torch.bfloat16, CLOSE_IN_BF16))):
+        apart, because = attention_apart(device, dtype, *heads)
+        if not apart < close:
+            raise MismatchError(f"heads of {heads[2]} in {dtype} differ from the CPU's by {apart:.1%}")
+        ways.add(f"the keys are not split, because {because}" if because else "the keys are split")
+    return f"{len(HEADS)} shapes of heads give the CPU's results; {'; '.join(sorted(ways))}"
+
+
+@torch.inference_mode()
+def attention_apart(
+    device: str, dtype: torch.dtype, heads: int, kv_heads: int, size: int, window: int, has_sinks: bool
+) -> tuple[float, str | None]:
+    """The largest distance of a row from the CPU's, over its norm; and why the keys were not split."""
+    config = DecoderConfig(1, 1, 1, heads, kv_heads, size, 1, 1e-5, 1104, True, windows=(window,))
+    on_host = KVCache(config, 3, config.max_context, torch.device("cpu"), torch.float32)
+    cache = KVCache(config, 3, config.max_context, torch.device(device), dtype)
+    random, apart, staging = torch.Generator().manual_seed(0), [], Staging(device, grows=True)
+    for rows, copy in zip((*on_host.keys, *on_host.values), (*cache.keys, *cache.values), strict=True):
+        copy.copy_(rows.normal_(generator=random))
+    sinks = torch.linspace(0, 8, heads) if has_sinks else None
+    for segments in PASSES:
+        count = sum(len(segment.tokens) for segment in segments)
+        q, k, v = (torch.randn(count, n, size, generator=random) for n in (heads, kv_heads, kv_heads))
+        wanted = RaggedAttention(on_host, segments)(0, q, (k, v), sinks)
+        laid = lay_out(cache, segments, None, staging)
+        q, k, v = (rows.to(device, dtype)[laid.places.argsort()] for rows in (q, k, v))
+        found = laid.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[laid.places].cpu()
+        apart.append((found - wanted).norm(dim=1) / wanted.norm(dim=1))
+    return float(torch.cat(apart).max()), cache.split_keys.unused_because
 
 
 def greedy_text(target: Path, device: str) -> str:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dspark.models.on_torch.batched_attention import BatchedAttention
+from dspark.models.on_torch.attention import even_attention
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
@@ -56,7 +56,7 @@ class TorchWriting:
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> Rows:
         ids, slots, places = torch.tensor([tokens, range(len(tokens)), positions], device=self._model.device)
-        attention = BatchedAttention(self._cache, slots, places, max(positions) + 1)
+        attention = even_attention(self._cache, slots, places[:, None], max(positions) + 1)
         x, taps = self._model.run_layers(ids, places, attention, self._tap_layers)
         assert taps is not None
         return Rows(taps.cpu(), self._model.head(x)[0].float())

@@ -60,7 +60,7 @@ def test_decode_rows_share_one_call_that_reads_the_cache_in_place_and_a_chunk_ha
         ((16, 2, 2 * 6, 16), (16, 2, 304, 16)),
         ((1, 2, 2 * 200, 16), (1, 2, 200, 16)),
     ]
-    assert all(k.untyped_storage() is cache.keys.untyped_storage() for _, k, _ in calls)
+    assert all(k.untyped_storage() is cache.keys[0].untyped_storage() for _, k, _ in calls)
     assert (gpu.counts.uploads, gpu.counts.blocking, gpu.counts.pinned_allocations) == (1, 1, 0)
 
 

@@ -1,4 +1,4 @@
-"""Coded matrices on a GPU: on the stand-in for CUDA, in Triton's interpreter, and through its compiler."""
+"""Coded matrices and our kernels on a GPU: on the stand-in, in Triton's interpreter, and through its compiler."""
 
 import importlib.util
 import os
@@ -12,6 +12,7 @@ import torch
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models import coded
 from dspark.models.coded import Experts, decode_fp8, fp8_linear, linear
+from dspark.models.on_torch import triton_trial
 from tests.models import coded_cases as cases
 from tests.native.compiler import ROOT
 
@@ -36,7 +37,22 @@ def test_the_kernels_in_the_interpreter():
 @needs_triton
 def test_the_kernels_compile(tmp_path):
     compiled = triton_run("compile", TRITON_INTERPRET="0", TRITON_CACHE_DIR=str(tmp_path))
-    assert compiled == [f"{kernel} sm_{card}" for kernel in ("expand", "contract") for card in (89, 90, 121)]
+    experts = [f"{kernel} sm_{card}" for kernel in ("expand", "contract") for card in (89, 90, 121)]
+    assert compiled == [*experts, "attend_to_parts sm_89", "merge_parts sm_89"]
+
+
+@pytest.mark.slow
+@needs_triton
+def test_every_tile_fits_every_card(tmp_path):
+    assert len(triton_run("compile-all", TRITON_INTERPRET="0", TRITON_CACHE_DIR=str(tmp_path))) > 30
+
+
+@pytest.mark.slow
+@needs_triton
+def test_the_check_of_a_gpu_passes_on_the_kernels():
+    seen = triton_run("check", TRITON_INTERPRET="1")
+    assert any(line.endswith("the keys are split") for line in seen)
+    assert sum(line.endswith("in CUDA graphs") for line in seen) == 3
 
 
 def no_driver(*arguments):
@@ -54,7 +70,7 @@ def no_driver(*arguments):
 def test_without_working_kernels_plain_torch_takes_over_and_says_so_once(kernels, reason, monkeypatch, caplog):
     monkeypatch.delattr(coded, "on_triton", raising=False)
     monkeypatch.setitem(sys.modules, "dspark.models.coded.on_triton", kernels)
-    coded.experts._say_once.cache_clear()
+    triton_trial.say_once.cache_clear()
     held, routed = cases.experts(3, 64, 32), cases.routed(5, 64, 6, 2)
     with FakeCuda() as gpu:
         stages = [Experts(held, 2, cases.LIMIT, "cuda", torch.float32) for _ in range(2)]

@@ -7,7 +7,8 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
-from dspark.models.on_torch.decoder import STEPWISE_ROWS, KVCache, RaggedAttention
+from dspark.models.on_torch.kv_cache import KVCache
+from dspark.models.on_torch.ragged_attention import STEPWISE_ROWS, RaggedAttention
 from dspark.models.segments import Segment
 from dspark_proto.limits import DEPTH_MAX
 
@@ -28,9 +29,9 @@ def attend(q, k, v, keys, values, start, window=0, slot=0):
     """Through a slot that holds `keys` and `values`, which get what is written there."""
     config = DecoderConfig(1, 1, 1, q.shape[1], k.shape[1], k.shape[2], 1, 1e-5, LENGTH, True, windows=(window,))
     cache = KVCache(config, slot + 1, LENGTH, torch.device("cpu"), torch.float32)
-    held = cache.keys[0, slot, :, :LENGTH], cache.values[0, slot, :, :LENGTH]
+    held = cache.keys[0][slot, :, :LENGTH], cache.values[0][slot, :, :LENGTH]
     held[0][:], held[1][:] = keys, values
-    out = RaggedAttention(cache, [Segment(slot, start, [0] * len(q))])(0, q, k, v)
+    out = RaggedAttention(cache, [Segment(slot, start, [0] * len(q))])(0, q, (k, v), None)
     keys[:], values[:] = held
     return out
 

@@ -12,8 +12,10 @@ from dspark.lab.proof.tiny_pair import hf_config, target_weights
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
 from dspark.models.on_torch.batched_attention import BatchedAttention
-from dspark.models.on_torch.decoder import KVCache, RaggedAttention, TargetModel
+from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.loading import load_target, read_weights
+from dspark.models.on_torch.ragged_attention import RaggedAttention
 from dspark.models.segments import Segment
 from tests.models.conftest import Pair
 
@@ -119,9 +121,8 @@ def test_rejected_rows_are_never_read(pair: Pair) -> None:
     cache = pair.ours.new_cache(2, LENGTH)
     run(pair.ours, tokens[:committed], cache)
     run(pair.ours, text(6, seed=10), cache, start=committed)  # drafts that were all rejected
-    cache.keys[:, :, :, committed + 6 :] = float("nan")
-    cache.values[:, :, :, committed + 6 :] = float("nan")
-    cache.keys[:, 1], cache.values[:, 1] = float("nan"), float("nan")  # another slot
+    for rows in (*cache.keys, *cache.values):
+        rows[:, :, committed + 6 :] = rows[1] = float("nan")  # and all of another slot
     again = run(pair.ours, tokens[committed:], cache, start=committed)
     assert_near(again, run(pair.ours, tokens)[committed:])
 

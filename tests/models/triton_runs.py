@@ -1,12 +1,17 @@
-"""Triton decides at its import whether it interprets or compiles, so each of the two is a process of this module."""
+"""Triton decides at its import whether it interprets or compiles, so each run is a process of this module."""
 
+import itertools
 import sys
 
 import torch
 
+from dspark.lab import device_check
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.coded import Experts, on_triton
+from dspark.models.on_torch import split_kernels
 from tests.models import coded_cases as cases
+
+CARDS = 89, 90, 121
 
 
 def teach_bf16():
@@ -43,27 +48,62 @@ def interpret():
                 )
             assert max((chosen == first + number).sum() for number in range(len(held))) > on_triton.CHOICES
         assert len(launches) == 1
+    with FakeCuda():
+        apart, masked_because = device_check.attention_apart("cuda", torch.float32, 6, 2, 40, 600, True)
+    assert masked_because is None
+    assert apart < 1e-5
 
 
-def compile_for_cards():
-    """At the sizes of DeepSeek-V4-Flash, in bf16. Prints each card's kernels that use its tensor cores and fit."""
+def check():
+    """All that `dspark doctor --device cuda` checks."""
+    teach_bf16()
+    with FakeCuda():
+        for title, passed, seen in device_check.run("cuda"):
+            assert passed, (title, seen)
+            print(f"{title}: {seen}")
+
+
+def compile_kernel(kernel, types, other, constants, options, cards):
+    """Prints each card whose blocks it fits. other: the type of the arguments that `types` does not name."""
     import triton
     from triton.backends.compiler import GPUTarget
 
+    signature = {name: "constexpr" if name in constants else types.get(name, other) for name in kernel.arg_names}
+    aligned = {(i,): [["tt.divisibility", 16]] for i, kind in enumerate(signature.values()) if kind[0] == "*"}
+    source = triton.compiler.ASTSource(kernel, signature, constants, aligned)
+    for card in cards:
+        compiled = triton.compile(source, GPUTarget("cuda", card, 32), options)
+        assert compiled.asm["cubin"]
+        assert "mma" in compiled.asm["ptx"] or "*bf16" not in (types.get("x"), types.get("q"))
+        # What a block may have on sm_89 and sm_121.
+        assert compiled.metadata.shared <= (227 if card == 90 else 99) << 10, (constants, compiled.metadata.shared)
+        print(f"{kernel.__name__} sm_{card}")
+
+
+def compile_attention(head_dim, number, width, cards):
+    fixed = split_kernels.sizes(8, 4, head_dim, 2 if number == "*bf16" else 4, width)
+    types = dict.fromkeys(("sums", "peaks", "masses", "sinks"), "*fp32") | {"scale": "fp32"}
+    types |= dict.fromkeys(("slots", "latest", "bounds"), "*i64")
+    first = types | dict.fromkeys(("q", "keys", "values"), number)
+    compile_kernel(split_kernels.attend_to_parts, first, "i32", fixed, split_kernels.OPTIONS, cards)
+    merging = split_kernels.merge_sizes(head_dim, fixed["WIDE"])
+    compile_kernel(split_kernels.merge_parts, types | {"out": number}, "i32", merging, split_kernels.OPTIONS, cards[:1])
+
+
+def compile_for_cards():
+    """At the sizes of DeepSeek-V4-Flash's experts and of Qwen3-8B's attention, in bf16."""
     types = {"x": "*bf16", "between": "*bf16", "parts": "*fp32", "weights": "*fp32", "limit": "fp32", "k": "i32"}
     types |= {"choices": "*i64", "bounds": "*i64"}
     for kernel, shape in (on_triton.expand, (4096, 2048)), (on_triton.contract, (2048, 4096)):
-        constants = on_triton.sizes(*shape)
-        signature = {name: "constexpr" if name in constants else types.get(name, "*u8") for name in kernel.arg_names}
-        aligned = {(i,): [["tt.divisibility", 16]] for i, kind in enumerate(signature.values()) if kind[0] == "*"}
-        source = triton.compiler.ASTSource(kernel, signature, constants, aligned)
-        for card in 89, 90, 121:
-            compiled = triton.compile(source, GPUTarget("cuda", card, 32), on_triton.OPTIONS)
-            assert compiled.asm["cubin"]
-            assert "mma" in compiled.asm["ptx"]
-            assert compiled.metadata.shared <= 99 << 10  # what a block may have on sm_89 and sm_121
-            print(f"{kernel.__name__} sm_{card}")
+        compile_kernel(kernel, types, "*u8", on_triton.sizes(*shape), on_triton.OPTIONS, CARDS)
+    compile_attention(128, "*bf16", 1, CARDS[:1])
+
+
+def compile_largest_tiles():
+    for head_dim, number in itertools.product((64, 128, 256, 512), ("*bf16", "*fp32")):
+        compile_attention(head_dim, number, 512, CARDS)
 
 
 if __name__ == "__main__":
-    {"interpret": interpret, "compile": compile_for_cards}[sys.argv[1]]()
+    runs = {"interpret": interpret, "check": check, "compile": compile_for_cards, "compile-all": compile_largest_tiles}
+    runs[sys.argv[1]]()

@@ -15,8 +15,8 @@ from dspark.drafter_kinds.kind import Chain, Shape
 from dspark.drafter_kinds.on_device.buffers import SHORTEST_SPAN, RoundBuffers, doublings, rounded_up
 from dspark.drafter_kinds.small_model import drafter as rules
 from dspark.drafter_kinds.small_model.contexts import ModelContexts
-from dspark.models.on_torch.batched_attention import BatchedAttention
-from dspark.models.on_torch.decoder import Attention, KVCache
+from dspark.models.on_torch.attention import even_attention
+from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.target import TorchTarget
 
 LINE, END, LAST, ANCHOR, COLD, DEPTH, WORDS = range(7)
@@ -52,8 +52,7 @@ class DeviceModelDrafter(rules.ModelDrafter):
         return rounded_up(int((records[:, END] + records[:, DEPTH]).max()), self.spans)
 
     def rehearse(self, shape: Shape, random: np.random.Generator) -> None:
-        for rows in (self._cache.keys, self._cache.values):
-            rows[:, : shape.batch, :, : shape.span].zero_()
+        self._cache.clear(slice(shape.batch), slice(shape.span))
         _, records = self.buffers.host_records(shape.batch)
         records[:] = random.integers(0, len(self.draft_ids), records.shape)
         records[:, LINE], records[:, DEPTH] = range(shape.batch), min(self.buffers.depth, shape.span - 1)
@@ -85,20 +84,10 @@ class DeviceModelDrafter(rules.ModelDrafter):
     def _pass(self, shape: Shape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
         """positions [requests, rows of each]; the last row gives the outlook."""
         network, buffers, width = self._network, self.buffers, positions.shape[1]
-        attention = self._attention(lines, positions, shape.span)
+        attention = even_attention(self._cache, lines, positions, shape.span)
         x = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0][width - 1 :: width]
         logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])
         others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
         odds = -others.clamp(min=1e-9).log().clamp(-rules.SUREST, rules.SUREST)
         offset, slope = self._fits_of_belief[buffers.records(shape.batch)[1][:, COLD]].unbind(1)
         buffers.beliefs[: shape.batch].copy_(offset + slope * odds)
-
-    def _attention(self, lines: Tensor, positions: Tensor, span: int) -> Attention:
-        """Gathering lines reads, writes and reads their rows again: from a third of them on, all are read in place."""
-        requests, width = positions.shape
-        among = lines if 3 * requests < self._cache.slots else None
-        columns = torch.arange(width, device=lines.device).repeat(requests)
-        slots = lines[:, None].expand(-1, width).flatten()
-        return BatchedAttention(
-            self._cache, slots, positions.flatten(), span, columns=columns, width=width, among=among
-        )

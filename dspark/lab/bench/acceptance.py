@@ -29,8 +29,9 @@ from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
 from dspark.lab.bench.held_out import PROMPT_SETS
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.decoder import KVCache, TargetModel
+from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
+from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.loading import load_embedding, load_target
 from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.segments import Segment

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
-from functools import cache
 
 import torch
 from torch import Tensor
 
 from dspark.models.coded import experts_on_torch, on_cpu
 from dspark.models.coded.formats import FP4_BLOCK, Expert, as_bytes, check_fp4
-
-log = logging.getLogger(__name__)
+from dspark.models.on_torch.triton_trial import objection
 
 _Sum = Callable[[Tensor, Tensor, Tensor], Tensor]
 
@@ -53,27 +50,14 @@ def _on_gpu(matrices: experts_on_torch.Stacked, first: int, limit: float, width:
     codes = matrices[0][0]
     x = torch.arange(2 * width, device=codes.device).reshape(2, width).sin().to(dtype)
     trial = x, torch.tensor([[first], [first + len(codes) - 1]], device=codes.device), x.new_ones((2, 1))
-    try:
+
+    def kernels() -> _Sum:
         from dspark.models.coded import on_triton
 
-        kernels = on_triton.ExpertSum(matrices, first, limit)
-        found = kernels(*trial)
-    except ImportError:
-        _say_once("Triton is not installed (pip install triton)")
-        return plain
-    except Exception as error:  # its compiler, the C compiler that it calls and the driver each have their own
-        _say_once(f"Triton does not run here ({type(error).__name__}: {' '.join(str(error).split())[:200]})")
-        return plain
-    wanted = plain(*trial)
-    if not (found - wanted).norm() <= 0.05 * wanted.norm():
-        _say_once("Triton's kernels give wrong results here")
-        return plain
-    return kernels
+        return on_triton.ExpertSum(matrices, first, limit)
 
-
-@cache
-def _say_once(reason: str) -> None:
-    log.warning("%s: the experts run on plain torch, which takes many times as long", reason)
+    otherwise = "the experts run on plain torch, which takes many times as long"
+    return plain if objection(lambda: kernels()(*trial), lambda: plain(*trial), otherwise) else kernels()
 
 
 def _width(held: Sequence[Expert]) -> int:

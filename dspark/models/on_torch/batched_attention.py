@@ -1,4 +1,4 @@
-"""Attention of many requests in one call, for devices on which a call costs more than some padding.
+"""Attention of many requests in one call of torch's, for a GPU on which `split_keys` cannot run.
 
 Keys and values are read where they lie: a run of neighbouring slots, up to one position, is a view of the cache. Only
 the queries are laid out for it, and a mask hides what a row must not see. So the call also reads garbage rows, and
@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.models.on_torch.kv_cache import KVCache
+from dspark.models.on_torch.masked import MASK_ALIGNMENT, attend_masked
 from dspark.models.segments import Segment
 
 TILE = 16
@@ -23,8 +23,6 @@ CALL = 8192
 """What a further call costs, in positions read: five launches of 8 µs are 8,192 times 4 kB at 1 TB/s, roughly."""
 MOST_SHORT = 2 * TILE
 """More rows are a prefill chunk, to whose length no decode rows are padded."""
-MASK_ALIGNMENT = 16
-"""CUDA's kernel copies a mask in every call unless its rows start at multiples of this."""
 
 
 class BatchedAttention:
@@ -61,29 +59,29 @@ class BatchedAttention:
         sources = torch.zeros(len(among), width, dtype=torch.int64, device=device)
         sources[self._lines, self._columns] = rows
         self._sources = sources[:, None, None]
-        self._heads = torch.arange(cache.heads, device=device).view(cache.keys.shape[2], -1, 1)
-        latest = positions[sources].repeat(1, self._heads.shape[1])[:, None, :, None]
-        self._masks = {window: self._mask(latest, window) for window in set(cache.windows)}
+        self._heads = torch.arange(cache.heads, device=device)
+        latest = positions[sources]
+        self._masks = {
+            kind: self._mask(latest.repeat(1, kind.group)[:, None, :, None], kind.window) for kind in set(cache.kinds)
+        }
 
     def _mask(self, latest: Tensor, window: int) -> Tensor:
         """Added to the scores. In their dtype, or every layer would convert it."""
         places = torch.arange(-(-self._span // MASK_ALIGNMENT) * MASK_ALIGNMENT, device=latest.device)
         hidden = (places > latest) | (places <= latest - window) if window else places > latest
-        return torch.zeros_like(hidden, dtype=self._cache.keys.dtype).masked_fill_(hidden, -torch.inf)[
-            ..., : self._span
-        ]
+        return torch.zeros_like(hidden, dtype=self._cache.dtype).masked_fill_(hidden, -torch.inf)[..., : self._span]
 
-    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
+    def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
         keys, values = self._cache.keys[layer], self._cache.values[layer]
-        keys[self._slots, :, self._positions] = k
-        values[self._slots, :, self._positions] = v
+        self._cache.store(layer, self._slots, self._positions, new)
         # [slots, kv_heads, group, width, hd]: query heads of one KV head become extra rows, so no key is repeated.
-        queries = q[self._sources, self._heads]
-        out = F.scaled_dot_product_attention(
+        queries = q[self._sources, self._heads.view(keys.shape[1], -1, 1)]
+        out = attend_masked(
             queries.flatten(2, 3),
             keys[self._among, :, : self._span],
             values[self._among, :, : self._span],
-            attn_mask=self._masks[self._cache.windows[layer]],
+            self._masks[self._cache.kinds[layer]],
+            sinks,
         )
         return torch.unflatten(out, 2, queries.shape[2:4])[self._lines, :, :, self._columns].flatten(1)
 
@@ -106,7 +104,7 @@ class Block:
         return Block(self.segments + later.segments, among, max(self.width, later.width), max(self.span, later.span))
 
 
-def blocks_of(segments: Sequence[Segment]) -> list[Block]:
+def blocks_of(segments: Sequence[Segment], *, padded: bool = True) -> list[Block]:
     """One block for all that decode and one for the chunks; more only where padding would cost more than a call."""
     short: list[Block] = []
     long: list[Block] = []
@@ -115,8 +113,8 @@ def blocks_of(segments: Sequence[Segment]) -> list[Block]:
         own = Block((number,), range(segment.slot, segment.slot + 1), width, segment.start + width)
         blocks = short if width <= MOST_SHORT else long
         apart = not blocks or segment.slot in blocks[-1].among
-        if not apart and (joined := blocks[-1].joined(own)).cost <= blocks[-1].cost + own.cost:
-            blocks[-1] = joined
-        else:
+        if apart or (padded and blocks[-1].joined(own).cost > blocks[-1].cost + own.cost):
             blocks.append(own)
+        else:
+            blocks[-1] = blocks[-1].joined(own)
     return short + long

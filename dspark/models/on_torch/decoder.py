@@ -3,7 +3,7 @@
 A forward pass takes *segments*: for each request the slot that owns its KV rows, the position of its first new token
 and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
 products. On a CPU attention runs per segment, so a request's arithmetic does not depend on who else is in the batch
-beyond the product's own blocking; on a GPU segments attend together (`batched_attention`). Taps (outputs of chosen
+beyond the product's own blocking; on a GPU segments attend together (`attention`). Taps (outputs of chosen
 layers, which the drafter conditions on) are captured in the same pass.
 
 KV rows past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
@@ -16,25 +16,21 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
-from dspark.models.on_torch.batched_attention import MASK_ALIGNMENT, BatchedAttention, Block, blocks_of
-from dspark.models.on_torch.kv_cache import KVCache as KVCache
+from dspark.models.on_torch.attention import Attention, lay_out
+from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.linear import Linear
 from dspark.models.on_torch.placing import joined_weights
+from dspark.models.on_torch.ragged_attention import RaggedAttention
 from dspark.models.on_torch.rotation import RopeTable, rotate
 from dspark.models.on_torch.staging import Staging
 from dspark.models.segments import Segment
 from dspark.models.shares import Share
-
-STEPWISE_ROWS = 33
-"""The anchor and the most drafts that a round can have. On a CPU in fp32, up to so many rows attend one by one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,110 +44,6 @@ class NetworkResult:
     taps: Tensor | None
     hidden: Tensor
     finite: Tensor | None = None
-
-
-class Attention(Protocol):
-    """Stores new k and v, then attends. q [rows, heads, hd]; k, v [rows, kv_heads, hd] -> [rows, heads * hd]."""
-
-    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor: ...
-
-
-class RaggedAttention:
-    """Attention of segments of different lengths over their own slots.
-
-    A row that attends by itself makes the same call in a verify block as in a step of its own, and gets the same bits.
-    Those of torch's products also depend on how their inputs are aligned, so queries are copied out of the batch.
-    """
-
-    def __init__(self, cache: KVCache, segments: Sequence[Segment]) -> None:
-        self._cache = cache
-        self._segments = segments
-        self._masks = {window: [self._mask(segment, window) for segment in segments] for window in set(cache.windows)}
-
-    def _mask(self, segment: Segment, window: int) -> Tensor | None:
-        """What `_attend_together` adds to the scores; None where the rows attend one by one."""
-        n, cache = len(segment.tokens), self._cache
-        slides = 0 < window < segment.start + n
-        may_verify = segment.start > 0 and n <= STEPWISE_ROWS
-        in_fp32_on_cpu = cache.keys.device.type == "cpu" and cache.keys.dtype is torch.float32
-        if (in_fp32_on_cpu and may_verify) or (n == 1 and not slides):
-            return None
-        end, device = segment.start + n, cache.keys.device
-        padding = 0 if device.type == "cpu" else -end % MASK_ALIGNMENT
-        mask = torch.ones(n, end + padding, dtype=torch.bool, device=device).tril(segment.start)
-        mask = mask.triu(segment.start - window + 1) if slides else mask
-        added = torch.zeros_like(mask, dtype=cache.keys.dtype).masked_fill_(~mask, -torch.inf)
-        return added.repeat(cache.heads // cache.keys.shape[2], 1)[:, :end]
-
-    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        outputs, row, window = [], 0, self._cache.windows[layer]
-        # Query heads of one kv head become rows: one product per kv head instead of repeated keys.
-        q, k, v = torch.unflatten(q, 1, (k.shape[1], -1)), k.transpose(0, 1), v.transpose(0, 1)
-        for segment, mask in zip(self._segments, self._masks[window], strict=True):
-            n, slot = len(segment.tokens), slice(segment.slot, segment.slot + 1)
-            rows, end = slice(row, row + n), segment.start + n
-            keys, values = self._cache.keys[layer, slot, :, :end], self._cache.values[layer, slot, :, :end]
-            keys[0, :, segment.start :], values[0, :, segment.start :] = k[:, rows], v[:, rows]
-            if mask is None:
-                outputs += _attend_one_by_one(q[rows], keys, values, window)
-            else:
-                outputs.append(_attend_together(q[rows], keys, values, mask))
-            row += n
-        return (outputs[0] if len(outputs) == 1 else torch.cat(outputs)).flatten(1)
-
-
-def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int) -> list[Tensor]:
-    """q [rows, kv_heads, group, hd] belongs to the last positions of keys and values [1, kv_heads, positions, hd]."""
-    outputs = []
-    for end, query in enumerate(torch.split(q, 1), keys.shape[2] - len(q) + 1):
-        count = min(window or end, end)
-        seen = keys.narrow(2, end - count, count), values.narrow(2, end - count, count)
-        outputs.append(F.scaled_dot_product_attention(query.clone() if query.device.type == "cpu" else query, *seen))
-    return outputs
-
-
-def _attend_together(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor) -> Tensor:
-    """Shapes as in `_attend_one_by_one`; the result has that of q."""
-    rows, kv_heads, group, head_dim = q.shape
-    q = q.permute(1, 2, 0, 3).contiguous().view(1, kv_heads, group * rows, head_dim)
-    out = F.scaled_dot_product_attention(q, keys, values, attn_mask=mask)
-    return out.reshape(kv_heads, group, rows, head_dim).permute(2, 0, 1, 3)
-
-
-class _BlockwiseAttention:
-    """Attention of rows that come block by block. slots, positions, columns: of each row."""
-
-    def __init__(
-        self,
-        cache: KVCache,
-        segments: Sequence[Segment],
-        blocks: Sequence[Block],
-        slots: Tensor,
-        positions: Tensor,
-        columns: Tensor,
-    ) -> None:
-        self._parts: list[tuple[slice, Attention]] = []
-        rows = slice(0)
-        for block in blocks:
-            own = [segments[number] for number in block.segments]
-            rows = slice(rows.stop, rows.stop + sum(len(segment.tokens) for segment in own))
-            if len(own) == 1:  # nothing to lay out, and a single row needs no mask
-                self._parts.append((rows, RaggedAttention(cache, own)))
-                continue
-            batched = BatchedAttention(
-                cache,
-                slots[rows],
-                positions[rows],
-                block.span,
-                columns=columns[rows],
-                width=block.width,
-                among=block.among,
-            )
-            self._parts.append((rows, batched))
-
-    def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-        outputs = [attention(layer, q[rows], k[rows], v[rows]) for rows, attention in self._parts]
-        return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
 
 
 class _Layer:
@@ -246,20 +138,9 @@ class TargetModel:
         self, cache: KVCache, segments: Sequence[Segment], tap_layers: Sequence[int], logit_rows: Sequence[int] | None
     ) -> tuple[Tensor, Tensor | None, Tensor]:
         """The rows run in the order of their blocks, and come back in the caller's."""
-        for segment in (segment for segment in segments if segment.slot in cache.spoiled):
-            for held in (cache.keys, cache.values):
-                held[:, segment.slot, :, segment.start :].zero_()
-            cache.spoiled.remove(segment.slot)
-        blocks = blocks_of(segments)
-        firsts = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
-        order = np.concatenate([np.arange(firsts[n], firsts[n + 1]) for block in blocks for n in block.segments])
-        table = np.array([(t, s.slot, s.start + i, i) for s in segments for i, t in enumerate(s.tokens)])[order].T
-        places = order.argsort()
-        wanted = places if logit_rows is None else places[list(logit_rows)]
-        (ids, slots, positions, columns), back, chosen = self.staging.upload(table, places, wanted)
-        attention = _BlockwiseAttention(cache, segments, blocks, slots, positions, columns)
-        x, taps = self.run_layers(ids, positions, attention, tap_layers)
-        return x[chosen], None if taps is None else taps[back], x.isfinite().all()
+        laid = lay_out(cache, segments, logit_rows, self.staging)
+        x, taps = self.run_layers(laid.ids, laid.positions, laid.attention, tap_layers)
+        return x[laid.wanted], None if taps is None else taps[laid.places], x.isfinite().all()
 
     def run_layers(
         self, ids: Tensor, positions: Tensor, attention: Attention, tap_layers: Sequence[int]
@@ -295,7 +176,7 @@ class TargetModel:
             qk = rotate(qk, cos, sin)
         if c.query_scale != 1:
             qk[:, : c.heads] *= c.query_scale
-        attended = layer.out(attention(index, qk[:, : c.heads], qk[:, c.heads :], v))
+        attended = layer.out(attention(index, qk[:, : c.heads], (qk[:, c.heads :], v), None))
         x = x + self._normed(self._summed(attended), layer.attention_output_norm)
         h = F.rms_norm(x, (c.hidden_size,), layer.post_norm, c.rms_eps)
         gate, up = torch.split(layer.gate_up(h), c.intermediate_size, dim=-1)

@@ -15,6 +15,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.on_torch.split_keys import Runs, SplitKeys
 
 
 class BlockAttention(Protocol):
@@ -32,6 +33,7 @@ class ContextMemory:
         self.kept = [min(window or length, length) for window in c.windows or (0,) * c.layers]
         self.keys = [like.new_zeros(slots, c.kv_heads, n + c.block_rows, c.head_dim) for n in self.kept]
         self.values = [torch.zeros_like(keys) for keys in self.keys]
+        self.split_keys = SplitKeys(c.heads, self.keys)
 
     def clear(self, slot: int) -> None:
         for rows in (*self.keys, *self.values):
@@ -55,7 +57,7 @@ class SlotAttention:
         # Gathering the slots of a batch reads, writes and reads their rows again: from a third of all slots on it is
         # cheaper to attend to every slot where it lies.
         self._in_place = 3 * len(slots) >= memory.slots
-        self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor]] = {}
+        self._plans: dict[tuple[int, bool, int], tuple[Tensor, Tensor | Runs]] = {}
 
     def __call__(self, layer: int, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         memory, slots = self._memory, self._slots
@@ -67,21 +69,31 @@ class SlotAttention:
         places, mask = self._plans[kind]
         memory.keys[layer][slots[:, None], :, places] = k
         memory.values[layer][slots[:, None], :, places] = v
+        scale = 1.0 if c.gemma else None
+        if isinstance(mask, Runs):
+            mixed = memory.split_keys(q.flatten(0, 1), memory.keys[layer], memory.values[layer], mask, scale=scale)
+            return mixed.view(requests, block, -1)
         keys, values = (rows[layer][:, :, : mask.shape[-1]] for rows in (memory.keys, memory.values))
         # Query heads of one kv head become extra rows: one product per kv head instead of repeated keys.
         rows = q.view(requests, block, kv_heads, -1, head_dim).permute(0, 2, 3, 1, 4).flatten(2, 3)
-        attend = partial(F.scaled_dot_product_attention, attn_mask=mask, scale=1.0 if c.gemma else None)
+        attend = partial(F.scaled_dot_product_attention, attn_mask=mask, scale=scale)
         if self._in_place:
             mixed = attend(self._by_slot(rows), keys, values)[slots]
         else:
             mixed = attend(rows, keys[slots], values[slots])
         return torch.unflatten(mixed, 2, (-1, block)).permute(0, 3, 1, 2, 4).flatten(2)
 
-    def _plan(self, kept: int, causal: bool, sliding: int, q: Tensor) -> tuple[Tensor, Tensor]:
-        """Where the block's rows are kept, and what is added to the scores. sliding: the window of each row, or 0."""
+    def _plan(self, kept: int, causal: bool, sliding: int, q: Tensor) -> tuple[Tensor, Tensor | Runs]:
+        """Where the block's rows are kept, and the runs of `SplitKeys` or what is added to the scores.
+
+        sliding: the window of each row, or 0. It hides keys amid the ring, which only a mask can do.
+        """
         c, block = self._memory.config, q.shape[1]
         rows, keys = (torch.arange(size, device=q.device) for size in (block, min(self._span, kept) + block))
         first = self._ends.clamp(max=kept)[:, None]
+        if not (sliding or self._memory.split_keys.unused_because):
+            latest = first + (rows if causal else torch.full_like(rows, block - 1))
+            return first + rows, Runs.even(self._slots, latest, len(keys))
         ahead = (keys - first)[:, None]  # of the anchor: [requests, 1, keys]
         unseen = ahead > (rows[:, None] if causal else block - 1)
         if sliding:

@@ -9,8 +9,9 @@ import torch
 
 from dspark.models.description import Description
 from dspark.models.files.target_source import TargetSource
-from dspark.models.on_torch.decoder import KVCache, TargetModel
+from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.device_logits import TorchLogits
+from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.loading import DTYPES, load_target
 from dspark.models.on_torch.staging import Staging
 from dspark.models.segments import ForwardResult, Logits, Segment
@@ -52,13 +53,10 @@ class TorchTarget:
 
     @torch.inference_mode()
     def copy_rows(self, cache: KVCache, source: int, slot: int, count: int) -> None:
-        for rows in (cache.keys, cache.values):
-            rows[:, slot, :, :count] = rows[:, source, :, :count]
-        if source in cache.spoiled:
-            cache.spoiled.add(slot)
+        cache.copy(source, slot, count)
 
     def free_slot(self, cache: KVCache, slot: int) -> None:
-        """torch's cache is one allocation, which stays."""
+        """torch's cache is allocated once, and stays."""
 
     @torch.inference_mode()
     def forward(

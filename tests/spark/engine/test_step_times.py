@@ -54,8 +54,8 @@ def test_the_timer_runs_the_model_on_a_cache_of_its_own(tiny_pair: TinyPair) -> 
     parts = load_parts(tiny_pair.target, tiny_pair.drafter)
     cache = parts.model.new_cache(1, 16)
     parts.model.forward(cache, [Segment(0, 0, [3, 14, 15, 92, 65, 35])], logit_rows=[5])
-    before = cache.keys.clone()
+    before = cache.keys[0].clone()
     measure = forward_timer(parts.model, [3, 14, 10**6])
     assert 0 < measure(1) < 10
     assert 0 < measure(8) < 10
-    assert bool((cache.keys == before).all())
+    assert bool((cache.keys[0] == before).all())

@@ -1,0 +1,123 @@
+"""Attention that splits the keys, in two Triton kernels.
+
+A program of the first takes a tile of one request's queries at one KV head, and one part of its keys, which it reads
+where they lie. The second merges a query's parts by their softmax sums. Positions are read on the device, so a program
+whose part lies behind its request's end does nothing, and no mask is made.
+"""
+
+from __future__ import annotations
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+MOST_PARTS = 64
+PROGRAMS = 1024
+"""Keys are split until a call has so many: several for each multiprocessor of the largest cards."""
+KEYS_A_QUERY = 8
+"""The fewest in a part, for each query of a tile. Its results then move a quarter of the bytes of its keys."""
+OPTIONS = {"enable_fp_fusion": True, "num_stages": 2}
+"""Triton warns where the first is left to a default that changes. More stages do not fit a small card's blocks."""
+
+
+# One compilation for each tile, at load, serves every call.
+@triton.jit(
+    do_not_specialize=["q_row", "length", "window", "part"],
+    do_not_specialize_on_alignment=["q", "slots", "latest", "bounds"],
+)
+def attend_to_parts(
+    q, keys, values, slots, latest, bounds, sums, peaks, masses, q_row, length, window, part, scale,
+    KV_HEADS: tl.constexpr, GROUP: tl.constexpr, HEAD_DIM: tl.constexpr, WIDE: tl.constexpr,
+    QUERIES: tl.constexpr, KEYS: tl.constexpr,
+):  # fmt: skip
+    """For each row, head and part: the largest score, and the sums of weights and of weighted values below it."""
+    kv_head, places = tl.program_id(0) % KV_HEADS, tl.program_id(0) // KV_HEADS * QUERIES + tl.arange(0, QUERIES)
+    first = tl.load(bounds + tl.program_id(2))
+    rows, heads = first + places // GROUP, kv_head * GROUP + places % GROUP
+    present, dims = rows < tl.load(bounds + tl.program_id(2) + 1), tl.arange(0, WIDE)[None, :]
+    last = tl.load(latest + rows, present, -1).to(tl.int32)
+    start = tl.maximum(tl.min(tl.where(present, last, length)) - window + 1, 0) + tl.program_id(1) * part
+    stop = tl.minimum(start + part, tl.max(last) + 1)
+    queries = tl.load(q + (rows * q_row + heads * HEAD_DIM)[:, None] + dims, present[:, None] & (dims < HEAD_DIM), 0.0)
+    line = (tl.load(slots + first) * KV_HEADS + kv_head) * length
+    # Not -inf: a query may see no key of a part.
+    peak, mass = tl.full((QUERIES,), -1e30, tl.float32), tl.zeros((QUERIES,), tl.float32)
+    total = tl.zeros((QUERIES, WIDE), tl.float32)
+    for step in range(start, stop, KEYS):
+        at = step + tl.arange(0, KEYS)
+        where, held = (line + at)[:, None] * HEAD_DIM + dims, (at < stop)[:, None] & (dims < HEAD_DIM)
+        scores = tl.dot(queries, tl.trans(tl.load(keys + where, held, 0.0)), input_precision="ieee") * scale
+        behind = last[:, None] - at[None, :]
+        scores = tl.where((behind >= 0) & (behind < window), scores, -float("inf"))
+        higher = tl.maximum(peak, tl.max(scores, 1))
+        weights, kept = tl.exp(scores - higher[:, None]), tl.exp(peak - higher)
+        seen = tl.load(values + where, held, 0.0)
+        total = tl.dot(weights.to(seen.dtype), seen, total * kept[:, None], input_precision="ieee")
+        peak, mass = higher, mass * kept + tl.sum(weights, 1)
+    own = (rows * (KV_HEADS * GROUP) + heads) * tl.num_programs(1) + tl.program_id(1)
+    tl.store(peaks + own, peak, present)
+    tl.store(masses + own, mass, present)
+    tl.store(sums + own[:, None] * HEAD_DIM + dims, total, (present & (mass != 0))[:, None] & (dims < HEAD_DIM))
+
+
+@triton.jit(do_not_specialize=["parts"])
+def merge_parts(
+    sums, peaks, masses, sinks, out, parts,
+    HEAD_DIM: tl.constexpr, WIDE: tl.constexpr, MOST_PARTS: tl.constexpr, AT_ONCE: tl.constexpr,
+):  # fmt: skip
+    """The result of one row and head. Its sink is one more score, which has no value."""
+    own, dims = tl.program_id(0).to(tl.int64) * tl.num_programs(1) + tl.program_id(1), tl.arange(0, WIDE)
+    every, sink = tl.arange(0, MOST_PARTS), tl.load(sinks + tl.program_id(1))
+    peak = tl.maximum(tl.max(tl.load(peaks + own * parts + every, every < parts, -1e30)), sink)
+    total, mass = tl.zeros((WIDE,), tl.float32), tl.exp(sink - peak)
+    for step in range(0, parts, AT_ONCE):
+        some = step + tl.arange(0, AT_ONCE)
+        at = own * parts + some
+        shares, found = tl.exp(tl.load(peaks + at, some < parts, -1e30) - peak), tl.load(masses + at, some < parts, 0.0)
+        written = (found != 0)[:, None] & (dims < HEAD_DIM)[None, :]
+        total += tl.sum(tl.load(sums + at[:, None] * HEAD_DIM + dims[None, :], written, 0.0) * shares[:, None], 0)
+        mass += tl.sum(found * shares)
+    tl.store(out + own * HEAD_DIM + dims, total / mass, dims < HEAD_DIM)
+
+
+def sizes(kv_heads: int, group: int, head_dim: int, number_bytes: int, width: int) -> dict[str, int]:
+    """The constants of `attend_to_parts`. Large heads get small tiles, which fit registers and shared memory."""
+    wide = max(16, triton.next_power_of_2(head_dim))
+    most = max(16, min(64, (1 << 14) // (wide * number_bytes)))
+    tiles = {"QUERIES": max(16, min(most, triton.next_power_of_2(width * group))), "KEYS": most}
+    return {"KV_HEADS": kv_heads, "GROUP": group, "HEAD_DIM": head_dim, "WIDE": wide, **tiles}
+
+
+def merge_sizes(head_dim: int, wide: int) -> dict[str, int]:
+    return {"HEAD_DIM": head_dim, "WIDE": wide, "MOST_PARTS": MOST_PARTS, "AT_ONCE": 8}
+
+
+def division(programs: int, reach: int, queries: int, keys: int) -> tuple[int, int]:
+    """Into how many parts of which size `reach` keys go, for tiles of `queries` by `keys`. programs: of each part."""
+    parts = max(1, min(MOST_PARTS, PROGRAMS // programs, reach // (KEYS_A_QUERY * queries)))
+    part = triton.cdiv(reach, parts * keys) * keys
+    return triton.cdiv(reach, part), part
+
+
+# As a function of torch's, so that what records or counts torch's calls sees the kernels too.
+@torch.overrides.wrap_torch_function(lambda q, *others: (q,))
+def attend(
+    q: Tensor, keys: Tensor, values: Tensor, sinks: Tensor, runs: tuple[Tensor, Tensor, Tensor, int, int], window: int,
+    scale: float,
+) -> Tensor:  # fmt: skip
+    """See `SplitKeys.__call__`."""
+    (rows, heads, head_dim), (_, kv_heads, length, _), (slots, latest, bounds, width, span) = q.shape, keys.shape, runs
+    fixed = sizes(kv_heads, heads // kv_heads, head_dim, q.element_size(), width)
+    tiles, requests = kv_heads * triton.cdiv(width * fixed["GROUP"], fixed["QUERIES"]), len(bounds) - 1
+    window = min(window or span, span)
+    parts, part = division(tiles * requests, min(span, window + width - 1), fixed["QUERIES"], fixed["KEYS"])
+    peaks, masses, sums = (q.new_empty((rows, heads, parts, n), dtype=torch.float32) for n in (1, 1, head_dim))
+    out = q.new_empty((rows, heads * head_dim))
+    with torch.cuda.device(q.device):  # Triton launches on the current one
+        given = q, keys, values, slots, latest, bounds, sums, peaks, masses, q.stride(0), length, window, part, scale
+        attend_to_parts[tiles, parts, requests](*given, **fixed, **OPTIONS)
+        merge_parts[rows, heads](
+            sums, peaks, masses, sinks, out, parts, **merge_sizes(head_dim, fixed["WIDE"]), **OPTIONS
+        )
+    return out
