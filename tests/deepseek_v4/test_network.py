@@ -67,7 +67,7 @@ MISTAKES = {
         "masked_fill(unseen,",
         "masked_fill(unseen | torch.ones(5, 13).triu(9).bool()[:, None],",
     ),
-    "no limit": (weights, "F.silu(gate.clamp(max=limit)) * up.clamp(-limit, limit)", "F.silu(gate) * up"),
+    "no limit": (weights, "Gating(limit)", "Gating()"),
     "rotating halves": (stage, "(-1, 2)).unbind(-1)", "(2, -1)).unbind(-2)", "cos), -1)", "cos), -2)"),
     "a window of 7": (network, "self._places >= ends[:, None]", "self._places == ends[:, None] % c.tail"),
     "no inverse rotation": (stage, "Rotation(self.cos, -self.sin)(heads)", "heads"),

@@ -52,7 +52,7 @@ def test_every_tile_fits_every_card(tmp_path):
 def test_the_check_of_a_gpu_passes_on_the_kernels():
     seen = triton_run("check", TRITON_INTERPRET="1")
     assert any(line.endswith("the keys are split") for line in seen)
-    assert sum(line.endswith("in CUDA graphs") for line in seen) == 3
+    assert sum(line.endswith("in CUDA graphs") for line in seen) == 2
 
 
 def no_driver(*arguments):

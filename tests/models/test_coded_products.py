@@ -37,7 +37,7 @@ def test_linear_takes_slices_of_a_mapped_file(tmp_path):
 @pytest.mark.parametrize(("first", "end"), [(0, 8), (2, 5)])
 def test_experts(width, inner, first, end):
     held = cases.experts(8, width, inner)[first:end]
-    together = experts_on_torch.Together(experts_on_torch.stacked(held, "cpu"), first, LIMIT)
+    together = experts_on_torch.Together(experts_on_torch.stacked(held, "cpu"), first, experts_on_torch.Gating(LIMIT))
     for experts in Experts(held, first, LIMIT, "cpu", torch.float32), together:
         for rows in 2, 21:
             routed = cases.routed(rows, width, 8, 3)

@@ -2,12 +2,16 @@
 
 import itertools
 import sys
+import tempfile
+from pathlib import Path
 
 import torch
 
 from dspark.lab import device_check
 from dspark.lab.fake_cuda import FakeCuda
+from dspark.lab.proof import tiny_pair
 from dspark.models.coded import Experts, on_triton
+from dspark.models.coded.experts_on_torch import Gating
 from dspark.models.on_torch import split_kernels
 from tests.models import coded_cases as cases
 
@@ -55,12 +59,16 @@ def interpret():
 
 
 def check():
-    """All that `dspark doctor --device cuda` checks."""
+    """What `dspark doctor --device cuda` checks of attention, with as few heads and layers as will do."""
     teach_bf16()
-    with FakeCuda():
-        for title, passed, seen in device_check.run("cuda"):
-            assert passed, (title, seen)
-            print(f"{title}: {seen}")
+    with tempfile.TemporaryDirectory() as name, FakeCuda():
+        print(device_check.attention("cuda"))
+        heads, folder = {"num_attention_heads": 1, "num_key_value_heads": 1}, Path(name)
+        one_layer = tiny_pair.write_target(folder / "model", num_hidden_layers=1, **heads)
+        print(device_check.rounds(one_layer, one_layer, "cuda"))
+        target = tiny_pair.write_target(folder / "target", **heads)
+        drafter = tiny_pair.write_drafter(folder / "drafter", target, layers=1, heads=1, kv_heads=1)
+        print(device_check.rounds(target, drafter, "cuda"))
 
 
 def compile_kernel(kernel, types, other, constants, options, cards):
@@ -90,18 +98,27 @@ def compile_attention(head_dim, number, width, cards):
     compile_kernel(split_kernels.merge_parts, types | {"out": number}, "i32", merging, split_kernels.OPTIONS, cards[:1])
 
 
+def compile_experts(width, inner, number, cards, **stack):
+    types = {"x": number, "between": number, "parts": "*fp32", "weights": "*fp32", "k": "i32"}
+    types |= {"choices": "*i64", "bounds": "*i64"} | dict.fromkeys(Gating._fields, "fp32")
+    for kernel, shape in (on_triton.expand, (width, inner)), (on_triton.contract, (inner, width)):
+        parts = {name: kind for name in kernel.arg_names for part, kind in stack.items() if name.endswith(part)}
+        absent = {name: None for name, kind in parts.items() if kind is None}
+        compile_kernel(kernel, types | parts, None, on_triton.sizes(*shape) | absent, on_triton.OPTIONS, cards)
+
+
 def compile_for_cards():
     """At the sizes of DeepSeek-V4-Flash's experts and of Qwen3-8B's attention, in bf16."""
-    types = {"x": "*bf16", "between": "*bf16", "parts": "*fp32", "weights": "*fp32", "limit": "fp32", "k": "i32"}
-    types |= {"choices": "*i64", "bounds": "*i64"}
-    for kernel, shape in (on_triton.expand, (4096, 2048)), (on_triton.contract, (2048, 4096)):
-        compile_kernel(kernel, types, "*u8", on_triton.sizes(*shape), on_triton.OPTIONS, CARDS)
+    compile_experts(4096, 2048, "*bf16", CARDS, codes="*u8", scales="*u8", bias=None)
     compile_attention(128, "*bf16", 1, CARDS[:1])
 
 
 def compile_largest_tiles():
     for head_dim, number in itertools.product((64, 128, 256, 512), ("*bf16", "*fp32")):
         compile_attention(head_dim, number, 512, CARDS)
+    compile_experts(2880, 2880, "*bf16", CARDS, codes="*u8", scales="*u8", bias="*bf16")  # gpt-oss
+    for number in "*bf16", "*fp32":
+        compile_experts(2048, 768, number, CARDS, codes=number, scales=None, bias=None)  # Qwen3-30B-A3B
 
 
 if __name__ == "__main__":

@@ -8,10 +8,12 @@ import torch
 from torch import Tensor
 
 from dspark.models.coded import experts_on_torch, on_cpu
-from dspark.models.coded.formats import FP4_BLOCK, Expert, as_bytes, check_fp4
+from dspark.models.coded.experts_on_torch import Gating, Stacked
+from dspark.models.coded.formats import FP4_BLOCK, Expert, as_bytes, check_fp4, decode_fp4
 from dspark.models.on_torch.triton_trial import objection
 
-_Sum = Callable[[Tensor, Tensor, Tensor], Tensor]
+RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
+"""As `Experts.__call__`."""
 
 
 class Experts:
@@ -26,12 +28,17 @@ class Experts:
         held = [[(as_bytes(codes), as_bytes(scales)) for codes, scales in expert] for expert in matrices]
         self._width = _width(held)
         self._dtype = dtype
-        self._sum: _Sum
-        if torch.device(device).type == "cpu":
-            native = on_cpu.takes_experts(self._width, len(held[0][0][0]))
-            self._sum = (on_cpu.ExpertSum if native else experts_on_torch.OneByOne)(held, first, limit)
+        self._sum: RoutedSum
+        if torch.device(device).type != "cpu":
+            self._sum = on_gpu(experts_on_torch.stacked(held, device), first, Gating(limit), dtype)
+        elif on_cpu.takes_experts(self._width, len(held[0][0][0])):
+            self._sum = on_cpu.ExpertSum(held, first, limit)
         else:
-            self._sum = _on_gpu(experts_on_torch.stacked(held, device), first, limit, self._width, dtype)
+            self._sum = experts_on_torch.OneByOne(
+                lambda matrix, expert, x: x.float() @ decode_fp4(*held[expert][matrix]).T,
+                range(first, first + len(held)),
+                Gating(limit),
+            )
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         """The weighted sum [rows, d] of the experts `chosen` [rows, k] at x [rows, d]; those of others count as zero.
@@ -44,17 +51,17 @@ class Experts:
         return self._sum(x, chosen, weights).to(self._dtype)
 
 
-def _on_gpu(matrices: experts_on_torch.Stacked, first: int, limit: float, width: int, dtype: torch.dtype) -> _Sum:
+def on_gpu(matrices: Stacked, first: int, gating: Gating, dtype: torch.dtype) -> RoutedSum:
     """Triton's kernels, once they have been compiled for this card and have agreed with plain torch on it."""
-    plain = experts_on_torch.Together(matrices, first, limit)
-    codes = matrices[0][0]
+    plain = experts_on_torch.Together(matrices, first, gating)
+    codes, width = matrices[0].weights, matrices[2].weights.shape[1]
     x = torch.arange(2 * width, device=codes.device).reshape(2, width).sin().to(dtype)
     trial = x, torch.tensor([[first], [first + len(codes) - 1]], device=codes.device), x.new_ones((2, 1))
 
-    def kernels() -> _Sum:
+    def kernels() -> RoutedSum:
         from dspark.models.coded import on_triton
 
-        return on_triton.ExpertSum(matrices, first, limit)
+        return on_triton.ExpertSum(matrices, first, gating)
 
     otherwise = "the experts run on plain torch, which takes many times as long"
     return plain if objection(lambda: kernels()(*trial), lambda: plain(*trial), otherwise) else kernels()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -10,11 +12,47 @@ from torch.nn import functional as F
 
 from dspark.models.coded.formats import Expert, as_tensor, decode_fp4
 
-Stacked = Sequence[tuple[Tensor, Tensor]]
-"""Codes and scales of w1, w3 and w2, each [experts, out, bytes of a row]."""
-
 _PIECE = 1 << 25
 """Weights that a GPU decodes at a time."""
+
+
+class Gating(NamedTuple):
+    """g * sigmoid(g * (slope + cubic * g^2)) * (u + offset), where g is the gate below `limit`, and u is up within it.
+
+    The defaults are SiLU's.
+    """
+
+    limit: float = math.inf
+    slope: float = 1.0
+    cubic: float = 0.0
+    offset: float = 0.0
+
+    def __call__(self, gate: Tensor, up: Tensor) -> Tensor:
+        if self.limit < math.inf:
+            gate, up = gate.clamp(max=self.limit), up.clamp(-self.limit, self.limit)
+        if self.cubic:
+            active = gate * (gate * (self.slope + self.cubic * gate * gate)).sigmoid()
+        else:
+            active = F.silu(gate) if self.slope == 1 else gate * (gate * self.slope).sigmoid()
+        return active * (up + self.offset if self.offset else up)
+
+
+class Stack(NamedTuple):
+    """One matrix of every expert: floats [experts, out, in], or FP4 codes with their scales. bias: [experts, out]."""
+
+    weights: Tensor
+    scales: Tensor | None = None
+    bias: Tensor | None = None
+
+    def product(self, x: Tensor, some: Tensor | slice | int) -> Tensor:
+        """x [..., rows, in] with these experts' matrices."""
+        matrices = self.weights[some]
+        y = x @ (matrices if self.scales is None else decode_fp4(matrices, self.scales[some]).to(x.dtype)).mT
+        return y if self.bias is None else y + self.bias[some].unsqueeze(-2)
+
+
+Stacked = Sequence[Stack]
+"""Gate (w1), up (w3) and down (w2)."""
 
 
 def stacked(held: Sequence[Expert], device: torch.device | str) -> Stacked:
@@ -26,43 +64,47 @@ def stacked(held: Sequence[Expert], device: torch.device | str) -> Stacked:
             whole[number].copy_(as_tensor(expert[matrix][part]))
         return whole
 
-    return [(stack(matrix, 0), stack(matrix, 1)) for matrix in range(3)]
-
-
-def _expert(x: Tensor, w1: Tensor, w3: Tensor, w2: Tensor, limit: float) -> Tensor:
-    return (F.silu((x @ w1.mT).clamp(max=limit)) * (x @ w3.mT).clamp(-limit, limit)) @ w2.mT
+    return [Stack(stack(matrix, 0), stack(matrix, 1)) for matrix in range(3)]
 
 
 class OneByOne:
-    """For a CPU: each chosen expert meets the rows that chose it."""
+    """For a CPU: each chosen expert meets the rows that chose it, and a row's results are added by rising number.
 
-    def __init__(self, held: Sequence[Expert], first: int, limit: float) -> None:
-        self._held, self._limit = dict(enumerate(held, first)), limit
+    product(matrix, expert, x): with gate (0), up (1) or down (2) of one of the experts `held`, counted from 0.
+    """
+
+    def __init__(self, product: Callable[[int, int, Tensor], Tensor], held: range, gating: Gating) -> None:
+        self._product, self._held, self._gating = product, held, gating
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
         total = torch.zeros(x.shape)
-        for number in sorted(self._held.keys() & chosen.flatten().tolist()):
+        for number in sorted(set(chosen.flatten().tolist()).intersection(self._held)):
             rows, places = torch.where(chosen == number)
-            w1, w3, w2 = (decode_fp4(*matrix) for matrix in self._held[number])
-            total.index_add_(0, rows, _expert(x[rows].float(), w1, w3, w2, self._limit) * weights[rows, places, None])
+            own, expert = x[rows], number - self._held.start
+            between = self._gating(self._product(0, expert, own), self._product(1, expert, own))
+            total.index_add_(0, rows, self._product(2, expert, between) * weights[rows, places, None].float())
         return total
 
 
 class Together:
     """For a GPU: as many experts as the rows can have chosen meet all rows, so no shape depends on the choice."""
 
-    def __init__(self, matrices: Stacked, first: int, limit: float) -> None:
-        self._matrices, self._limit = matrices, limit
-        codes = matrices[0][0]
-        self._numbers = torch.arange(first, first + len(codes), device=codes.device)
-        self._at_once = max(1, _PIECE // (2 * codes[0].numel()))
+    def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
+        self._matrices, self._gating = matrices, gating
+        gate, _, down = (stack.weights for stack in matrices)
+        self._numbers = torch.arange(first, first + len(gate), device=gate.device)
+        self._at_once = max(1, _PIECE // (gate.shape[1] * down.shape[1]))
 
     def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        hits = chosen == self._numbers[:, None, None]
+        hits, count = chosen == self._numbers[:, None, None], len(self._numbers)
         shares = (hits * weights.float()).sum(2, keepdim=True)
-        used = hits.flatten(1).sum(1).topk(min(len(self._numbers), chosen.numel())).indices
-        total = torch.zeros(x.shape, device=x.device)
-        for some in torch.split(used, self._at_once):
-            w1, w3, w2 = (decode_fp4(codes[some], scales[some]).to(x.dtype) for codes, scales in self._matrices)
-            total += (_expert(x, w1, w3, w2, self._limit) * shares[some]).sum(0)
+        pieces: Sequence[Tensor | slice]
+        if chosen.numel() < count:
+            pieces = torch.split(hits.flatten(1).sum(1).topk(chosen.numel()).indices.sort().values, self._at_once)
+        else:  # read where they lie
+            pieces = [slice(start, start + self._at_once) for start in range(0, count, self._at_once)]
+        total, (gate, up, down) = torch.zeros(x.shape, device=x.device), self._matrices
+        for some in pieces:
+            between = self._gating(gate.product(x, some), up.product(x, some))
+            total += (down.product(between, some) * shares[some]).sum(0)
         return total

@@ -12,9 +12,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from dspark.models.coded.experts_on_torch import Gating
 from dspark.models.deepseek_v4.config import ROUNDED_RUN, V4Config
 from dspark.models.deepseek_v4.tensors import EXPERT_MATRICES
-from dspark.models.deepseek_v4.weights import Weights, swiglu
+from dspark.models.deepseek_v4.weights import Weights
 
 _FP8_LARGEST, _FP8_MANTISSA_BITS, _FP8_LOWEST_POWER, _LEAST_PEAK = 448.0, 3, -9, 1e-4
 
@@ -135,7 +136,7 @@ class ExpertMixture:
         shares = affinity.gather(-1, chosen)
         shares = shares * (c.routed_scale / shares.sum(-1, keepdim=True))
         routed = self._summed(self._routed(rows.to(self._dtype), chosen, shares).float())
-        return (routed + self._down(swiglu(self._gate(rows), self._up(rows), c.swiglu_limit))).view(x.shape)
+        return (routed + self._down(Gating(c.swiglu_limit)(self._gate(rows), self._up(rows)))).view(x.shape)
 
 
 class Stage:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.models.coded import Experts, bf16_linear, fp8_linear
+from dspark.models.coded.experts import RoutedSum
+from dspark.models.coded.experts_on_torch import Gating, Stack, Together
 from dspark.models.coded.linear import Product
 from dspark.models.config import ModelConfigError
 from dspark.models.deepseek_v4.config import TILE
@@ -17,14 +18,7 @@ from dspark.models.deepseek_v4.tensors import EXPERT_MATRICES, scale_of
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
 from dspark.models.on_torch.linear import Linear
 
-RoutedSum = Callable[[Tensor, Tensor, Tensor], Tensor]
-"""As `Experts`."""
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-
-
-def swiglu(gate: Tensor, up: Tensor, limit: float) -> Tensor:
-    """The gate has no lower limit."""
-    return F.silu(gate.clamp(max=limit)) * up.clamp(-limit, limit)
 
 
 class Weights:
@@ -53,7 +47,7 @@ class Weights:
         if len(in_floats) == len(EXPERT_MATRICES) * len(held):
             columns = zip(*names, strict=True)
             stacks = [torch.stack([self.table(name).to(self.dtype) for name in column]) for column in columns]
-            return _FloatExperts(stacks, held, limit)
+            return Together([Stack(stack) for stack in stacks], held.start, Gating(limit))
         if in_floats:
             raise ModelConfigError(f"{in_floats[0]} is stored in floats, and other experts in FP4: they must be alike")
         coded = [[(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names]
@@ -75,15 +69,3 @@ class Weights:
         with warnings.catch_warnings():  # torch has no read-only tensors, and nobody writes to these
             warnings.filterwarnings("ignore", "The given buffer is not writable")
             return torch.frombuffer(raw.data, dtype=_DTYPES[raw.dtype]).view(raw.shape)
-
-
-class _FloatExperts:
-    """Every expert meets every row: for the small checkpoints of references, which have no FP4."""
-
-    def __init__(self, stacks: list[Tensor], held: range, limit: float) -> None:
-        (self._gate, self._up, self._down), self._limit = stacks, limit
-        self._numbers = torch.arange(held.start, held.stop, device=self._gate.device)[:, None, None]
-
-    def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
-        shares = ((chosen == self._numbers) * weights).sum(2, keepdim=True)
-        return (swiglu(x @ self._gate.mT, x @ self._up.mT, self._limit) @ self._down.mT * shares).sum(0)
