@@ -1,4 +1,4 @@
-"""What a dense decoder is made of, whatever file it came from.
+"""What a decoder is made of, whatever file it came from.
 
 `DecoderConfig` describes a Llama block and every departure from it that the networks compute; `families` fills it.
 """
@@ -22,6 +22,7 @@ _LARGEST = {
     "num_hidden_layers": 1 << 12,
     "head_dim": 1 << 14,
     "n_routed_experts": 1 << 14,
+    "num_experts": 1 << 14,
     "hc_sinkhorn_iters": 1 << 10,
     "max_position_embeddings": 1 << 62,
 }
@@ -56,8 +57,52 @@ class TargetSizes:
 
 
 @dataclass(frozen=True, slots=True)
+class Experts:
+    """Every layer has `count` small MLPs of `width`. A row goes through the `active` ones that a router scores highest,
+    and their outputs are weighted by the softmax of those scores. The layer's own MLP, if any, is the shared expert.
+    """
+
+    count: int
+    active: int
+    width: int
+    softmax_of_all: bool = False
+    """The softmax runs over all experts, so that the weights of the active ones sum to less than one."""
+    biases: bool = False
+    """Of the router and of all three matrices."""
+    limit: float = 0.0
+    """Where set, an expert computes g * sigmoid(1.702 g) * (u + 1) of a gate g below it and an up u within it."""
+    shared_gate: bool = False
+    """The shared expert's output is weighted by the sigmoid of a score."""
+    own_norms: bool = False
+    """Router and experts have input norms of their own, and the router's is scaled by hidden_size ** -0.5. Each expert
+    has a scale, and the experts' sum and the shared expert's output are each normed before they are added."""
+
+    def __post_init__(self) -> None:
+        check_sizes(num_experts=self.count, num_experts_per_tok=self.active, moe_intermediate_size=self.width)
+        if self.active > self.count:
+            raise ModelConfigError(f"num_experts_per_tok {self.active} is more than the {self.count} experts")
+
+
+@dataclass(frozen=True, slots=True)
+class LayerSizes:
+    """What may differ from layer to layer. kept_by: the layer whose keys and values it attends to, usually itself."""
+
+    kv_heads: int
+    head_dim: int
+    intermediate_size: int
+    window: int
+    query_scale: float
+    """Besides the usual head_dim ** -0.5."""
+    kept_by: int
+    values_from_keys: bool = False
+
+
+@dataclass(frozen=True, slots=True)
 class DecoderConfig:
-    """Sizes of a dense decoder. `max_context` is in tokens; `rope_theta` is the rotary base. Defaults are Llama's."""
+    """Sizes of a decoder. `max_context` is in tokens; `rope_theta` is the rotary base. Defaults are Llama's.
+
+    `intermediate_size` is 0 where the experts are all that a layer has. `layer` gives the sizes of one layer.
+    """
 
     vocab_size: int
     hidden_size: int
@@ -82,14 +127,56 @@ class DecoderConfig:
     """Where set, layers with a window have this base and no scaling."""
     query_scale: float = 1.0
     """Besides the usual head_dim ** -0.5."""
+    unscaled_scores: bool = False
+    """Without that usual factor."""
     embedding_scale: float = 1.0
     output_norms: bool = False
     """Whether the outputs of attention and MLP are normed before they are added."""
     gelu: bool = False
     """The gate's activation is GELU in its tanh form, not SiLU."""
+    experts: Experts | None = None
+    residual_scale: float = 1.0
+    """Of what attention and MLP add to the residual stream."""
+    logit_scale: float = 1.0
+    logit_cap: float = 0.0
+    """Where set, a logit x becomes cap * tanh(x / cap)."""
+    output_bias: bool = False
+    """Of attention's last product."""
+    sinks: bool = False
+    """Each head has one more score in its softmax, which belongs to no value."""
+    window_heads: tuple[int, int] | None = None
+    """`kv_heads` and `head_dim` of the layers with a window, where they are not those of the others."""
+    value_norm: bool = False
+    """Each head of values is normed, without weights."""
+    values_from_keys: bool = False
+    """Layers without a window have no product for values: they take that of the keys, before its norm and rotation."""
+    reusing_layers: int = 0
+    """So many last layers make no keys and values. Each reads those of the last layer of its kind that does."""
+    reusing_mlp_factor: int = 1
+    """How many times wider their MLPs are."""
+    layer_input_size: int = 0
+    """Where set, each layer ends by adding a gated input of this width, which is made from the token alone."""
+    layer_scalars: bool = False
+    """The residual stream is multiplied by a number after each layer."""
 
     def window(self, layer: int) -> int:
         return self.windows[layer] if self.windows else 0
+
+    def layer(self, index: int) -> LayerSizes:
+        window, keepers = self.window(index), self.layers - self.reusing_layers
+        kv_heads, head_dim = self.window_heads if window and self.window_heads else (self.kv_heads, self.head_dim)
+        scale = self.query_scale * (head_dim**0.5 if self.unscaled_scores else 1)
+        if index < keepers:
+            from_keys = self.values_from_keys and not window
+            return LayerSizes(kv_heads, head_dim, self.intermediate_size, window, scale, index, from_keys)
+        kept_by = next(other for other in reversed(range(keepers)) if self.window(other) == window)
+        return LayerSizes(kv_heads, head_dim, self.intermediate_size * self.reusing_mlp_factor, window, scale, kept_by)
+
+    @property
+    def position_numbers(self) -> int:
+        """Of the keys of one position in all layers; the values have as many."""
+        sizes = map(self.layer, range(self.layers - self.reusing_layers))
+        return sum(layer.kv_heads * layer.head_dim for layer in sizes)
 
     def __post_init__(self) -> None:
         check_sizes(
@@ -97,17 +184,23 @@ class DecoderConfig:
             hidden_size=self.hidden_size,
             num_hidden_layers=self.layers,
             num_attention_heads=self.heads,
-            num_key_value_heads=self.kv_heads,
-            head_dim=self.head_dim,
-            intermediate_size=self.intermediate_size,
+            intermediate_size=self.intermediate_size or int(self.experts is not None),
+            hidden_size_per_layer_input=self.layer_input_size or 1,
             max_position_embeddings=self.max_context,
         )
-        if self.heads % self.kv_heads:
+        for kv_heads, head_dim in filter(None, [(self.kv_heads, self.head_dim), self.window_heads]):
+            check_sizes(num_key_value_heads=kv_heads, head_dim=head_dim)
+            if self.heads % kv_heads:
+                raise ModelConfigError(
+                    f"num_attention_heads {self.heads} is not a multiple of num_key_value_heads {kv_heads}"
+                )
+            if head_dim % 2:
+                raise ModelConfigError(f"head_dim {head_dim} is odd: rotary embedding needs pairs")
+        keepers = self.layers - self.reusing_layers
+        if not 0 < keepers <= self.layers or set(self.windows[keepers:]) - set(self.windows[:keepers]):
             raise ModelConfigError(
-                f"num_attention_heads {self.heads} is not a multiple of num_key_value_heads {self.kv_heads}"
+                f"num_kv_shared_layers {self.reusing_layers} must leave a layer of each kind with keys of its own"
             )
-        if self.head_dim % 2:
-            raise ModelConfigError(f"head_dim {self.head_dim} is odd: rotary embedding needs pairs")
 
 
 def check_sizes(**sizes: int) -> None:

@@ -34,15 +34,15 @@ class Description(TargetSizes):
 
     @classmethod
     def of_decoder(cls, config: DecoderConfig, number_bytes: int, *, compiled: bool) -> Description:
-        """Of a dense decoder in the compiled pass or on torch. number_bytes: of a number in its cache."""
+        """Of a decoder in the compiled pass or on torch. number_bytes: of a number in its cache."""
         return cls(
             config.hidden_size,
             config.vocab_size,
             config.layers,
             config.tied_embeddings,
             max_context=config.max_context,
-            even_passes=True,
-            position_bytes=2 * config.layers * config.kv_heads * config.head_dim * number_bytes,
+            even_passes=config.experts is None,
+            position_bytes=2 * config.position_numbers * number_bytes,
             cache_grows=compiled,
             eos_ids=config.eos_ids,
             tap_layers=range(config.layers),

@@ -16,6 +16,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol
 
+from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
 from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.engines.register import read_tokenizer
@@ -96,11 +97,12 @@ class DirectoryOutline:
     @cached_property
     def config(self) -> TargetSizes:
         file = self.files.first_of(CONFIGS)
-        raw = read_json(file)
+        raw = stated = read_json(file)
         gemma = "gemma" in f"{raw.get('architectures')} {raw.get('model_type')}".lower()
         for part in _TEXT_CONFIGS:
             if isinstance(raw.get(part), dict):
-                raw = {"tie_word_embeddings": raw.get("tie_word_embeddings")} | raw[part]
+                raw = {key: raw[key] for key in raw.keys() & {"tie_word_embeddings"}} | raw[part]
+        raw = {**families.defaults_of(stated), **raw}
         with naming(file):
             hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
             return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")), gemma)

@@ -15,6 +15,8 @@ import numpy as np
 from dspark.models.config import DecoderConfig, ModelConfigError, RopeScaling, positive
 
 _ORIGINAL = "original_max_position_embeddings"
+_STILL = 1e20
+"""A GGUF stops a frequency by a huge divisor. Its sines would give subnormal products, which are slow."""
 
 
 def tables(head_dim: int, theta: float, positions: int, scaling: RopeScaling | None) -> tuple[np.ndarray, np.ndarray]:
@@ -31,11 +33,11 @@ def configured(config: DecoderConfig, raw: Mapping[str, Any]) -> DecoderConfig:
     rope = {_ORIGINAL: config.max_context, **raw, **{name: value for name, value in own.items() if value is not None}}
     if raw.get(_ORIGINAL):
         rope[_ORIGINAL] = raw[_ORIGINAL]
-    if (rope.get("partial_rotary_factor") or 1.0) != 1.0:
-        raise ModelConfigError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
     config = replace(config, rope_theta=positive(rope, "rope_theta", config.rope_theta))
     # Older configs spell the field `type`.
     kind = next((own[field] for field in ("rope_type", "type") if own.get(field) not in (None, "default")), None)
+    if kind != "proportional" and (rope.get("partial_rotary_factor") or 1.0) != 1.0:
+        raise ModelConfigError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
     if kind is None:
         return config
     if kind not in _SCALINGS:
@@ -47,6 +49,7 @@ def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) 
     """`config` with one more scaling: a divisor for each frequency, and a factor of cos and sin."""
     if divisors.shape != (config.head_dim // 2,):
         raise ModelConfigError(f"rope_scaling has {divisors.size} factors, head_dim needs {config.head_dim // 2}")
+    divisors = np.where(divisors < _STILL, divisors, np.inf)
     if config.rope_scaling is not None:
         divisors, amplitude = divisors * config.rope_scaling.divisors, amplitude * config.rope_scaling.amplitude
     return replace(config, rope_scaling=RopeScaling(tuple(divisors.tolist()), amplitude))
@@ -64,6 +67,12 @@ def _blend(kept: np.ndarray, factor: float) -> np.ndarray:
 
 def _linear(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     return scaled(config, np.full(config.head_dim // 2, positive(rope, "factor")))
+
+
+def _proportional(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
+    """Only the highest frequencies turn."""
+    turning = int(positive(rope, "partial_rotary_factor", 1) * config.head_dim // 2)
+    return scaled(config, np.where(np.arange(config.head_dim // 2) < turning, positive(rope, "factor", 1), np.inf))
 
 
 def _llama3(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
@@ -107,6 +116,7 @@ def _longrope(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
 _SCALINGS: dict[str, Callable[[DecoderConfig, Mapping[str, Any]], DecoderConfig]] = {
     "linear": _linear,
     "llama3": _llama3,
+    "proportional": _proportional,
     "yarn": _yarn,
     "longrope": _longrope,
 }

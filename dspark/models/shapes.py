@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
 import numpy as np
@@ -13,6 +13,7 @@ from dspark.models.drafters.drafter_config import DrafterConfig
 EMBED = "embed_tokens.weight"
 """The target's embedding among the tensors of a drafter."""
 HEAD = "lm_head.weight"
+LAYER_EMBEDDING = "model.embed_tokens_per_layer.weight"
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
 _COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
 """A drafter's tensors that begin so would be left out of the arithmetic without a sign."""
@@ -27,30 +28,77 @@ class Shaped(Protocol):
 
 
 def target_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
-    """Every tensor of a checkpoint (Hugging Face names) and its shape."""
-    c = config
-    q_rows, kv_rows = c.heads * c.head_dim, c.kv_heads * c.head_dim
-    layer: dict[str, tuple[int, ...]] = {
-        "input_layernorm": (c.hidden_size,),
-        "post_attention_layernorm": (c.hidden_size,),
-        "self_attn.q_proj": (q_rows, c.hidden_size),
-        "self_attn.k_proj": (kv_rows, c.hidden_size),
-        "self_attn.v_proj": (kv_rows, c.hidden_size),
-        "self_attn.o_proj": (c.hidden_size, q_rows),
-        "mlp.gate_proj": (c.intermediate_size, c.hidden_size),
-        "mlp.up_proj": (c.intermediate_size, c.hidden_size),
-        "mlp.down_proj": (c.hidden_size, c.intermediate_size),
+    """Every tensor of a checkpoint (Hugging Face names, where families agree on them) and its shape."""
+    c, d = config, config.hidden_size
+    shapes = {
+        f"model.layers.{i}.{name}": shape
+        for i in range(c.layers)
+        for name, shape in (_attention_shapes(c, i) | _mlp_shapes(c, i) | _expert_shapes(c)).items()
     }
-    if c.qk_norm:
-        layer |= {"self_attn.q_norm": (c.head_dim,), "self_attn.k_norm": (c.head_dim,)}
+    shapes |= {"model.embed_tokens.weight": (c.vocab_size, d), "model.norm.weight": (d,)}
+    if width := c.layer_input_size:
+        shapes[LAYER_EMBEDDING] = (c.vocab_size, c.layers * width)
+        shapes["model.per_layer_model_projection.weight"] = (c.layers * width, d)
+        shapes["model.per_layer_projection_norm.weight"] = (width,)
+    return shapes if c.tied_embeddings else shapes | {"lm_head.weight": (c.vocab_size, d)}
+
+
+def _weights(shapes: Mapping[str, tuple[int, ...]], biased: Iterable[str] = ()) -> dict[str, tuple[int, ...]]:
+    biases = {f"{name}.bias": shapes[name][:1] for name in biased if name in shapes}
+    return {f"{name}.weight": shape for name, shape in shapes.items()} | biases
+
+
+def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
+    d, layer = c.hidden_size, c.layer(index)
+    q_rows, kv_rows, keeps = c.heads * layer.head_dim, layer.kv_heads * layer.head_dim, layer.kept_by == index
+    optional = {
+        "self_attn.k_proj": keeps and (kv_rows, d),
+        "self_attn.v_proj": keeps and not layer.values_from_keys and (kv_rows, d),
+        "self_attn.q_norm": c.qk_norm and (layer.head_dim,),
+        "self_attn.k_norm": c.qk_norm and keeps and (layer.head_dim,),
+        "self_attn.sinks": c.sinks and (c.heads,),
+        "attention_output_norm": c.output_norms and (d,),
+    }
+    shapes = {"input_layernorm": (d,), "self_attn.q_proj": (q_rows, d), "self_attn.o_proj": (d, q_rows)}
+    biased = (f"self_attn.{part}_proj" for part in "qkv" * c.qkv_bias + "o" * c.output_bias)
+    return _weights(shapes | {name: shape for name, shape in optional.items() if shape}, biased)
+
+
+def _mlp_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
+    d = c.hidden_size
+    shapes: dict[str, tuple[int, ...]] = {"post_attention_layernorm": (d,)}
+    if width := c.layer(index).intermediate_size:
+        shapes |= {"mlp.gate_proj": (width, d), "mlp.up_proj": (width, d), "mlp.down_proj": (d, width)}
     if c.output_norms:
-        layer |= {"attention_output_norm": (c.hidden_size,), "mlp_output_norm": (c.hidden_size,)}
-    shapes = {f"model.layers.{i}.{n}.weight": shape for i in range(c.layers) for n, shape in layer.items()}
-    if c.qkv_bias:
-        biased = [f"model.layers.{i}.self_attn.{part}_proj" for i in range(c.layers) for part in "qkv"]
-        shapes |= {f"{name}.bias": shapes[f"{name}.weight"][:1] for name in biased}
-    shapes |= {"model.embed_tokens.weight": (c.vocab_size, c.hidden_size), "model.norm.weight": (c.hidden_size,)}
-    return shapes if c.tied_embeddings else shapes | {"lm_head.weight": (c.vocab_size, c.hidden_size)}
+        shapes["mlp_output_norm"] = (d,)
+    if width := c.layer_input_size:
+        shapes |= {"per_layer_input_gate": (width, d), "per_layer_projection": (d, width)}
+        shapes["post_per_layer_input_norm"] = (d,)
+    if c.layer_scalars:
+        shapes["layer_scalar"] = (1,)
+    return _weights(shapes)
+
+
+def _expert_shapes(c: DecoderConfig) -> dict[str, tuple[int, ...]]:
+    """The matrices of all experts lie one below the other."""
+    if (experts := c.experts) is None:
+        return {}
+    d, inner = c.hidden_size, experts.count * experts.width
+    shapes: dict[str, tuple[int, ...]] = {
+        "mlp.router": (experts.count, d),
+        "mlp.experts.gate_proj": (inner, d),
+        "mlp.experts.up_proj": (inner, d),
+        "mlp.experts.down_proj": (experts.count * d, experts.width),
+    }
+    biased = list(shapes) if experts.biases else []
+    if experts.shared_gate:
+        shapes["mlp.shared_gate"] = (d,)
+    if experts.own_norms:
+        shapes |= dict.fromkeys(
+            ("router_norm", "experts_input_norm", "experts_output_norm", "shared_output_norm"), (d,)
+        )
+        shapes["mlp.expert_scales"] = (experts.count,)
+    return _weights(shapes, biased)
 
 
 def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:

@@ -57,11 +57,24 @@ def check_ranks(config: Shareable, size: int) -> None:
         raise ModelConfigError(
             f"--tensor-parallel-size {size}: DFlash 2's selector_top_k needs the whole head on one rank: give 1"
         )
+    if size > 1 and isinstance(config, DecoderConfig) and (unshared := _unshared(config)):
+        raise ModelConfigError(f"--tensor-parallel-size {size}: ranks cannot share a model with {unshared}: give 1")
     if size > config.heads:
         raise ModelConfigError(
             f"--tensor-parallel-size {size}: the model has {config.heads} attention heads, and each rank needs one: "
             f"give at most {config.heads}"
         )
+
+
+def _unshared(config: DecoderConfig) -> str:
+    found = {
+        "experts": config.experts,
+        "attention sinks": config.sinks or config.output_bias,
+        "heads that differ from layer to layer": config.window_heads or config.values_from_keys,
+        "layers that share keys and values": config.reusing_layers,
+        "an input for each layer": config.layer_input_size,
+    }
+    return " and ".join(what for what, present in found.items() if present)
 
 
 def part_of(count: int, rank: int, size: int, unit: int = 1) -> range:

@@ -8,7 +8,7 @@ import weakref
 import numpy as np
 
 from dspark import native
-from dspark.models.packed import network, step_library, weights
+from dspark.models.packed import cache, step_library, weights
 from tests.native.compiler import COMPILER, ROOT, extension
 
 _FLAGS = [
@@ -50,13 +50,13 @@ def install(folder):
     """
     step = step_library.STEP.open(folder / "_step.so")
     step_library.library = lambda: step
-    weights.anonymous_memory = network.anonymous_memory = _on_heap
+    weights.anonymous_memory = cache.anonymous_memory = _on_heap
     weights._HUGE_PAGE = 1 << 12
     pack = weights.Panels.matrix
 
     def matrix(panels, name, *arguments, **options):
         tensor = panels._stored[name]
-        object.__setattr__(tensor, "data", np.array(tensor.data))
+        object.__setattr__(tensor, "held", np.array(tensor.data))
         memory = _on_heap(step.dspark_step_matrix_bytes(weights.packed_kind(tensor), *tensor.shape))
         vars(panels).setdefault("apart", []).append(memory)
         panels._offsets[name] = weights.address_of(memory) - panels.base

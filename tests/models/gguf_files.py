@@ -10,6 +10,17 @@ from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights
 from dspark.models.config import DecoderConfig
 from dspark.models.families import from_hf
 
+_PAIRED = ("llama", "smollm3", "granite", "granitemoe")
+_OWN_NAMES = {
+    "experts.gate_up_proj": ["ffn_gate_exps.weight", "ffn_up_exps.weight"],
+    "experts.down_proj": ["ffn_down_exps.weight"],
+    "block_sparse_moe.router.weight": ["ffn_gate_inp.weight"],
+    "shared_mlp.input_linear.weight": ["ffn_gate_shexp.weight", "ffn_up_shexp.weight"],
+    "router.scale": ["ffn_gate_inp.scale"],
+    "router.per_expert_scale": ["ffn_down_exps.scale"],
+    "layer_scalar": ["layer_output_scale.weight"],
+}
+
 
 def interleave(weight, heads):
     """Rotary rows as llama.cpp stores them: row 2j from row j, row 2j + 1 from row j + half."""
@@ -58,30 +69,50 @@ def write_gguf(
 
 
 def convert(model, path, architecture, metadata):
-    """A model of transformers in fp32. A key of `metadata` that ends in .weight gets the divisors of its angles."""
-    config, writer = model.config, gguf.GGUFWriter(str(path), architecture)
+    """A model of transformers in fp32. A key that ends in .weight is a tensor, by default its angles' divisors."""
+    config, writer = model.config.to_dict(), gguf.GGUFWriter(str(path), architecture)
     common = {
-        "context_length": config.max_position_embeddings,
-        "embedding_length": config.hidden_size,
-        "block_count": config.num_hidden_layers,
-        "feed_forward_length": config.intermediate_size,
-        "attention.head_count": config.num_attention_heads,
-        "attention.head_count_kv": config.num_key_value_heads,
-        "attention.key_length": config.head_dim,
-        "attention.layer_norm_rms_epsilon": config.rms_norm_eps,
+        "context_length": config["max_position_embeddings"],
+        "embedding_length": config["hidden_size"],
+        "block_count": config["num_hidden_layers"],
+        "feed_forward_length": config["intermediate_size"],
+        "attention.head_count": config["num_attention_heads"],
+        "attention.head_count_kv": config["num_key_value_heads"],
+        "attention.key_length": config["head_dim"],
+        "attention.layer_norm_rms_epsilon": config["rms_norm_eps"],
     }
     for key, value in (common | metadata).items():
-        if key.endswith(".weight"):
-            plain = 1e4 ** -(torch.arange(0, config.head_dim, 2) / config.head_dim)
+        if key.endswith(".weight") and value:
+            writer.add_tensor(key, torch.tensor(value).numpy())
+        elif key.endswith(".weight"):
+            plain = 1e4 ** -(torch.arange(0, config["head_dim"], 2) / config["head_dim"])
             writer.add_tensor(key, (plain / model.model.rotary_emb.inv_freq).numpy())
         else:
             writer.add_key_value(f"{architecture}.{key}", value, gguf.GGUFValueType.get_type(value))
     writer.add_eos_token_id(257)
-    names = gguf.get_tensor_name_map(gguf.MODEL_ARCH[architecture.upper()], config.num_hidden_layers)
-    for name, value in model.named_parameters():
-        if architecture in ("llama", "smollm3") and name.endswith(("q_proj.weight", "k_proj.weight")):
-            value = interleave(value, len(value) // config.head_dim)
+    (kind,) = (kind for kind, name in gguf.MODEL_ARCH_NAMES.items() if name == architecture)
+    names = gguf.get_tensor_name_map(kind, config["num_hidden_layers"])
+    for name, value in _converted(model, architecture):
+        if architecture in _PAIRED and name.endswith(("q_proj.weight", "k_proj.weight")):
+            value = interleave(value, len(value) // config["head_dim"])
         if architecture == "gemma3" and name.endswith("norm.weight"):
             value = value + 1
-        writer.add_tensor(names.get_name(name, [".weight", ".bias"]), value.numpy())
+        own = name if name.startswith("blk.") else names.get_name(name, [".weight", ".bias"])
+        assert own, name
+        writer.add_tensor(own, value.contiguous().numpy())
     finish(writer)
+
+
+def _converted(model, architecture):
+    """Under GGUF's names where the converter does not go by the library's table, and cut as it cuts them."""
+    for name, value in model.state_dict().items():
+        if name == "lm_head.weight" and model.config.tie_word_embeddings:
+            continue
+        stems = next((stems for end, stems in _OWN_NAMES.items() if name.endswith(end)), None)
+        if architecture == "gemma4" and name.endswith("experts.gate_up_proj"):
+            stems = ["ffn_gate_up_exps.weight"]
+        if stems is None:
+            yield name, value
+            continue
+        parts = value.chunk(2, -2) if len(stems) == 2 else [value]
+        yield from ((f"blk.{name.split('.')[2]}.{stem}", part) for stem, part in zip(stems, parts, strict=True))

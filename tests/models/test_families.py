@@ -1,15 +1,11 @@
 """Every family against transformers, on tiny random checkpoints that transformers writes. `-s` prints the errors."""
 
-import json
 from dataclasses import asdict, make_dataclass
-from typing import NamedTuple
 
 import numpy as np
 import pytest
 import torch
-import transformers
 
-from dspark.lab.proof.tiny_pair import hf_config
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families import FAMILIES, from_hf
 from dspark.models.files.source import open_target
@@ -22,57 +18,11 @@ from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
+from tests.models.family_cases import CASES, published_config, random_model
 from tests.models.gguf_files import convert
 
 TOKENS = [(37 * n * n + 11) % 288 for n in range(48)]
-ORIGINAL = {"original_max_position_embeddings": 128}
-LINEAR = {"rope_scaling": {"rope_type": "linear", "factor": 4.0}}
-YARN = {"rope_type": "yarn", "factor": 4.0, **ORIGINAL}
-LLAMA3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0, **ORIGINAL}
-LONGROPE = {"type": "longrope", "short_factor": [1 + n / 8 for n in range(16)], "long_factor": [9.0] * 16}
-GEMMA = {"num_hidden_layers": 7, "sliding_window": 9, "tie_word_embeddings": True, "rope_theta": 1e6, **LINEAR}
 needs_native = pytest.mark.skipif(step_library.library() is None, reason="the native pass is not compiled")
-
-
-class Case(NamedTuple):
-    family: str
-    fields: dict
-    gguf: dict | None = None
-
-
-CASES = {
-    "llama-linear": Case("Llama", LINEAR, {"rope.scale_linear": 4.0}),
-    "llama3": Case("Llama", {"rope_scaling": LLAMA3, "tie_word_embeddings": True}, {"rope_freqs.weight": None}),
-    "llama-yarn": Case(
-        "Llama", {"rope_scaling": YARN | {"beta_fast": 8.0, "truncate": False, "mscale": 2.0, "mscale_all_dim": 0.5}}
-    ),
-    "mistral": Case("Mistral", {"sliding_window": 48}),
-    "mistral-window": Case("Mistral", {"sliding_window": 9}),
-    "qwen2": Case("Qwen2", {"sliding_window": 9, "max_window_layers": 2}, {}),
-    "qwen2-window": Case("Qwen2", {"use_sliding_window": True, "sliding_window": 9, "max_window_layers": 2}),
-    "qwen3-yarn": Case(
-        "Qwen3",
-        {"rope_scaling": YARN},
-        {"rope.scaling.type": "yarn", "rope.scaling.factor": 4.0, "rope.scaling.original_context_length": 128},
-    ),
-    "smollm3": Case("SmolLM3", {}, {}),
-    "gemma3": Case(
-        "Gemma3",
-        GEMMA | {"query_pre_attn_scalar": 32},
-        {"attention.sliding_window": 9, "rope.freq_base": 1e6, "rope.scaling.factor": 4.0},
-    ),
-    "gemma3-other": Case("Gemma3", GEMMA | {"sliding_window_pattern": 2, "rope_local_base_freq": 50.0}),
-    "phi3-window": Case("Phi3", {"sliding_window": 9}, {"attention.sliding_window": 9}),
-    "phi3-longrope": Case(
-        "Phi3",
-        {"hidden_size": 128, "rope_scaling": LONGROPE, **ORIGINAL},
-        {
-            "rope_factors_short.weight": None,
-            "rope.scaling.original_context_length": 128,
-            "rope.scaling.attn_factor": (9 / 7) ** 0.5,
-        },
-    ),
-}
 
 
 @pytest.fixture(scope="module", params=CASES)
@@ -80,21 +30,9 @@ def case(request):
     return CASES[request.param]
 
 
-def published_config(case):
-    return hf_config(f"{case.family}ForCausalLM", head_dim=32, pad_token_id=None, **case.fields)
-
-
 @pytest.fixture(scope="module")
 def reference(case):
-    fields = json.loads(json.dumps(published_config(case)))
-    del fields["model_type"]
-    kind = getattr(transformers, f"{case.family}ForCausalLM")
-    model = kind(kind.config_class(**fields)).train(False).requires_grad_(False)
-    generator = torch.Generator().manual_seed(1)
-    for name, weight in model.named_parameters():
-        noise = 0.12 * torch.randn(weight.shape, generator=generator)
-        weight.copy_(weight + noise if "norm" in name else noise)
-    return model
+    return random_model(case)
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +40,7 @@ def sources(case, reference, tmp_path_factory):
     directory = tmp_path_factory.mktemp(case.family)
     reference.save_pretrained(directory)
     if case.gguf is not None:
-        convert(reference, directory / "model.gguf", case.family.lower(), case.gguf)
+        convert(reference, directory / "model.gguf", case.architecture or case.family.lower(), case.gguf)
     return [open_target(str(path)) for path in (directory, *directory.glob("*.gguf"))]
 
 
@@ -110,10 +48,10 @@ def test_an_outline_knows_a_gemma(case, sources):
     assert {open_outline(str(source.path)).config.gemma for source in sources} == {case.family.startswith("Gemma")}
 
 
-def error(logits, reference):
-    """The largest difference, as a share of the largest logit."""
+def error(logits, reference, of_rows=torch.max):
+    """The largest difference in a row, as a share of the largest logit."""
     wanted = reference(torch.tensor([TOKENS])).logits[0]
-    return float((logits - wanted).abs().max() / wanted.abs().max())
+    return float(of_rows((logits - wanted).abs().amax(1)) / wanted.abs().max())
 
 
 @pytest.mark.parametrize(
@@ -129,7 +67,8 @@ def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, co
         cache, logits = model.new_cache(2, 48), []
         for start, end in ((0, 8), (8, 9), (9, 10), (10, 41), (41, 42), (42, 48)):
             logits.append(torch.as_tensor(model.forward(cache, [Segment(1, start, TOKENS[start:end])]).logits).clone())
-        difference = error(torch.cat(logits), reference)
+        near_ties = source.config.experts and used != "fp32"  # a rounded row may choose another expert
+        difference = error(torch.cat(logits), reference, torch.median if near_ties else torch.max)
         print(f"\n{case.family} {type(source).__name__} {type(model).__name__} {used} {difference:.1e}")
         assert difference < (2e-5 if used == "fp32" else 1e-2)
 
@@ -157,7 +96,8 @@ def test_a_directory_gives_both_networks_the_same_tensors(sources):
 
 
 def test_every_family_has_a_case():
-    assert {family.architecture for family in FAMILIES} == {f"{case.family}ForCausalLM" for case in CASES.values()}
+    known = {name for family in FAMILIES for name in (family.architecture, *family.aliases)}
+    assert known == {f"{case.family}ForCausalLM" for case in CASES.values()}
 
 
 @needs_native

@@ -16,7 +16,7 @@ size_t dspark_step_pass(int, const network *, const key_values *, const pass *, 
 void dspark_step_stored_product(int, const stored_product *, const crew *);
 size_t dspark_step_experts(int, const experts *, const routed *, const crew *);
 
-enum { WIDTH = 256, HEAD = 64, ROWS = 36, LENGTH = 64, VOCABULARY = 64 };
+enum { WIDTH = 256, HEAD = 64, ROWS = 36, LENGTH = 64, VOCABULARY = 64, EXPERTS = 3 };
 
 /* GGUF's number; bytes and weights of a block; where its scales lie, and the high byte that keeps them small. FP4 has
  * no halves: its scales are that byte or the next. */
@@ -34,7 +34,7 @@ static const format formats[] = {
 
 static matrix random_matrix(int code, const format *f, int narrow, int outputs)
 {
-    static uint8_t rows[WIDTH * WIDTH * 4], grid[2048 * 8];
+    static uint8_t rows[EXPERTS * WIDTH * WIDTH * 4], grid[2048 * 8];
     const int row_bytes = WIDTH / f->weights * f->bytes;
     for (int i = 0; i < outputs * row_bytes; i++)
         rows[i] = (uint8_t)rand();
@@ -67,36 +67,38 @@ static void run(int code, const network *n, const key_values *c, int start, int 
 
 static int same_in_pieces(int code, const format *f, int narrow, float *logits)
 {
-    static float ones[WIDTH], cosine[LENGTH * HEAD], sine[LENGTH * HEAD], scales[4 * LENGTH], pieces[ROWS * VOCABULARY];
+    static float ones[WIDTH], zeros[WIDTH], cosine[LENGTH * HEAD], sine[LENGTH * HEAD], scales[4 * LENGTH],
+        pieces[ROWS * VOCABULARY];
     static float keys[2 * LENGTH * HEAD], values[2 * LENGTH * HEAD];
     for (int i = 0; i < LENGTH * HEAD; i++)
         ones[i % WIDTH] = 1, cosine[i] = cosf(i / 2), sine[i] = sinf(i / 2) * (i % 2 ? 1 : -1);
     srand(1);
-    layer llama = {.input_norm = ones, .post_norm = ones, .cosine = cosine, .sine = sine};
-    matrix *const all[] = {&llama.k, &llama.v, &llama.q, &llama.out, &llama.gate, &llama.up, &llama.down};
+    layer at = {.input_norm = ones, .post_norm = ones, .cosine = cosine, .sine = sine};
+    at.kv_heads = 2, at.head_dim = HEAD, at.query_scale = at.scalar = 1;
+    matrix *const all[] = {&at.k, &at.v, &at.q, &at.out, &at.gate, &at.up, &at.down};
     for (int i = 0; i < 7; i++)
         *all[i] = random_matrix(code, f, narrow, i < 2 ? 2 * HEAD : WIDTH);
     const matrix tied = random_matrix(code, f, narrow, VOCABULARY);
-    /* Weights in floats get every departure from a Llama; those in F32 also keys and values in floats. */
-    const int departs = f->weights == 1, number_bytes = narrow ? 1 : f->bytes == 4 ? 4 : 2;
-    layer gemma = llama;
-    gemma.attention_output_norm = gemma.mlp_output_norm = ones, gemma.window = 3;
-    const network n = {departs ? &gemma : &llama,
-                       ones,
-                       tied,
-                       tied,
-                       1,
-                       WIDTH,
-                       4,
-                       2,
-                       HEAD,
-                       WIDTH,
-                       VOCABULARY,
-                       LENGTH,
-                       .gelu = departs,
-                       .epsilon = 1e-5,
-                       .embedding_scale = 1 + departs,
-                       .query_scale = 1 + departs};
+    network n = {&at,    ones, .embedding = tied, .head = tied, .layer_count = 1, WIDTH, 4, VOCABULARY,
+                 LENGTH, 2,    2 * HEAD};
+    n.epsilon = 1e-5, n.embedding_scale = n.residual_scale = n.logit_scale = 1;
+    /* Weights in floats get the departures from a Llama; those in F32 also keys and values in floats. */
+    const int number_bytes = narrow ? 1 : f->bytes == 4 ? 4 : 2;
+    if (f->weights == 1) {
+        at.attention_output_norm = at.mlp_output_norm = at.v_norm = at.sinks = ones;
+        at.window = 3, at.query_scale = at.scalar = 2;
+        n.gelu = 1, n.embedding_scale = n.residual_scale = n.logit_cap = 2;
+    }
+    /* Those in F32 and Q8_0 get experts. The router is a bias alone for Q8_0: rounding must not choose other ones. */
+    if (f->stored == 0 || f->stored == 8) {
+        static const float scores[BLOCK] = {0.5f, 0, 1};
+        at.experts = (mixture){random_matrix(code, formats, 0, EXPERTS), .router_norm = ones, .input_norm = ones};
+        if (f->stored == 8)
+            at.experts.router.bias = scores, at.experts.router_norm = zeros;
+        for (matrix *m = &at.experts.gate; m <= &at.experts.down; m++)
+            *m = random_matrix(code, f, narrow, EXPERTS * WIDTH);
+        n.expert_count = EXPERTS, n.active_experts = 2;
+    }
     const key_values c = {(char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH, number_bytes};
     run(code, &n, &c, 0, ROWS, logits);
     for (int start = 0, rows = 1; start < ROWS; start += rows++)

@@ -13,8 +13,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from dspark.models import rotary
 from dspark.models.config import (
     DecoderConfig,
@@ -213,6 +211,13 @@ class DrafterConfig:
             "dtype": "bfloat16",
         }
 
+    @property
+    def decoder(self) -> DecoderConfig:
+        """A plain decoder of its sizes."""
+        sizes = self.vocab_size, self.hidden_size, self.layers, self.heads, self.kv_heads, self.head_dim
+        rest = self.intermediate_size, self.rms_eps, self.max_context
+        return DecoderConfig(*sizes, *rest, False, rope_theta=self.rope_theta, rope_scaling=self.rope_scaling)
+
     def check_target(self, target: DecoderConfig | TargetSizes) -> None:
         """Refuse a target that this drafter was not made for. Raises ModelConfigError naming the field."""
         for name, mine, theirs in (
@@ -342,25 +347,9 @@ def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterCon
 
 def _with_rotation(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
     """Scalings are a target's. `partial_rotary_factor` is left over from one: trainers rotate whole heads."""
-    decoder = DecoderConfig(
-        c.vocab_size,
-        c.hidden_size,
-        c.layers,
-        c.heads,
-        c.kv_heads,
-        c.head_dim,
-        c.intermediate_size,
-        c.rms_eps,
-        c.max_context,
-        tied_embeddings=False,
-        rope_theta=c.rope_theta,
-    )
-    if c.gemma and (rope := raw["rope_parameters"]).get("rope_type") == "proportional":  # only the first pairs turn
-        turning = np.arange(c.head_dim // 2) < positive(rope, "partial_rotary_factor", 1.0) * c.head_dim // 2
-        divisors = np.where(turning, positive(rope, "factor", 1.0), np.inf)
-        return replace(c, rope_scaling=rotary.scaled(decoder, divisors).rope_scaling)
+    proportional = c.gemma and raw["rope_parameters"].get("rope_type") == "proportional"
     whole_heads = {**(raw.get("rope_scaling") or {}), "partial_rotary_factor": 1.0}
-    rotated = rotary.configured(decoder, {**raw, "rope_scaling": whole_heads})
+    rotated = rotary.configured(c.decoder, {**raw, "rope_scaling": None if proportional else whole_heads})
     return replace(c, rope_scaling=rotated.rope_scaling, max_context=rotated.max_context)
 
 

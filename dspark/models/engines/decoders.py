@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -50,15 +51,16 @@ class DecoderEngine(ModelEngine):
 
 def parameters(sizes: DecoderConfig | DrafterConfig) -> int:
     """The numbers in its matrices."""
+    if isinstance(sizes, DecoderConfig):
+        return sum(math.prod(shape) for shape in target_shapes(sizes).values() if len(shape) == 2)
     layer = 2 * (sizes.heads + sizes.kv_heads) * sizes.head_dim + 3 * sizes.intermediate_size
-    tables = 1 if isinstance(sizes, DecoderConfig) and sizes.tied_embeddings else 2
-    return sizes.hidden_size * (sizes.layers * layer + tables * sizes.vocab_size)
+    return sizes.hidden_size * (sizes.layers * layer + 2 * sizes.vocab_size)
 
 
 def _check_for_zeros(source: TargetSource) -> None:
     """No model answers without embedding, last norm or head. Within a layer, zeros may be its maker's intent."""
     read = target_shapes(source.config)
-    names = zeroed((name, tensor.data) for name, tensor in source.stored() if name in read)
+    names = zeroed((name, tensor.held) for name, tensor in source.stored() if name in read)
     if vital := [name for name in names if not name.startswith("model.layers.")]:
         raise ModelConfigError(f"{source.name} is damaged, its {vital[0]} is all zeros: copy or download it again")
     if names:

@@ -23,6 +23,8 @@ logger = logging.getLogger(__name__)
 class TorchEngine(DecoderEngine):
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
+        if (c := source.config).experts or c.value_norm or (c.residual_scale, c.logit_scale) != (1, 1):
+            raise ModelConfigError("torch does not compute Granite, Gemma 4 and experts: use packed weights on a CPU")
         self.dtype = "fp32" if options.packed else options.dtype
         self._number_bytes = 4 if self.dtype == "fp32" else 2
         self.description = Description.of_decoder(source.config, self._number_bytes, compiled=False)

@@ -9,33 +9,63 @@ from typing import Any
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families.family import Family
 
-_MODULES = ("llama", "mistral", "qwen2", "qwen3", "smollm3", "gemma3", "phi3")
+_MODULES = (
+    "llama",
+    "mistral",
+    "qwen2",
+    "qwen3",
+    "qwen2_moe",
+    "qwen3_moe",
+    "smollm3",
+    "gemma3",
+    "gemma4",
+    "phi3",
+    "granite",
+    "gpt_oss",
+)
 
 FAMILIES: tuple[Family, ...] = tuple(import_module(f"{__name__}.{module}").FAMILY for module in _MODULES)
+_IN_DIRECTORIES = {name: one for one in FAMILIES for name in (one.architecture, *one.aliases, *one.wrappers)}
+
+
+def architecture_of(raw: Mapping[str, Any]) -> str:
+    names = raw.get("architectures") or ["?"]
+    return str(names[0]) if isinstance(names, list) else "?"
 
 
 def of_directory(raw: Mapping[str, Any]) -> Family:
     """The family that a config.json names. Raises ModelConfigError."""
-    known = {family.architecture: family for family in FAMILIES}
-    names = raw.get("architectures") or ["?"]
-    architecture = str(names[0]) if isinstance(names, list) else "?"
+    architecture = architecture_of(raw)
     if architecture == "DeepseekV4ForCausalLM":
         raise ModelConfigError(
             f"architectures {architecture!r} is not computed by dspark's own engine: let vLLM serve it, with "
             "`dspark worker` as its drafter (docs/guides/deepseek-v4.md)"
         )
-    return _find(known, "architectures", architecture)
+    return _find(_IN_DIRECTORIES, "architectures", architecture)
+
+
+def defaults_of(raw: Mapping[str, Any]) -> Mapping[str, Any]:
+    """What a config.json leaves unsaid, if its family is known."""
+    family = _IN_DIRECTORIES.get(architecture_of(raw))
+    return family.defaults if family else {}
 
 
 def of_gguf(architecture: str) -> Family:
     """The family that a GGUF names. Raises ModelConfigError."""
-    known = {family.gguf_architecture: family for family in FAMILIES if family.gguf_architecture}
+    known = {name: family for family in FAMILIES for name in family.gguf_architectures}
     return _find(known, "general.architecture", architecture)
 
 
 def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
     """Read a config.json. Raises ModelConfigError naming a field that is missing or asks for what is not computed."""
-    return of_directory(raw).read(raw)
+    family = of_directory(raw)
+    if (kind := family.wrappers.get(architecture_of(raw))) is None:
+        return family.read(raw)
+    if not isinstance(text := raw.get("text_config"), dict):
+        raise ModelConfigError("config.json lacks the field 'text_config': is this a complete model?")
+    if text.get("model_type", kind) != kind:
+        raise ModelConfigError(f"text_config.model_type {text['model_type']!r} is not supported: only {kind} is")
+    return family.read({"quantization_config": raw.get("quantization_config"), **text})
 
 
 def _find(known: Mapping[str, Family], field: str, name: str) -> Family:

@@ -11,10 +11,15 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from dspark.models import rotary
-from dspark.models.config import DecoderConfig, ModelConfigError, fields_of, integer, merged_ids, number
+from dspark.models.config import DecoderConfig, Experts, ModelConfigError, fields_of, integer, merged_ids, number
 
 Fields = Mapping[str, Any]
 
+GGUF_EXPERTS = {
+    "expert_count": "num_experts",
+    "expert_used_count": "num_experts_per_tok",
+    "expert_feed_forward_length": "moe_intermediate_size",
+}
 _WIDEST_WINDOW = 1 << 62
 """As good as any wider one, and it fits an integer of compiled code."""
 _REFUSED = {
@@ -36,6 +41,12 @@ class Family:
     """`architectures` in config.json."""
     configure: Callable[[DecoderConfig, Fields], DecoderConfig]
     """Adds the family's own fields to those that all have."""
+    aliases: tuple[str, ...] = ()
+    """Further architectures that it reads."""
+    wrappers: Mapping[str, str] = field(default_factory=dict)
+    """Multimodal architectures that have it inside, each with the `model_type` of its `text_config`."""
+    judges: frozenset[str] = frozenset()
+    """Fields that other families refuse, and that its `configure` reads."""
     defaults: Fields = field(default_factory=dict)
     """What transformers assumes for this family where config.json is silent."""
     activation: tuple[str, str] = ("hidden_act", "silu")
@@ -44,20 +55,24 @@ class Family:
     """A directory's tensors within a layer, and their names in `shapes`."""
     norm_offset: float = 0.0
     """To be added to the weights of a directory's norms; in a GGUF the converter has done so."""
-    gguf_architecture: str | None = None
-    """`general.architecture`; None where the converter writes that of another family."""
+    inputs_first: bool = False
+    """Whether a directory's experts in floats are [experts, inputs, outputs]."""
+    gguf_architectures: tuple[str, ...] = ()
+    """`general.architecture`; none where the converter writes that of another family."""
     gguf_paired: bool = False
     """Whether the converter makes neighbours of the rows of q and k that are rotated together."""
     gguf_renamed: Mapping[str, str] = field(default_factory=dict)
     """A GGUF's tensors within a layer that other families lack or use otherwise."""
+    gguf_fields: Mapping[str, str] = field(default_factory=dict)
+    """A GGUF's keys that other families lack, and their fields in config.json."""
     gguf_implied: Callable[[Fields], Fields] | None = None
-    """Fields of config.json that llama.cpp derives from the others."""
+    """Fields of config.json that llama.cpp derives from the others, and from the names of the `tensors`."""
 
     def read(self, stated: Fields) -> DecoderConfig:
         """The decoder that a config.json describes. Raises ModelConfigError that names the field."""
         raw = {**self.defaults, **stated}
         for name, remedy in _REFUSED.items():
-            if raw.get(name):
+            if raw.get(name) and name not in self.judges:
                 raise ModelConfigError(f"{name} is not supported: {remedy}")
         name, computed = self.activation
         if raw.get(name, computed) != computed:
@@ -77,6 +92,12 @@ def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -
     sliding = [kind == "sliding_attention" for kind in kinds] if kinds else map(slides, range(config.layers))
     sizes = tuple(size if layer_slides else 0 for layer_slides in sliding)
     return sizes if any(sizes) else ()
+
+
+def experts(raw: Fields, active: str = "num_experts_per_tok", width: str = "intermediate_size", **more: Any) -> Experts:
+    """`DecoderConfig.experts`. active, width: the family's fields for these. more: further fields of `Experts`."""
+    count = integer(raw, "num_local_experts" if "num_local_experts" in raw else "num_experts")
+    return Experts(count, integer(raw, active), integer(raw, width), **more)
 
 
 def refuse_windows(raw: Fields) -> None:

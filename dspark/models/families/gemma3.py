@@ -7,6 +7,21 @@ from dataclasses import replace
 from dspark.models.config import DecoderConfig, ModelConfigError, positive
 from dspark.models.families.family import Family, Fields, windows
 
+DEFAULTS = {
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
+    "head_dim": 256,
+    "max_position_embeddings": 131_072,
+    "tie_word_embeddings": True,
+}
+"""Google's multimodal configs leave out what has its default."""
+NORMS = {
+    "post_attention_layernorm": "attention_output_norm",
+    "pre_feedforward_layernorm": "post_attention_layernorm",
+    "post_feedforward_layernorm": "mlp_output_norm",
+}
+GGUF_NORMS = {"post_attention_norm": "attention_output_norm", "post_ffw_norm": "mlp_output_norm"}
+
 
 def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     local = (raw.get("rope_parameters") or {}).get("sliding_attention") or {}
@@ -34,15 +49,12 @@ def _gguf_implied(raw: Fields) -> Fields:
 FAMILY = Family(
     "Gemma3ForCausalLM",
     configure,
-    defaults={"rope_theta": 1e6, "tie_word_embeddings": True, "head_dim": 256, "sliding_window": 4096},
+    wrappers={"Gemma3ForConditionalGeneration": "gemma3_text"},
+    defaults=DEFAULTS | {"vocab_size": 262_208, "rope_theta": 1e6, "sliding_window": 4096},
     activation=("hidden_activation", "gelu_pytorch_tanh"),
-    renamed={
-        "post_attention_layernorm": "attention_output_norm",
-        "pre_feedforward_layernorm": "post_attention_layernorm",
-        "post_feedforward_layernorm": "mlp_output_norm",
-    },
+    renamed=NORMS,
     norm_offset=1.0,
-    gguf_architecture="gemma3",
-    gguf_renamed={"post_attention_norm": "attention_output_norm", "post_ffw_norm": "mlp_output_norm"},
+    gguf_architectures=("gemma3",),
+    gguf_renamed=GGUF_NORMS,
     gguf_implied=_gguf_implied,
 )

@@ -11,4 +11,4 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return config
 
 
-FAMILY = Family("LlamaForCausalLM", configure, gguf_architecture="llama", gguf_paired=True)
+FAMILY = Family("LlamaForCausalLM", configure, gguf_architectures=("llama", "mistral3"), gguf_paired=True)

@@ -1,4 +1,4 @@
-"""Mistral: a Llama whose layers may have a sliding window. Its GGUFs call themselves llama."""
+"""Mistral: a Llama whose layers may have a sliding window. Its GGUFs call themselves llama or mistral3."""
 
 from __future__ import annotations
 
@@ -12,4 +12,9 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(config, windows=windows(config, raw, lambda layer: True))
 
 
-FAMILY = Family("MistralForCausalLM", configure, defaults={"sliding_window": 4096, "num_key_value_heads": 8})
+FAMILY = Family(
+    "MistralForCausalLM",
+    configure,
+    wrappers={"Mistral3ForConditionalGeneration": "mistral"},
+    defaults={"sliding_window": 4096, "num_key_value_heads": 8},
+)

@@ -16,6 +16,6 @@ FAMILY = Family(
     "Phi3ForCausalLM",
     configure,
     defaults={"rms_norm_eps": 1e-5, "original_max_position_embeddings": 4096},
-    gguf_architecture="phi3",
-    gguf_renamed={"attn_qkv": "self_attn.qkv_proj", "ffn_up": "mlp.gate_up_proj"},
+    gguf_architectures=("phi3",),
+    gguf_renamed={"ffn_up": "mlp.gate_up_proj"},
 )

@@ -19,4 +19,4 @@ def upper_windows(config: DecoderConfig, raw: Fields) -> tuple[int, ...]:
     return windows(config, {"sliding_window": 4096, **raw}, lambda layer: layer >= raw.get("max_window_layers", 28))
 
 
-FAMILY = Family("Qwen2ForCausalLM", configure, gguf_architecture="qwen2")
+FAMILY = Family("Qwen2ForCausalLM", configure, gguf_architectures=("qwen2",))

@@ -13,4 +13,4 @@ def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
     return replace(config, qk_norm=True, windows=upper_windows(config, raw))
 
 
-FAMILY = Family("Qwen3ForCausalLM", configure, gguf_architecture="qwen3")
+FAMILY = Family("Qwen3ForCausalLM", configure, gguf_architectures=("qwen3",))

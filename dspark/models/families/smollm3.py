@@ -22,6 +22,6 @@ FAMILY = Family(
     "SmolLM3ForCausalLM",
     configure,
     defaults={"rope_theta": 2e6, "tie_word_embeddings": True, "num_key_value_heads": 4},
-    gguf_architecture="smollm3",
+    gguf_architectures=("smollm3",),
     gguf_paired=True,
 )

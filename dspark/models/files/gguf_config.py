@@ -33,19 +33,23 @@ _OPTIONAL = {
     "attn_logit_softcapping": "attn_logit_softcapping",
     "final_logit_softcapping": "final_logit_softcapping",
 }
+_BY_LAYER = ("feed_forward_length", "expert_feed_forward_length", "attention.head_count", "attention.head_count_kv")
+_REFUSED = ("attention.temperature_scale",)
 _SCALING = {
     "type": "rope_type",
     "factor": "factor",
     "original_context_length": "original_max_position_embeddings",
     "yarn_beta_fast": "beta_fast",
     "yarn_beta_slow": "beta_slow",
+    "yarn_truncate": "truncate",
 }
 
 
 @fields_of("the GGUF metadata")
-def read(family: Family, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> DecoderConfig:
-    """metadata: the keys that begin with the architecture's name, without it. Raises ModelConfigError."""
-    prefix = f"{family.gguf_architecture}."
+def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gguf.ReaderTensor]) -> DecoderConfig:
+    """metadata: the keys that begin with `prefix`, the architecture's name, without it. Raises ModelConfigError."""
+    # Some converters give a list for all layers although they are alike.
+    metadata = {key: value[0] if key in _BY_LAYER and _alike(value) else value for key, value in metadata.items()}
     for key in _REQUIRED:
         if key not in metadata:
             raise ModelConfigError(f"the GGUF metadata lacks {prefix}{key}")
@@ -53,7 +57,10 @@ def read(family: Family, metadata: Fields, tensors: Mapping[str, gguf.ReaderTens
         raise ModelConfigError("the GGUF lacks the matrix token_embd.weight: fetch it again")
     if not metadata.get("attention.causal", True):
         raise ModelConfigError(f"{prefix}attention.causal false is not supported: use a model that generates text")
+    for key in filter(metadata.get, _REFUSED):
+        raise ModelConfigError(f"{prefix}{key} is not supported: use a model without it")
     raw: dict[str, Any] = {field: metadata.get(key) for key, field in (_REQUIRED | _OPTIONAL).items()}
+    raw |= {field: metadata[key] for key, field in family.gguf_fields.items() if key in metadata}
     head_dim = metadata.get("attention.key_length") or raw["hidden_size"] // raw["num_attention_heads"]
     if metadata.get("rope.dimension_count", head_dim) != head_dim:
         raise ModelConfigError(f"{prefix}rope.dimension_count is not {head_dim}: only whole heads are rotated")
@@ -66,11 +73,15 @@ def read(family: Family, metadata: Fields, tensors: Mapping[str, gguf.ReaderTens
     }
     if _SHORT in tensors:
         raw["rope_scaling"] = {"rope_type": "longrope", "short_factor": tensors[_SHORT].data, "attention_factor": 1}
-    config = family.read({**raw, **(family.gguf_implied(raw) if family.gguf_implied else {})})
+    config = family.read({**raw, **(family.gguf_implied({**raw, "tensors": tensors}) if family.gguf_implied else {})})
     if _FREQUENCIES in tensors:
         config = rotary.scaled(config, tensors[_FREQUENCIES].data)
     amplitude = number(float, f"{prefix}rope.scaling.attn_factor", metadata.get("rope.scaling.attn_factor", 1))
     return config if amplitude == 1 else rotary.scaled(config, np.ones(head_dim // 2), amplitude)
+
+
+def _alike(value: object) -> bool:
+    return isinstance(value, list) and len(set(value)) == 1
 
 
 def _scaling(metadata: Fields, prefix: str) -> Fields:

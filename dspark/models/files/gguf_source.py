@@ -16,7 +16,7 @@ from dspark.models.families.family import Family
 from dspark.models.files import gguf_config
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor
-from dspark.models.files.tensor_names import OUTSIDE_LAYERS, gguf_parts
+from dspark.models.files.tensor_names import OUTSIDE_LAYERS, Part, gguf_parts
 from dspark.models.shapes import target_shapes
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
@@ -94,8 +94,9 @@ class GgufFile:
                 yield name, self.container.stored(own)
 
     def config(self) -> DecoderConfig:
-        config = gguf_config.read(self._family, self.container.under(f"{self._architecture}."), self.container.tensors)
-        # Further biases and experts change the arithmetic: a model without them is another model.
+        prefix = f"{self._architecture}."
+        config = gguf_config.read(self._family, prefix, self.container.under(prefix), self.container.tensors)
+        # Further tensors change the arithmetic: a model without them is another model.
         known = target_shapes(config)
         for name, tensor, _ in self._parts(config):
             if name not in known:
@@ -135,15 +136,15 @@ class GgufFile:
             architecture=self._architecture,
         )
 
-    def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, slice]]:
+    def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:
         for tensor in self.container.tensors.values():
             if tensor.name not in gguf_config.ROPE_TENSORS:
-                for name, rows in gguf_parts(tensor.name, config, self._family.gguf_renamed).items():
-                    yield name, tensor, rows
+                for name, part in gguf_parts(tensor.name, config, self._family.gguf_renamed).items():
+                    yield name, tensor, part
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """(Hugging Face name, tensor as it lies in the file) pairs."""
-        for name, tensor, rows in self._parts(self.config()):
+        for name, tensor, part in self._parts(self.config()):
             if only is None or name in only:
                 whole = replace(self.container.stored(tensor.name), paired=self._family.gguf_paired)
-                yield name, whole.rows(rows)
+                yield name, part(whole)

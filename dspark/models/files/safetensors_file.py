@@ -76,23 +76,26 @@ def stored(file: Path, only: frozenset[str] | None = None) -> Iterator[tuple[str
     if lacking := sorted((only or set()) - tensors.keys()):
         raise ModelConfigError(f"{file} lacks the tensor {lacking[0]}: download it again")
     for name, tensor in tensors.items():
-        if only is not None and name not in only:
-            continue
-        matrix, _, code = name.partition(":")
-        if not tensor.data.size:
-            raise ModelConfigError(f"{file}: {name} is empty: download it again")
-        if code in _CODED and tensor.dtype == "U8":
-            numbers, block_bytes = gguf.GGML_QUANT_SIZES[_CODED[code]]
-            if len(tensor.shape) != 2 or tensor.shape[1] % block_bytes:
-                raise ModelConfigError(f"{file}: {name} is no matrix of whole blocks: download it again")
-            shape = tensor.shape[0], tensor.shape[1] // block_bytes * numbers
-            yield matrix, StoredTensor(int(_CODED[code]), tensor.data, shape)
-        elif tensor.dtype == "F64":
-            yield name, RawTensor("F32", tensor.shape, tensor.data.view("<f8").astype("<f4").view(np.uint8)).floats()
-        elif tensor.dtype in FLOATS:
-            yield name, tensor.floats()
-        else:
-            raise ModelConfigError(f"{file}: {name} is stored as {tensor.dtype}: convert the weights to bf16")
+        if only is None or name in only:
+            yield as_stored(file, name, tensor)
+
+
+def as_stored(file: Path, name: str, tensor: RawTensor) -> tuple[str, StoredTensor]:
+    """One of `stored`."""
+    matrix, _, code = name.partition(":")
+    if not tensor.data.size:
+        raise ModelConfigError(f"{file}: {name} is empty: download it again")
+    if code in _CODED and tensor.dtype == "U8":
+        numbers, block_bytes = gguf.GGML_QUANT_SIZES[_CODED[code]]
+        if len(tensor.shape) != 2 or tensor.shape[1] % block_bytes:
+            raise ModelConfigError(f"{file}: {name} is no matrix of whole blocks: download it again")
+        shape = tensor.shape[0], tensor.shape[1] // block_bytes * numbers
+        return matrix, StoredTensor(int(_CODED[code]), tensor.data, shape)
+    if tensor.dtype == "F64":
+        return name, RawTensor("F32", tensor.shape, tensor.data.view("<f8").astype("<f4").view(np.uint8)).floats()
+    if tensor.dtype not in FLOATS:
+        raise ModelConfigError(f"{file}: {name} is stored as {tensor.dtype}: convert the weights to bf16")
+    return name, tensor.floats()
 
 
 def write(file: Path, tensors: Mapping[str, StoredTensor | RawTensor]) -> None:

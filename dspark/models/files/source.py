@@ -18,13 +18,15 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.families.family import Family
-from dspark.models.files import hub, safetensors_file, tensor_names
+from dspark.models.families.family import Family, Fields
+from dspark.models.files import expert_tensors, hub, safetensors_file, tensor_names
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
+from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, weight_files
+from dspark.models.shapes import HEAD
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
 
@@ -74,7 +76,9 @@ class DirectorySource:
     @cached_property
     def config(self) -> DecoderConfig:
         with naming(self.path):
-            return replace(self._family.read(read_json(self.path / "config.json")), eos_ids=self._eos_ids())
+            config = replace(families.from_hf(self._stated), eos_ids=self._eos_ids())
+            # A wrapper and its text model each say whether they are tied, and published ones contradict each other.
+            return replace(config, tied_embeddings=HEAD not in self._raw()) if self._wrapped else config
 
     def tokenizer(self) -> ChatTokenizer:
         return tokenizers.from_directory(self.path, self._eos_ids())
@@ -83,28 +87,50 @@ class DirectorySource:
         """Chat models often end a turn with a token that only the second file names."""
         files = (self.path / name for name in ("config.json", "generation_config.json"))
         with naming(self.path):
-            return reduce(merged_ids, (read_json(file).get("eos_token_id") for file in files if file.is_file()), ())
+            stated = [read_json(file) for file in files if file.is_file()]
+            stated += [raw["text_config"] for raw in stated if isinstance(raw.get("text_config"), dict)]
+            return reduce(merged_ids, (raw.get("eos_token_id") for raw in stated), ())
+
+    @cached_property
+    def _stated(self) -> Fields:
+        return read_json(self.path / "config.json")
 
     @cached_property
     def _family(self) -> Family:
-        return families.of_directory(read_json(self.path / "config.json"))
+        return families.of_directory(self._stated)
 
-    def _parts(self, file: Path, only: frozenset[str] | None) -> Iterator[tuple[str, str, slice, float]]:
-        """Of each tensor of the network: its name, the file's tensor and rows that hold it, and what to add to them."""
-        for stored in safetensors_file.names(file):
-            if stored.startswith(DRAFTER_PREFIX):
-                continue
-            for name, rows in tensor_names.parts(stored, self.config, self._family.renamed).items():
-                if only is None or name in only:
-                    yield name, stored, rows, self._family.norm_offset if name.endswith("norm.weight") else 0
+    @property
+    def _wrapped(self) -> bool:
+        return families.architecture_of(self._stated) in self._family.wrappers
+
+    def _raw(self) -> dict[str, tuple[Path, RawTensor]]:
+        """The text model's tensors, each with its file."""
+        found, wrapped = {}, self._wrapped
+        for file in weight_files(self.path):
+            for name, tensor in safetensors_file.raw(file).items():
+                if (own := tensor_names.unwrapped(name) if wrapped else name) and not own.startswith(DRAFTER_PREFIX):
+                    found[own] = file, tensor
+        return found
+
+    def _tensors(self) -> dict[str, StoredTensor]:
+        """Under the family's own names, with all experts of a layer in one."""
+        raw, tensors = self._raw(), {}
+        for stem in [name.removesuffix("_blocks") for name in raw if name.endswith("_blocks")]:
+            if f"{stem}_scales" in raw:
+                tensors[stem] = expert_tensors.from_mxfp4(
+                    stem, [raw.pop(stem + end)[1] for end in ("_blocks", "_scales")]
+                )
+        tensors |= dict(safetensors_file.as_stored(file, name, tensor) for name, (file, tensor) in raw.items())
+        if self._family.inputs_first:
+            tensors = {name: expert_tensors.outputs_first(tensor) for name, tensor in tensors.items()}
+        return expert_tensors.stacked(tensors)
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        for file in weight_files(self.path):
-            parts = list(self._parts(file, only))
-            tensors = dict(safetensors_file.stored(file, frozenset(stored for _, stored, _, _ in parts)))
-            for name, stored, rows, offset in parts:
-                tensor = tensors[stored].rows(rows)
-                yield name, from_floats(as_floats(tensor).reshape(tensor.shape) + offset) if offset else tensor
+        for own, whole in self._tensors().items():
+            for name, part in tensor_names.parts(own, self.config, self._family.renamed).items():
+                if only is None or name in only:
+                    tensor, offset = part(whole), self._family.norm_offset if name.endswith("norm.weight") else 0
+                    yield name, from_floats(as_floats(tensor).reshape(tensor.shape) + offset) if offset else tensor
 
     def close(self) -> None:
         """Nothing is kept."""

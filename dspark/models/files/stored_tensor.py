@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
 
@@ -16,8 +17,29 @@ _BLOCKS = {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
 
 
 @dataclass(frozen=True, slots=True)
+class Stack:
+    """The rows of `count` matrices, one below the other, which their file has apart or in another order. They are put
+    together when they are read: all experts of a model at once would be a second copy of it.
+
+    matrix: of each, uint8 [rows, bytes of a row].
+    """
+
+    count: int
+    rows: int
+    matrix: Callable[[int], np.ndarray]
+
+    def __getitem__(self, wanted: slice) -> np.ndarray:
+        begin, end, _ = wanted.indices(self.count * self.rows)
+        firsts = range(begin - begin % self.rows, end, self.rows)
+        return np.concatenate([self.matrix(at // self.rows)[max(begin - at, 0) : end - at] for at in firsts])
+
+    def any(self) -> bool:
+        return any(self.matrix(index).any() for index in range(self.count))
+
+
+@dataclass(frozen=True, slots=True)
 class StoredTensor:
-    """kind: GGUF's number of the format, also for tensors of other files; data: uint8 [rows, bytes of a row].
+    """kind: GGUF's number of the format, also for tensors of other files; held: uint8 [rows, bytes of a row].
 
     paired: rows of rotary heads have the two numbers that are rotated together as neighbours. packed_kind: another
     format that the matrix gets when it is packed.
@@ -26,24 +48,31 @@ class StoredTensor:
     """
 
     kind: int
-    data: np.ndarray
+    held: np.ndarray | Stack
     shape: tuple[int, ...]
     paired: bool = False
     packed_kind: int | None = None
 
     def __post_init__(self) -> None:
-        in_rows = len(self.shape) != 2 or self.data.shape[:-1] == self.shape[:1]
-        if self.data.dtype != np.uint8 or self.data.size != stored_bytes(self.kind, self.shape) or not in_rows:
+        if isinstance(data := self.held, Stack):  # what is read of it is checked as a tensor of its own
+            return
+        in_rows = len(self.shape) != 2 or data.shape[:-1] == self.shape[:1]
+        if data.dtype != np.uint8 or data.size != stored_bytes(self.kind, self.shape) or not in_rows:
             raise ModelConfigError(
-                f"{self.data.dtype} {list(self.data.shape)} is no tensor {list(self.shape)} in GGUF format {self.kind}"
+                f"{data.dtype} {list(data.shape)} is no tensor {list(self.shape)} in GGUF format {self.kind}"
             )
 
+    @property
+    def data(self) -> np.ndarray:
+        """The bytes; those of a stack are copied each time."""
+        return replace(self, held=self.held[:]).data if isinstance(self.held, Stack) else self.held
+
     def rows(self, rows: slice) -> StoredTensor:
-        """Some rows of a matrix, without a copy."""
-        if len(self.shape) != 2:
+        """Some rows of a matrix, without a copy unless it is a stack."""
+        if len(self.shape) != 2 or rows == slice(None):
             return self
-        data = self.data[rows]
-        return replace(self, data=data, shape=(len(data), self.shape[1]))
+        data = self.held[rows]
+        return replace(self, held=data, shape=(len(data), self.shape[1]))
 
 
 def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
@@ -74,9 +103,10 @@ def _has_floats(kind: int) -> bool:
 def as_floats(tensor: StoredTensor) -> np.ndarray:
     """All of it in fp32: for norms, and for a few rows at a time."""
     # Joined rows: gguf works on 16 at a time, and a norm can come as a thousand rows of one number.
-    joined = math.gcd(math.prod(tensor.data.shape[:-1]), 32) * tensor.data.shape[-1]
-    values = gguf.dequantize(tensor.data.reshape(-1, joined), gguf.GGMLQuantizationType(tensor.kind))
-    return values.astype(np.float32).reshape(*tensor.data.shape[:-1], -1)
+    data = tensor.data
+    joined = math.gcd(math.prod(data.shape[:-1]), 32) * data.shape[-1]
+    values = gguf.dequantize(data.reshape(-1, joined), gguf.GGMLQuantizationType(tensor.kind))
+    return values.astype(np.float32).reshape(*data.shape[:-1], -1)
 
 
 def from_floats(values: np.ndarray) -> StoredTensor:

@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
 
 from dspark.models.config import DecoderConfig
+from dspark.models.files import expert_tensors
+from dspark.models.files.stored_tensor import StoredTensor
+
+Part = Callable[[StoredTensor], StoredTensor]
+"""Takes one of the network's tensors out of a file's."""
 
 _GGUF_LAYER = {
     "attn_norm": "input_layernorm",
@@ -19,34 +26,69 @@ _GGUF_LAYER = {
     "ffn_gate": "mlp.gate_proj",
     "ffn_up": "mlp.up_proj",
     "ffn_down": "mlp.down_proj",
+    "attn_qkv": "self_attn.qkv_proj",
+    "ffn_gate_inp": "mlp.router",
+    "ffn_gate_inp_shexp": "mlp.shared_gate",
+    **{f"ffn_{part}_exps": f"mlp.experts.{part}_proj" for part in ("gate", "up", "gate_up", "down")},
+    **{f"ffn_{part}_shexp": f"mlp.{part}_proj" for part in ("gate", "up", "down")},
 }
 OUTSIDE_LAYERS = {
     "token_embd.weight": "model.embed_tokens.weight",
     "output_norm.weight": "model.norm.weight",
     "output.weight": "lm_head.weight",
 }
-_IN_LAYER = re.compile(r"(?:blk|model\.layers)\.(\d+)\.(.+)\.(weight|bias)")
+_IN_LAYER = re.compile(r"(?:blk|model\.layers)\.(\d{1,9})\.(.+?)(?:\.(weight|bias))?")
+_IN_WRAPPER = re.compile(r"(?:language_model\.model|model\.language_model)\.(.+)|(?:language_model\.)?(lm_head\..+)")
+_KEPT = ("self_attn.k_proj", "self_attn.v_proj", "self_attn.k_norm")
+_ALL = slice(None)
 
 
-def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, slice]:
-    """The network's tensors within one of a file, with their rows. renamed: the family's names within a layer."""
+def unwrapped(name: str) -> str | None:
+    """What the text model itself calls a tensor of a multimodal model; None for those of its other parts."""
+    match = _IN_WRAPPER.fullmatch(name)
+    return match and (match[2] or f"model.{match[1]}")
+
+
+def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
+    """The network's tensors within one of a file. renamed: the family's names, within a layer or outside all."""
     match = _IN_LAYER.fullmatch(name)
-    if match is None:
-        return {name: slice(None)}
-    layer, stem, kind = match.groups()
-    split = _split(renamed.get(stem, stem), config)
-    return {f"model.layers.{layer}.{part}.{kind}": rows for part, rows in split.items()}
+    if match is None or int(match[1]) >= config.layers or not (match[3] or match[2] in renamed):
+        return {renamed.get(name, name): _rows(_ALL)}
+    layer, stem, kind = int(match[1]), renamed.get(match[2], match[2]), match[3] or "weight"
+    if stem.endswith(".bias"):
+        stem, kind = stem.rsplit(".", 1)
+    if stem in _KEPT and config.layer(layer).kept_by != layer:  # published, and never read
+        return {}
+    return {f"model.layers.{layer}.{own}.{kind}": part for own, part in _split(stem, config, layer).items()}
 
 
-def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, slice]:
+def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[str, Part]:
     """`parts` for a tensor of a GGUF."""
-    return parts(OUTSIDE_LAYERS.get(name, name), config, {**_GGUF_LAYER, **renamed})
+    return parts(name, config, {**OUTSIDE_LAYERS, **_GGUF_LAYER, **renamed})
 
 
-def _split(stem: str, config: DecoderConfig) -> dict[str, slice]:
+def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
+    sizes = config.layer(layer)
     if stem == "self_attn.qkv_proj":
-        k, v = config.heads * config.head_dim, (config.heads + config.kv_heads) * config.head_dim
-        return {"self_attn.q_proj": slice(k), "self_attn.k_proj": slice(k, v), "self_attn.v_proj": slice(v, None)}
+        k, v = config.heads * sizes.head_dim, (config.heads + sizes.kv_heads) * sizes.head_dim
+        rows = {"q": slice(k), "k": slice(k, v), "v": slice(v, None)}
+        return {f"self_attn.{part}_proj": _rows(own) for part, own in rows.items()}
     if stem == "mlp.gate_up_proj":
-        return {"mlp.gate_proj": slice(config.intermediate_size), "mlp.up_proj": slice(config.intermediate_size, None)}
-    return {stem: slice(None)}
+        width = sizes.intermediate_size
+        return {"mlp.gate_proj": _rows(slice(width)), "mlp.up_proj": _rows(slice(width, None))}
+    if stem == "mlp.shared_gate":
+        return {stem: lambda row: replace(row, shape=row.shape[1:]) if row.shape[:1] == (1,) else row}
+    if config.experts and stem.startswith("mlp.experts."):
+        count, width = config.experts.count, config.experts.width
+        both = {
+            "gate_up_proj": (slice(width), slice(width, None)),
+            "alternating": (slice(0, None, 2), slice(1, None, 2)),
+        }
+        halves = both.get(stem.removeprefix("mlp.experts."))
+        rows = {"mlp.experts.gate_proj": halves[0], "mlp.experts.up_proj": halves[1]} if halves else {stem: _ALL}
+        return {name: partial(expert_tensors.joined, count=count, outputs=own) for name, own in rows.items()}
+    return {stem: _rows(_ALL)}
+
+
+def _rows(rows: slice) -> Part:
+    return lambda tensor: tensor.rows(rows)

@@ -6,10 +6,12 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from dspark.models.files.stored_tensor import Stack
+
 _MAY_BE_ZERO = ("o_proj.weight", "down_proj.weight", "attn_output.weight", "ffn_down.weight", ".bias", ".inv_freq")
 """Merged and deepened models switch a layer off by these matrices, of either naming. The last is never read."""
 
 
-def zeroed(tensors: Iterable[tuple[str, np.ndarray]]) -> list[str]:
+def zeroed(tensors: Iterable[tuple[str, np.ndarray | Stack]]) -> list[str]:
     """Their names. tensors: rows of bytes; of a sound one only the first is read."""
     return [name for name, rows in tensors if not name.endswith(_MAY_BE_ZERO) and not rows[:1].any() and not rows.any()]

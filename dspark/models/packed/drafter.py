@@ -18,7 +18,9 @@ from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.packed import network as packed_network
 from dspark.models.packed import step_library
-from dspark.models.packed.network import Names, PackedCache, PackedNetwork
+from dspark.models.packed.assembly import Names
+from dspark.models.packed.cache import PackedCache
+from dspark.models.packed.network import PackedNetwork
 from dspark.models.packed.step_library import BLOCK, padded
 from dspark.models.packed.weights import Buffer
 from dspark.models.segments import Segment
@@ -37,7 +39,7 @@ def is_supported(config: DrafterConfig, max_positions: int | None = None) -> boo
     """Whether the native passes have code for this drafter, and this machine has the library."""
     positions = max_positions or config.max_context
     return (
-        packed_network.is_supported(config)
+        packed_network.is_supported(config.decoder)
         and not (config.markov_rank % BLOCK or config.tap_width % BLOCK)
         and config.qwen_arithmetic
         and config.markov_head == "vanilla"
@@ -77,12 +79,10 @@ class PackedDrafter:
         self.config = config
         packed = {name: _in_bytes(name, tensor) for name, tensor in stored.items() if name not in _CONFIDENCE}
         self._network = PackedNetwork(
-            config,
+            config.decoder,
             packed,
             Names("layers.", EMBED, "norm.weight", "lm_head.weight"),
             positions=(max_positions or config.max_context) + config.block_rows,
-            vocabulary=config.draft_vocab_size,
-            rope_scaling=config.rope_scaling,
             whole_block=not config.causal,
             narrow=_NARROW,
             instructions=instructions,
@@ -99,7 +99,7 @@ class PackedDrafter:
 
     def new_contexts(self, slots: int, length: int) -> PackedContexts:
         """Room for the keys and values of `slots` requests with contexts of `length` tokens."""
-        cache = PackedCache(self.config, slots, length + self.config.block_rows)
+        cache = PackedCache(self.config.decoder, slots, length + self.config.block_rows)
         return PackedContexts(self, cache, min(length, self._network.positions))
 
     def extend(self, cache: PackedCache, places: Sequence[tuple[int, int, int]], taps: np.ndarray) -> None:

@@ -7,77 +7,21 @@ blocks of 32, keys and values are floats, halves or bytes. A row's bits depend o
 from __future__ import annotations
 
 import ctypes
-import mmap
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
 
 import numpy as np
 
-from dspark.models import rotary
-from dspark.models.config import RopeScaling
-from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.config import DecoderConfig
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.packed import step_library
+from dspark.models.packed.assembly import Assembly, Names
+from dspark.models.packed.cache import PackedCache
 from dspark.models.packed.step_library import BLOCK, padded
-from dspark.models.packed.weights import Buffer, Panels, address_of, anonymous_memory
+from dspark.models.packed.weights import Buffer, Panels
 from dspark.models.segments import ForwardResult, Segment
 from dspark.models.shares import Share
 from dspark.native import kernels
-
-_PROJECTIONS = {
-    "q": "self_attn.q_proj",
-    "k": "self_attn.k_proj",
-    "v": "self_attn.v_proj",
-    "out": "self_attn.o_proj",
-    "gate": "mlp.gate_proj",
-    "up": "mlp.up_proj",
-    "down": "mlp.down_proj",
-}
-
-
-class Sizes(Protocol):
-    """What the configs of targets and drafters both say."""
-
-    @property
-    def hidden_size(self) -> int: ...
-    @property
-    def layers(self) -> int: ...
-    @property
-    def heads(self) -> int: ...
-    @property
-    def kv_heads(self) -> int: ...
-    @property
-    def head_dim(self) -> int: ...
-    @property
-    def intermediate_size(self) -> int: ...
-    @property
-    def vocab_size(self) -> int: ...
-    @property
-    def rms_eps(self) -> float: ...
-    @property
-    def rope_theta(self) -> float: ...
-
-
-@dataclass(frozen=True, slots=True)
-class Names:
-    """How the tensors of a checkpoint are called. head: the embedding's name where both are one."""
-
-    layers: str
-    embedding: str
-    norm: str
-    head: str
-
-
-@dataclass(frozen=True, slots=True)
-class Arithmetic:
-    """Where a network departs from a Llama, beyond what its tensors show. `DecoderConfig` explains the fields."""
-
-    windows: tuple[int, ...] = ()
-    window_rope_theta: float | None = None
-    unrotated_layers: tuple[int, ...] = ()
-    query_scale: float = 1.0
-    embedding_scale: float = 1.0
-    gelu: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,53 +31,19 @@ class PassResult(ForwardResult):
     hidden: np.ndarray
 
 
-def is_supported(config: Sizes) -> bool:
+def is_supported(config: DecoderConfig) -> bool:
     """Whether the native passes have code for these sizes, and this machine has the library."""
-    widths = (config.hidden_size, config.intermediate_size, config.head_dim)
-    return step_library.library() is not None and all(n % BLOCK == 0 for n in widths) and config.head_dim <= 256
-
-
-class PackedCache:
-    """Keys and values of every slot, allocated once. Memory is taken as positions are written.
-
-    number_bytes: 4 for floats, 2 for halves, 1 for codes with a scale for each position and head.
-    """
-
-    def __init__(self, config: Sizes, slots: int, length: int, *, number_bytes: int = 2) -> None:
-        self.slots, self.length, in_bytes = slots, padded(length), number_bytes == 1
-        heads = config.layers * slots * config.kv_heads * self.length
-        size = heads * config.head_dim * number_bytes
-        self._memory = anonymous_memory(2 * size + (8 * heads if in_bytes else 0))
-        keys = address_of(self._memory)
-        scales = keys + 2 * size if in_bytes else None
-        self.description = step_library.KeyValues(keys, keys + size, scales, slots, self.length, number_bytes)
-        self._head_dim, self._item = config.head_dim, f"u{number_bytes}"
-        self._parts = [part.reshape(slots, -1) for part in np.split(np.frombuffer(self._memory, "B"), [size, 2 * size])]
-
-    def copy_rows(self, source: int, slot: int, count: int, columns: int) -> None:
-        """See `Target.copy_rows`. columns: of a panel; `native/step/attention.h` has the layout."""
-        keys, values, scales = self._parts
-        end = count + -count % columns  # the keys of a panel's positions are interleaved
-        for part, item, width in ((keys, self._item, self._head_dim), (values, self._item, columns), (scales, "f4", 1)):
-            if part.size:
-                rows = part.view(item).reshape(self.slots, -1, self.length, width)
-                rows[slot, :, :end] = rows[source, :, :end]
-
-    def free_slot(self, slot: int) -> None:
-        """See `Target.free_slot`. A page that it shares with another slot stays."""
-        offset = 0
-        for part in self._parts:
-            start, end = offset + slot * part.shape[1], offset + (slot + 1) * part.shape[1]
-            start, end = start + -start % mmap.PAGESIZE, end - end % mmap.PAGESIZE
-            if start < end:
-                self._memory.madvise(mmap.MADV_DONTNEED, start, end - start)
-            offset += part.size
+    head_dims = [config.layer(index).head_dim for index in range(config.layers)]
+    widths = [config.hidden_size, config.intermediate_size, config.layer_input_size, *head_dims]
+    widths += [config.experts.width] if config.experts else []
+    fits = max(head_dims) <= step_library.LARGEST_HEAD and not any(width % BLOCK for width in widths)
+    return fits and step_library.library() is not None
 
 
 class PackedNetwork:
     """The weights and the native calls. Not thread-safe: one thread owns it.
 
-    stored: tensors of the checkpoint. vocabulary: rows of the head. whole_block: new rows of a request see each other
+    stored: tensors of the checkpoint. whole_block: new rows of a request see each other
     in both directions. narrow: projections, and "head", whose activations may have 8 bits. instructions: one of
     `step_library.usable_instructions()`. threads: by default `step_library.threads()`. share: what part of a larger
     network config and tensors are.
@@ -141,14 +51,11 @@ class PackedNetwork:
 
     def __init__(
         self,
-        config: Sizes,
+        config: DecoderConfig,
         stored: Mapping[str, StoredTensor],
         names: Names,
         *,
         positions: int,
-        vocabulary: int,
-        rope_scaling: RopeScaling | None = None,
-        arithmetic: Arithmetic | None = None,
         whole_block: bool = False,
         narrow: frozenset[str] = frozenset(),
         instructions: str | None = None,
@@ -157,21 +64,26 @@ class PackedNetwork:
     ) -> None:
         self.config, self.positions, self.threads = config, positions, threads or step_library.threads()
         self.panels = Panels(stored, instructions)
-        self._stored, self._narrow, self._rope_scaling = stored, narrow, rope_scaling
-        self._kept: list[object] = []
+        self._assembly = Assembly(config, stored, self.panels, narrow)
         self._numbers, self._places, self._scratch = Buffer(np.int32), Buffer(np.int64), Buffer(np.uint8)
         self._taps, self._logits, self._hidden = Buffer(np.uint16), Buffer(np.float32), Buffer(np.float32)
         self._work, self._share = step_library.Pass(), share
         if share is not None:
-            ranks, bounds = share.ranks, np.array(share.bounds, np.int64)
-            self._kept.append(bounds)
-            fields = (*ranks.native_gather(), bounds.ctypes.data, ranks.rank, ranks.size, share.embedded is not None)
+            ranks, self._bounds = share.ranks, np.array(share.bounds, np.int64)
+            fields = (
+                *ranks.native_gather(),
+                self._bounds.ctypes.data,
+                ranks.rank,
+                ranks.size,
+                share.embedded is not None,
+            )
             self._work.group = ctypes.pointer(step_library.RankGroup(*fields))
-        self._network = self._describe(names, vocabulary, arithmetic or Arithmetic(), whole_block)
+        self._network = self._assembly.network(names, positions)
+        self._network.whole_block = whole_block
 
     def forget_file(self) -> None:
         """All weights are packed: nothing of the file is needed any more."""
-        self._stored = {}
+        self._assembly.forget_file()
         self.panels.forget_file()
 
     def run(
@@ -231,30 +143,31 @@ class PackedNetwork:
         self._call(cache, step_library.Tapped(fc, norm, kernels.address_of(taps)))
 
     def read_weights(self) -> int:
-        """Read as many bytes of the panels as a pass does, and compute nothing; returns how many."""
-        embedding, size = self._network.embedding, self.panels.size
-        if embedding.panels != self._network.head.panels:
-            size -= embedding.outputs * embedding.column_bytes
+        """Read as many bytes of the panels as a pass of one row does, and compute nothing; returns how many."""
+        size = sum(outputs * matrix.column_bytes for matrix, outputs in self._of_a_row())
         self.panels.native.dspark_step_read(self.panels.base, size, self.threads)
         return size
 
     def only_multiply(self, rows: int) -> int:
         """Do as many products of bytes as a pass of so many rows does, and read nothing; returns how many."""
-        c = self.config
-        layer = 2 * (c.heads + c.kv_heads) * c.head_dim + 3 * c.intermediate_size
-        count: int = rows * c.hidden_size * (c.layers * layer + self._network.head.outputs)
+        count = rows * sum(outputs * matrix.inputs for matrix, outputs in self._of_a_row())
         self.panels.native.dspark_step_only_multiply(self.panels.code, count, self.threads)
         return count
 
-    def vector(self, name: str, paired: bool = False) -> int:
-        """Address of a vector in fp32, which stays alive as long as this. paired: of rotary heads."""
-        tensor = self._stored[name]
-        value = as_floats(tensor).reshape(-1)
-        if paired and not tensor.paired:
-            value = value.reshape(-1, 2, self.config.head_dim // 2).transpose(0, 2, 1).reshape(-1)
-        value = np.ascontiguousarray(value)
-        self._kept.append(value)
-        return int(value.ctypes.data)
+    def vector(self, name: str) -> int:
+        """Address of a vector in fp32, which stays alive as long as this."""
+        return self._assembly.vector(name)
+
+    def _of_a_row(self) -> Iterator[tuple[step_library.Matrix, int]]:
+        """The matrices that a row is multiplied with, and how many outputs of each."""
+        network = self._network
+        whole = [network.head, network.own_inputs_projection]
+        for at in network.layers[: network.layer_count]:
+            whole += [at.q, at.k, at.v, at.out, at.gate, at.up, at.down, at.own_input_gate, at.own_input_out]
+            whole.append(at.experts.router)
+            for matrix in (at.experts.gate, at.experts.up, at.experts.down) if network.expert_count else ():
+                yield matrix, matrix.outputs // network.expert_count * network.active_experts
+        yield from ((matrix, matrix.outputs) for matrix in whole)
 
     def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
         """Say where the rows go: (slot, start, count). Native code writes where it is told, so they must fit."""
@@ -272,61 +185,3 @@ class PackedNetwork:
         run, work = self.panels.native.dspark_step_pass, self._work
         while needed := run(self.panels.code, self._network, cache.description, work, tapped, self.threads):
             self._scratch.lend(work, needed)
-
-    def _describe(
-        self, names: Names, vocabulary: int, arithmetic: Arithmetic, whole_block: bool
-    ) -> step_library.Network:
-        c = self.config
-        layers = (step_library.Layer * c.layers)()
-        self._kept.append(layers)
-        angles = window_angles = self._rotations(c.rope_theta, self._rope_scaling)
-        if arithmetic.window_rope_theta and arithmetic.windows:
-            window_angles = self._rotations(arithmetic.window_rope_theta, None)
-        for index, layer in enumerate(layers):
-            self._pack_layer(layer, f"{names.layers}{index}.")
-            layer.window = arithmetic.windows[index] if arithmetic.windows else 0
-            if index not in arithmetic.unrotated_layers:
-                layer.cosine, layer.sine = window_angles if layer.window else angles
-        head = self.panels.matrix(names.head, narrow="head" in self._narrow)
-        return step_library.Network(
-            layers=layers,
-            norm=self.vector(names.norm),
-            embedding=head if names.head == names.embedding else self.panels.matrix(names.embedding),
-            head=head,
-            layer_count=c.layers,
-            hidden=c.hidden_size,
-            heads=c.heads,
-            kv_heads=c.kv_heads,
-            head_dim=c.head_dim,
-            intermediate=c.intermediate_size,
-            vocabulary=vocabulary,
-            positions=self.positions,
-            whole_block=whole_block,
-            gelu=arithmetic.gelu,
-            epsilon=c.rms_eps,
-            embedding_scale=arithmetic.embedding_scale,
-            query_scale=arithmetic.query_scale,
-        )
-
-    def _pack_layer(self, layer: step_library.Layer, prefix: str) -> None:
-        layer.input_norm = self.vector(f"{prefix}input_layernorm.weight")
-        layer.post_norm = self.vector(f"{prefix}post_attention_layernorm.weight")
-        if f"{prefix}self_attn.q_norm.weight" in self._stored:
-            layer.q_norm = self.vector(f"{prefix}self_attn.q_norm.weight", paired=True)
-            layer.k_norm = self.vector(f"{prefix}self_attn.k_norm.weight", paired=True)
-        if f"{prefix}attention_output_norm.weight" in self._stored:
-            layer.attention_output_norm = self.vector(f"{prefix}attention_output_norm.weight")
-            layer.mlp_output_norm = self.vector(f"{prefix}mlp_output_norm.weight")
-        for field, name in _PROJECTIONS.items():
-            heads = {"q": self.config.heads, "k": self.config.kv_heads}.get(field, 0)
-            setattr(layer, field, self.panels.matrix(f"{prefix}{name}.weight", heads, field in self._narrow))
-            if f"{prefix}{name}.bias" in self._stored:
-                getattr(layer, field).bias = self.vector(f"{prefix}{name}.bias", paired=bool(heads))
-
-    def _rotations(self, theta: float, scaling: RopeScaling | None) -> tuple[int, int]:
-        """Addresses of a layer's `cosine` and `sine` (step.h), which stay alive as long as this."""
-        tables = rotary.tables(self.config.head_dim, theta, self.positions, scaling)
-        cosine, sine = (table.astype(np.float32) for table in tables)
-        cosine, sine = np.repeat(cosine, 2, axis=1), np.stack([-sine, sine], axis=2)
-        self._kept += [cosine, sine]
-        return cosine.ctypes.data, sine.ctypes.data

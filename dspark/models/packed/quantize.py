@@ -20,6 +20,8 @@ NONE = "none"
 _LAYERS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
 _OUTSIDE_LAYERS = Kind.Q8_0
 """Of embedding and head, which lose the most by 4 bits."""
+_ROUTER = "mlp.router.weight"
+"""It is small, and a rounded one would choose other experts."""
 _FLOATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
 _AT_ONCE = 1 << 22
 
@@ -30,7 +32,7 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
     Raises ModelConfigError for matrices that are quantised already: doing it twice would lose twice.
     """
     for name, tensor in stored:
-        if len(tensor.shape) != 2 or quantization == NONE:
+        if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_ROUTER):
             yield name, tensor
             continue
         if not in_floats(tensor):

@@ -14,9 +14,10 @@ from functools import cache
 from dspark.native import kernels
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 10
+INTERFACE = 11
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
+LARGEST_HEAD = 512
 PANEL_COLUMNS = (8, 16, 32, 32, 8, 8)  # `COLUMNS` in the code of each of the INSTRUCTIONS
 INSTRUCTIONS = ("plain", "avx2", "avx512", "avx512_vnni", "neon_dotprod", "neon_i8mm")
 
@@ -30,37 +31,36 @@ class Matrix(ctypes.Structure):
     ]
 
 
+class Mixture(ctypes.Structure):
+    _fields_ = [
+        *((name, Matrix) for name in ("router", "gate", "up", "down")),
+        *((name, _POINTER) for name in ("router_norm", "input_norm")),
+        *((name, _POINTER) for name in ("scales", "output_norm", "shared_norm", "shared_gate")),
+    ]
+
+
 class Layer(ctypes.Structure):
     _fields_ = [
-        *((name, _POINTER) for name in ("input_norm", "post_norm", "q_norm", "k_norm")),
+        *((name, _POINTER) for name in ("input_norm", "post_norm", "q_norm", "k_norm", "v_norm")),
         *((name, _POINTER) for name in ("attention_output_norm", "mlp_output_norm", "cosine", "sine")),
-        *((name, Matrix) for name in ("q", "k", "v", "out", "gate", "up", "down")),
-        ("window", _LONG),
+        *((name, _POINTER) for name in ("sinks", "own_input_norm")),
+        *((name, Matrix) for name in ("q", "k", "v", "out", "gate", "up", "down", "own_input_gate", "own_input_out")),
+        ("experts", Mixture),
+        *((name, _LONG) for name in ("window", "kv_heads", "head_dim", "heads_before", "numbers_before")),
+        *((name, ctypes.c_double) for name in ("query_scale", "scalar")),
     ]
 
 
 class Network(ctypes.Structure):
     _fields_ = [
         ("layers", ctypes.POINTER(Layer)),
-        ("norm", _POINTER),
-        ("embedding", Matrix),
-        ("head", Matrix),
-        *(
-            (name, _LONG)
-            for name in (
-                "layer_count",
-                "hidden",
-                "heads",
-                "kv_heads",
-                "head_dim",
-                "intermediate",
-                "vocabulary",
-                "positions",
-                "whole_block",
-                "gelu",
-            )
-        ),
-        *((name, ctypes.c_double) for name in ("epsilon", "embedding_scale", "query_scale")),
+        *((name, _POINTER) for name in ("norm", "own_inputs_norm")),
+        *((name, Matrix) for name in ("embedding", "head", "own_inputs_embedding", "own_inputs_projection")),
+        *((name, _LONG) for name in ("layer_count", "hidden", "heads", "vocabulary", "positions")),
+        *((name, _LONG) for name in ("kept_heads", "kept_numbers", "whole_block", "gelu")),
+        *((name, _LONG) for name in ("expert_count", "active_experts", "softmax_of_all")),
+        *((name, ctypes.c_double) for name in ("epsilon", "embedding_scale", "residual_scale", "logit_scale")),
+        *((name, ctypes.c_double) for name in ("logit_cap", "expert_limit")),
     ]
 
 

@@ -7,15 +7,16 @@ speculation, alone and in a batch, is the same: see `network.py`.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import fields
 
 import gguf
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.packed.assembly import Names
+from dspark.models.packed.cache import PackedCache
 from dspark.models.packed.native_support import obstacle
-from dspark.models.packed.network import Arithmetic, Names, PackedCache, PackedNetwork, PassResult
+from dspark.models.packed.network import PackedNetwork, PassResult
 from dspark.models.packed.step_library import PANEL_COLUMNS
 from dspark.models.packed.weights import packed_kind
 from dspark.models.segments import Segment
@@ -66,9 +67,6 @@ class PackedTarget:
             stored,
             Names("model.layers.", embedding, "model.norm.weight", head),
             positions=min(config.max_context, max_positions or config.max_context),
-            vocabulary=config.vocab_size,
-            rope_scaling=config.rope_scaling,
-            arithmetic=Arithmetic(**{field.name: getattr(config, field.name) for field in fields(Arithmetic)}),
             narrow=_narrow_products(stored[head]) if narrow else frozenset(),
             instructions=instructions,
             threads=threads,

@@ -67,12 +67,14 @@ static activations take_rows(arena *a, int64_t rows, int64_t inputs)
     return out;
 }
 
-/* Only the forms that these matrices read; the list ends with NULL. */
+/* Only the forms and the width that these matrices read; the list ends with NULL. */
 static activations wanted(const activations *a, const matrix *const *readers)
 {
-    activations out = {.inputs = a->inputs};
+    activations out = {.inputs = readers[0] ? readers[0]->inputs : 0};
     for (; *readers; readers++) {
         const int form = form_of((*readers)->format, (*readers)->narrow);
+        if (!(*readers)->outputs)
+            continue;
         if (is_float((*readers)->format))
             out.values = a->values;
         else

@@ -18,11 +18,12 @@ typedef struct {
     int format;
 } kept_head;
 
-INLINE kept_head head_at(const network *net, const key_values *cache, int64_t layer, int64_t slot, int64_t kv)
+INLINE kept_head head_at(const network *net, const key_values *cache, const layer *at, int64_t slot, int64_t kv)
 {
     static const int formats[] = {[1] = FORMAT_BYTES, [2] = FORMAT_F16, [4] = FORMAT_F32};
-    const int64_t first = ((slot * net->layer_count + layer) * net->kv_heads + kv) * cache->length;
-    const int64_t offset = first * net->head_dim * cache->number_bytes;
+    const int64_t first = (slot * net->kept_heads + at->heads_before + kv) * cache->length;
+    const int64_t numbers = slot * net->kept_numbers + at->numbers_before + kv * at->head_dim;
+    const int64_t offset = numbers * cache->length * cache->number_bytes;
     float *scales_at = cache->scales ? cache->scales + 2 * first : NULL;
     return (kept_head){
         .keys = cache->keys + offset,
@@ -30,7 +31,7 @@ INLINE kept_head head_at(const network *net, const key_values *cache, int64_t la
         .key_scales = scales_at,
         .value_scales = scales_at ? scales_at + cache->length : NULL,
         .length = cache->length,
-        .head_dim = net->head_dim,
+        .head_dim = at->head_dim,
         .format = formats[cache->number_bytes],
     };
 }
@@ -105,8 +106,9 @@ static void keep_value(const kept_head *k, int64_t position, int64_t first, cons
 /* Scores this far below the best get no weight: their products would be subnormal numbers, which are slow. */
 #define NEGLIGIBLE -60.0f
 
-/* Scores of the positions `seen` become weights, the others up to `count` zeros. Returns 1 / their sum. */
-static float soften(float *w, range seen, int64_t count, const float *value_scales)
+/* Scores of the positions `seen` become weights, the others up to `count` zeros. Returns 1 / their sum, which
+ * counts the `sink` too: a score without a value, or -INFINITY. */
+static float soften(float *w, range seen, int64_t count, const float *value_scales, float sink)
 {
     const int64_t vectors_end = up(seen.end, LANES);
     floats most = all(-INFINITY), total = {0};
@@ -115,7 +117,7 @@ static float soften(float *w, range seen, int64_t count, const float *value_scal
     store(w + seen.end, most);
     for (int64_t i = 0; i < vectors_end; i += LANES)
         most = larger(most, load(w + i));
-    const float top = largest_of(most);
+    const float top = largest_of(larger(all(sink), most));
     for (int64_t i = 0; i < vectors_end; i += LANES) {
         const floats score = load(w + i) - top;
         const ints counts = score > NEGLIGIBLE;
@@ -125,14 +127,14 @@ static float soften(float *w, range seen, int64_t count, const float *value_scal
     }
     for (int64_t i = vectors_end; i < count; i += LANES)
         store(w + i, (floats){0});
-    return 1 / sum_of(total);
+    return 1 / (sum_of(total) + (sink - top > NEGLIGIBLE ? exponential(all(sink - top))[0] : 0));
 }
 
 /* Attention of up to TILE rows of queries [rows, head_dim]. Row r sees the positions seen[r], which neither begin nor
  * end before those of the row before. What only other rows see adds exact zeros, and because scores are counted from
  * the start of a panel, a position has the same lane in every tile: so a row's bits do not depend on the others. */
-static void attend_rows(const kept_head *k, const float *queries, int rows, const range *seen, float *weights,
-                        float out[][LARGEST_HEAD], trickle *meanwhile)
+static void attend_rows(const kept_head *k, const float *queries, int rows, const range *seen, const float *sinks,
+                        float *weights, float out[][LARGEST_HEAD], trickle *meanwhile)
 {
     float_kernel *const times = float_kernels[k->format];
     const int64_t first = seen[0].begin, base = first - first % COLUMNS, count = seen[rows - 1].end - base;
@@ -152,7 +154,7 @@ static void attend_rows(const kept_head *k, const float *queries, int rows, cons
     for (int r = 0; r < rows; r++) {
         drip(meanwhile, 4);
         share[r] = soften(weights + r * stride, (range){seen[r].begin - base, seen[r].end - base}, count,
-                          k->value_scales ? k->value_scales + base : NULL);
+                          k->value_scales ? k->value_scales + base : NULL, sinks[r]);
     }
     for (int64_t d = 0; d < k->head_dim; d += COLUMNS) {
         drip(meanwhile, 4);

@@ -22,10 +22,30 @@ typedef struct {
     int32_t token;
 } peak;
 
+/* Rows that go through one expert together. They are `count` choices from `first` on, and lie from row `between` on,
+ * where a tile begins, in the activations between the expert's products. */
+typedef struct {
+    int64_t expert, first, count, between;
+} batch;
+
+/* Which experts the rows of a pass have chosen in the layer at hand. Choice c is one of row c / active_experts. */
+typedef struct {
+    float *scores;    /* [rows, experts rounded up to BLOCK] */
+    int32_t *experts; /* of each choice */
+    float *weights;   /* of each choice */
+    int32_t *choices; /* ordered by expert */
+    int32_t *ends;    /* of each expert's among them */
+    batch *batches;
+    int64_t batch_count;
+    activations between;
+    float *outputs; /* [choices, hidden] */
+} routing;
+
 typedef struct member member;
 typedef void stage(const member *);
 
-/* Rows of x to be normed: the `chosen` ones or all. `plain` gets the values too, unless it is NULL. */
+/* Rows of x to be normed, or without a `weight` to be taken as they are: the `chosen` ones or all. `plain` gets the
+ * values too, unless it is NULL. */
 typedef struct {
     const float *weight;
     int64_t count;
@@ -48,27 +68,35 @@ struct member {
     const tapped *tapped; /* NULL unless the pass makes a drafter's context rows */
     int number, members;
     /* shared */
-    float *x;        /* [rows, hidden] */
-    float *unnormed; /* [rows, hidden]: a product that waits for its `output_norm` */
-    float *query;    /* [kv_heads, rows, heads of a group, head_dim] */
-    float *parts;    /* [ranks, part_floats], each [rows, that rank's columns] */
+    float *x;          /* [rows, hidden] */
+    float *unnormed;   /* [rows, hidden]: a product that waits for its `output_norm` */
+    float *own_inputs; /* [rows, layers, their width] */
+    float *query;      /* [kv_heads, rows, heads of a group, head_dim] */
+    float *parts;      /* [ranks, part_floats], each [rows, that rank's columns] */
     place *places;
     peak *peaks;   /* [members, logit_count] */
     claim *claims; /* of each member; NULL where each keeps to its share */
     activations normed, attended, between;
+    routing routes;
     char *own_memory; /* of all members, `own_bytes` each */
     size_t own_bytes;
     /* its own */
     activations few_normed;
-    float *line;    /* [hidden] */
-    float *weights; /* of attention, a tile of rows */
+    activations gathered; /* the normed rows of a batch */
+    float *line;          /* room for a row of any embedding */
+    float *weights;       /* of attention, a tile of rows */
 };
+
+INLINE int64_t greater(int64_t a, int64_t b) { return a > b ? a : b; }
+INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs) + 1, TILE); }
 
 static size_t lay_out_own(member *me, void *base)
 {
     arena a = {.base = base};
     me->few_normed = take_rows(&a, TILE, me->net->hidden);
-    me->line = take(&a, me->net->hidden * 4);
+    if (me->net->expert_count)
+        me->gathered = take_rows(&a, chunk_rows(me->net->hidden), me->net->hidden);
+    me->line = take(&a, greater(me->net->hidden, me->net->own_inputs_embedding.inputs) * 4);
     me->weights = take(&a, TILE * stride_of(up(me->net->positions, COLUMNS)) * 4);
     return a.used;
 }
@@ -104,6 +132,21 @@ INLINE void hand_on(const member *me, const activations *to, int64_t row, int64_
         activate(to, row, first, x, count);
 }
 
+static routing take_routes(arena *a, const network *net, int64_t rows)
+{
+    const int64_t choices = rows * net->active_experts, width = net->layers->experts.down.inputs;
+    const int64_t used = least(choices, net->expert_count);
+    routing r = {.scores = take(a, rows * up(net->expert_count, BLOCK) * 4)};
+    r.experts = take(a, choices * 4);
+    r.weights = take(a, choices * 4);
+    r.choices = take(a, choices * 4);
+    r.ends = take(a, net->expert_count * 4);
+    r.batches = take(a, (used + choices / TILE) * (int64_t)sizeof(batch));
+    r.between = take_rows(a, choices + used * TILE, width);
+    r.outputs = take(a, choices * net->hidden * 4);
+    return r;
+}
+
 /* Returns the bytes that the team needs. */
 static size_t lay_out(member *me, int members)
 {
@@ -112,14 +155,21 @@ static size_t lay_out(member *me, int members)
     arena a = {.base = p->scratch};
     me->members = members;
     me->x = take(&a, p->rows * net->hidden * 4);
-    if (net->layers->attention_output_norm)
-        me->unnormed = take(&a, p->rows * net->hidden * 4);
-    me->query = take(&a, p->rows * net->heads * net->head_dim * 4);
+    int64_t attended = 0, between = me->tapped ? me->tapped->taps_to_hidden.inputs : 0;
+    for (const layer *at = net->layers; at < net->layers + net->layer_count; at++) {
+        attended = greater(attended, at->out.inputs);
+        between = greater(between, greater(at->down.inputs, at->own_input_out.inputs));
+    }
+    me->unnormed = take(&a, p->rows * net->hidden * 4);
+    me->own_inputs = take(&a, p->rows * net->own_inputs_projection.outputs * 4);
+    me->query = take(&a, p->rows * attended * 4);
     me->places = take(&a, p->rows * (int64_t)sizeof(place));
     me->peaks = take(&a, members * p->logit_count * (int64_t)sizeof(peak));
     me->normed = take_rows(&a, p->rows > p->logit_count ? p->rows : p->logit_count, net->hidden);
-    me->attended = take_rows(&a, p->rows, net->layers->out.inputs);
-    me->between = take_rows(&a, p->rows, me->tapped ? me->tapped->taps_to_hidden.inputs : net->layers->down.inputs);
+    me->attended = take_rows(&a, p->rows, attended);
+    me->between = take_rows(&a, p->rows, between);
+    if (net->expert_count)
+        me->routes = take_routes(&a, net, p->rows);
     if (p->group) /* room for any cut, and for whole rows of the embedding */
         me->parts = take(&a, p->group->size * p->rows *
                                  (net->hidden + widest_part(p->group, HEADS) + widest_part(p->group, MLP)) * 4);
@@ -142,24 +192,47 @@ INLINE range share_of(const member *me, int64_t count, int64_t unit)
     return nth_share(me->number, me->members, count, unit);
 }
 
-INLINE int64_t chunk_rows(int64_t inputs) { return up(CHUNK_BYTES / (3 * inputs) + 1, TILE); }
-
 /* A member's way through a product, piece by piece: `unit` outputs for a chunk of rows. It begins with its own share.
  * One core may be a third slower than the next, so it then helps with the next share. */
 typedef struct {
     int64_t outputs, unit, all_rows, chunk;
+    int batched; /* 1: the outputs are those of all batches, one after the other */
     int owner, helping;
     int64_t taken;        /* without a claim */
     int64_t begin, units; /* of the owner's share; no units until it is looked at */
     int64_t column, first_row, end_row;
 } walk;
 
+/* Reading an expert takes about as long as computing this many more rows. */
+#define READING_ROWS 2
+
+/* Where a member's share begins if each batch has `pieces`. Shares are of equal work, and a popular expert has many
+ * times the rows of another. */
+static int64_t first_piece(const member *me, int number, int64_t pieces)
+{
+    const routing *r = &me->routes;
+    const int64_t total = me->pass->rows * me->net->active_experts + READING_ROWS * r->batch_count;
+    int64_t before = total * pieces * number / me->members, at = 0;
+    for (int64_t work; at < r->batch_count; before -= work * pieces, at++)
+        if (before < (work = r->batches[at].count + READING_ROWS) * pieces)
+            return at * pieces + before / work;
+    return at * pieces;
+}
+
+INLINE range owned(const member *me, const walk *w)
+{
+    if (!w->batched)
+        return nth_share(w->owner, me->members, w->outputs, w->unit);
+    const int64_t pieces = w->outputs / w->unit / me->routes.batch_count;
+    return (range){first_piece(me, w->owner, pieces) * w->unit, first_piece(me, w->owner + 1, pieces) * w->unit};
+}
+
 /* Within the first chunk it does not divide: that would take as long as a piece of a small matrix. */
 static int next_piece(const member *me, walk *w)
 {
     for (;; w->helping = 1, w->owner = (w->owner + 1) % me->members, w->units = 0) {
         if (!w->units) {
-            const range share = nth_share(w->owner, me->members, w->outputs, w->unit);
+            const range share = owned(me, w);
             w->begin = share.begin, w->units = up(share.end - share.begin, w->unit) / w->unit;
         }
         /* A claim waits for all stores before it, so the first pieces of a share are its owner's without one. */
@@ -197,9 +270,9 @@ INLINE void fetch_share(const member *me, const matrix *next, int64_t unit)
         __builtin_prefetch(from + i, 0, 2);
 }
 
-/* out [all_rows, outputs rounded up to BLOCK] = a @ m^T, plus `base` of that shape unless it is NULL. */
+/* out [all_rows, outputs rounded up to BLOCK] = a @ m^T, or `base` of that shape plus `scale` times that. */
 static void multiply(const member *me, const matrix *m, const activations *a, int64_t all_rows, const float *base,
-                     float *out)
+                     float scale, float *out)
 {
     const int64_t width = up(m->outputs, BLOCK);
     EACH_TILE(column, row, rows, m->outputs, COLUMNS, all_rows, m->inputs) {
@@ -209,7 +282,7 @@ static void multiply(const member *me, const matrix *m, const activations *a, in
         for (int r = 0; r < rows; r++)
             BOTH {
                 const int64_t i = (row + r) * width + column + h * LANES;
-                store(out + i, base ? load(base + i) + y[r][h] : y[r][h]);
+                store(out + i, base ? fused(y[r][h], all(scale), load(base + i)) : y[r][h]);
             }
     }
 }

@@ -6,7 +6,7 @@
  * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other
  * rows nor the number of threads or ranks change the order of any sum.
  */
-#include "stages.h"
+#include "own_inputs.h"
 #include "experts.h"
 
 static void do_share(void *team, int number, int members)
@@ -81,7 +81,7 @@ static int gather_embedded(member *team)
         return 0;
     for (int64_t rank = 0; rank < g->size; rank++)
         if (rank != g->rank)
-            add_to(team->x, team->parts + rank * count, count);
+            add_to(team->x, team->parts + rank * count, 1, count);
     return 1;
 }
 
@@ -100,6 +100,44 @@ static void run_head(member *team)
     }
 }
 
+/* Ranks do not share such a layer. */
+static void run_mixture(member *team, const layer *at, norming of_shared)
+{
+    const mixture *m = &at->experts;
+    const int64_t rows = team->pass->rows;
+    run_normed(team, score_experts, (norming){m->router_norm, rows, .readers = {&m->router}});
+    run_light(team, choose_experts);
+    group_choices(team);
+    run_normed(team, expand_batches, (norming){m->input_norm, rows, .readers = {&m->gate, &m->up}});
+    run(team, contract_batches);
+    if (at->down.outputs) {
+        run_normed(team, expand, of_shared);
+        run(team, contract_shared);
+    }
+    run_light(team, add_mixed);
+}
+
+/* Returns as `run_cut` does. */
+static int run_layer(member *team, const layer *at)
+{
+    const int64_t rows = team->pass->rows;
+    const norming none = {0}, post = {at->post_norm, rows, .readers = {&at->gate, &at->up}};
+    run_normed(team, project, (norming){at->input_norm, rows, .readers = {&at->q, &at->k, &at->v}});
+    if (!(run_cut(team, HEADS, attend_all, none) && run_added(team, add_attended, at->attention_output_norm)))
+        return 0;
+    if (team->net->expert_count)
+        run_mixture(team, at, post);
+    else if (!(run_cut(team, MLP, expand, post) && run_added(team, add_expanded, at->mlp_output_norm)))
+        return 0;
+    if (at->own_input_gate.outputs) {
+        run_normed(team, gate_own_input, (norming){NULL, rows, .readers = {&at->own_input_gate}});
+        run_added(team, add_own_input, at->own_input_norm);
+    }
+    if (at->scalar != 1)
+        run_light(team, scale_stream);
+    return 1;
+}
+
 static void run_layers(member *team)
 {
     const network *net = team->net;
@@ -107,11 +145,12 @@ static void run_layers(member *team)
     run(team, embed);
     if (p->group && p->group->split_embedding && !gather_embedded(team))
         return;
+    if (net->own_inputs_projection.outputs) {
+        run_normed(team, project_own_inputs, (norming){NULL, p->rows, .readers = {&net->own_inputs_projection}});
+        run(team, finish_own_inputs);
+    }
     for (const layer *at = net->layers; team->layer < net->layer_count; team->layer++, at++) {
-        run_normed(team, project, (norming){at->input_norm, p->rows, .readers = {&at->q, &at->k, &at->v}});
-        const norming none = {0}, post = {at->post_norm, p->rows, .readers = {&at->gate, &at->up}};
-        if (!(run_cut(team, HEADS, attend_all, none) && run_added(team, add_attended, at->attention_output_norm) &&
-              run_cut(team, MLP, expand, post) && run_added(team, add_expanded, at->mlp_output_norm)))
+        if (!run_layer(team, at))
             return;
         for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
             run_light(team, tap);
@@ -179,7 +218,7 @@ static void product_work(void *context, int number, int members)
     if (is_short(p))
         multiply_short(p, &task->rows, nth_share(number, members, p->weight.outputs, COLUMNS));
     else
-        multiply(&(member){.number = number, .members = members}, &p->weight, &task->rows, p->rows, p->base, p->y);
+        multiply(&(member){.number = number, .members = members}, &p->weight, &task->rows, p->rows, p->base, 1, p->y);
 }
 
 /* A crew's threads have no numbers, and there may be fewer than were asked for. */

@@ -10,9 +10,10 @@ static void norm_rows(const member *me, range rows, float *plain, const activati
     const int64_t width = me->net->hidden;
     for (int64_t r = rows.begin; r < rows.end; r++) {
         float *line = plain ? plain + r * width : me->line;
-        rms_norm(me->x + (me->norm.chosen ? me->norm.chosen[r] : r) * width, me->norm.weight, width,
-                 (float)me->net->epsilon, line);
-        activate(out, r, 0, line, width);
+        const float *x = me->x + (me->norm.chosen ? me->norm.chosen[r] : r) * width;
+        if (me->norm.weight)
+            rms_norm(x, me->norm.weight, width, (float)me->net->epsilon, line);
+        activate(out, r, 0, me->norm.weight ? line : x, width);
     }
 }
 
@@ -54,7 +55,7 @@ static void rotate(const layer *at, int64_t angle, const float *x, int64_t count
 INLINE void fetch_kept(const member *me, int keys, range rows, int64_t head, int64_t first, int64_t count)
 {
     for (const place *to = me->places + rows.begin; to < me->places + (keys ? rows.begin + 1 : rows.end); to++) {
-        const kept_head kept = head_at(me->net, me->cache, me->layer, to->slot, head);
+        const kept_head kept = head_at(me->net, me->cache, me->net->layers + me->layer, to->slot, head);
         keys ? fetch_key(&kept, to->position, first, count) : fetch_value(&kept, to->position, first, count);
     }
 }
@@ -71,17 +72,30 @@ INLINE const projection *projection_at(const projection *const in_order[3], int6
     return in_order[(column >= in_order[1]->first) + (column >= in_order[2]->first)];
 }
 
+/* A whole head of keys, not yet normed, as a value. Keys have their dimensions in pairs, and values do not. */
+static void keep_key_as_value(const member *me, const layer *at, place to, int64_t head, const float *key)
+{
+    const kept_head kept = head_at(me->net, me->cache, at, to.slot, head);
+    _Alignas(64) float value[LARGEST_HEAD];
+    for (int64_t i = 0, half = at->head_dim / 2; i < half; i++)
+        value[i] = key[2 * i], value[half + i] = key[2 * i + 1];
+    if (at->v_norm)
+        rms_norm(value, at->v_norm, at->head_dim, (float)me->net->epsilon, value);
+    keep_value(&kept, to.position, 0, value, at->head_dim);
+}
+
 /* Queries, keys and values; context rows have no queries. */
 static void project(const member *me)
 {
     const network *net = me->net;
     const layer *at = net->layers + me->layer;
-    const int64_t hd = net->head_dim, group = net->heads / net->kv_heads, all_rows = me->pass->rows;
+    const int64_t hd = at->head_dim, group = net->heads / at->kv_heads, all_rows = me->pass->rows;
     const projection queries = {&at->q, at->q_norm, 0};
     const projection keys = {&at->k, at->k_norm, me->tapped ? 0 : at->q.outputs};
-    const projection values = {&at->v, NULL, keys.first + at->k.outputs};
-    const int64_t unit = at->q_norm || me->cache->scales ? hd : COLUMNS; /* norms and scales need whole heads */
-    const float query_scale = (float)net->query_scale / sqrtf((float)hd);
+    const projection values = {&at->v, at->v_norm, keys.first + at->k.outputs};
+    const int whole_heads = at->q_norm || at->v_norm || !at->v.outputs || me->cache->scales;
+    const int64_t unit = whole_heads ? hd : COLUMNS;
+    const float query_scale = (float)at->query_scale / sqrtf((float)hd);
     const projection *const in_order[] = {&queries, &keys, &values};
     const int64_t outputs = values.first + at->v.outputs, own = share_of(me, outputs, unit).begin;
     const projection *which = projection_at(in_order, own);
@@ -105,6 +119,8 @@ static void project(const member *me)
         for (int r = 0; r < rows; r++) {
             const place to = me->places[row + r];
             const int64_t angle = to.position * hd + dim;
+            if (which == &keys && !at->v.outputs)
+                keep_key_as_value(me, at, to, head, parts[r]);
             if (which->head_norm)
                 rms_norm(parts[r], which->head_norm, hd, (float)net->epsilon, parts[r]);
             if (which == &queries) {
@@ -112,7 +128,7 @@ static void project(const member *me)
                 rotate(at, angle, parts[r], unit, query_scale, query + dim);
                 continue;
             }
-            const kept_head kept = head_at(net, me->cache, me->layer, to.slot, head);
+            const kept_head kept = head_at(net, me->cache, at, to.slot, head);
             if (which == &keys) {
                 rotate(at, angle, parts[r], unit, 1, parts[r]);
                 keep_key(&kept, to.position, dim, parts[r], unit);
@@ -127,21 +143,24 @@ static void project(const member *me)
 static void attend(const member *me, const segment *s, int64_t kv, range queries, trickle *meanwhile)
 {
     const network *net = me->net;
-    const int64_t hd = net->head_dim, window = net->layers[me->layer].window;
-    const int group = (int)(net->heads / net->kv_heads);
-    const activations attended = WANTED(&me->attended, &net->layers[me->layer].out);
-    const kept_head kept = head_at(net, me->cache, me->layer, s->slot, kv);
+    const layer *at = net->layers + me->layer;
+    const int64_t hd = at->head_dim, window = at->window;
+    const int group = (int)(net->heads / at->kv_heads);
+    const activations attended = WANTED(&me->attended, &at->out);
+    const kept_head kept = head_at(net, me->cache, at, s->slot, kv);
     const float *first = me->query + (kv * me->pass->rows + s->first_row) * group * hd;
     for (int q = (int)queries.begin, rows; q < queries.end; q += rows) {
         const int left = (int)queries.end - q;
         range seen[TILE];
+        float sinks[TILE];
         _Alignas(64) float out[TILE][LARGEST_HEAD];
         rows = left / ((left + TILE - 1) / TILE); /* even tiles: a last one of one row would take as long as four */
         for (int r = 0; r < rows; r++) {
             const int64_t end = s->start + (net->whole_block ? s->count : (q + r) / group + 1);
             seen[r] = (range){window && end > window ? end - window : 0, end};
+            sinks[r] = at->sinks ? at->sinks[kv * group + (q + r) % group] : -INFINITY;
         }
-        attend_rows(&kept, first + q * hd, rows, seen, me->weights, out, meanwhile);
+        attend_rows(&kept, first + q * hd, rows, seen, sinks, me->weights, out, meanwhile);
         for (int r = 0; r < rows; r++)
             hand_on(me, &attended, s->first_row + (q + r) / group, (kv * group + (q + r) % group) * hd, out[r], hd);
     }
@@ -152,14 +171,14 @@ static void attend(const member *me, const segment *s, int64_t kv, range queries
 static void attend_all(const member *me)
 {
     const network *net = me->net;
-    const int64_t group = net->heads / net->kv_heads, piece = group * TILE;
-    const int many = me->pass->segment_count * net->kv_heads >= 3 * me->members;
+    const int64_t kv_heads = net->layers[me->layer].kv_heads, group = net->heads / kv_heads, piece = group * TILE;
+    const int many = me->pass->segment_count * kv_heads >= 3 * me->members;
     trickle coming = trickle_from(first_panel(me, &net->layers[me->layer].out, COLUMNS));
     int dealt = 0;
     for (const segment *s = me->pass->segments; s < me->pass->segments + me->pass->segment_count; s++) {
         const int64_t of_head = group * s->count;
-        const range mine = share_of(me, net->kv_heads * of_head, 1);
-        for (int64_t kv = 0; kv < net->kv_heads; kv++)
+        const range mine = share_of(me, kv_heads * of_head, 1);
+        for (int64_t kv = 0; kv < kv_heads; kv++)
             if (many || s->count > 2 * TILE * me->members) {
                 for (int64_t q = 0; q < of_head; q += piece)
                     if (dealt++ % me->members == me->number)
@@ -189,7 +208,7 @@ static void expand(const member *me)
     const activations normed = normed_rows(me, first_panel(me, &at->gate, BLOCK));
     const activations between = WANTED(&me->between, &at->down);
     const int64_t by_gelu = me->net->gelu;
-    EACH_TILE(column, row, rows, me->net->intermediate, BLOCK, me->pass->rows, me->net->hidden) {
+    EACH_TILE(column, row, rows, at->gate.outputs, BLOCK, me->pass->rows, me->net->hidden) {
         _Alignas(64) float block[TILE][BLOCK];
         fetch_tile(&between, row, column, rows);
         for (int i = 0; i < BLOCK; i += COLUMNS) {
@@ -223,21 +242,22 @@ static void tap(const member *me)
         }
 }
 
-/* x += a @ m^T. In a group `take_parts` adds, and where the product is normed first, `add_normed`. */
+/* x += a @ m^T, times the network's scale. In a group `take_parts` adds, and where the product is normed first,
+ * `add_normed`. */
 static void add_product(const member *me, const matrix *m, const activations *a)
 {
     if (me->pass->group)
-        multiply(me, m, a, me->pass->rows, NULL, part_of(me, me->pass->group->rank, 0));
+        multiply(me, m, a, me->pass->rows, NULL, 1, part_of(me, me->pass->group->rank, 0));
     else if (me->output_norm)
-        multiply(me, m, a, me->pass->rows, NULL, me->unnormed);
+        multiply(me, m, a, me->pass->rows, NULL, 1, me->unnormed);
     else
-        multiply(me, m, a, me->pass->rows, me->x, me->x);
+        multiply(me, m, a, me->pass->rows, me->x, (float)me->net->residual_scale, me->x);
 }
 
-INLINE void add_to(float *x, const float *part, int64_t count)
+INLINE void add_to(float *x, const float *part, float scale, int64_t count)
 {
     for (int64_t i = 0; i < count; i += LANES)
-        store(x + i, load(x + i) + load(part + i));
+        store(x + i, fused(load(part + i), all(scale), load(x + i)));
 }
 
 /* Put the parts of all ranks where a whole network has its values. */
@@ -255,7 +275,7 @@ static void take_parts(const member *me)
             else if (me->output_norm)
                 __builtin_memcpy(me->unnormed + in_stream, part_of(me, rank, row), (size_t)count * 4);
             else
-                add_to(me->x + in_stream, part_of(me, rank, row), count);
+                add_to(me->x + in_stream, part_of(me, rank, row), (float)me->net->residual_scale, count);
         }
 }
 
@@ -265,7 +285,7 @@ static void add_normed(const member *me)
     const range rows = share_of(me, me->pass->rows, 1);
     for (int64_t row = rows.begin; row < rows.end; row++) {
         rms_norm(me->unnormed + row * width, me->output_norm, width, (float)me->net->epsilon, me->line);
-        add_to(me->x + row * width, me->line, width);
+        add_to(me->x + row * width, me->line, (float)me->net->residual_scale, width);
     }
 }
 
@@ -273,10 +293,20 @@ static void add_attended(const member *me)
 {
     const layer *at = me->net->layers + me->layer;
     add_product(me, &at->out, &me->attended);
-    fetch_share(me, &at->gate, BLOCK);
+    me->net->expert_count ? fetch_share(me, &at->experts.router, COLUMNS) : fetch_share(me, &at->gate, BLOCK);
 }
 
 static void add_expanded(const member *me) { add_product(me, &me->net->layers[me->layer].down, &me->between); }
+
+static void scale_stream(const member *me)
+{
+    const range rows = share_of(me, me->pass->rows, 1);
+    for (int64_t i = rows.begin * me->net->hidden; i < rows.end * me->net->hidden; i += LANES)
+        store(me->x + i, load(me->x + i) * (float)me->net->layers[me->layer].scalar);
+}
+
+/* cap * tanh(x / cap). What is not finite must stay so, or a broken pass would go unnoticed. */
+INLINE floats capped(floats x, float cap) { return cap - 2 * cap / (exponential(x * (2 / cap)) + 1.0f) + x * 0.0f; }
 
 /* A NaN counts as infinite, so that it stays. */
 INLINE void raise_peak(peak *top, float logit, int64_t token)
@@ -291,6 +321,7 @@ static void predict(const member *me)
 {
     const matrix *head = &me->net->head;
     const int64_t width = up(head->outputs, BLOCK);
+    const float scale = (float)me->net->logit_scale, cap = (float)me->net->logit_cap;
     const activations normed = normed_rows(me, first_panel(me, head, COLUMNS));
     EACH_TILE(column, row, rows, head->outputs, COLUMNS, me->pass->logit_count, head->inputs) {
         tile_sums y;
@@ -299,8 +330,10 @@ static void predict(const member *me)
         for (int r = 0; r < rows; r++) {
             float *logits = me->pass->logits + (row + r) * width;
             peak *top = me->peaks + me->number * me->pass->logit_count + row + r;
-            BOTH
+            BOTH {
+                y[r][h] = cap ? capped(y[r][h] * scale, cap) : y[r][h] * scale;
                 store(logits + column + h * LANES, y[r][h]);
+            }
             if (me->pass->best && !largest_int((y[r][0] < all(top->logit)) & (y[r][1] < all(top->logit))))
                 for (int64_t token = column; token < least(column + COLUMNS, me->net->vocabulary); token++)
                     raise_peak(top, logits[token], token);
@@ -339,5 +372,5 @@ static void read_taps(const member *me)
 
 static void mix_taps(const member *me)
 {
-    multiply(me, &me->tapped->taps_to_hidden, &me->between, me->pass->rows, NULL, me->x);
+    multiply(me, &me->tapped->taps_to_hidden, &me->between, me->pass->rows, NULL, 1, me->x);
 }

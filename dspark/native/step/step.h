@@ -1,4 +1,4 @@
-/* A whole pass of a dense decoder over packed weights: what Python describes, and what the parts share.
+/* A whole pass of a decoder over packed weights: what Python describes, and what the parts share.
  *
  * Everything that Python fills in is made of pointers, 64-bit integers and doubles, so that the layout has no gaps:
  * dspark/models/packed/step_library.py repeats these structures field by field.
@@ -20,7 +20,7 @@
 
 /* Inputs that share a scale, of weights and of activations alike. No panel has more columns. */
 #define BLOCK 32
-#define LARGEST_HEAD 256
+#define LARGEST_HEAD 512
 
 INLINE int64_t up(int64_t n, int64_t to) { return (n + to - 1) / to * to; }
 INLINE int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -62,26 +62,48 @@ typedef struct {
     int64_t format, narrow, outputs, inputs, column_bytes;
 } matrix;
 
+/* The experts of a layer; `Experts` in dspark/models/config.py says what they compute. */
+typedef struct {
+    matrix router;
+    matrix gate, up, down; /* of all experts, one below the other */
+    const float *router_norm, *input_norm;
+    /* NULL where there are none. `scales` has a number for each expert. */
+    const float *scales, *output_norm, *shared_norm, *shared_gate;
+} mixture;
+
+/* A matrix that a layer lacks has no outputs. Without k it reads the keys and values of an earlier layer, and with k
+ * but without v it takes its values from the keys. */
 typedef struct {
     const float *input_norm, *post_norm;
-    const float *q_norm, *k_norm; /* NULL without norms of the heads */
+    const float *q_norm, *k_norm, *v_norm; /* NULL without norms of the heads */
     /* NULL where the outputs of attention and MLP are added as they are */
     const float *attention_output_norm, *mlp_output_norm;
     /* [positions, head_dim]; neighbours are a pair, the sine of the first is negative. NULL without rotation */
     const float *cosine, *sine;
+    const float *sinks; /* [heads], or NULL */
+    const float *own_input_norm;
     matrix q, k, v, out, gate, up, down;
+    matrix own_input_gate, own_input_out; /* around the layer's own input */
+    mixture experts;
     int64_t window; /* positions that a query sees, its own included; 0 for all */
+    int64_t kv_heads, head_dim;
+    int64_t heads_before, numbers_before; /* in a position's keys, before those that it reads */
+    double query_scale;                   /* besides 1 / sqrt(head_dim) */
+    double scalar;                        /* of the residual stream behind it */
 } layer;
 
 typedef struct {
     const layer *layers;
-    const float *norm;
+    const float *norm, *own_inputs_norm;
     matrix embedding, head;
-    int64_t layer_count, hidden, heads, kv_heads, head_dim, intermediate, vocabulary, positions;
+    matrix own_inputs_embedding, own_inputs_projection; /* give the inputs of all layers side by side */
+    int64_t layer_count, hidden, heads, vocabulary, positions;
+    int64_t kept_heads, kept_numbers; /* of a position's keys in all layers */
     int64_t whole_block; /* 1: a request's new rows see each other in both directions, as a drafter's block does */
     int64_t gelu;        /* 1: the gate's activation is GELU in its tanh form, not SiLU */
-    double epsilon, embedding_scale;
-    double query_scale; /* besides 1 / sqrt(head_dim) */
+    int64_t expert_count, active_experts, softmax_of_all;
+    double epsilon, embedding_scale, residual_scale, logit_scale;
+    double logit_cap, expert_limit; /* 0 for none */
 } network;
 
 /* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are

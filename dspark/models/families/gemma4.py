@@ -1,0 +1,147 @@
+"""Gemma 4 for text. Its layers without a window have larger heads than the others. The small models reuse keys and
+values and have an input for each layer, the large ones take values from keys, and one has experts beside its MLP.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from dspark.models import rotary
+from dspark.models.config import DecoderConfig, ModelConfigError, integer, positive
+from dspark.models.families import gemma3
+from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts
+
+_INPUT = "hidden_size_per_layer_input"
+_ROPE = {
+    "sliding_attention": {"rope_theta": 1e4},
+    "full_attention": {"rope_type": "proportional", "partial_rotary_factor": 0.25, "rope_theta": 1e6},
+}
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    if raw.get("use_bidirectional_attention") not in (None, "vision"):
+        raise ModelConfigError("use_bidirectional_attention is not supported: use a model that generates text")
+    config = gemma3.configure(config, raw)
+    config = replace(config, windows=(*config.windows[:-1], 0) if any(config.windows[:-1]) else ())
+    local, (kv_heads, head_dim) = (config.kv_heads, config.head_dim), _full_heads(config, raw)
+    unified = "unified" in raw.get("model_type", "")
+    config = replace(
+        config,
+        kv_heads=kv_heads,
+        head_dim=head_dim,
+        window_heads=local,
+        rope_scaling=None,
+        query_scale=1.0,
+        unscaled_scores=True,
+        value_norm=True,
+        values_from_keys=bool(raw.get("attention_k_eq_v")),
+        reusing_layers=integer(raw, "num_kv_shared_layers"),
+        reusing_mlp_factor=2 if raw.get("use_double_wide_mlp") else 1,
+        layer_input_size=0 if unified or not raw[_INPUT] else integer(raw, _INPUT),
+        layer_scalars=True,
+        logit_cap=positive(raw, "final_logit_softcapping") if raw.get("final_logit_softcapping") else 0.0,
+    )
+    if raw.get("enable_moe_block"):
+        config = replace(config, experts=experts(raw, "top_k_experts", "moe_intermediate_size", own_norms=True))
+    return rotary.configured(config, raw)
+
+
+def _full_heads(config: DecoderConfig, raw: Fields) -> tuple[int, int]:
+    """Of the layers without a window. Google's configs have two fields for them, and transformers writes a table."""
+    own: dict[str, Any] = {"num_key_value_heads": config.kv_heads, "head_dim": config.head_dim}
+    if "per_layer_config" in raw:
+        table = {int(layer): fields for layer, fields in (raw["per_layer_config"] or {}).items()}
+        full = table.get(config.layers - 1, {})
+        if full.keys() - own.keys() or any(
+            table.get(i, {}) != ({} if config.window(i) else full) for i in range(config.layers)
+        ):
+            raise ModelConfigError(
+                "per_layer_config is not supported, except for the heads of all full_attention layers"
+            )
+        own |= full
+    else:
+        own["head_dim"] = raw["global_head_dim"]
+        if raw.get("attention_k_eq_v") and raw.get("num_global_key_value_heads"):
+            own["num_key_value_heads"] = raw["num_global_key_value_heads"]
+    return integer(own, "num_key_value_heads"), integer(own, "head_dim")
+
+
+def _gguf_implied(raw: Fields) -> Fields:
+    """What differs by layer comes as lists. The last layer never has a window."""
+    slides = raw["sliding_window_pattern"]
+    kv_heads, widths = (
+        value if isinstance(value, list) else [value]
+        for value in (raw["num_key_value_heads"], raw["intermediate_size"])
+    )
+    full = {"num_key_value_heads": kv_heads[-1], "head_dim": raw["head_dim"]}
+    return {
+        "layer_types": ["sliding_attention" if one else "full_attention" for one in slides],
+        "sliding_window_pattern": None,
+        "head_dim": raw["window_head_dim"],
+        "num_key_value_heads": kv_heads[0],
+        "per_layer_config": {layer: full for layer, one in enumerate(slides) if not one},
+        "attention_k_eq_v": f"blk.{slides.index(False)}.attn_v.weight" not in raw["tensors"],
+        "intermediate_size": widths[0],
+        "use_double_wide_mlp": widths[-1] != widths[0],
+        "enable_moe_block": bool(raw.get("num_experts")),
+        "rope_parameters": {},
+    }
+
+
+FAMILY = Family(
+    "Gemma4ForCausalLM",
+    configure,
+    aliases=("Gemma4UnifiedForCausalLM",),
+    wrappers={
+        "Gemma4ForConditionalGeneration": "gemma4_text",
+        "Gemma4UnifiedForConditionalGeneration": "gemma4_unified_text",
+    },
+    judges=frozenset({"final_logit_softcapping", "use_bidirectional_attention"}),
+    defaults={
+        **gemma3.DEFAULTS,
+        "vocab_size": 262_144,
+        "global_head_dim": 512,
+        "sliding_window": 512,
+        "num_kv_shared_layers": 0,
+        "rope_parameters": _ROPE,
+        _INPUT: 256,
+    },
+    activation=gemma3.FAMILY.activation,
+    renamed={
+        **gemma3.NORMS,
+        "layer_scalar": "layer_scalar",
+        "router.proj": "mlp.router",
+        "router.scale": "router_norm",
+        "router.per_expert_scale": "mlp.expert_scales",
+        "experts.gate_up_proj": "mlp.experts.gate_up_proj",
+        "experts.down_proj": "mlp.experts.down_proj",
+        "pre_feedforward_layernorm_2": "experts_input_norm",
+        "post_feedforward_layernorm_1": "shared_output_norm",
+        "post_feedforward_layernorm_2": "experts_output_norm",
+    },
+    gguf_architectures=("gemma4",),
+    gguf_renamed={
+        **gemma3.GGUF_NORMS,
+        "layer_output_scale": "layer_scalar",
+        "ffn_gate_inp.scale": "router_norm",
+        "ffn_down_exps.scale": "mlp.expert_scales",
+        "pre_ffw_norm_2": "experts_input_norm",
+        "post_ffw_norm_1": "shared_output_norm",
+        "post_ffw_norm_2": "experts_output_norm",
+        "inp_gate": "per_layer_input_gate",
+        "proj": "per_layer_projection",
+        "post_norm": "post_per_layer_input_norm",
+        "per_layer_token_embd.weight": "model.embed_tokens_per_layer.weight",
+        "per_layer_model_proj.weight": "model.per_layer_model_projection.weight",
+        "per_layer_proj_norm.weight": "model.per_layer_projection_norm.weight",
+    },
+    gguf_fields={
+        **GGUF_EXPERTS,
+        "expert_used_count": "top_k_experts",
+        "attention.key_length_swa": "window_head_dim",
+        "attention.shared_kv_layers": "num_kv_shared_layers",
+        "embedding_length_per_layer_input": _INPUT,
+    },
+    gguf_implied=_gguf_implied,
+)

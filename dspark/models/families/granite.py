@@ -1,0 +1,56 @@
+"""Granite 3 and 4 without Mamba layers: a Llama with four multipliers, dense or with experts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig, ModelConfigError, integer, positive
+from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts
+
+_HYBRID = "GraniteMoeHybridForCausalLM"
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    rotates = raw.get("rotates", True)
+    if _HYBRID in raw.get("architectures", ()):
+        if set(raw.get("layer_types") or ["mamba"]) - {"attention", "full_attention"}:
+            raise ModelConfigError("layer_types: Mamba layers are not supported: use a Granite without -h- in its name")
+        rotates = raw.get("position_embedding_type") == "rope"
+    shared = integer(raw, "shared_intermediate_size") if raw.get("shared_intermediate_size") else 0
+    mixture = experts(raw) if raw.get("num_local_experts") or raw.get("num_experts") else None
+    return replace(
+        config,
+        experts=mixture,
+        intermediate_size=shared if shared or mixture else config.intermediate_size,
+        unrotated_layers=() if rotates else tuple(range(config.layers)),
+        embedding_scale=positive(raw, "embedding_multiplier", 1),
+        query_scale=positive(raw, "attention_multiplier", 1) * config.head_dim**0.5,
+        residual_scale=positive(raw, "residual_multiplier", 1),
+        logit_scale=1 / positive(raw, "logits_scaling", 1),
+    )
+
+
+FAMILY = Family(
+    "GraniteForCausalLM",
+    configure,
+    aliases=("GraniteMoeForCausalLM", "GraniteMoeSharedForCausalLM", _HYBRID),
+    renamed={
+        "block_sparse_moe.router.layer": "mlp.router",
+        "block_sparse_moe.input_linear": "mlp.experts.gate_up_proj",
+        "block_sparse_moe.output_linear": "mlp.experts.down_proj",
+        "shared_mlp.input_linear": "mlp.gate_up_proj",
+        "shared_mlp.output_linear": "mlp.down_proj",
+    },
+    gguf_architectures=("granite", "granitemoe"),
+    gguf_paired=True,
+    gguf_fields={
+        **GGUF_EXPERTS,
+        "expert_shared_feed_forward_length": "shared_intermediate_size",
+        "embedding_scale": "embedding_multiplier",
+        "attention.scale": "attention_multiplier",
+        "residual_scale": "residual_multiplier",
+        "logit_scale": "logits_scaling",
+        "rope.scaling.finetuned": "rotates",
+    },
+    gguf_implied=lambda raw: {"attention_multiplier": raw.get("attention_multiplier") or raw["head_dim"] ** -0.5},
+)

@@ -1,0 +1,38 @@
+"""Qwen2 with experts, beside a shared one whose output is gated."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig, Experts, ModelConfigError, integer
+from dspark.models.families.family import GGUF_EXPERTS, Family, Fields, experts, refuse_windows
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    return replace(
+        config,
+        qkv_bias=bool(raw.get("qkv_bias", True)),
+        experts=replace(mixture(raw), shared_gate=True),
+        intermediate_size=integer(raw, "shared_expert_intermediate_size"),
+    )
+
+
+def mixture(raw: Fields) -> Experts:
+    """Of Qwen's models, all of which have experts in every layer."""
+    refuse_windows(raw)
+    if raw.get("mlp_only_layers") or raw.get("decoder_sparse_step", 1) != 1:
+        raise ModelConfigError("mlp_only_layers, decoder_sparse_step: layers without experts are not supported")
+    return experts(raw, width="moe_intermediate_size", softmax_of_all=not raw.get("norm_topk_prob"))
+
+
+FAMILY = Family(
+    "Qwen2MoeForCausalLM",
+    configure,
+    renamed={
+        "mlp.gate": "mlp.router",
+        "mlp.shared_expert_gate": "mlp.shared_gate",
+        **{f"mlp.shared_expert.{part}_proj": f"mlp.{part}_proj" for part in ("gate", "up", "down")},
+    },
+    gguf_architectures=("qwen2moe",),
+    gguf_fields=GGUF_EXPERTS | {"expert_shared_feed_forward_length": "shared_expert_intermediate_size"},
+)

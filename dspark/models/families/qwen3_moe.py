@@ -1,0 +1,23 @@
+"""Qwen3 with experts and no shared one, such as 30B-A3B and Qwen3-Coder."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig
+from dspark.models.families.family import GGUF_EXPERTS, Family, Fields
+from dspark.models.families.qwen2_moe import mixture
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    return replace(config, qk_norm=True, experts=mixture(raw), intermediate_size=0)
+
+
+FAMILY = Family(
+    "Qwen3MoeForCausalLM",
+    configure,
+    renamed={"mlp.gate": "mlp.router"},
+    gguf_architectures=("qwen3moe",),
+    gguf_fields=GGUF_EXPERTS,
+    gguf_implied=lambda raw: {"norm_topk_prob": True},
+)

@@ -1,0 +1,95 @@
+"""The many ways in which files hold the matrices of experts, and from each to one matrix with all of them.
+
+A tensor [experts, outputs, inputs] is the form in between. One whose shape does not fit is handed on as it is, so that
+the comparison with the config names it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+from gguf import GGMLQuantizationType as Kind
+
+from dspark.models.config import ModelConfigError
+from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
+
+_ONE_EXPERT = re.compile(r"(.+\.experts)\.(\d{1,9})\.(\w+\.weight)")
+_FLOATS = (Kind.F32, Kind.F16, Kind.BF16)
+
+
+def _matrices(tensor: StoredTensor) -> Callable[[int], np.ndarray]:
+    if isinstance(tensor.held, Stack):
+        return tensor.held.matrix
+    return tensor.held.reshape(*tensor.shape[:2], -1).__getitem__
+
+
+def joined(tensor: StoredTensor, count: int, outputs: slice = slice(None)) -> StoredTensor:
+    """These outputs of all `count` experts: of their matrices, or of their biases [experts, outputs]."""
+    if tensor.shape[:1] != (count,) or len(tensor.shape) not in (2, 3):
+        return tensor
+    if len(tensor.shape) == 2:
+        return from_floats(as_floats(tensor).reshape(tensor.shape)[:, outputs].flatten())
+    rows = len(range(tensor.shape[1])[outputs])
+    shape, matrix = (count * rows, tensor.shape[2]), _matrices(tensor)
+    if rows == tensor.shape[1] and not isinstance(tensor.held, Stack):
+        return replace(tensor, held=tensor.held.reshape(shape[0], -1), shape=shape)
+    return replace(tensor, held=Stack(count, rows, lambda index: matrix(index)[outputs]), shape=shape)
+
+
+def outputs_first(tensor: StoredTensor) -> StoredTensor:
+    """Of a family whose experts are [experts, inputs, outputs] where they are floats."""
+    if len(tensor.shape) != 3 or tensor.kind not in _FLOATS:
+        return tensor
+    (count, inputs, outputs), matrix = tensor.shape, _matrices(tensor)
+    item = np.uint32 if tensor.kind == Kind.F32 else np.uint16
+    stack = Stack(count, outputs, lambda index: matrix(index).view(item).T.copy().view(np.uint8))
+    return replace(tensor, held=stack, shape=(count, outputs, inputs))
+
+
+def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
+    """The same tensors, with `experts.0.NAME`, `experts.1.NAME` and so on as one, `experts.NAME`."""
+    found: dict[str, StoredTensor] = {}
+    apart: dict[str, dict[int, StoredTensor]] = {}
+    for name, tensor in tensors.items():
+        if match := _ONE_EXPERT.fullmatch(name):
+            apart.setdefault(f"{match[1]}.{match[3]}", {})[int(match[2])] = tensor
+        else:
+            found[name] = tensor
+    return found | {name: _stack(name, experts) for name, experts in apart.items()}
+
+
+def _stack(name: str, experts: Mapping[int, StoredTensor]) -> StoredTensor:
+    first = experts.get(0)
+    for index in range(len(experts)):
+        own = experts.get(index)
+        if own is None or first is None or len(own.shape) != 2 or (own.kind, own.shape) != (first.kind, first.shape):
+            raise ModelConfigError(f"{name} of expert {index} is missing or unlike the others: fetch the weights again")
+    count, (outputs, inputs) = len(experts), experts[0].shape
+    return StoredTensor(
+        experts[0].kind, Stack(count, outputs, lambda index: experts[index].data), (count, outputs, inputs)
+    )
+
+
+def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
+    """parts: `NAME_blocks` [experts, outputs, blocks, 16] and `NAME_scales`, as gpt-oss is published. A byte of a block
+    has two neighbours there, and numbers that are 16 apart in a GGUF."""
+    blocks, scales = parts
+    in_bytes = blocks.dtype == "U8" and scales.dtype in ("U8", "F8_E8M0") and blocks.data.size
+    if not in_bytes or len(scales.shape) != 3 or blocks.shape != (*scales.shape, 16):
+        raise ModelConfigError(f"{name}_blocks and {name}_scales are no MXFP4 matrices: fetch the weights again")
+    count, outputs, length = scales.shape
+
+    def matrix(index: int) -> np.ndarray:
+        first, second = blocks.data[index].view("<u8").reshape(-1, 2).T
+        low = np.uint64(0x0F0F0F0F0F0F0F0F)
+        even, odd = (first & low) | (second & low) << 4, (first >> 4 & low) | (second & ~low)
+        out = np.empty((len(first), 17), np.uint8)
+        out[:, 0] = scales.data[index]
+        out[:, 1::2], out[:, 2::2] = even.view(np.uint8).reshape(-1, 8), odd.view(np.uint8).reshape(-1, 8)
+        return out.reshape(outputs, -1)
+
+    return StoredTensor(int(Kind.MXFP4), Stack(count, outputs, matrix), (count, outputs, length * 32))

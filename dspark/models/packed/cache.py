@@ -1,0 +1,57 @@
+"""Keys and values of the compiled pass; `native/step/attention.h` has their layout."""
+
+from __future__ import annotations
+
+import mmap
+from itertools import groupby
+
+import numpy as np
+
+from dspark.models.config import DecoderConfig
+from dspark.models.packed import step_library
+from dspark.models.packed.step_library import padded
+from dspark.models.packed.weights import address_of, anonymous_memory
+
+
+class PackedCache:
+    """Keys and values of every slot, allocated once. Memory is taken as positions are written.
+
+    number_bytes: 4 for floats, 2 for halves, 1 for codes with a scale for each position and head.
+    """
+
+    def __init__(self, config: DecoderConfig, slots: int, length: int, *, number_bytes: int = 2) -> None:
+        self.slots, self.length, in_bytes = slots, padded(length), number_bytes == 1
+        keepers = [config.layer(index) for index in range(config.layers - config.reusing_layers)]
+        heads = slots * self.length * sum(layer.kv_heads for layer in keepers)
+        size = slots * self.length * config.position_numbers * number_bytes
+        self._memory = anonymous_memory(2 * size + (8 * heads if in_bytes else 0))
+        keys = address_of(self._memory)
+        scales = keys + 2 * size if in_bytes else None
+        self.description = step_library.KeyValues(keys, keys + size, scales, slots, self.length, number_bytes)
+        self._item = f"u{number_bytes}"
+        self._parts = [part.reshape(slots, -1) for part in np.split(np.frombuffer(self._memory, "B"), [size, 2 * size])]
+        self._keys: list[np.ndarray] = []  # [slots, heads, length, head_dim] of neighbouring layers with one head_dim
+        rest = self._parts[0].view(self._item)
+        for head_dim, layers in groupby(keepers, lambda layer: layer.head_dim):
+            own, rest = np.split(rest, [sum(layer.kv_heads for layer in layers) * self.length * head_dim], axis=1)
+            self._keys.append(own.reshape(slots, -1, self.length, head_dim))
+
+    def copy_rows(self, source: int, slot: int, count: int, columns: int) -> None:
+        """See `Target.copy_rows`. columns: of a panel."""
+        _, values, scales = self._parts
+        end = count + -count % columns  # the keys of a panel's positions are interleaved
+        parts = [*self._keys, values.view(self._item).reshape(self.slots, -1, self.length, columns)]
+        if scales.size:
+            parts.append(scales.view("f4").reshape(self.slots, -1, self.length))
+        for rows in parts:
+            rows[slot, :, :end] = rows[source, :, :end]
+
+    def free_slot(self, slot: int) -> None:
+        """See `Target.free_slot`. A page that it shares with another slot stays."""
+        offset = 0
+        for part in self._parts:
+            start, end = offset + slot * part.shape[1], offset + (slot + 1) * part.shape[1]
+            start, end = start + -start % mmap.PAGESIZE, end - end % mmap.PAGESIZE
+            if start < end:
+                self._memory.madvise(mmap.MADV_DONTNEED, start, end - start)
+            offset += part.size

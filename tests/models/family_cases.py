@@ -1,0 +1,172 @@
+"""A tiny random model of every family, as transformers makes it."""
+
+import json
+from typing import NamedTuple
+
+import torch
+import transformers
+
+from dspark.lab.proof.tiny_pair import hf_config
+
+ORIGINAL = {"original_max_position_embeddings": 128}
+LINEAR = {"rope_scaling": {"rope_type": "linear", "factor": 4.0}}
+YARN = {"rope_type": "yarn", "factor": 4.0, **ORIGINAL}
+LLAMA3 = {"rope_type": "llama3", "factor": 8.0, "low_freq_factor": 1.0, "high_freq_factor": 4.0, **ORIGINAL}
+LONGROPE = {"type": "longrope", "short_factor": [1 + n / 8 for n in range(16)], "long_factor": [9.0] * 16}
+GEMMA = {"num_hidden_layers": 7, "sliding_window": 9, "tie_word_embeddings": True, "rope_theta": 1e6, **LINEAR}
+GRANITE = {
+    "embedding_multiplier": 3.0,
+    "attention_multiplier": 0.125,
+    "residual_multiplier": 0.5,
+    "logits_scaling": 4.0,
+}
+GRANITE_GGUF = {"embedding_scale": 3.0, "attention.scale": 0.125, "residual_scale": 0.5, "logit_scale": 4.0}
+EXPERTS = {"num_local_experts": 6, "num_experts_per_tok": 3}
+QWEN_EXPERTS = {"num_experts": 6, "num_experts_per_tok": 3, "moe_intermediate_size": 32}
+EXPERTS_GGUF = {"expert_count": 6, "expert_used_count": 3}
+NARROW_EXPERTS_GGUF = EXPERTS_GGUF | {"expert_feed_forward_length": 32}
+SLIDES = [True, True, False, True, False]
+GEMMA4 = {
+    "num_hidden_layers": 5,
+    "layer_types": ["sliding_attention" if slides else "full_attention" for slides in SLIDES],
+    "sliding_window": 9,
+    "global_head_dim": 64,
+    "tie_word_embeddings": True,
+    "final_logit_softcapping": 3.0,
+    "hidden_size_per_layer_input": 0,
+}
+GEMMA4_GGUF = {
+    "attention.sliding_window": 9,
+    "attention.sliding_window_pattern": SLIDES,
+    "attention.key_length": 64,
+    "attention.key_length_swa": 32,
+    "embedding_length_per_layer_input": 0,
+    "final_logit_softcapping": 3.0,
+    "rope.freq_base": 1e6,
+    "rope.freq_base_swa": 1e4,
+    "rope_freqs.weight": [1.0] * 8 + [1e30] * 24,
+}
+FROM_KEYS = {"attention_k_eq_v": True, "num_global_key_value_heads": 1, "use_bidirectional_attention": "vision"}
+
+
+class Case(NamedTuple):
+    """gguf: the metadata that llama.cpp's converter adds for it, if a GGUF is to be tried, under that architecture."""
+
+    family: str
+    fields: dict
+    gguf: dict | None = None
+    architecture: str = ""
+
+
+CASES = {
+    "llama-linear": Case("Llama", LINEAR, {"rope.scale_linear": 4.0}),
+    "llama3": Case("Llama", {"rope_scaling": LLAMA3, "tie_word_embeddings": True}, {"rope_freqs.weight": None}),
+    "llama-yarn": Case(
+        "Llama", {"rope_scaling": YARN | {"beta_fast": 8.0, "truncate": False, "mscale": 2.0, "mscale_all_dim": 0.5}}
+    ),
+    "mistral": Case("Mistral", {"sliding_window": 48}),
+    "mistral-window": Case("Mistral", {"sliding_window": 9}),
+    "qwen2": Case("Qwen2", {"sliding_window": 9, "max_window_layers": 2}, {}),
+    "qwen2-window": Case("Qwen2", {"use_sliding_window": True, "sliding_window": 9, "max_window_layers": 2}),
+    "qwen3-yarn": Case(
+        "Qwen3",
+        {"rope_scaling": YARN},
+        {"rope.scaling.type": "yarn", "rope.scaling.factor": 4.0, "rope.scaling.original_context_length": 128},
+    ),
+    "smollm3": Case("SmolLM3", {}, {}),
+    "gemma3": Case(
+        "Gemma3",
+        GEMMA | {"query_pre_attn_scalar": 32},
+        {"attention.sliding_window": 9, "rope.freq_base": 1e6, "rope.scaling.factor": 4.0},
+    ),
+    "gemma3-other": Case("Gemma3", GEMMA | {"sliding_window_pattern": 2, "rope_local_base_freq": 50.0}),
+    "phi3-window": Case("Phi3", {"sliding_window": 9}, {"attention.sliding_window": 9}),
+    "phi3-longrope": Case(
+        "Phi3",
+        {"hidden_size": 128, "rope_scaling": LONGROPE, **ORIGINAL},
+        {
+            "rope_factors_short.weight": None,
+            "rope.scaling.original_context_length": 128,
+            "rope.scaling.attn_factor": (9 / 7) ** 0.5,
+        },
+    ),
+    "granite": Case("Granite", GRANITE, GRANITE_GGUF),
+    "granite-unrotated": Case(
+        "GraniteMoeHybrid",
+        GRANITE
+        | {
+            "layer_types": ["attention"] * 4,
+            "num_local_experts": 0,
+            "shared_intermediate_size": 32,
+            "mamba_n_heads": 8,
+        },
+    ),
+    "granite-experts": Case("GraniteMoe", GRANITE | EXPERTS, GRANITE_GGUF | EXPERTS_GGUF),
+    "granite-shared": Case(
+        "GraniteMoeShared",
+        GRANITE | EXPERTS | {"shared_intermediate_size": 32},
+        GRANITE_GGUF | EXPERTS_GGUF | {"expert_shared_feed_forward_length": 32},
+        "granitemoe",
+    ),
+    "qwen2-experts": Case(
+        "Qwen2Moe",
+        QWEN_EXPERTS | {"shared_expert_intermediate_size": 64},
+        NARROW_EXPERTS_GGUF | {"expert_shared_feed_forward_length": 64},
+    ),
+    "qwen3-experts": Case("Qwen3Moe", QWEN_EXPERTS | {"norm_topk_prob": True}, NARROW_EXPERTS_GGUF),
+    "gpt-oss": Case(
+        "GptOss",
+        EXPERTS
+        | {
+            "attention_bias": True,
+            "sliding_window": 9,
+            "rope_scaling": YARN | {"truncate": False},
+            "swiglu_limit": 1.0,
+        },
+    ),
+    "gemma4-small": Case(
+        "Gemma4",
+        GEMMA4
+        | {
+            "hidden_size_per_layer_input": 32,
+            "vocab_size_per_layer_input": 288,
+            "num_kv_shared_layers": 2,
+            "use_double_wide_mlp": True,
+        },
+        GEMMA4_GGUF
+        | {
+            "embedding_length_per_layer_input": 32,
+            "attention.shared_kv_layers": 2,
+            "feed_forward_length": [96, 96, 96, 192, 192],
+        },
+    ),
+    "gemma4-unified": Case("Gemma4Unified", GEMMA4 | FROM_KEYS),
+    "gemma4-experts": Case(
+        "Gemma4",
+        GEMMA4
+        | FROM_KEYS
+        | {"enable_moe_block": True, "num_experts": 6, "top_k_experts": 3, "moe_intermediate_size": 32},
+        GEMMA4_GGUF | NARROW_EXPERTS_GGUF | {"attention.head_count_kv": [2, 2, 1, 2, 1]},
+    ),
+}
+
+
+def published_config(case):
+    return hf_config(f"{case.family}ForCausalLM", **{"head_dim": 32, "pad_token_id": None, **case.fields})
+
+
+def random_model(case):
+    fields = json.loads(json.dumps(published_config(case)))
+    del fields["model_type"]
+    kind = getattr(transformers, f"{case.family}ForCausalLM")
+    return randomised(kind(kind.config_class(**fields)))
+
+
+def randomised(model):
+    """Norms and scales stay near what they were."""
+    generator = torch.Generator().manual_seed(1)
+    scalars = [(name, buffer) for name, buffer in model.named_buffers() if name.endswith("layer_scalar")]
+    for name, weight in (*model.train(False).requires_grad_(False).named_parameters(), *scalars):
+        noise = (1 if name.endswith("sinks") else 0.12) * torch.randn(weight.shape, generator=generator)
+        weight.copy_(weight + noise if "norm" in name or "scal" in name else noise)
+    return model
