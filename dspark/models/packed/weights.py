@@ -96,22 +96,20 @@ class Panels:
     def matrix(self, name: str, heads: int = 0, narrow: bool = False) -> step_library.Matrix:
         """Pack one matrix. heads: rotary heads, whose rows are put in pairs when they are not. narrow: see `step.h`."""
         tensor = self._stored[name]
-        (rows, inputs), data, kind = tensor.shape, tensor.data, packed_kind(tensor)
-        # Whole heads and whole panels.
-        unit = math.lcm(head := rows // heads if heads and not tensor.paired else 1, step_library.BLOCK)
-        step = unit * max(1, _PIECE // max(unit * data.shape[1], packed_bytes(kind, (unit, inputs))))
+        (rows, inputs), kind = tensor.shape, packed_kind(tensor)
+        head = rows // heads if heads and not tensor.paired else 1
+        unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
+        step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
         matrix = step_library.Matrix(narrow=narrow, inputs=inputs)
         for first in range(0, rows or 1, step):
-            piece = in_file = data[first : first + step]
-            # What follows a matrix in its file is wanted soon too.
-            mapped_pages.read_ahead(in_file, beyond=2 * _PIECE)
-            if kind != tensor.kind:
-                piece = rows_in(StoredTensor(tensor.kind, piece, (len(piece), inputs)), kind)
+            piece = tensor.rows(slice(first, first + step))
+            mapped_pages.read_ahead(piece.data, beyond=2 * _PIECE)  # what follows a matrix is wanted soon too
+            data = piece.data if kind == piece.kind else rows_in(piece, kind)
             if head > 1:
-                piece = piece.reshape(-1, 2, head // 2, piece.shape[1]).transpose(0, 2, 1, 3).reshape(piece.shape)
-            matrix.panels, matrix.outputs = self.base + self._offsets[name] + first * matrix.column_bytes, len(piece)
-            self._pack(matrix, kind, np.ascontiguousarray(piece))
-            mapped_pages.release(in_file)
+                data = data.reshape(-1, 2, head // 2, data.shape[1]).transpose(0, 2, 1, 3).reshape(data.shape)
+            matrix.panels, matrix.outputs = self.base + self._offsets[name] + first * matrix.column_bytes, len(data)
+            self._pack(matrix, kind, np.ascontiguousarray(data))
+            mapped_pages.release(piece.data)
         matrix.panels, matrix.outputs = self.base + self._offsets[name], rows
         return matrix
 
