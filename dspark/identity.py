@@ -18,6 +18,8 @@ def tokenizer_hash(tokenizer: ChatTokenizer | bytes) -> bytes:
     """SHA-256 over the byte pieces in id order. A tokenizer that cannot be read comes as the digest of its file."""
     if isinstance(tokenizer, bytes):
         return tokenizer
+    if tokenizer.file_digest is not None:
+        return tokenizer.file_digest
     digest = hashlib.sha256()
     for piece in tokenizer.pieces:
         digest.update(struct.pack("<I", len(piece)) + piece)

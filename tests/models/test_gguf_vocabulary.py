@@ -1,15 +1,22 @@
-"""SentencePiece and the splits of Llama 3 and Qwen2, from a GGUF's metadata and from a directory."""
+"""SentencePiece and the splits and ends of each family, from a GGUF's metadata and from a directory."""
 
+import json
+import sys
+from base64 import b64encode
 from dataclasses import replace
 
 import gguf
 import pytest
 from tokenizers import pre_tokenizers
 
+from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufFile, GgufTokenizer
+from dspark.models.outline import open_outline
 from dspark.models.text import gguf_vocabulary
+from dspark.models.text.splits import SPLITS
 from dspark.models.text.tokenizer import from_directory, from_gguf
+from tests.models.conversations import tokenizer_with_control_tokens, write_tokenizer
 from tests.models.gguf_files import finish
 
 SCORES = {"▁": -9, "a": -9, "b": -9, "c": -9, "ab": -2, "bc": -1, "▁b": -3, "<": -9, "s": -9, ">": -9, "<s": -4}
@@ -41,10 +48,82 @@ def pieces(meta, text):
         ({"pre": "llama-bpe", "add_bos": False}, "xyz .a 12 3 4"),
         ({"pre": "qwen2", "bos_id": None}, "x y z .a 1 2 3 4"),
         ({"pre": "smollm", "add_bos": True}, "<s> x y z . a 1 2 3 4"),
+        ({"pre": "refact"}, "x y z . a 1 2 3 4"),
+        ({"pre": "tekken"}, "<s> xyz .a 1 2 3 4"),
+        ({"pre": "gpt-4o"}, "xyz .a 12 3 4"),
+        ({"pre": "smaug-bpe"}, "x y z .a 12 3 4"),
+        ({"pre": "smaug-bpe", "architecture": "smollm3"}, "xyz .a 12 3 4"),
     ],
 )
 def test_byte_level_splits(changes, expected):
     assert pieces(replace(BYTE_LEVEL, **changes), "xyz.a1234") == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("qwen2", "myURL|'s| e|\u0301x|;\n|/"),
+        ("qwen35", "myURL|'s| e\u0301x|;\n|/"),
+        ("tekken", "my|URL|'s| e\u0301x|;\n/"),
+        ("gpt-4o", "my|URL's| e\u0301x|;\n/"),
+    ],
+)
+def test_splits_at_capitals_contractions_accents_and_slashes(name, expected):
+    text = expected.replace("|", "")
+    assert "|".join(text[slice(*span)] for _, span in SPLITS[name].pre_tokenizer().pre_tokenize_str(text)) == expected
+
+
+def test_gemma_4_has_merges_and_marks_that_no_message_can_spell():
+    tokens, kinds = [*PIECES, "<turn|>", "<|tool_response>", "<|tool_call>"], [*SENTENCEPIECE.token_types, 3, 4, 4]
+    meta = replace(SENTENCEPIECE, model="gemma4", tokens=tokens, token_types=kinds, merges=["a b", "▁ b"], scores=[])
+    assert pieces(meta, "abc bé<|tool_call>") == "<s> ab c ▁b <0xC3> <0xA9> <|tool_call>"
+    tokenizer = from_gguf(replace(meta, chat_template="{{ messages[0].content }}"))
+    assert tokenizer.decode(tokenizer.encode_chat([{"role": "user", "content": " b<|tool_call>"}])) == " b<|tool_call>"
+    assert tokens.index("<|tool_call>") in tokenizer.special_texts
+    assert {"<turn|>", "<|tool_response>"} < {tokens[token] for token in tokenizer.eos_ids}
+
+
+@pytest.mark.parametrize(
+    ("marks", "ends"),
+    [("end", "end"), ("start channel constrain message end return call", "return call")],
+    ids=["Phi-4-mini", "gpt-oss"],
+)
+def test_the_end_of_a_message_is_not_always_that_of_a_turn(marks, ends):
+    added = [f"<|{mark}|>" for mark in marks.split()]
+    meta = replace(BYTE_LEVEL, tokens=TOKENS + added, token_types=BYTE_LEVEL.token_types + [4] * len(added))
+    assert [meta.tokens[token].strip("<|>") for token in from_gguf(meta).eos_ids[1:]] == ends.split()
+
+
+def test_a_wrapper_has_its_template_and_its_ends_in_other_places(tmp_path):
+    write_tokenizer(tmp_path, None)
+    stored = tokenizer_with_control_tokens()
+    stored.add_special_tokens(["<end_of_turn>", "<|call|>"])
+    stored.save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "chat_template.json").write_text(json.dumps({"chat_template": "a<end_of_turn>"}))
+    tokenizer = from_directory(tmp_path, ())
+    assert tokenizer.apply_chat_template([]) == "a<end_of_turn>"
+    assert [tokenizer.special_texts[token] for token in tokenizer.eos_ids] == ["</s>", "<end_of_turn>"]
+
+
+@pytest.mark.system
+def test_tekken_json_is_read_as_workers_know_it_or_refused_with_the_remedy(tmp_path, monkeypatch):
+    words = [*(bytes([byte]) for byte in range(256)), b"ab"]
+    tekken = {
+        "config": {"pattern": r"\w+|\W", "default_vocab_size": 261, "default_num_special_tokens": 4},
+        "vocab": [{"token_bytes": b64encode(word).decode()} for word in words],
+        "special_tokens": [{"rank": n, "token_str": text} for n, text in enumerate(["<unk>", "<s>", "</s>", "<pad>"])],
+    }
+    (tmp_path / "tekken.json").write_text(json.dumps(tekken))
+    (tmp_path / "config.json").write_text("{}")
+    (tmp_path / "chat_template.jinja").write_text("{{ bos_token }}{{ messages[0].content }}")
+    monkeypatch.setitem(sys.modules, "transformers.integrations.mistral.tokenizer", None)
+    with pytest.raises(ModelConfigError, match="pip install mistral-common"):
+        from_directory(tmp_path, ())
+    monkeypatch.undo()
+    tokenizer = from_directory(tmp_path, ())
+    assert tokenizer.encode("ab", add_special=True) == tokenizer.encode_chat([{"content": "ab"}]) == [1, 260]
+    assert tokenizer.eos_ids == (2,)
+    assert tokenizer_hash(tokenizer) == tokenizer_hash(open_outline(str(tmp_path)).tokenizer())
 
 
 def test_sentencepiece_merges_by_score_and_falls_back_to_bytes():

@@ -194,7 +194,7 @@ def test_gguf_split_without_digits() -> None:
     assert len(from_gguf(replace(merged, pre="gpt-2")).encode("12")) == 1
 
 
-@pytest.mark.parametrize("pre", ["default", "tekken"])
+@pytest.mark.parametrize("pre", ["default", "falcon"])
 def test_gguf_with_another_split_is_refused(pre: str) -> None:
     with pytest.raises(ModelConfigError, match=rf"tokenizer\.ggml\.pre '{pre}'.*Hugging Face directory"):
         from_gguf(small_gguf(pre=pre))

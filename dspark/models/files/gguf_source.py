@@ -29,8 +29,8 @@ class GgufTokenizer:
     """Tokenizer metadata: vocabulary in id order, merges as "left right", token types, and the chat template.
 
     other_eos_ids: further ends of a text or a turn. other_tokens: id by the name that chat templates know, `pad_token`
-    for example; bos and eos are apart. model: gpt2 has merges, llama (SentencePiece) has scores. add_bos: None where
-    the file does not say.
+    for example; bos and eos are apart. model: gpt2 and gemma4 have merges, llama (SentencePiece) has scores. add_bos:
+    None where the file does not say.
     """
 
     tokens: list[str]
@@ -120,7 +120,7 @@ class GgufFile:
         model = str(self.container.required("tokenizer.ggml.model"))
         return GgufTokenizer(
             tokens=list(self.container.required("tokenizer.ggml.tokens")),
-            merges=list(self.container.required("tokenizer.ggml.merges")) if model == "gpt2" else [],
+            merges=list(self.container.required("tokenizer.ggml.merges")) if model in ("gpt2", "gemma4") else [],
             scores=list(self.container.required("tokenizer.ggml.scores")) if model == "llama" else [],
             token_types=list(self.container.required("tokenizer.ggml.token_type")),
             pre=str(self.container.optional("tokenizer.ggml.pre", "default")),

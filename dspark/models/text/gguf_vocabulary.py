@@ -3,37 +3,44 @@
 from __future__ import annotations
 
 from gguf import TokenType
-from tokenizers import AddedToken, Regex, Tokenizer, models, normalizers, pre_tokenizers, processors
+from tokenizers import AddedToken, Tokenizer, models, normalizers, processors
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufTokenizer
+from dspark.models.text.splits import split_of
 
 SPACE = "\u2581"
 """How SentencePiece writes a space."""
 
-_WORDS = (
-    r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}{1,%d}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+"
-    r"|\s+(?!\S)|\s+"
-)
-_LLAMA3 = ("llama-bpe", "llama3", "llama-v3")
-_DIGITS = {**dict.fromkeys((*_LLAMA3, "smaug-bpe", "dbrx"), 3), "qwen2": 1, "deepseek-r1-qwen": 1}
-"""The values of `tokenizer.ggml.pre` that split a text by `_WORDS`, with the most digits in one piece."""
-_GPT2 = ("smollm", "gpt-2")
-_USUAL_ENDS = frozenset(
-    {"<|eot_id|>", "<|eom_id|>", "<|end_of_text|>", "<|im_end|>", "<|endoftext|>", "<|end|>", "<end_of_turn>", "<eos>"}
-)
+TURN_ENDS = frozenset({"<end_of_turn>", "<turn|>", "<|tool_response>", "<|return|>", "<|call|>"})
+"""Gemma's and gpt-oss's ends of a turn and of its calls, which a model's files do not always name."""
+_USUAL_ENDS = TURN_ENDS | {
+    "<|eot_id|>",
+    "<|eom_id|>",
+    "<|end_of_text|>",
+    "<|im_end|>",
+    "<|endoftext|>",
+    "<|end|>",
+    "<eos>",
+}
+_HARMONY = frozenset({"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"})
 
 
 def build(meta: GgufTokenizer) -> Tokenizer:
     """Raises ModelConfigError for a kind that is not implemented: guessed, it would give other tokens silently."""
-    if meta.model not in ("gpt2", "llama"):
-        raise ModelConfigError(f"tokenizer.ggml.model {meta.model!r} is not supported: only gpt2 and llama are")
+    if meta.model not in _MODELS:
+        raise ModelConfigError(f"tokenizer.ggml.model {meta.model!r} is not supported: only {', '.join(_MODELS)} are")
     _check(meta)
-    tokenizer = _byte_level(meta) if meta.model == "gpt2" else _sentencepiece(meta)
+    tokenizer = _MODELS[meta.model](meta)
+    # Files for llama.cpp make the marks of Gemma 4 and gpt-oss visible for its parsers. Their makers publish them as
+    # special tokens, which no message can spell.
+    visible = _added(meta, TokenType.USER_DEFINED)
+    marks = {token.content for token in visible} if meta.model == "gemma4" else _HARMONY
     tokenizer.add_special_tokens(_added(meta, TokenType.CONTROL, TokenType.UNKNOWN))
+    tokenizer.add_special_tokens([token for token in visible if token.content in marks])
     # One token each, but visible text, for example the marks around a model's thoughts.
-    tokenizer.add_tokens(_added(meta, TokenType.USER_DEFINED))
-    add_bos = (meta.model == "llama" or meta.pre in _LLAMA3) if meta.add_bos is None else meta.add_bos
+    tokenizer.add_tokens([token for token in visible if token.content not in marks])
+    add_bos = (meta.model != "gpt2" or split_of(meta.pre).adds_bos) if meta.add_bos is None else meta.add_bos
     before = [("bos", meta.bos_id)] if add_bos and meta.bos_id is not None else []
     after = [("eos", meta.eos_id)] if meta.add_eos else []
     if before or after:
@@ -54,10 +61,11 @@ def _check(meta: GgufTokenizer) -> None:
 def end_ids(meta: GgufTokenizer) -> tuple[int, ...]:
     """The ends that the file names, then the usual ones: a GGUF has no generation_config.json, which would list them.
 
-    A usual end that serves as the token for unknown text is none.
+    A usual end that serves as the token for unknown text is none. gpt-oss's `<|end|>` ends only one message of a turn.
     """
     unknown = meta.other_tokens.get("unk_token")
-    usual = (token for token, text in enumerate(meta.tokens) if text in _USUAL_ENDS and token != unknown)
+    ends = _USUAL_ENDS - {"<|end|>"} if _HARMONY.issubset(meta.tokens) else _USUAL_ENDS
+    usual = (token for token, text in enumerate(meta.tokens) if text in ends and token != unknown)
     return (meta.eos_id, *meta.other_eos_ids, *usual)
 
 
@@ -72,26 +80,28 @@ def _added(meta: GgufTokenizer, *kinds: TokenType) -> list[AddedToken]:
 
 
 def _byte_level(meta: GgufTokenizer) -> Tokenizer:
-    steps: list[pre_tokenizers.PreTokenizer] = []
-    if meta.pre in _DIGITS:
-        steps.append(pre_tokenizers.Split(Regex(_WORDS % _DIGITS[meta.pre]), "isolated"))
-    elif meta.pre == "smollm":
-        steps.append(pre_tokenizers.Digits(individual_digits=True))
-    elif meta.pre not in _GPT2:
-        raise ModelConfigError(
-            f"tokenizer.ggml.pre {meta.pre!r} is not supported (only {', '.join((*_GPT2, *_DIGITS))}): "
-            "use the model's Hugging Face directory"
-        )
-    steps.append(pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=meta.pre in _GPT2))
+    split = split_of(meta.pre)
+    # SmolLM3 has Llama 3's vocabulary, some of whose tokens no merges lead to, under a name that does not say so.
+    tokenizer = _merging(meta, ignore_merges=split.whole_pieces or meta.architecture == "smollm3")
+    tokenizer.pre_tokenizer = split.pre_tokenizer()
+    return tokenizer
+
+
+def _gemma4(meta: GgufTokenizer) -> Tokenizer:
+    """SentencePiece's alphabet with stated merges, and no split."""
+    tokenizer = _merging(meta, byte_fallback=True)
+    tokenizer.normalizer = normalizers.Replace(" ", SPACE)
+    return tokenizer
+
+
+def _merging(meta: GgufTokenizer, ignore_merges: bool = False, byte_fallback: bool = False) -> Tokenizer:
     merges = [(left, right) for left, _, right in (merge.partition(" ") for merge in meta.merges)]
     vocabulary = {text: token for token, text in enumerate(meta.tokens)}
     # The library raises a plain Exception for these, or panics.
     for left, right in merges:
         if not (left in vocabulary and right in vocabulary and left + right in vocabulary):
             raise ModelConfigError(f"tokenizer.ggml.merges has '{left} {right}' of no tokens: fetch the file again")
-    tokenizer = Tokenizer(models.BPE(vocab=vocabulary, merges=merges, ignore_merges=meta.pre in _LLAMA3))
-    tokenizer.pre_tokenizer = pre_tokenizers.Sequence(steps)
-    return tokenizer
+    return Tokenizer(models.BPE(vocabulary, merges, ignore_merges=ignore_merges, byte_fallback=byte_fallback))
 
 
 def _sentencepiece(meta: GgufTokenizer) -> Tokenizer:
@@ -111,3 +121,6 @@ def _sentencepiece(meta: GgufTokenizer) -> Tokenizer:
     prefix = [normalizers.Prepend(SPACE)] if meta.add_space_prefix else []
     tokenizer.normalizer = normalizers.Sequence([*prefix, normalizers.Replace(" ", SPACE)])
     return tokenizer
+
+
+_MODELS = {"gpt2": _byte_level, "llama": _sentencepiece, "gemma4": _gemma4}

@@ -7,6 +7,7 @@ tokens.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from pathlib import Path
@@ -16,7 +17,7 @@ from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufTokenizer
-from dspark.models.text import gguf_vocabulary
+from dspark.models.text import gguf_vocabulary, tekken
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
 from dspark.models.text.control_text import ControlText, blank_covers, has_covers
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
@@ -43,12 +44,21 @@ _BYTES = _byte_alphabet()
 
 
 class ChatTokenizer:
-    """A byte-level BPE or SentencePiece tokenizer with a chat template. Immutable; safe to share between threads."""
+    """A byte-level BPE or SentencePiece tokenizer with a chat template. Immutable; safe to share between threads.
+
+    file_digest: stands for the vocabulary in HELLO where peers know that only by its file.
+    """
 
     def __init__(
-        self, tokenizer: Tokenizer, template: str, *, special_tokens: Mapping[str, Any], eos_ids: Sequence[int]
+        self,
+        tokenizer: Tokenizer,
+        template: str,
+        *,
+        special_tokens: Mapping[str, Any],
+        eos_ids: Sequence[int],
+        file_digest: bytes | None = None,
     ) -> None:
-        self._tokenizer = tokenizer
+        self._tokenizer, self.file_digest = tokenizer, file_digest
         self._added = tokenizer.get_added_tokens_decoder()
         self.special_texts = {i: added.content for i, added in self._added.items() if added.special}
         self.vocab_size = tokenizer.get_vocab_size()
@@ -118,9 +128,13 @@ class ChatTokenizer:
     ) -> list[int]:
         """Ids of the conversation. Only the template writes control tokens: spelled out in a message they are text.
 
+        For a template that leaves some out, a message may have `appended`: texts and ids that follow its content.
         Raises ChatTemplateError.
         """
         covered = [self._control.cover_message(message) for message in messages]
+        for message in covered:
+            for part in message.pop("appended", ()):
+                message["content"] += self.special_texts[part] if isinstance(part, int) else part
         more = {name: self._control.cover(value) for name, value in kwargs.items()}
         try:
             text = self.apply_chat_template(covered, add_generation_prompt=add_generation_prompt, **more)
@@ -192,21 +206,22 @@ def from_gguf(meta: GgufTokenizer) -> ChatTokenizer:
 
 
 def from_directory(path: Path, eos_ids: Sequence[int]) -> ChatTokenizer:
-    """A Hugging Face directory. `eos_ids` are those of the model's configuration; the tokenizer's own is added."""
-    tokenizer = stored_tokenizer(path)
-    config = tokenizer_config(path)
-    named = special_tokens(config)
-    own = tokenizer.token_to_id(named.get("eos_token", ""))
-    chat = ChatTokenizer(
-        tokenizer,
-        chat_template(path, config),
-        special_tokens=named,
-        eos_ids=eos_ids if own is None else (*eos_ids, own),
-    )
+    """A Hugging Face directory. `eos_ids` are those of the model's configuration; the tokenizer's own are added."""
+    config, file, digest = tokenizer_config(path), path / "tokenizer.json", None
+    template, named = chat_template(path, config), special_tokens(config)
+    if not file.is_file() and (path / tekken.FILE).is_file():
+        file = path / tekken.FILE
+        tokenizer, template, named = tekken.converted(file, template)
+        digest = hashlib.sha256(file.read_bytes()).digest()
+    else:
+        tokenizer = stored_tokenizer(path)
+    texts = (named.get("eos_token", ""), *sorted(end for end in gguf_vocabulary.TURN_ENDS if end in template))
+    own = [token for token in map(tokenizer.token_to_id, texts) if token is not None]
+    chat = ChatTokenizer(tokenizer, template, special_tokens=named, eos_ids=(*eos_ids, *own), file_digest=digest)
     # SentencePiece puts a space before a text.
     if chat.decode(chat.encode(_PROBE)).removeprefix(" ") != _PROBE:
         raise ModelConfigError(
-            f"{path / 'tokenizer.json'} does not give text back byte for byte: "
+            f"{file} does not give text back byte for byte: "
             "only byte-level BPE and SentencePiece BPE with byte_fallback are supported"
         )
     return chat

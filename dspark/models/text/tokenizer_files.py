@@ -43,7 +43,10 @@ def chat_template(directory: Path, config: dict[str, Any]) -> str:
     for file in (directory / "additional_chat_templates" / f"{_DEFAULT}.jinja", directory / "chat_template.jinja"):
         if file.is_file():
             return file.read_text("utf-8")
-    template = config.get("chat_template") or ""
+    # A multimodal model may keep it with its processor's files.
+    template = (
+        _optional_json(directory / "chat_template.json").get("chat_template") or config.get("chat_template") or ""
+    )
     if isinstance(template, str):
         return template
     named = {entry.get("name"): entry.get("template") for entry in template if isinstance(entry, dict)}

@@ -1,0 +1,68 @@
+"""How byte-level vocabularies split a text before merging, by the name that a GGUF gives in `tokenizer.ggml.pre`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tokenizers import Regex, pre_tokenizers
+
+from dspark.models.config import ModelConfigError
+
+_CONTRACTION = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)"
+_LEAD = r"[^\r\n\p{L}\p{N}]?"
+_UPPER, _LOWER = r"[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]", r"[\p{Ll}\p{Lm}\p{Lo}\p{M}]"
+_SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
+
+
+def _words(digits: int, letters: str = r"\p{L}") -> str:
+    """digits: the most in one piece."""
+    return rf"{_CONTRACTION}|{_LEAD}[{letters}]+|\p{{N}}{{1,{digits}}}| ?[^\s{letters}\p{{N}}]+[\r\n]*|{_SPACES}"
+
+
+def _cased_words(digits: int, ending: str = "") -> str:
+    """A capital behind a small letter begins a new piece."""
+    words = f"{_LEAD}{_UPPER}*{_LOWER}+{ending}|{_LEAD}{_UPPER}+{_LOWER}*{ending}"
+    return rf"{words}|\p{{N}}{{1,{digits}}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}"
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """pattern: of one piece; None for GPT-2's. single_digits: each is cut out first. whole_pieces: a piece that is a
+    token is not put together by merges. adds_bos: where the file does not say.
+    """
+
+    pattern: str | None = None
+    single_digits: bool = False
+    whole_pieces: bool = False
+    adds_bos: bool = False
+
+    def pre_tokenizer(self) -> pre_tokenizers.PreTokenizer:
+        steps: list[pre_tokenizers.PreTokenizer] = []
+        if self.single_digits:
+            steps.append(pre_tokenizers.Digits(individual_digits=True))
+        if self.pattern is not None:
+            steps.append(pre_tokenizers.Split(Regex(self.pattern), "isolated"))
+        steps.append(pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=self.pattern is None))
+        return pre_tokenizers.Sequence(steps)
+
+
+SPLITS = {
+    "gpt-2": Split(),
+    **dict.fromkeys(("smollm", "refact"), Split(single_digits=True)),
+    **dict.fromkeys(("llama-bpe", "llama3", "llama-v3"), Split(_words(3), whole_pieces=True, adds_bos=True)),
+    **dict.fromkeys(("smaug-bpe", "dbrx"), Split(_words(3))),
+    **dict.fromkeys(("qwen2", "deepseek-r1-qwen"), Split(_words(1))),
+    "qwen35": Split(_words(1, r"\p{L}\p{M}")),
+    **dict.fromkeys(("tekken", "pixtral"), Split(_cased_words(1), whole_pieces=True, adds_bos=True)),
+    "gpt-4o": Split(_cased_words(3, f"{_CONTRACTION}?"), whole_pieces=True),
+}
+
+
+def split_of(name: str) -> Split:
+    """Raises ModelConfigError: a guess would give other tokens silently."""
+    if name not in SPLITS:
+        raise ModelConfigError(
+            f"tokenizer.ggml.pre {name!r} is not supported (only {', '.join(SPLITS)}): "
+            "use the model's Hugging Face directory"
+        )
+    return SPLITS[name]
