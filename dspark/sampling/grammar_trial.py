@@ -24,8 +24,9 @@ from pathlib import Path
 
 from llguidance import GrammarFormat, LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper, grammar_from
 
-from dspark.sampling.schemas.rules import MOST_PROPERTIES, schema_rules
+from dspark.sampling.schemas.rules import schema_rules
 from dspark.sampling.schemas.source import Schema
+from dspark.sampling.schemas.writer import MOST_PROPERTIES
 
 CPU_SECONDS = 2.0
 _STACK_BYTES = 1 << 20

@@ -19,8 +19,8 @@ from pydantic import BaseModel, Field, create_model
 
 from dspark.sampling.grammar import GrammarError, GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
-from dspark.sampling.schemas.rules import MOST_PROPERTIES
 from dspark.sampling.schemas.source import Schema, schema_text
+from dspark.sampling.schemas.writer import MOST_PROPERTIES
 
 END = 256
 

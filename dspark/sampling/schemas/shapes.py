@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import operator
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -21,6 +21,7 @@ from dspark.sampling.schemas.parts import (
     types_of,
     values_of,
 )
+from dspark.sampling.schemas.source import Schema
 from dspark.sampling.schemas.terminals import IMPOSSIBLE, problem
 
 _BOUNDS = {
@@ -42,7 +43,7 @@ _STRING = Part((), {"type": ["string"]})
 
 @dataclass(slots=True, eq=False)
 class Node:
-    """A value is one of its `options`; a string among them is a terminal or an inline schema.
+    """A value is one of its `options`.
 
     values: all that it allows, where these are listed and no containers. lost: its keywords that are not enforced.
     """
@@ -50,6 +51,17 @@ class Node:
     options: list[Option] = field(default_factory=list)
     values: list[Any] | None = None
     lost: list[Path] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Scalar:
+    """terminal: of its JSON text, or an inline schema. Other notations need what that was made of: the listed `values`,
+    or a string's `conditions`, each with its place. A number has neither.
+    """
+
+    terminal: str
+    values: list[Any] | None = None
+    conditions: list[tuple[Path, dict[str, Any]]] | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -65,7 +77,10 @@ class Array:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Object:
-    """others: the keys that are not listed, each kind with its value. counts: where `least` and `most` come from."""
+    """others: the keys that are not listed, each kind with its value. counts: where `least` and `most` come from.
+
+    key_rules: where `patternProperties` and `propertyNames` stand.
+    """
 
     listed: dict[str, Node]
     required: set[str]
@@ -73,9 +88,23 @@ class Object:
     least: int
     most: int | None
     counts: list[Path]
+    key_rules: list[Path]
 
 
-Option = str | Node | Array | Object
+Option = Scalar | Node | Array | Object
+
+
+def read_shapes(schema: Schema) -> tuple[Shapes, list[Path]]:
+    """With the empty path where all of the schema is given up. Raises ValueError."""
+    document, forgiving = json.loads(schema.source), schema.arguments and not schema.strict
+    if not isinstance(document, dict) and document is not True:
+        raise ValueError("a schema must be a JSON object")
+    shapes = Shapes(document, forgiving)
+    if shapes.root in shapes.possible:
+        return shapes, []
+    if not forgiving:
+        raise ValueError("Unsatisfiable: no text matches it; its keywords contradict each other or never end")
+    return Shapes({"type": "object"}, forgiving), [()]
 
 
 class Shapes:
@@ -107,7 +136,21 @@ class Shapes:
             is_open = any(possible.issuperset(pair) for pair in option.others)
             enough = is_open or sum(node in possible for node in option.listed.values()) >= least
             return enough and all(option.listed[name] in possible for name in option.required)
-        return isinstance(option, str) or option in possible
+        return isinstance(option, Scalar) or option in possible
+
+    def leaves(self, node: Node) -> Iterator[Scalar | Array | Object]:
+        """The possible options of a node, with its unions opened."""
+        for one in self.unions(node):
+            yield from (option for option in filter(self.is_possible, one.options) if not isinstance(option, Node))
+
+    def unions(self, node: Node, options: Callable[[Node], list[Option]] = lambda node: node.options) -> list[Node]:
+        """The node, and those that its `options` lead to without a container between them."""
+        found, seen = [node], {node}
+        for one in found:
+            new = dict.fromkeys(option for option in options(one) if isinstance(option, Node) and option not in seen)
+            found += new
+            seen.update(new)
+        return found
 
     def _settle(self, node: Node) -> bool:
         if found := any(map(self.is_possible, node.options)):
@@ -144,7 +187,7 @@ class Shapes:
 
     def _listed(self, parts: Parts, values: list[Any], node: Node) -> None:
         scalars = [one for one in values if not isinstance(one, list | dict)]
-        node.options += [terminals.one_of(scalars)] if scalars else []
+        node.options += [Scalar(terminals.one_of(scalars), scalars)] if scalars else []
         node.values = scalars if len(scalars) == len(values) else None
         place = next(part.path for part in parts if part.keywords.keys() & {"enum", "const"})
         for value in values:
@@ -195,8 +238,9 @@ class Shapes:
                 lost += [(*part.path, "propertyNames") for part in named]
         if (listed or patterns) and any(key.branches is not None or key.lost for key in keys):
             lost += [(*part.path, "propertyNames") for part in named]
-        counts = [(*p.path, name) for p in parts for name in ("minProperties", "maxProperties") if name in p.keywords]
-        return Object(listed, set(required), others, least, most, counts)
+        counts = _places(parts, "minProperties", "maxProperties")
+        key_rules = _places(parts, "patternProperties", "propertyNames")
+        return Object(listed, set(required), others, least, most, counts, key_rules)
 
     def _patterns(self, parts: Parts, lost: list[Path]) -> dict[str, str | None]:
         """Each of `patternProperties`, with its terminal if it can have one."""
@@ -219,7 +263,7 @@ class Shapes:
             conditions = [terminals.PLAIN_KEY if patterns else terminals.ANY_KEY, *([own] if own else [])]
             key = " & ".join(conditions + ([f"~({' | '.join(taken)})"] if taken else []))
             if not patterns or not problem(key):
-                self._keys.append(Node([key]))
+                self._keys.append(Node([Scalar(key)]))
                 yield self._keys[-1], self._value(parts, None, set() if pattern is None else {pattern})
 
     def _value(self, parts: Parts, name: str | None, matched: set[str]) -> Node:
@@ -234,6 +278,10 @@ class Shapes:
             for steps in places or ([("additionalProperties",)] if "additionalProperties" in given else []):
                 found += self._reader.below(part, *steps)
         return self._node(tuple(found))
+
+
+def _places(parts: Parts, *keywords: str) -> list[Path]:
+    return [(*part.path, name) for part in parts for name in keywords if name in part.keywords]
 
 
 def _counts(parts: Parts, of: str) -> tuple[int, int | None]:
@@ -273,10 +321,12 @@ def _fits(value: Any, types: set[str], parts: Parts) -> bool:
     return True
 
 
-def _scalar(kind: str, parts: Parts, lost: list[Path]) -> list[str]:
-    """Its terminal or inline schema; none where no value fits."""
+def _scalar(kind: str, parts: Parts, lost: list[Path]) -> list[Scalar]:
+    """Empty where no value fits."""
     if kind in ("null", "boolean"):
-        return [terminals.one_of([None] if kind == "null" else [True, False])]
+        values: list[Any] = [None] if kind == "null" else [True, False]
+        return [Scalar(terminals.one_of(values), values)]
+    conditions = None
     if kind == "string":
         given = [(p, name) for name in _OF_TYPE[kind] for p in parts if name in p.keywords]
         conditions = [((*p.path, name), terminals.string_keyword(name, p.keywords[name])) for p, name in given]
@@ -293,7 +343,7 @@ def _scalar(kind: str, parts: Parts, lost: list[Path]) -> list[str]:
             ends = {"minimum": -_LARGEST_MULTIPLE, "maximum": _LARGEST_MULTIPLE}
             multiples = _enforceable(kind, [ends, *near], steps, lost)
             body = multiples if "multipleOf" in multiples else body
-    return [] if problem(body) == IMPOSSIBLE else [body]
+    return [] if problem(body) == IMPOSSIBLE else [Scalar(body, conditions=conditions)]
 
 
 def _enforceable(

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from typing import Literal
+
+Notation = Literal["json", "xml", "gemma"]
 
 _ANNOTATIONS = {"title", "description", "markdownDescription", "default", "examples", "example", "$comment"}
 _NAMED = {"properties", "patternProperties", "$defs", "definitions", "dependentSchemas"}
@@ -21,6 +24,7 @@ class Schema:
     strict: a keyword that cannot be enforced is an error.
     arguments: it describes a call. Properties come in any order, and unless it is strict a mistake in it is no error.
     whitespace: a regular expression for what may stand between JSON's tokens; None is the layout of ``json.dumps``.
+    notation: how a call's arguments are written. quote: the id of the token around Gemma's strings.
     """
 
     name: str
@@ -28,6 +32,8 @@ class Schema:
     strict: bool = False
     arguments: bool = False
     whitespace: str | None = None
+    notation: Notation = "json"
+    quote: int | None = None
 
 
 def schema_text(schema: object) -> str:

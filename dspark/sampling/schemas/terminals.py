@@ -68,7 +68,21 @@ def problem(body: str) -> str:
 
 
 def key_with(pattern: str) -> str:
-    """Keys in which the pattern is found. An anchor that is not at an end of it is left to be refused."""
+    """Keys in which the pattern is found."""
+    return regex(f'"{_containing(pattern, ".*")}"')
+
+
+def raw_condition(condition: Mapping[str, Any]) -> str | None:
+    """A `string_keyword` for a string without quotes and escapes. None for a format: llguidance has them for JSON."""
+    if not condition or "format" in condition:
+        return None
+    if "pattern" in condition:
+        return regex(_containing(condition["pattern"], "(?s:.*)"))
+    return f"/(?s:.{{{condition.get('minLength', 0)},{condition.get('maxLength', '')}}})/"
+
+
+def _containing(pattern: str, anything: str) -> str:
+    """Of whole texts in which the pattern is found. An anchor that is not at an end of it is left to be refused."""
     options, depth, start = [], 0, 0
     for found in re.finditer(r"\\.|\[(?:\\.|[^]\\])*\]|[()|]", pattern):
         depth += {"(": 1, ")": -1}.get(found[0], 0)
@@ -79,8 +93,8 @@ def key_with(pattern: str) -> str:
     for option in (*options, pattern[start:]):
         ends = re.search(r"(?<!\\)(\\\\)*\$\Z", option)
         inner = (option[:-1] if ends else option).removeprefix("^")
-        whole.append(f"{'' if option.startswith('^') else '.*'}(?:{inner}){'' if ends else '.*'}")
-    return regex(f'"(?:{"|".join(whole)})"')
+        whole.append(f"{'' if option.startswith('^') else anything}(?:{inner}){'' if ends else anything}")
+    return f"(?:{'|'.join(whole)})"
 
 
 def number(integer: bool, bounds: Iterable[tuple[str, float]]) -> str:
