@@ -15,7 +15,7 @@ from dataclasses import dataclass, field, replace
 from starlette.requests import Request
 from starlette.responses import Response
 
-from dspark_spark.engine.api import AsyncEngine, SamplingParams
+from dspark_spark.engine.api import AsyncEngine, Grammar, SamplingParams
 from dspark_spark.http import refusals
 from dspark_spark.http.admission import checked_model, require_engine
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
@@ -25,6 +25,7 @@ from dspark_spark.http.conversation import Conversation, chat_conversation
 from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.errors import bad_request, json_response
 from dspark_spark.http.generation import Generation
+from dspark_spark.http.harmony import HarmonyTokens, message_grammar
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.prediction import with_prediction
@@ -37,11 +38,12 @@ from dspark_spark.http.sampling_parameters import capped_headers, engine_request
 from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, frames
-from dspark_spark.http.structured import constraint_of
-from dspark_spark.http.thinking import ANSWER, Thinking, ThinkingTokens
+from dspark_spark.http.structured import Constraint, constraint_of
+from dspark_spark.http.thinking import ANSWER, MarkTokens, Thinking, ThinkingTokens
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
-from dspark_spark.http.tools.grammar import call_grammar
+from dspark_spark.http.tools.grammar import call_grammar, parameter_kinds
+from dspark_spark.http.tools.offer import ToolOffer
 from dspark_spark.monitoring.metrics import Metrics
 
 COMPLETION_DEFAULT_TOKENS = 16
@@ -60,7 +62,7 @@ class _Job:
 
 @dataclass(frozen=True, slots=True)
 class CompletionRoutes:
-    """The generating routes over one engine. depth: its `num_speculative_tokens`. thinking: with a reasoning parser."""
+    """The generating routes over one engine. depth: its `num_speculative_tokens`. thinking: if it is set apart."""
 
     engine: AsyncEngine
     tokenizer: ChatTokenizer
@@ -68,7 +70,7 @@ class CompletionRoutes:
     settings: EndpointSettings
     dialect: ToolDialect
     depth: int
-    thinking: ThinkingTokens | None
+    thinking: MarkTokens | None
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
@@ -100,7 +102,9 @@ class CompletionRoutes:
         checked_model(self.engine, self.settings, fields.model)
         conversation = fields.as_conversation(self.thinking is not None)
         prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.dialect, self.engine.max_context)
-        return json_response(TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.passed_over))
+        return json_response(
+            TokenCount(len(prompt)), headers=ignored_headers(fields, conversation.ignored(self.dialect))
+        )
 
     async def text(self, request: Request) -> Response:
         """Continue one or several prompts."""
@@ -138,23 +142,39 @@ class CompletionRoutes:
         if constraint is not None:
             conversation = replace(conversation, answer_schema=constraint.schema)
         prompt = await asyncio.to_thread(self._prompt, fields, conversation, params)
-        offer, thinking = conversation.offer, self._thinking(conversation, prompt)
-        grammar, form, shown = None, None, dict(params.shown_tokens)
-        unenforced: Sequence[str] = ()
+        offer = conversation.offer
+        thinking = self._thinking(conversation, prompt, shaped=offer is not None or constraint is not None)
+        grammar, unenforced = await self._grammar(offer, constraint, thinking)
+        reading, shown = Reading(thinking=thinking), dict(params.shown_tokens)
         if offer is not None:
-            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.dialect, offer, constraint)
             # In an answer that is JSON, a marker is part of a string.
             form = self.dialect.form if constraint is None else replace(self.dialect.form, first_only=True)
+            reading = Reading(form, offer, thinking, await parameter_kinds(self.dialect, offer))
             shown |= self.dialect.shown_tokens
+        shown |= thinking.tokens.shown if thinking else {}
+        scope = reading.stop_scope if offer or thinking else None
+        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope)
+        return _Job([prompt], params, [*conversation.ignored(self.dialect), *unenforced], reading)
+
+    async def _grammar(
+        self, offer: ToolOffer | None, constraint: Constraint | None, thinking: Thinking | None
+    ) -> tuple[Grammar | None, Sequence[str]]:
+        """Of the whole text, with the keywords that it leaves out."""
+        in_header = offer if self.dialect.form.in_header else None
+        grammar: Grammar | None = None
+        unenforced: Sequence[str] = ()
+        if offer is not None and in_header is None:
+            grammar, unenforced = await call_grammar(self.engine, self.tokenizer, self.dialect, offer, constraint)
         elif constraint is not None:
             compiled = await constraint.compile(self.engine)
             grammar, unenforced = compiled, compiled.unenforced
-        if thinking is not None:
-            grammar, shown = grammar and thinking.before(grammar), shown | thinking.tokens.shown
-        reading = Reading(form, offer, thinking)
-        scope = reading.stop_scope if form or thinking else None
-        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope)
-        return _Job([prompt], params, [*conversation.passed_over, *unenforced], reading)
+        match thinking:
+            case Thinking(HarmonyTokens() as tokens, start) if grammar or offer:
+                grammar, more = await message_grammar(self.engine, tokens, start, self.dialect, in_header, grammar)
+                return grammar, (*unenforced, *more)
+            case Thinking(ThinkingTokens() as marks, start) if grammar:
+                return marks.before(start, grammar), unenforced
+        return grammar, unenforced
 
     def _prompt(self, fields: GenerationFields, conversation: Conversation, params: SamplingParams) -> Ids:
         context = self.engine.max_context
@@ -162,12 +182,11 @@ class CompletionRoutes:
             conversation = conversation.latest(self.tokenizer, self.dialect, context, params)
         return conversation.prompt(self.tokenizer, self.dialect, context, fields.truncate_prompt_tokens is not None)
 
-    def _thinking(self, conversation: Conversation, prompt: Ids) -> Thinking | None:
+    def _thinking(self, conversation: Conversation, prompt: Ids, shaped: bool) -> Thinking | None:
         if self.thinking is None:
             return None
-        start = self.thinking.first_place(
-            prompt, conversation.messages[-1]["content"] if conversation.continues else None
-        )
+        begun = conversation.messages[-1]["content"] if conversation.continues else None
+        start = self.thinking.first_place(prompt, begun, shaped)
         return None if start is ANSWER else Thinking(self.thinking, start)
 
     async def _params(self, fields: GenerationFields, budget: int) -> SamplingParams:

@@ -14,11 +14,19 @@ from dspark_spark.http.messages import PlainMessage, joined, plain_messages, pre
 from dspark_spark.http.prompts import Ids, check_size, most_bytes, not_empty, text_end
 from dspark_spark.http.sampling_parameters import prompt_room
 from dspark_spark.http.schema import Message, TemplateFields, ToolChoice
-from dspark_spark.http.tokenizer import ChatTokenizer
+from dspark_spark.http.tokenizer import APPENDED, ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
 from dspark_spark.http.tools.offer import Toolbox, ToolOffer
 
 _OWN_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
+_BESIDE_CONTENT = ("tool_calls", "tool_responses", APPENDED)
+"""What else of a message the prompt has, and what therefore counts towards its size."""
+_EFFORTS = {
+    **dict.fromkeys(("none", "minimal", "low"), "low"),
+    "medium": "medium",
+    **dict.fromkeys(("high", "xhigh", "max"), "high"),
+}
+"""The APIs' degrees, as the three that gpt-oss knows. It cannot stop thinking."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +34,8 @@ class Conversation:
     """variables: the client's, for the template. param: the field that the messages came from.
 
     thinks: whether a thinking model should, if the request says. answer_schema: of an answer that is JSON.
-    drops_oldest: to fit the context. passed_over: the paths of wishes that have no effect.
+    drops_oldest: to fit the context. passed_over: the paths of wishes that have no effect. effort: the path and
+    the value of the wish for a degree of thinking.
     """
 
     messages: list[PlainMessage]
@@ -40,6 +49,12 @@ class Conversation:
     answer_schema: Mapping[str, Any] | None = None
     drops_oldest: bool = False
     passed_over: Sequence[str] = ()
+    effort: tuple[str, str | None] = ("", None)
+
+    def ignored(self, dialect: ToolDialect) -> list[str]:
+        """`passed_over`, without the effort where this model takes it."""
+        path, effort = self.effort
+        return [one for one in self.passed_over if not (one == path and dialect.takes_effort and effort in _EFFORTS)]
 
     def latest(
         self, tokenizer: ChatTokenizer, dialect: ToolDialect, max_context: int, params: SamplingParams
@@ -79,8 +94,10 @@ class Conversation:
         shown, may_answer = (self.offer.shown, not self.offer.required) if self.offer else ((), True)
         messages, variables = dialect.for_template(self.messages, shown, self.answer_schema if may_answer else None)
         variables |= {} if self.thinks is None else {"enable_thinking": self.thinks}
+        effort = _EFFORTS.get("none" if self.thinks is False else self.effort[1] or "")
+        variables |= {"reasoning_effort": effort} if effort and dialect.takes_effort else {}
         variables |= self.variables
-        others = [*variables.values(), *(message["tool_calls"] for message in messages if "tool_calls" in message)]
+        others = [*variables.values(), *(one[key] for one in messages for key in _BESIDE_CONTENT if key in one)]
         texts = [json.dumps(value, ensure_ascii=False) for value in others]
         if truncated:
             messages = _last_bytes(messages, most_bytes(tokenizer, max_context))
@@ -123,11 +140,12 @@ def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Co
         add_special=bool(fields.add_special_tokens),
         thinks=None if effort is None else effort != "none",
         passed_over=box.passed_over + unheard(("reasoning_effort", effort), ("verbosity", fields.verbosity)),
+        effort=("reasoning_effort", effort),
     )
 
 
 def unheard(effort: tuple[str, str | None], verbosity: tuple[str, str | None]) -> list[str]:
-    """The paths of those of the two that ask for a degree, which no model here can be given."""
+    """The paths of those of the two that ask for a degree."""
     return [path for (path, value), usual in ((effort, "none"), (verbosity, "medium")) if value not in (None, usual)]
 
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from pydantic_core import from_json
 
-from dspark_spark.http.errors import ApiError, bad_request, unsupported_parameter
+from dspark_spark.http.errors import ApiError, bad_request, clip, unsupported_parameter
 from dspark_spark.http.schema import EarlierCall, Message
 from dspark_spark.http.tools.offer import CUSTOM_INPUT
 
@@ -20,6 +20,8 @@ THOUGHT = "reasoning_content"
 """The key under which templates look for the thought of an earlier answer."""
 
 _THOUGHT_PARTS = ("thinking", "reasoning", "redacted_thinking")
+_MEDIA = {"image": "images", "audio": "audio", "video": "video"}
+_TEXT_MODEL = "it takes no {}, because only the text model is served, also of a multimodal one: send text"
 _TEXT_KEYS = {
     "text": "text",
     "input_text": "text",
@@ -37,7 +39,7 @@ def plain_messages(messages: Sequence[Message]) -> list[PlainMessage]:
 def _plain(message: Message, path: str) -> PlainMessage:
     for name in ("function_call", "audio"):
         if (message.model_extra or {}).get(name):
-            raise unsupported_parameter(f"{path}.{name}")
+            raise unsupported_parameter(f"{path}.{name}", remedy=_TEXT_MODEL.format(name) if name in _MEDIA else "")
     plain = plain_message(message.role, message.content, f"{path}.content")
     if message.role == "tool":
         plain["tool_call_id"] = present(message.tool_call_id, f"{path}.tool_call_id")
@@ -137,11 +139,18 @@ def _part_text(part: object, path: str) -> str:
         raise _wrong_content(path)
     key = _TEXT_KEYS.get(str(part.get("type")))
     if key is None:
-        raise unsupported_parameter(f"{path}.type", remedy="only text parts are supported")
+        raise refused_part(str(part.get("type")), path)
     text = part.get(key)
     if not isinstance(text, str):
         raise _wrong_content(f"{path}.{key}")
     return text
+
+
+def refused_part(kind: str, path: str) -> ApiError:
+    """For a part that is no text. The APIs have many names for each medium, such as `image_url` and `input_image`."""
+    media = next((plural for word, plural in _MEDIA.items() if word in kind), None)
+    remedy = f"only text parts are supported, not {clip(kind)!r}" if media is None else _TEXT_MODEL.format(media)
+    return unsupported_parameter(f"{path}.type", remedy=remedy)
 
 
 def _wrong_content(path: str) -> ApiError:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from dspark_spark.engine.api import StopScope
-from dspark_spark.http.thinking import ANSWER, Phase, Thinking
+from dspark_spark.engine.api import StopScope, xml_values
+from dspark_spark.http.thinking import ANSWER, Phase, Position, Thinking
 from dspark_spark.http.tools.formats import CallFormat
 from dspark_spark.http.tools.offer import Offered, ToolOffer
 from dspark_spark.http.tools.parser import CallParser, CallPiece
@@ -22,11 +23,15 @@ class Parsed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """calls: how the model writes them, if it may. thinking: None where the text has no thought to set apart."""
+    """calls: how the model writes them, if it may. thinking: None where the text has no thought to set apart.
+
+    kinds: of each function's parameters, for a notation that does not show them.
+    """
 
     calls: CallFormat | None = None
     offer: ToolOffer | None = None
     thinking: Thinking | None = None
+    kinds: Mapping[str, xml_values.ParameterKinds] = field(default_factory=dict)
 
     def tool(self, name: str) -> Offered:
         """The one that a call names."""
@@ -41,27 +46,42 @@ class AnswerParser:
     """One choice's text, however it is cut. answer_start: the characters so far of thought, marks and gap."""
 
     def __init__(self, reading: Reading) -> None:
-        self.calls = CallParser(reading.calls)
+        self.calls = CallParser(reading.calls, reading.kinds)
         self.answer_start = 0
-        self._place = reading.thinking.start if reading.thinking else ANSWER
+        self._place: Position = reading.thinking.start if reading.thinking else ANSWER
+        self._answering = False
+        self._of_calls = Phase.CALL if reading.calls and reading.calls.in_header else Phase.ANSWER
 
     @property
     def phase(self) -> Phase:
         return self._place.phase
 
     def push(self, text: str, is_last: bool) -> Parsed:
-        before, answer = self._split(text, is_last)
-        self.answer_start += sum(len(stretch) for _, stretch in before)
-        thought = "".join(stretch for phase, stretch in before if phase is Phase.THOUGHT)
-        return Parsed(thought, *self.calls.push(answer, is_last))
+        thought, message, pieces = "", "", []
+        for phase, stretch, ends in self._split(text, is_last):
+            self._answering |= phase in (Phase.ANSWER, Phase.CALL)
+            if phase is self._of_calls:
+                words, new = self.calls.push(stretch, ends)
+                message += words
+                pieces += new
+            elif phase is Phase.ANSWER:
+                message += stretch
+            elif not self._answering:
+                self.answer_start += len(stretch)
+                thought += stretch if phase is Phase.THOUGHT else ""
+        return Parsed(thought, message, pieces)
 
     def stretches(self, text: str, is_last: bool) -> list[tuple[str, bool]]:
         """Instead of `push`: see `StopScope`."""
-        before, answer = self._split(text, is_last)
-        return [*((stretch, False) for _, stretch in before), *self.calls.stretches(answer, is_last)]
+        found = []
+        for phase, stretch, ends in self._split(text, is_last):
+            is_read = phase is self._of_calls
+            found += self.calls.stretches(stretch, ends) if is_read else [(stretch, phase is Phase.ANSWER)]
+        return found
 
-    def _split(self, text: str, is_last: bool) -> tuple[list[tuple[Phase, str]], str]:
+    def _split(self, text: str, is_last: bool) -> list[tuple[Phase, str, bool]]:
+        """Each stretch with whether it is the very last."""
         if self._place is ANSWER:
-            return [], text
+            return [(Phase.ANSWER, text, is_last)]
         self._place, stretches = self._place.after(text, is_last)
-        return (stretches[:-1], stretches[-1][1]) if self._place is ANSWER else (stretches, "")
+        return [(phase, stretch, is_last and n == len(stretches)) for n, (phase, stretch) in enumerate(stretches, 1)]

@@ -73,7 +73,9 @@ Mode = Literal["auto", "none", "required"]
 Name = Annotated[str, Field(pattern=f"^{NAME}$")]
 NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
 ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is passed over')]
-Effort = Annotated[str | None, Field(description='a string; "none" switches thinking off, any other on')]
+Effort = Annotated[
+    str | None, Field(description='a string; "none" switches thinking off, any other on; gpt-oss takes the degree')
+]
 Verbosity = Annotated[str | None, Field(description='a string; any but "medium" is passed over')]
 FormatType = Annotated[
     Literal["text", "json_object", "json_schema"], Field(description='"text", "json_object" or "json_schema"')

@@ -1,33 +1,72 @@
-"""A thinking model's answer: `<think>`, its thought, `</think>`, up to two line breaks, and then the answer proper.
+"""A thinking model's answer: a mark such as `<think>`, its thought, a mark, up to two line breaks, and the answer.
 
-One state machine, `Place`, tells the parser, the grammar and the count of tokens where the text is.
+One state machine, `Place`, tells the parser, the grammar and the count of tokens where the text is. `harmony` has the
+one for gpt-oss.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cached_property
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dspark_spark.engine.api import Grammar, GrammarError, StandIn
+from dspark_spark.http.marks import until_mark
 from dspark_spark.http.tokenizer import ChatTokenizer, spelled
 
-OPEN, CLOSE = "<think>", "</think>"
 _GAP = "\n\n"
 _TAIL_TOKENS = 16
 
 
+@dataclass(frozen=True, slots=True)
+class Marks:
+    """Around a thought. name: follows the opening mark. recur: the model also writes them within its answer."""
+
+    opening: str
+    close: str
+    name: str = ""
+    recur: bool = False
+
+    @property
+    def open(self) -> str:
+        return self.opening + self.name
+
+
+THINK = Marks("<think>", "</think>")
+GEMMA = Marks("<|channel>", "<channel|>", "thought\n", recur=True)
+
+
 class Phase(Enum):
-    """START: a thought may still begin. GAP: behind it. A stretch of text in one of these two is a mark or layout."""
+    """START: a thought may still begin. GAP: behind it. A stretch of text in one of these two is a mark or layout.
+
+    CALL: of a stretch that a header has shown to be a call.
+    """
 
     START = auto()
     THOUGHT = auto()
     GAP = auto()
     ANSWER = auto()
+    CALL = auto()
+
+
+Stretches = list[tuple[Phase, str]]
+
+
+class Position(Protocol):
+    """Where a text stands; a value."""
+
+    @property
+    def phase(self) -> Phase: ...
+
+    def after(self, text: str, is_last: bool = False) -> tuple[Position, Stretches]:
+        """The position behind further text, and the stretches that are now certain."""
+        ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,81 +74,120 @@ class Place:
     """held: text that may be the beginning of a mark. breaks: how many the gap has had."""
 
     phase: Phase
+    marks: Marks = THINK
     held: str = ""
     breaks: int = 0
 
-    def after(self, text: str, is_last: bool = False) -> tuple[Place, list[tuple[Phase, str]]]:
-        """The place behind further text, and the stretches that are now certain."""
-        phase, rest, breaks = self.phase, self.held + text, self.breaks
-        stretches: list[tuple[Phase, str]] = []
+    def after(self, text: str, is_last: bool = False) -> tuple[Place, Stretches]:
+        phase, marks, rest, breaks = self.phase, self.marks, self.held + text, self.breaks
+        stretches: Stretches = []
         if phase is Phase.START:
-            if rest.startswith(OPEN):
-                stretches.append((phase, OPEN))
-                phase, rest = Phase.THOUGHT, rest.removeprefix(OPEN)
-            elif is_last or not OPEN.startswith(rest):
-                phase = Phase.ANSWER
+            if rest.startswith(marks.open):
+                stretches.append((phase, marks.open))
+                phase, rest = Phase.THOUGHT, rest.removeprefix(marks.open)
+            elif not is_last and marks.open.startswith(rest):
+                return Place(phase, marks, rest), []
         if phase is Phase.THOUGHT:
-            end = rest.find(CLOSE)
-            if end < 0:
-                begun = 0 if is_last else max(size for size in range(len(CLOSE)) if rest.endswith(CLOSE[:size]))
-                return Place(phase, rest[len(rest) - begun :]), [*stretches, (phase, rest[: len(rest) - begun])]
-            stretches += [(phase, rest[:end]), (Phase.GAP, CLOSE)]
-            phase, rest = Phase.GAP, rest[end + len(CLOSE) :]
+            thought, close, rest = until_mark(rest, (marks.close,), is_last)
+            stretches.append((phase, thought))
+            if not close:
+                return Place(phase, marks, rest), stretches
+            phase = Phase.GAP
+            stretches.append((phase, close))
         if phase is Phase.GAP:
             count = min(len(rest) - len(rest.lstrip("\n")), len(_GAP) - breaks)
             stretches.append((phase, rest[:count]))
             rest, breaks = rest[count:], breaks + count
             if not rest and breaks < len(_GAP):
-                return Place(phase, breaks=breaks), stretches
-        if phase is Phase.START:
-            return Place(phase, rest), []
-        return ANSWER, [*stretches, (Phase.ANSWER, rest)]
+                return Place(phase, marks, breaks=breaks), stretches
+        if not marks.recur:
+            return ANSWER, [*stretches, (Phase.ANSWER, rest)]
+        # The APIs have no place for a thought within the answer, so it is dropped with its marks.
+        while True:
+            words, mark, rest = until_mark(rest, (marks.opening, marks.close), is_last)
+            stretches.append((Phase.ANSWER, words))
+            if mark == marks.opening and marks.close not in rest:
+                open_end: Stretches = [(Phase.GAP, mark + rest)] if is_last else []
+                return Place(Phase.ANSWER, marks, mark + rest), stretches + open_end
+            if not mark:
+                return Place(Phase.ANSWER, marks, rest), stretches
+            aside, close, rest = rest.partition(marks.close) if mark == marks.opening else ("", "", rest)
+            stretches.append((Phase.GAP, mark + aside + close))
 
 
 ANSWER = Place(Phase.ANSWER)
 
 
-class ThinkingTokens:
-    """What a vocabulary means for the marks. Pieces are bytes read as Latin-1, which leaves the marks as they are."""
+class MarkTokens(ABC):
+    """What a vocabulary means for marks. Pieces are bytes read as Latin-1, which leaves the marks as they are."""
 
-    def __init__(self, tokenizer: ChatTokenizer) -> None:
+    def __init__(self, tokenizer: ChatTokenizer, marks: Container[str]) -> None:
         self._tokenizer = tokenizer
-        self.shown = {i: text.encode() for i, text in tokenizer.special_texts.items() if text in (OPEN, CLOSE)}
+        self.shown = {i: text.encode() for i, text in tokenizer.special_texts.items() if text in marks}
         """The marks that are special tokens, and would have no text."""
-        pieces = [self.piece(token) for token in range(tokenizer.vocab_size)]
-        self._is_text = np.array([bool(piece) for piece in pieces])
-        self._is_text[[token for token in tokenizer.eos_ids if token < len(pieces)]] = False
-        self.breaks = {token: piece for token, piece in enumerate(pieces) if piece.startswith("\n")}
-        self._closing = {token: piece for token, piece in enumerate(pieces) if ">" in piece}
-        # Where the model has a token for the mark, it need not be able to spell it.
-        parts = {} if OPEN in pieces else {i: piece for i, piece in enumerate(pieces) if piece and piece in OPEN}
-        self.opening = {
-            OPEN[:size]: [token for token, piece in self._closing.items() if piece.startswith(OPEN[size:])]
-            + [token for token, piece in parts.items() if OPEN.startswith(piece, size)]
-            for size in range(len(OPEN))
-        }
-        """The tokens that go on with the opening mark, by what is there of it."""
-        self._masks: dict[str, NDArray[np.bool_]] = {}
+        self._pieces = [self.piece(token) for token in range(tokenizer.vocab_size)]
+        self._is_text = np.array([bool(piece) for piece in self._pieces])
+        self._is_text[[token for token in (*tokenizer.eos_ids, *self.shown) if token < tokenizer.vocab_size]] = False
+        self.closing = {token: piece for token, piece in enumerate(self._pieces) if ">" in piece}
+        """The tokens that can end a mark."""
 
     def piece(self, token: int) -> str:
         return (self.shown.get(token) or self._tokenizer.decode_bytes((token,))).decode("latin-1")
 
-    def first_place(self, prompt: Sequence[int], begun: str | None) -> Place:
-        """A template may open the thought, or write an empty one. begun: the message that is continued, if any."""
+    def any_text(self, size: int) -> NDArray[np.bool_]:
+        """A new mask without special tokens and ends."""
+        mask = np.zeros(size, np.bool_)
+        mask[: self._is_text.size] = self._is_text[:size]
+        return mask
+
+    @abstractmethod
+    def first_place(self, prompt: Sequence[int], begun: str | None, shaped: bool) -> Position:
+        """begun: the message that is continued, if any. shaped: a grammar will shape the text."""
+
+
+class ThinkingTokens(MarkTokens):
+    """Of a model that has two marks around its thought."""
+
+    def __init__(self, tokenizer: ChatTokenizer, marks: Marks = THINK) -> None:
+        super().__init__(tokenizer, (marks.opening, marks.close))
+        self._marks, pieces, whole = marks, self._pieces, marks.open
+        self.breaks = {token: piece for token, piece in enumerate(pieces) if piece.startswith("\n")}
+        ending = {token: piece for token, piece in enumerate(pieces) if whole[-1] in piece}
+        parts = {token: piece for token, piece in enumerate(pieces) if piece and piece in whole}
+        # Where the model has a token for the mark, it need not be able to spell it.
+        unspelled = len(marks.opening) if marks.opening in pieces else 0
+        self.opening = {
+            whole[:size]: [token for token, piece in ending.items() if piece.startswith(whole[size:])]
+            + [i for i, piece in parts.items() if whole.startswith(piece, size) and size + len(piece) >= unspelled]
+            for size in range(len(whole))
+        }
+        """The tokens that go on with the opening mark, by what is there of it."""
+        self._masks: dict[str, NDArray[np.bool_]] = {}
+
+    def first_place(self, prompt: Sequence[int], begun: str | None, shaped: bool = False) -> Place:
+        """A template may open the thought, or write an empty one. A grammar lets no marks into the answer."""
+        marks = replace(self._marks, recur=False) if shaped else self._marks
         tail = spelled(self._tokenizer, prompt[-_TAIL_TOKENS:]).decode("latin-1").rstrip()
-        if tail.endswith(OPEN) or (begun and begun.rfind(OPEN) > begun.rfind(CLOSE)):
-            return Place(Phase.THOUGHT)
-        return ANSWER if tail.endswith(CLOSE) or begun else Place(Phase.START)
+        if tail.endswith(marks.open.rstrip()) or (begun and begun.rfind(marks.open) > begun.rfind(marks.close)):
+            return Place(Phase.THOUGHT, marks)
+        if tail.endswith(marks.close) or begun:
+            return Place(Phase.ANSWER, marks) if marks.recur else ANSWER
+        return Place(Phase.START, marks)
 
     def in_thought(self, held: str, size: int) -> NDArray[np.bool_]:
         """Any text, but no end before the answer, and no token that reaches from the thought into the answer."""
         if held not in self._masks:
-            mask = np.zeros(size, np.bool_)
-            mask[: self._is_text.size] = self._is_text[:size]
-            behind = {token: (held + piece).partition(CLOSE)[2] for token, piece in self._closing.items()}
+            mask = self.any_text(size)
+            mask[list(self.shown)] = True
+            behind = {token: (held + piece).partition(self._marks.close)[2] for token, piece in self.closing.items()}
             mask[[token for token, text in behind.items() if not _GAP.startswith(text)]] = False
             self._masks[held] = mask
         return self._masks[held]
+
+    def before(self, start: Position, grammar: Grammar) -> Grammar:
+        """The grammar of a text that may think before it follows this one."""
+        assert isinstance(start, Place)
+        return BeforeAnswer(self, start, grammar, grammar if start.phase is Phase.START else None)
 
 
 @dataclass(frozen=True, eq=False)
@@ -167,11 +245,8 @@ class BeforeAnswer:
 class Thinking:
     """Of one request: where its text begins."""
 
-    tokens: ThinkingTokens
-    start: Place
-
-    def before(self, grammar: Grammar) -> Grammar:
-        return BeforeAnswer(self.tokens, self.start, grammar, grammar if self.start.phase is Phase.START else None)
+    tokens: MarkTokens
+    start: Position
 
 
 class ThoughtCount:

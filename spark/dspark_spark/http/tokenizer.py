@@ -8,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
+APPENDED = "appended"
+"""The key of a message for what follows its content: texts, and ids of control tokens that the template leaves out."""
+
 
 class ChatTokenizer(Protocol):
     """Text to ids and back. `encode` and `encode_chat` run in worker threads, must be thread-safe and should let
@@ -55,8 +58,10 @@ class ChatTokenizer(Protocol):
     def encode_chat(
         self, messages: Sequence[Mapping[str, Any]], *, add_generation_prompt: bool, add_special: bool, **more: Any
     ) -> list[int]:
-        """Token ids of a conversation; each message has `role` and `content`. The text of a message is text, also
-        where it spells a control token. more: variables of the template, and `continue_final_message`.
+        """Token ids of a conversation; each message has `role` and `content`, and may have `APPENDED`. Its text is
+        text, also where it spells a control token.
+
+        more: variables of the template, and `continue_final_message`.
 
         Raises ValueError when the template refuses the messages (for example roles that do not alternate).
         """

@@ -66,7 +66,8 @@ class ScriptedEngine:
 
     model_name = "toy"
 
-    def __init__(self) -> None:
+    def __init__(self, tokenizer=None, compiler=None) -> None:
+        self._tokenizer, self._compiler = tokenizer or ByteChatTokenizer(), compiler
         self.reset()
 
     def reset(self) -> None:
@@ -81,7 +82,7 @@ class ScriptedEngine:
         self.alive = True
 
     async def compile_grammar(self, spec):
-        return byte_compiler().compile(spec)
+        return (self._compiler or byte_compiler()).compile(spec)
 
     def is_ready(self) -> bool:
         return self.ready
@@ -96,8 +97,8 @@ class ScriptedEngine:
         self.requests.append(request)
         self.running += 1
         finished = False
-        stream = TextStream(ByteChatTokenizer(), request.params, (EOS,))
-        prompt = ByteChatTokenizer().decode_bytes(request.prompt_ids).decode()
+        stream = TextStream(self._tokenizer, request.params, self._tokenizer.eos_ids)
+        prompt = self._tokenizer.decode_bytes(request.prompt_ids).decode()
         try:
             for step in self.scripts.get(prompt, self.script):
                 delta = await self._play(step, stream, request.params.logprobs is not None)
@@ -171,9 +172,10 @@ def wait_until(condition: Callable[[], bool], seconds: float = 15.0) -> bool:
 
 
 @contextmanager
-def running_endpoint(settings: EndpointSettings, limits=None) -> Iterator[Endpoint]:
+def running_endpoint(settings: EndpointSettings, limits=None, tokenizer=None, compiler=None) -> Iterator[Endpoint]:
     """Serve on 127.0.0.1 from a thread; the server is stopped on leaving."""
-    engine, metrics, tokenizer = ScriptedEngine(), Metrics(num_speculative_tokens=3), ByteChatTokenizer()
+    tokenizer = tokenizer or ByteChatTokenizer()
+    engine, metrics = ScriptedEngine(tokenizer, compiler), Metrics(num_speculative_tokens=3)
     app = build_app(engine, tokenizer, metrics, settings)
     ports: queue.Queue[int] = queue.Queue()
     server = make_server(app, "127.0.0.1", 0, on_listening=ports.put, drain_s=2, limits=limits)

@@ -120,8 +120,8 @@ def model(add):
 def test_marks_that_are_tokens_and_tokens_that_cross_a_mark(add):
     tokenizer = model(add)
     tokens, ids = ThinkingTokens(tokenizer), tokenizer.encode
-    thinking = Thinking(tokens, tokens.first_place(ids("hello"), None))
-    state = thinking.before(GrammarCompiler(tokenizer, tokenizer.vocab_size + 3).compile(GrammarSpec("regex", "[ab]")))
+    answer = GrammarCompiler(tokenizer, tokenizer.vocab_size + 3).compile(GrammarSpec("regex", "[ab]"))
+    state = tokens.before(tokens.first_place(ids("hello"), None), answer)
     assert set(state.allowed().nonzero()[0]) == {*ids("a"), *ids("b"), *ids("<think>")}
     for token in ids("<think>x</think"):
         state = state.after(token)

@@ -11,7 +11,7 @@ from pydantic import BeforeValidator, Field
 from dspark_spark.http import schema
 from dspark_spark.http.conversation import Conversation
 from dspark_spark.http.errors import bad_request
-from dspark_spark.http.messages import THOUGHT, PlainMessage, joined, plain_call, plain_message, present
+from dspark_spark.http.messages import THOUGHT, PlainMessage, joined, plain_call, plain_message, present, refused_part
 from dspark_spark.http.schema import StrictModel, optional
 from dspark_spark.http.tools.offer import Offered, Toolbox
 
@@ -19,15 +19,13 @@ MAX_TOOLS = 1024
 """The Messages API has no limit of 128, and its agents bring the tools of whole servers."""
 
 _MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
+_BLOCK_TYPES = ("text", "tool_use", "tool_result", "thinking", "redacted_thinking")
 
 
 class Block(StrictModel):
     """A text, a call (id, name, input), its result (tool_use_id, content) or a thought."""
 
-    type: Annotated[
-        Literal["text", "tool_use", "tool_result", "thinking", "redacted_thinking"],
-        Field(description='"text", "tool_use", "tool_result" or "thinking"; other blocks are not supported'),
-    ]
+    type: Annotated[str, Field(description='"text", "tool_use", "tool_result" or "thinking"')]
     text: schema.Text = None
     id: schema.Text = None
     name: schema.Text = None
@@ -90,9 +88,10 @@ class OutputFormat(StrictModel):
 
 
 class OutputConfig(StrictModel):
-    """About the answer's text."""
+    """About the answer's text, and how much the model thinks before it."""
 
     format: OutputFormat | None = optional('an object such as {"type": "json_schema", "schema": {...}}')
+    effort: schema.Text = None
 
 
 class CountRequest(StrictModel):
@@ -104,7 +103,7 @@ class CountRequest(StrictModel):
     tools: Annotated[list[MessageTool], Field(max_length=MAX_TOOLS)] | None = optional(f"at most {MAX_TOOLS} tools")
     tool_choice: MessageToolChoice | None = optional('an object, for example {"type": "auto"}')
     thinking: ThinkingSwitch | None = optional('an object, for example {"type": "disabled"}')
-    output_config: OutputConfig | None = optional("an object with a format")
+    output_config: OutputConfig | None = optional("an object with a format or an effort")
     output_format: OutputFormat | None = optional("the older name of output_config.format")
     chat_template_kwargs: schema.Variables = None
     cache_control: object = None
@@ -134,7 +133,8 @@ class CountRequest(StrictModel):
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
         thinks = None if self.thinking is None else self.thinking.type != "disabled"
         continues = messages[-1]["role"] == "assistant" and "tool_calls" not in messages[-1]
-        answer = self.own_format()[1]
+        answer, effort = self.own_format()[1], self.output_config.effort if self.output_config else None
+        wishes = {"thinking": thinks and not sets_thoughts_apart, "output_config.effort": effort}
         return Conversation(
             messages,
             box.offer(_MODES[choice.type], [choice.name] if choice.type == "tool" else None, parallel),
@@ -143,7 +143,8 @@ class CountRequest(StrictModel):
             continues=continues,
             thinks=thinks,
             answer_schema=answer.json_schema if answer else None,
-            passed_over=[*box.passed_over, *(["thinking"] if thinks and not sets_thoughts_apart else [])],
+            passed_over=[*box.passed_over, *(path for path, wish in wishes.items() if wish)],
+            effort=("output_config.effort", effort),
         )
 
 
@@ -168,6 +169,8 @@ def _plain(role: str, blocks: Sequence[Block], path: str) -> list[PlainMessage]:
     results, texts, thoughts, calls = [], [], [], []
     for index, block in enumerate(blocks):
         at = f"{path}[{index}]"
+        if block.type not in _BLOCK_TYPES:
+            raise refused_part(block.type, at)
         if block.type == "text":
             texts.append(present(block.text, f"{at}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):

@@ -91,7 +91,7 @@ class ResponseToolChoice(schema.ToolMode):
 
 
 class ReasoningOptions(StrictModel):
-    """Whether a thinking model thinks. No summary is made."""
+    """Whether a thinking model thinks, and how much. No summary is made."""
 
     effort: schema.Effort = None
 
@@ -176,6 +176,7 @@ class ResponseRequest(schema.GenerationFields):
             thinks=None if effort is None else effort != "none",
             drops_oldest=self.truncation == "auto",
             passed_over=box.passed_over + unheard(("reasoning.effort", effort), ("text.verbosity", verbosity)),
+            effort=("reasoning.effort", effort),
         )
 
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any
 
 from dspark_spark.http.messages import THOUGHT, PlainMessage, joined, lines
-from dspark_spark.http.tokenizer import ChatTokenizer, spelled
-from dspark_spark.http.tools.formats import FORMATS, HERMES, CallFormat
+from dspark_spark.http.tokenizer import APPENDED, ChatTokenizer, spelled
+from dspark_spark.http.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, CallFormat
 from dspark_spark.http.tools.offer import Offered
 
 _INSTRUCTIONS = """You can call these functions:
@@ -27,6 +27,8 @@ To call a function, answer in this form:
 {{"name": "the function's name", "arguments": {{"a parameter": "its value"}}}}
 </tool_call>
 """
+_GRANITE_INSTRUCTIONS = "To use the tools that are listed below, answer with "
+"""Followed by the marker. Granite 3's template explains calls only where the request has no system message."""
 _IN_WORDS = "If no function is needed, answer in words."
 _IN_JSON = "If no function is needed, answer with JSON that fits this schema: {schema}"
 _BEHIND_RESULTS = "Explain the result, unless you need more."
@@ -37,7 +39,8 @@ _BEHIND_RESULTS = "Explain the result, unless you need more."
 class ToolDialect:
     """lists_tools, writes_calls, takes_system: what the template does. special: the format's special tokens.
 
-    alternates: the template refuses two messages of the user in a row.
+    alternates: the template refuses two messages of the user in a row. takes_effort: it reads `reasoning_effort`.
+    nests_results: it knows no role `tool`, and wants results within the message of their calls, as Gemma 4's first did.
     """
 
     form: CallFormat = HERMES
@@ -45,6 +48,8 @@ class ToolDialect:
     writes_calls: bool = False
     takes_system: bool = True
     alternates: bool = False
+    takes_effort: bool = False
+    nests_results: bool = False
     special: Mapping[str, int] = field(default_factory=dict)
 
     @property
@@ -56,11 +61,18 @@ class ToolDialect:
         self, messages: list[PlainMessage], functions: Sequence[Offered], answer: Mapping[str, Any] | None = None
     ) -> tuple[list[PlainMessage], dict[str, Any]]:
         """The messages and the variables that the template gets. answer: the schema of an answer without calls."""
-        if not self.writes_calls:
+        form = self.form
+        if form.thought_key is not None:
+            messages = [_words_in_thought(message, form.thought_key) for message in messages]
+        if form is GRANITE:
+            messages = [_with_call_list(message, self.special[form.markers[0]]) for message in messages]
+        elif not self.writes_calls:
             messages = _calls_as_text(messages, "" if self.lists_tools else _BEHIND_RESULTS)
-        elif self.form.short_ids:
+        elif self.nests_results:
+            messages = _nested_results(messages)
+        elif form.short_ids:
             messages = [_with_short_ids(message) for message in messages]
-        elif self.form.between is None:
+        elif form.between is None:
             messages = _single_calls(messages)
         if self.alternates:
             messages = joined(messages, ("user",))
@@ -68,15 +80,18 @@ class ToolDialect:
             return messages, {}
         text, variables = "" if answer is None else _IN_JSON.format(schema=_json(answer)), {}
         if self.lists_tools:
-            variables["tools"] = [{"type": "function", "function": _listed(one)} for one in functions]
+            tools = [{"type": "function", "function": _listed(one)} for one in functions]
+            variables["tools"] = _defaults_as_text(tools) if form is HARMONY else tools
         else:
             text = _INSTRUCTIONS.format(tools="\n".join(_json(_listed(one)) for one in functions)) + (text or _IN_WORDS)
-        first, *rest = messages
-        if not text:
-            return messages, variables
-        if first["role"] == "system" or not self.takes_system:
-            return [{**first, "content": f"{first['content']}\n\n{text}"}, *rest], variables
-        return [{"role": "system", "content": text}, *messages], variables
+        if text and (messages[0]["role"] == "system" or not self.takes_system):
+            messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{text}"}, *messages[1:]]
+        elif text:
+            messages = [{"role": "system", "content": text}, *messages]
+        if form is GRANITE and messages[0]["role"] == "system":
+            words = (f"\n\n{_GRANITE_INSTRUCTIONS}", self.special[form.markers[0]], " and a JSON list of your calls.")
+            messages = [{**messages[0], APPENDED: words}, *messages[1:]]
+        return messages, variables
 
 
 def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
@@ -95,16 +110,22 @@ def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
     listing = rendered(user, tools=tools)
     history = rendered(user, {"role": "assistant", "content": "", "tool_calls": [call]}, result, tools=tools)
-    alternates = not rendered(user, user)
-    for form in FORMATS:
-        if name in listing and name in form.first_head.findall(history):
-            texts = {*form.literals, form.lead}
-            special = {text: token for token, text in tokenizer.special_texts.items() if text in texts}
-            return ToolDialect(form, lists_tools=True, writes_calls=True, alternates=alternates, special=special)
+    takes_effort = name in rendered(user, reasoning_effort=name)
+    plain = ToolDialect(alternates=not rendered(user, user), takes_effort=takes_effort)
+    ids = {text: token for token, text in tokenizer.special_texts.items()}
+    for form in (*FORMATS, GRANITE):
+        writes_calls = form.markers[0] in history and name in form.first_head.findall(history)
+        is_known = writes_calls or (form is GRANITE and form.markers[0] in listing)
+        if name in listing and is_known and ids.keys() >= set(form.tokens):
+            special = {text: ids[text] for text in ids.keys() & {*form.literals, form.lead or ""}}
+            nests = form.notation == "gemma" and f"response:{name}" not in history
+            return replace(
+                plain, form=form, lists_tools=True, writes_calls=writes_calls, nests_results=nests, special=special
+            )
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     lists_tools = name in listing and '<tool_call>\n{"name"' in listing
     takes_system = name in rendered({"role": "system", "content": name}, user)
-    return ToolDialect(lists_tools=lists_tools, takes_system=takes_system, alternates=alternates)
+    return replace(plain, lists_tools=lists_tools, takes_system=takes_system)
 
 
 def _listed(function: Offered) -> dict[str, Any]:
@@ -133,6 +154,47 @@ def _calls_as_text(messages: list[PlainMessage], behind_results: str) -> list[Pl
         written[-1] |= {THOUGHT: message[THOUGHT]} if THOUGHT in message else {}
         previous = message["role"]
     return written
+
+
+def _with_call_list(message: PlainMessage, marker: int) -> PlainMessage:
+    if "tool_calls" not in message:
+        return message
+    calls = json.dumps([call["function"] for call in message["tool_calls"]], ensure_ascii=False)
+    return {"role": message["role"], "content": message["content"], APPENDED: (marker, calls)}
+
+
+def _words_in_thought(message: PlainMessage, key: str) -> PlainMessage:
+    """Beside calls, gpt-oss's template refuses words with a thought, and Gemma 4's ends the turn too early."""
+    if "tool_calls" not in message:
+        return message
+    thought = lines([message.get(THOUGHT), message["content"]])
+    return {"role": "assistant", "content": "", "tool_calls": message["tool_calls"]} | (
+        {key: thought} if thought else {}
+    )
+
+
+def _defaults_as_text(value: Any) -> Any:
+    """gpt-oss's template adds the default of a choice to a string, and fails unless it is one."""
+    if isinstance(value, list):
+        return [_defaults_as_text(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    is_choice = isinstance(value.get("enum") or value.get("oneOf"), list)
+    if is_choice and not isinstance(value.get("default", ""), str):
+        value = value | {"default": json.dumps(value["default"])}
+    return {key: _defaults_as_text(item) for key, item in value.items()}
+
+
+def _nested_results(messages: list[PlainMessage]) -> list[PlainMessage]:
+    nested: list[PlainMessage] = []
+    names: dict[str, str] = {}
+    for message in messages:
+        if message["role"] == "tool" and (name := names.get(message["tool_call_id"])):
+            nested[-1]["tool_responses"].append({"name": name, "response": message["content"]})
+        else:
+            names = {call["id"]: call["function"]["name"] for call in message.get("tool_calls", ())}
+            nested.append(message | ({"tool_responses": []} if names else {}))
+    return nested
 
 
 def _single_calls(messages: list[PlainMessage]) -> list[PlainMessage]:

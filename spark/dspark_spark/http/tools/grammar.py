@@ -9,7 +9,16 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark_spark.engine.api import AsyncEngine, Grammar, GrammarSpec, Schema, StandIn, schema_text
+from dspark_spark.engine.api import (
+    GEMMA_QUOTE,
+    AsyncEngine,
+    Grammar,
+    GrammarSpec,
+    Schema,
+    StandIn,
+    schema_text,
+    xml_values,
+)
 from dspark_spark.http.errors import bad_request
 from dspark_spark.http.structured import ANY_OBJECT, Constraint
 from dspark_spark.http.tokenizer import ChatTokenizer
@@ -29,7 +38,7 @@ async def call_grammar(
     if answer is not None and not offer.required and (answer.schema is None or form.first_only):
         message = f'{answer.param}: such an answer cannot be told from a call; remove it, or send tool_choice "none"'
         raise bad_request(message, answer.param)
-    schemas = await asyncio.to_thread(lambda: tuple(map(_arguments, offer.allowed)))
+    schemas = await argument_schemas(dialect, offer)
     answer_rule = None
     if answer is not None and not offer.required:
         answer_rule, schemas = f"schema_{len(schemas)}", schemas + answer.spec.schemas
@@ -43,6 +52,20 @@ async def call_grammar(
     return FreeText(tokenizer, tuple(marker.encode() for marker in form.markers), grammar, grammar), grammar.unenforced
 
 
+async def argument_schemas(dialect: ToolDialect, offer: ToolOffer) -> tuple[Schema, ...]:
+    """Of the functions that may be called. Raises ApiError 400."""
+    return await asyncio.to_thread(lambda: tuple(_arguments(dialect, tool) for tool in offer.allowed))
+
+
+async def parameter_kinds(dialect: ToolDialect, offer: ToolOffer) -> dict[str, xml_values.ParameterKinds]:
+    """What the parser must know of each function, once its grammar has been compiled."""
+    if dialect.form.notation != "xml":
+        return {}
+    return await asyncio.to_thread(
+        lambda: {tool.name: xml_values.parameter_kinds(_arguments(dialect, tool)) for tool in offer.allowed}
+    )
+
+
 def _opening(tokenizer: ChatTokenizer, answer: Grammar, either: Grammar) -> int | None:
     """The token that a JSON answer begins with. None for a number and the like, whose first token is its value."""
     by_text = {tokenizer.decode_bytes((i,)): i for i in np.flatnonzero(answer.allowed() & either.allowed()).tolist()}
@@ -50,7 +73,7 @@ def _opening(tokenizer: ChatTokenizer, answer: Grammar, either: Grammar) -> int 
     return next(iter([by_text[text] for text in _OPENINGS if text in by_text] + only), None)
 
 
-def _arguments(tool: Offered) -> Schema:
+def _arguments(dialect: ToolDialect, tool: Offered) -> Schema:
     """A function whose list of parameters is empty takes none."""
     path = f"{tool.path}.{tool.schema_field}"
     schema = ANY_OBJECT | (tool.parameters or {"properties": {}}) | {"nullable": False}
@@ -58,7 +81,8 @@ def _arguments(tool: Offered) -> Schema:
         raise bad_request(f'{path}: give a schema of the type "object"', path)
     if schema.get("properties") == {} and not _SAYS_WHICH & schema.keys():
         schema.setdefault("additionalProperties", False)
-    return Schema(path, schema_text(schema), tool.strict, arguments=True)
+    notation, quote = dialect.form.notation, dialect.special.get(GEMMA_QUOTE)
+    return Schema(path, schema_text(schema), tool.strict, arguments=True, notation=notation, quote=quote)
 
 
 def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None) -> list[str]:
@@ -72,10 +96,15 @@ def _start_rules(dialect: ToolDialect, required: bool, answer_rule: str | None) 
     words = ["ANY: /(?s:.*)/", f"MARKER: {' | '.join(map(json.dumps, form.markers))}"]
     if form.first_only:
         return [f"start: {calls} | TEXT", "TEXT: ANY & ~(MARKER ANY)", *words]
-    if form.markers[0] in dialect.special:
-        # The parser could not tell the token from its letters.
-        return [f"start: TEXT? ({calls})?", "TEXT: /(?s:.+)/ & ~(ANY MARKER ANY)", *words]
-    return ["start: ANY | to_marker calls", "to_marker[lazy]: ANY MARKER", *words]
+    tokens = [marker for marker in form.markers if marker in dialect.special]
+    if not tokens:
+        return ["start: ANY | to_marker calls", "to_marker[lazy]: ANY MARKER", *words]
+    # The parser could not tell such a token from its letters.
+    words.append(f"TEXT: /(?s:.+)/ & ~(ANY ({' | '.join(map(json.dumps, tokens))}) ANY)")
+    start = f"start: TEXT? (({' | '.join(_lark(dialect, (marker,)) for marker in tokens)}) calls)?"
+    if spelled := " | ".join(json.dumps(marker) for marker in form.markers if marker not in tokens):
+        return [f"{start} | to_marker calls", f"to_marker[lazy]: TEXT? ({spelled})", *words]
+    return [start, *words]
 
 
 def _call_rules(dialect: ToolDialect, offer: ToolOffer) -> list[str]:

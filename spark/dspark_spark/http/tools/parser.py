@@ -8,8 +8,12 @@ from __future__ import annotations
 
 import re
 import uuid
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from dspark_spark.engine.api import xml_values
+from dspark_spark.http.marks import until_mark
+from dspark_spark.http.tools.arguments import ArgumentReader, GemmaReader, JsonReader, XmlReader
 from dspark_spark.http.tools.formats import CallFormat
 
 
@@ -33,38 +37,15 @@ class CallPiece:
     is_first: bool
 
 
-class _ObjectEnd:
-    """Finds where a JSON object ends."""
-
-    def __init__(self) -> None:
-        self._depth = 0
-        self._quoted = self._escaped = False
-
-    def find(self, text: str) -> int | None:
-        """How many characters of this further text belong to the object, if it ends there."""
-        for count, char in enumerate(text, 1):
-            if self._escaped:
-                self._escaped = False
-            elif char == '"':
-                self._quoted = not self._quoted
-            elif self._quoted:
-                self._escaped = char == "\\"
-            elif char in "{}":
-                self._depth += 1 if char == "{" else -1
-                if not self._depth:
-                    return count
-        return None
-
-
 class CallParser:
-    """One choice's text. Without a format all of it is the message."""
+    """One choice's text. Without a format all of it is the message. kinds: see `Reading`."""
 
-    def __init__(self, form: CallFormat | None) -> None:
+    def __init__(self, form: CallFormat | None, kinds: Mapping[str, xml_values.ParameterKinds] | None = None) -> None:
         self.calls: list[Call] = []
-        self._form = form
+        self._form, self._kinds = form, kinds or {}
         self._held = ""
         self.in_calls = False
-        self._end = _ObjectEnd()
+        self._reader: ArgumentReader = JsonReader()
         self._taken: list[tuple[str, bool]] = []
 
     def push(self, text: str, is_last: bool) -> tuple[str, list[CallPiece]]:
@@ -102,9 +83,8 @@ class CallParser:
                 return ""
             self._form = None
             return self._take(len(held))
-        begun = max(size for marker in form.markers for size in range(len(marker)) if held.endswith(marker[:size]))
         # White space waits too: before a call it is layout.
-        return self._take(len(held[: len(held) - begun].rstrip()))
+        return self._take(len(until_mark(held, form.markers)[0].rstrip()))
 
     def _pieces(self, form: CallFormat) -> list[CallPiece]:
         pieces = []
@@ -116,12 +96,26 @@ class CallParser:
                     break
                 self._take(head.end(), is_frame=True)
                 self.calls.append(Call(len(self.calls), head[1]))
-            call, end = self.calls[-1], self._end.find(self._held)
-            arguments = self._take(end or len(self._held))
+                self._reader = self._reader_of(form, head[1])
+            call, arguments = self.calls[-1], self._arguments()
             call.arguments += arguments
-            call.complete = end is not None
-            pieces.append(CallPiece(call, arguments, is_first))
+            call.complete = self._reader.complete
+            pieces += [CallPiece(call, arguments, is_first)] if arguments or is_first else []
+            if not call.complete:
+                break
         return pieces
+
+    def _reader_of(self, form: CallFormat, name: str) -> ArgumentReader:
+        if form.notation == "xml":
+            return XmlReader(self._kinds[name])
+        return GemmaReader() if form.notation == "gemma" else JsonReader()
+
+    def _arguments(self) -> str:
+        parts = []
+        while self._held and not self._reader.complete and (step := self._reader.read(self._held)):
+            self._take(step.size, step.is_frame)
+            parts.append(step.json)
+        return "".join(parts)
 
     def _take(self, count: int, is_frame: bool = False) -> str:
         taken, self._held = self._held[:count], self._held[count:]

@@ -1,0 +1,109 @@
+"""Arguments as XML and in Gemma's notation: each text of a grammar is read as JSON that fits the schema."""
+
+import json
+import random
+
+import jsonschema
+import numpy as np
+import pytest
+
+from dspark.sampling.grammar import GrammarError, GrammarSpec
+from dspark.sampling.guidance import GrammarCompiler
+from dspark.sampling.schemas.source import Schema, schema_text
+from dspark.sampling.schemas.xml_values import parameter_kinds
+from dspark_spark.http.tools.arguments import GemmaReader, XmlReader
+
+END, QUOTE = 256, 257
+WORDS = [b"\n</parameter>\n", b"\n</parameter", b"null", b"True", b"12", b'<|"|', b">\n"]
+PIECES = [*(bytes([byte]) for byte in range(256)), b"", b"", *WORDS]
+
+
+class Vocabulary:
+    eos_ids = (END,)
+
+    def encode(self, text):
+        return list(text.encode())
+
+    def decode_bytes(self, ids):
+        return b"".join(PIECES[token] for token in ids)
+
+
+COMPILER = GrammarCompiler(Vocabulary(), len(PIECES))
+LIKED = {*b'"]}:/', QUOTE, *range(QUOTE + 1, len(PIECES))}
+TEXT, WHOLE = {"type": "string"}, {"type": "integer"}
+VALUES = [
+    True,
+    TEXT,
+    TEXT | {"minLength": 2, "maxLength": 3},
+    TEXT | {"pattern": "^a[0-9]{2}$|12"},
+    {"anyOf": [TEXT, WHOLE | {"minimum": 20}, {"type": "null"}, {"const": False}]},
+    {"anyOf": [TEXT, {"type": "array", "items": WHOLE, "minItems": 1}]},
+    {"enum": ["a", "1", 2, "", None, True, [1], {"k": "v"}]},
+    WHOLE | {"multipleOf": 7},
+    {"type": "array", "items": {"enum": ["a", "b", 1]}, "uniqueItems": True, "minItems": 2},
+    {"properties": {"a:b": TEXT, "é": {"$ref": "#/properties/x"}}, "required": ["a:b"]},
+    {"type": "object", "additionalProperties": {"type": "boolean"}},
+]
+SCHEMAS = [
+    *({"properties": {"x": value, "xy": {"type": "number"}}, "required": ["x"]} for value in VALUES),
+    {"properties": {"a": TEXT}, "additionalProperties": WHOLE},
+    {
+        "anyOf": [
+            {"properties": {"a": one, name: TEXT}, "required": ["a", name]} for name, one in (("b", TEXT), ("c", WHOLE))
+        ]
+    },
+]
+every_notation = pytest.mark.parametrize("notation", ["xml", "gemma"])
+
+
+def compiled(document, notation, strict=True):
+    schema = Schema("s", schema_text({"type": "object"} | document), strict, True, None, notation, QUOTE)
+    return schema, COMPILER.compile(GrammarSpec("lark", "start: schema_0", schemas=(schema,)))
+
+
+def written(grammar, draw):
+    text = ""
+    for _ in range(3000):
+        allowed = np.flatnonzero(grammar.allowed()).tolist()
+        liked = [one for one in allowed if one in LIKED] if draw.random() < 0.6 else []
+        token = draw.choice(liked or [one for one in allowed if not 127 < one < END] or allowed)
+        if token == END:
+            return text.encode("latin-1").decode()
+        text += '<|"|>' if token == QUOTE else PIECES[token].decode("latin-1")
+        grammar = grammar.after(token)
+    raise AssertionError(f"no end: {text[:200]}")
+
+
+def read(schema, text, width):
+    reader = XmlReader(parameter_kinds(schema)) if schema.notation == "xml" else GemmaReader()
+    held, result = "", ""
+    for start in range(0, len(text), width):
+        held += text[start : start + width]
+        while held and (step := reader.read(held)):
+            held, result = held[step.size :], result + step.json
+    assert (reader.complete, held) == (True, ""), text
+    return result
+
+
+@every_notation
+@pytest.mark.parametrize("document", SCHEMAS, ids=range(len(SCHEMAS)))
+def test_every_text_is_read_as_json_that_fits_however_it_is_cut(document, notation):
+    (schema, grammar), draw = compiled(document, notation), random.Random(0)
+    assert grammar.unenforced == ()
+    for _ in range(10):
+        text = written(grammar, draw)
+        [arguments] = {read(schema, text, width) for width in (1, 5, 9999)}
+        assert list(jsonschema.Draft202012Validator(document).iter_errors(json.loads(arguments))) == [], text
+
+
+@every_notation
+def test_what_holds_only_for_json_is_named(notation):
+    document = {"properties": {"x": TEXT | {"format": "date"}}, "patternProperties": {"^y": WHOLE}}
+    assert set(compiled(document, notation, False)[1].unenforced) == {"s.properties.x.format", "s.patternProperties"}
+    with pytest.raises(GrammarError, match="strict: false"):
+        compiled(document, notation)
+
+
+def test_a_long_string_of_xml_is_passed_on_as_it_comes():
+    reader = XmlReader(parameter_kinds(compiled({"properties": {"x": {"type": ["string", "null"]}}}, "xml")[0]))
+    assert [reader.read(text).json for text in ("<parameter=x>\n", "ab", "ab\n</")] == ['{"x": ', '"', "ab"]

@@ -1,0 +1,101 @@
+"""Models whose thoughts and calls have a form of their own: how each writes them, and a template in its manner.
+
+The templates are not the published ones. They keep what the endpoint must cope with, such as what they refuse.
+"""
+
+import json
+
+from dspark.models.text.tokenizer import ChatTokenizer
+from tests.models.conversations import tokenizer_with_control_tokens
+
+QUOTE = '<|"|>'
+NEXT = "<|end|><|start|>assistant"
+ENDS = ("</s>", "<|return|>", "<|call|>", "<|tool_response>")
+SPECIAL = (
+    *("<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|tool_call|>"),
+    *("<|channel>", "<channel|>", "<|tool_call>", "<tool_call|>", QUOTE, "[TOOL_CALLS]", "[ARGS]", *ENDS),
+)
+_TURNS = "{{ tools | tojson }}{% for m in messages %}"
+TEMPLATES = {
+    "granite": (
+        "{% if tools and messages[0].role != 'system' %}Answer with <|tool_call|> and a list.{% endif %}"
+        + _TURNS
+        + "{{ m.role }}: {{ m.content }}</s>{% endfor %}"
+    ),
+    "mistral_v13": (
+        _TURNS + "{{ m.content }}{% for c in m.tool_calls %}"
+        "[TOOL_CALLS]{{ c.function.name }}[ARGS]{{ c.function.arguments | tojson }}{% endfor %}</s>{% endfor %}"
+    ),
+    "qwen3_coder": (
+        _TURNS + "{{ m.content }}{% for c in m.tool_calls %}<tool_call>\n<function={{ c.function.name }}>\n"
+        "{% for k, v in c.function.arguments | items %}<parameter={{ k }}>\n{{ v }}\n</parameter>\n{% endfor %}"
+        "</function>\n</tool_call>{% endfor %}</s>{% endfor %}"
+    ),
+    "gemma4": (
+        _TURNS + "{% if m.reasoning_content %}<|channel>thought\n{{ m.reasoning_content }}<channel|>{% endif %}"
+        "{% for c in m.tool_calls %}<|tool_call>call:{{ c.function.name }}{{ c.function.arguments | tojson }}"
+        "<tool_call|>{% if m.content %}{{ raise_exception('the turn ends too early') }}{% endif %}{% endfor %}"
+        "{% for r in m.tool_responses %}<|tool_response>response:{{ r.name }}{{ r.response }}{% endfor %}"
+        "{{ m.content }}</s>{% endfor %}{% if enable_thinking is false %}<|channel>thought\n<channel|>{% endif %}"
+    ),
+    "harmony": (
+        "Reasoning: {{ reasoning_effort | default('medium') }}"
+        "{% for t in tools or () %}{% for p in t.function.parameters.properties.values() if p.enum %}"
+        "{{ 'default: ' + p.default | default('') }}{% endfor %}{% endfor %}" + _TURNS + "{% if m.tool_calls %}"
+        "{% if m.content and m.thinking %}{{ raise_exception('not both') }}{% endif %}"
+        "{% set f = m.tool_calls[0].function %}{{ m.content or m.thinking }}<|start|>assistant"
+        " to=functions.{{ f.name }}<|channel|>commentary json<|message|>{{ f.arguments | tojson }}<|call|>"
+        "{% else %}<|start|>{{ m.role }}<|message|>{{ m.content }}<|end|>{% endif %}{% endfor %}<|start|>assistant"
+    ),
+}
+
+
+def tokenizer_of(template):
+    """All have the same vocabulary."""
+    inner = tokenizer_with_control_tokens()
+    inner.add_special_tokens(list(SPECIAL))
+    return ChatTokenizer(
+        inner,
+        template,
+        special_tokens={"bos_token": "<s>", "eos_token": "</s>"},
+        eos_ids=[*map(inner.token_to_id, ENDS)],
+    )
+
+
+def _json(value):
+    return json.dumps(value, ensure_ascii=False)
+
+
+def _gemma(value):
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{key}:{_gemma(item)}" for key, item in sorted(value.items())) + "}"
+    if isinstance(value, list):
+        return f"[{','.join(map(_gemma, value))}]"
+    return QUOTE + value + QUOTE if isinstance(value, str) else _json(value)
+
+
+def _xml(name, arguments):
+    values = {key: _json(value) if isinstance(value, list | dict) else value for key, value in arguments.items()}
+    parameters = "".join(f"<parameter={key}>\n{value}\n</parameter>\n" for key, value in values.items())
+    return f"<tool_call>\n<function={name}>\n{parameters}</function>\n</tool_call>"
+
+
+def written(family, thought="", words="", calls=()):
+    """An answer as the model writes it, with its end. calls: names with arguments."""
+    if family == "harmony":
+        messages = [f"<|channel|>analysis<|message|>{thought}"] if thought else []
+        messages += [f"<|channel|>{'commentary' if calls else 'final'}<|message|>{words}"] if words else []
+        header = "<|channel|>commentary to=functions.{} <|constrain|>json<|message|>"
+        messages += [header.format(name) + _json(arguments) for name, arguments in calls]
+        return NEXT.join(messages) + ("<|call|>" if calls else "<|return|>")
+    if family == "gemma4":
+        before = f"<|channel>thought\n{thought}<channel|>" if thought else ""
+        made = "".join(f"<|tool_call>call:{name}{_gemma(arguments)}<tool_call|>" for name, arguments in calls)
+        return before + words + made + ("<|tool_response>" if calls else "</s>")
+    listed = _json([{"name": name, "arguments": arguments} for name, arguments in calls])
+    made = {
+        "granite": f"<|tool_call|>{listed}" if calls else "",
+        "mistral_v13": "".join(f"[TOOL_CALLS]{name}[ARGS]{_json(arguments)}" for name, arguments in calls),
+        "qwen3_coder": "\n".join(_xml(*call) for call in calls),
+    }
+    return f"{words}{made[family]}</s>"
