@@ -17,12 +17,14 @@ import torch
 
 from dspark.drafter_kinds.kind import Loading
 from dspark.drafter_kinds.register import kind_of
+from dspark.lab import tiny_experts
 from dspark.lab.bench import random_v4
 from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_target
 from dspark.models.config import DecoderConfig
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.attention import lay_out
+from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.ragged_attention import RaggedAttention
 from dspark.models.on_torch.staging import Staging
@@ -61,6 +63,7 @@ def run(device: str) -> Iterator[tuple[str, bool, str]]:
         checks: dict[str, Callable[[str], str]] = {
             "rows and draws": rows,
             "attention": attention,
+            "experts": experts,
             "greedy text": partial(greedy_text, target),
             "rounds of a DSpark drafter": partial(rounds, target, write_drafter(folder / "dspark", target)),
             "rounds of a draft model": partial(rounds, target, write_sibling(folder / "sibling", target)),
@@ -125,6 +128,24 @@ def attention_apart(
         found = laid.attention(0, q, (k, v), None if sinks is None else sinks.to(device))[laid.places].cpu()
         apart.append((found - wanted).norm(dim=1) / wanted.norm(dim=1))
     return float(torch.cat(apart).max()), cache.split_keys.unused_because
+
+
+def experts(device: str) -> str:
+    """In bf16 a row may choose other experts where two scores are close, so the median row is judged."""
+    for like, config in tiny_experts.MODELS.items():
+        wanted = logits_of_random(config, "cpu", torch.float32)
+        for dtype, close, judged in (torch.float32, CLOSE, torch.max), (torch.bfloat16, CLOSE_IN_BF16, torch.median):
+            apart = judged((logits_of_random(config, device, dtype) - wanted).norm(dim=1) / wanted.norm(dim=1))
+            if not apart < close:
+                raise MismatchError(f"logits of a model like {like} in {dtype} differ from the CPU's by {apart:.1%}")
+    return f"models like {', '.join(tiny_experts.MODELS)} give the CPU's logits"
+
+
+def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> torch.Tensor:
+    """Of two prompts, and then of one row alone, which chooses fewer experts than there are."""
+    model = TargetModel(config, tiny_experts.random_weights(config), device=device, dtype=dtype)
+    cache, passes = model.new_cache(2, 16), ([Segment(1, 0, range(9)), Segment(0, 0, [50])], [Segment(1, 9, [70])])
+    return torch.cat([model.forward(cache, segments).logits.float().cpu() for segments in passes])
 
 
 def greedy_text(target: Path, device: str) -> str:

@@ -79,10 +79,15 @@ def measured_speed(target: DecoderConfig, device: str) -> Speed:
         return Speed(2 * len(square) ** 3 / best_seconds(lambda: square.mm(square)))
     rows, weight, embedding = (
         torch.ones(count, target.hidden_size, device=device, dtype=torch.bfloat16)
-        for count in (4 * STEP_BLOCKS, target.intermediate_size, target.vocab_size)
+        for count in (4 * STEP_BLOCKS, _mlp_width(target), target.vocab_size)
     )
     operations = 2 * len(rows) * weight.numel() / best_seconds(lambda: F.linear(rows, weight))
     return Speed(operations, 2 * embedding.nbytes / best_seconds(embedding.neg_))
+
+
+def _mlp_width(target: DecoderConfig) -> int:
+    """Of all that one row goes through in a layer."""
+    return target.intermediate_size + (target.experts.active * target.experts.width if target.experts else 0)
 
 
 def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
@@ -91,7 +96,7 @@ def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
 
 def _loaded(target: DecoderConfig, positions: int) -> int:
     """Bytes of a target in bf16, with the keys and values of so many positions."""
-    return 2 * _count(target_shapes(target)) + 4 * positions * target.layers * target.kv_heads * target.head_dim
+    return 2 * _count(target_shapes(target)) + 4 * positions * target.position_numbers
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +136,7 @@ class Job:
 
     def _prompt_bytes(self, t: DecoderConfig) -> int:
         """Of the pass over the longest prompt: MLP, stream and taps, and the mask."""
-        row = 10 * t.intermediate_size + 16 * t.hidden_size + 4 * self.drafter.tap_width
+        row = 10 * _mlp_width(t) + 16 * t.hidden_size + 4 * self.drafter.tap_width
         return self.length * (row + self.length * (4 + 2 * t.heads // t.kv_heads))
 
     def _step_bytes(self) -> int:
@@ -163,7 +168,7 @@ class Job:
     def on_cpu(self, speed: Speed, target_bytes: int) -> Estimate:
         """target_bytes: of the loaded target."""
         t, d = self.target, self.drafter
-        position = 4 * t.layers * t.kv_heads * t.head_dim + 2 * d.tap_width
+        position = 4 * t.position_numbers + 2 * d.tap_width
         writing = target_bytes + self.rows * CONVERSATION * position if self.tokens else 0
         # A row keeps tensors as wide as the head, and as each MLP.
         step = STEP_BLOCKS * d.block_size * (6 * d.draft_vocab_size + 10 * d.layers * d.intermediate_size)

@@ -383,7 +383,9 @@ def _starting_point(
             draft_ids = corpus.draft_vocabulary(config.draft_vocab_size, always=ends)
         unused = tuple(f"model.layers.{layer}." for layer in range(source.config.layers - config.layers))
         copied = frozenset(name for name in target_shapes(source.config) if not name.startswith(unused))
-        return initial_weights(config, dict(read_weights(source, copied)), draft_ids, options.seed), draft_ids
+        weights = initial_weights(config, dict(read_weights(source, copied)), draft_ids, options.seed)
+        weights["norm.weight"] *= source.config.logit_scale  # a drafter's head has no such factor
+        return weights, draft_ids
     its_target = source if options.initial_target is None else open_target(options.initial_target)
     weights = {name: as_tensor(t) for name, t in StoredDrafter(initial.directory).with_embedding(its_target).items()}
     if options.initial_target is not None:
@@ -412,6 +414,13 @@ def drafter_config(
     target: DecoderConfig, taps: tuple[int, ...], options: TrainOptions, draft_vocab: int
 ) -> DrafterConfig:
     """A drafter shaped like the target's own layers. Raises ModelConfigError for options that fit no drafter."""
+    uneven = len({(sizes.kv_heads, sizes.head_dim) for sizes in map(target.layer, range(target.layers))}) > 1
+    if target.experts or uneven or target.values_from_keys or target.reusing_layers:
+        what = "experts" if target.experts else "attention that differs from layer to layer"
+        raise UserError(
+            f"--target has {what}, which a new drafter cannot copy for its own layers: move the drafter of a model "
+            "with the same tokenizer by --initial and --initial-target"
+        )
     if options.layers > target.layers:
         raise UserError(f"--layers {options.layers}: the draft layers start as copies of the target's {target.layers}")
     return DrafterConfig(

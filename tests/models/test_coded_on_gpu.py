@@ -51,8 +51,8 @@ def test_every_tile_fits_every_card(tmp_path):
 @needs_triton
 def test_the_check_of_a_gpu_passes_on_the_kernels():
     seen = triton_run("check", TRITON_INTERPRET="1")
-    assert any(line.endswith("the keys are split") for line in seen)
-    assert sum(line.endswith("in CUDA graphs") for line in seen) == 2
+    assert seen[0].endswith("the keys are split")
+    assert seen[1].endswith("in CUDA graphs")
 
 
 def no_driver(*arguments):

@@ -1,6 +1,7 @@
 """Triton decides at its import whether it interprets or compiles, so each run is a process of this module."""
 
 import itertools
+import logging
 import sys
 import tempfile
 from pathlib import Path
@@ -12,7 +13,9 @@ from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof import tiny_pair
 from dspark.models.coded import Experts, on_triton
 from dspark.models.coded.experts_on_torch import Gating
+from dspark.models.families import from_hf
 from dspark.models.on_torch import split_kernels
+from dspark.models.on_torch.drafter_contexts import ContextMemory, SlotAttention
 from tests.models import coded_cases as cases
 
 CARDS = 89, 90, 121
@@ -56,19 +59,40 @@ def interpret():
         apart, masked_because = device_check.attention_apart("cuda", torch.float32, 6, 2, 40, 600, True)
     assert masked_because is None
     assert apart < 1e-5
+    interpret_blocks()
+
+
+def interpret_blocks():
+    """A drafter's blocks: over a whole context, causal, and over a ring."""
+    target = from_hf(tiny_pair.hf_config(num_attention_heads=1, num_key_value_heads=1))
+    config, found = tiny_pair.drafter_config(target, layers=3, block_size=2, windows=(0, 0, 8), causal=(1,)), []
+    with FakeCuda():
+        for device in "cpu", "cuda":
+            memory = ContextMemory(config, 3, 32, torch.zeros(1, device=device))
+            for n, rows in enumerate((*memory.keys, *memory.values)):
+                rows.copy_(cases.normal(n + 1, *rows.shape)[0])
+            attention = SlotAttention(memory, *torch.tensor([[2, 0], [20, 3]], device=device), 20)
+            given = cases.normal(3, 2, config.block_rows, 1, 16).to(device)
+            found.append(torch.stack([attention(layer, *given) for layer in range(3)]).cpu())
+    assert memory.split_keys.unused_because is None
+    assert cases.distance(*found) < 1e-6
+
+
+class Refusing(logging.Handler):
+    def emit(self, record):
+        assert "plain torch" not in record.getMessage(), record.getMessage()
 
 
 def check():
-    """What `dspark doctor --device cuda` checks of attention, with as few heads and layers as will do."""
+    """What `dspark doctor --device cuda` checks of our kernels, with as few heads and layers as will do."""
     teach_bf16()
+    logging.getLogger("dspark").addHandler(Refusing())
     with tempfile.TemporaryDirectory() as name, FakeCuda():
         print(device_check.attention("cuda"))
         heads, folder = {"num_attention_heads": 1, "num_key_value_heads": 1}, Path(name)
         one_layer = tiny_pair.write_target(folder / "model", num_hidden_layers=1, **heads)
         print(device_check.rounds(one_layer, one_layer, "cuda"))
-        target = tiny_pair.write_target(folder / "target", **heads)
-        drafter = tiny_pair.write_drafter(folder / "drafter", target, layers=1, heads=1, kv_heads=1)
-        print(device_check.rounds(target, drafter, "cuda"))
+        print(device_check.experts("cuda"))
 
 
 def compile_kernel(kernel, types, other, constants, options, cards):

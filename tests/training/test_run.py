@@ -33,6 +33,7 @@ from dspark.training.run import TrainOptions, parse_taps, train
 from dspark.training.trainer import Trainer, read_state
 from dspark.training.transfer import fitted_fc
 from dspark.training.vocabulary import renewed_ids, renewed_weights
+from tests.models.family_cases import CASES, random_model
 from tests.training.conftest import no_head
 from tests.training.tiny_run import options_for
 from tests.workers.given_phrases import trusting
@@ -386,3 +387,23 @@ def test_phrases_of_the_targets_own_prompts_are_kept_if_they_gain(finished, tmp_
     monkeypatch.setattr(phrase_fitting, "fit", lambda *_: fitted)
     train(replace(finished, output=shutil.copytree(finished.output, tmp_path / "run"), phrases=asked))
     assert (phrases.read(tmp_path / "run" / "checkpoint", 10) is not None) == kept
+
+
+def of_family(name: str, folder: Path) -> str:
+    write_target(folder)  # for its tokenizer
+    random_model(CASES[name]).save_pretrained(folder)
+    return str(folder)
+
+
+@pytest.mark.parametrize(
+    ("name", "named"), [("granite-experts", "experts"), ("gemma4-small", "attention that differs")]
+)
+def test_layers_that_a_drafter_cannot_copy_need_a_drafter_to_move(
+    finished: TrainOptions, tmp_path: Path, name: str, named: str
+) -> None:
+    options = replace(finished, output=tmp_path / "run", target=of_family(name, tmp_path / "target"), tokens=300)
+    with pytest.raises(UserError, match=f"--target has {named}.*--initial-target"):
+        train(options)
+    assert not options.output.exists()
+    train(replace(options, initial=finished.output / "checkpoint", initial_target=finished.target, blocks=64))
+    DrafterCheckpoint(options.output / "checkpoint").config.check_target(open_target(options.target).config)

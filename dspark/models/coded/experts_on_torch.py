@@ -44,7 +44,7 @@ class Stack(NamedTuple):
     scales: Tensor | None = None
     bias: Tensor | None = None
 
-    def product(self, x: Tensor, some: Tensor | slice | int) -> Tensor:
+    def product(self, x: Tensor, some: Tensor | slice) -> Tensor:
         """x [..., rows, in] with these experts' matrices."""
         matrices = self.weights[some]
         y = x @ (matrices if self.scales is None else decode_fp4(matrices, self.scales[some]).to(x.dtype)).mT

@@ -6,15 +6,19 @@ torch is imported only where it computes: it takes seconds and 200 MB of every p
 from __future__ import annotations
 
 import logging
+import math
 
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
-from dspark.models.engines.decoders import DecoderEngine, parameters
+from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
+from dspark.models.files.stored_tensor import stored_bytes
 from dspark.models.files.target_source import TargetSource
+from dspark.models.on_torch.fp4_experts import stays_coded
 from dspark.models.packed import step_library
 from dspark.models.packed.weights import best_instructions
 from dspark.models.segments import Target
+from dspark.models.shapes import target_shapes
 from dspark.models.shares import Share
 
 logger = logging.getLogger(__name__)
@@ -23,8 +27,6 @@ logger = logging.getLogger(__name__)
 class TorchEngine(DecoderEngine):
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
-        if (c := source.config).experts or c.value_norm or (c.residual_scale, c.logit_scale) != (1, 1):
-            raise ModelConfigError("torch does not compute Granite, Gemma 4 and experts: use packed weights on a CPU")
         self.dtype = "fp32" if options.packed else options.dtype
         self._number_bytes = 4 if self.dtype == "fp32" else 2
         self.description = Description.of_decoder(source.config, self._number_bytes, compiled=False)
@@ -42,7 +44,9 @@ class TorchEngine(DecoderEngine):
             )
 
     def weight_bytes(self) -> float:
-        return self._number_bytes * parameters(self.source.config)
+        shapes = target_shapes(self.source.config)
+        coded = {name: stored_bytes(t.kind, t.shape) for name, t in self.source.stored() if stays_coded(name, t)}
+        return sum(coded.get(name) or self._number_bytes * math.prod(shape) for name, shape in shapes.items())
 
     def _load(self, positions: int | None, share: Share | None) -> Target:
         from dspark.models.on_torch.target import TorchTarget

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import itertools
+from collections import defaultdict
 from typing import NamedTuple
 
 import torch
@@ -21,6 +23,7 @@ class Kind(NamedTuple):
 class KVCache:
     """Keys and values of every slot, allocated once: for each layer [slots, kv_heads, length, head_dim].
 
+    A layer that reuses the keys and values of another has that layer's memory.
     spoiled: slots that may hold NaN, which no mask hides. Their next pass on a GPU clears their garbage rows first.
     """
 
@@ -29,12 +32,20 @@ class KVCache:
     ) -> None:
         # The last bit of a CPU's attention depends on alignment, so there every slot begins at a cache line.
         padding = -length % 8 if device.type == "cpu" else 0
-        shape = (config.layers, slots, config.kv_heads, length + padding, config.head_dim)
-        self._held = [torch.zeros(shape, device=device, dtype=dtype) for _ in range(2)]
-        self.keys, self.values = (list(rows) for rows in self._held)
+        layers, alike = [config.layer(index) for index in range(config.layers)], defaultdict(list)
+        for index in sorted({layer.kept_by for layer in layers}):
+            alike[layers[index].kv_heads, layers[index].head_dim].append(index)
+        # One tensor for all layers of a shape, so that a prefix is copied in few launches.
+        self._held = [
+            torch.zeros(2 * len(indices), slots, kv_heads, length + padding, head_dim, device=device, dtype=dtype)
+            for (kv_heads, head_dim), indices in alike.items()
+        ]
+        pairs = (pair for rows in self._held for pair in torch.unflatten(rows, 0, (-1, 2)))
+        kept = dict(zip(itertools.chain(*alike.values()), pairs, strict=True))
+        self.keys, self.values = ([kept[layer.kept_by][part] for layer in layers] for part in range(2))
         self.slots, self.length, self.heads, self.device, self.dtype = slots, length, config.heads, device, dtype
         self.spoiled: set[int] = set()
-        self.kinds = [Kind(config.window(n), config.heads // keys.shape[1]) for n, keys in enumerate(self.keys)]
+        self.kinds = [Kind(layer.window, config.heads // layer.kv_heads) for layer in layers]
         self.split_keys = SplitKeys(config.heads, self.keys)
 
     def store(self, layer: int, slots: Tensor, positions: Tensor, new: tuple[Tensor, Tensor] | None) -> None:

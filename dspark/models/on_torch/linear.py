@@ -16,14 +16,14 @@ from dspark.models.on_torch import fp32_products
 
 
 class Linear:
-    """``y = x @ weight.T`` for x [..., in] and weight [out, in]; owns the (possibly re-laid-out) weight."""
+    """``y = x @ weight.T + bias`` for x [..., in] and weight [out, in]; owns the (possibly re-laid-out) weight."""
 
-    def __init__(self, weight: Tensor) -> None:
+    def __init__(self, weight: Tensor, bias: Tensor | None = None) -> None:
         self.out_features, self.in_features = weight.shape
-        self._product = _fastest_product(weight)
+        self._product, self._bias = _fastest_product(weight), bias
 
     def __call__(self, x: Tensor) -> Tensor:
-        return self._product(x)
+        return self._product(x) if self._bias is None else self._product(x) + self._bias
 
 
 def _fastest_product(weight: Tensor) -> Callable[[Tensor], Tensor]:

@@ -13,6 +13,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
+from dspark.models.on_torch.fp4_experts import stays_coded
 from dspark.models.on_torch.placing import prepare_device
 from dspark.models.shapes import EMBED, HEAD, check_target
 from dspark.models.shares import Share
@@ -37,11 +38,19 @@ def as_tensor(stored: StoredTensor) -> Tensor:
     return torch.from_numpy(values)
 
 
-def read_weights(source: TargetSource, only: frozenset[str] | None = None) -> Iterator[tuple[str, Tensor]]:
-    """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves."""
+def read_weights(
+    source: TargetSource, only: frozenset[str] | None = None, *, keep_codes: bool = False
+) -> Iterator[tuple[str, Tensor]]:
+    """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves.
+
+    keep_codes: experts in MXFP4 come as `joined_weights` takes them.
+    """
     if only is None:
         check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
     for name, stored in source.stored(only):
+        if keep_codes and stays_coded(name, stored):
+            yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
+            continue
         tensor = as_tensor(stored)
         if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight")):
             pairs = tensor.view(-1, source.config.head_dim // 2, 2, tensor.shape[1])
@@ -77,7 +86,7 @@ def load_target(
 ) -> TargetModel:
     """Read every weight and build the network. Takes seconds: call it off the event loop."""
     config = share.sizes(source.config) if share else source.config
-    weights = _shares(source, share) if share else read_weights(source)
+    weights = _shares(source, share) if share else read_weights(source, keep_codes=True)
     return TargetModel(config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share)
 
 

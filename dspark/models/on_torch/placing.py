@@ -8,9 +8,13 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
+from dspark.models.on_torch.fp4_experts import codes_and_scales
 from dspark.models.shapes import check_target, target_shapes
 
-_JOINED = {"qkv_proj": ("q_proj", "k_proj", "v_proj"), "gate_up_proj": ("gate_proj", "up_proj")}
+_JOINED = {
+    "self_attn.qkv_proj": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
+    "mlp.gate_up_proj": ("mlp.gate_proj", "mlp.up_proj"),
+}
 
 
 def prepare_device(device: torch.device | str) -> None:
@@ -24,7 +28,8 @@ def prepare_device(device: torch.device | str) -> None:
 def joined_weights(
     config: DecoderConfig, tensors: Iterable[tuple[str, Tensor]], device: torch.device, dtype: torch.dtype
 ) -> dict[str, Tensor]:
-    """A target's weights, with q, k and v as one `qkv_proj`, and gate and up as one `gate_up_proj`.
+    """A target's weights, with those of q, k and v that a layer has as one `qkv_proj`, and gate and up as one
+    `gate_up_proj`. A tensor of bytes [rows, blocks, 17] is MXFP4, and becomes codes and `.scales` for `Stack`.
 
     Parts are copied into the joined tensor as they come, so the device never holds more than the weights.
     Raises ModelConfigError as `check_target` does.
@@ -32,15 +37,20 @@ def joined_weights(
     prepare_device(device)
     shapes, placed, seen = target_shapes(config), {}, {}
     for name, tensor in tensors:
-        seen[name] = tensor.to("meta")
-        if shapes.get(name) != tensor.shape:  # a copy that is not needed, or what the check below refuses
+        coded = tensor.dtype is torch.uint8
+        seen[name] = torch.empty((len(tensor), 32 * tensor.shape[1]) if coded else tensor.shape, device="meta")
+        if shapes.get(name) != seen[name].shape:  # a copy that is not needed, or what the check below refuses
             continue
-        own = name.split(".")[-2]
-        whole = next((whole for whole, parts in _JOINED.items() if own in parts), None)
+        if coded:
+            parts = (torch.from_numpy(part).to(device) for part in codes_and_scales(tensor.numpy()))
+            placed[name], placed[name.replace(".weight", ".scales")] = parts
+            continue
+        own = ".".join(name.split(".")[-3:-1])
+        whole = next((whole for whole, joins in _JOINED.items() if own in joins), None)
         if whole is None:
             placed[name] = tensor.to(device=device, dtype=dtype)
             continue
-        rows = [shapes[name.replace(own, part)][0] for part in _JOINED[whole]]
+        rows = [shapes.get(name.replace(own, part), (0,))[0] for part in _JOINED[whole]]
         if (joined := name.replace(own, whole)) not in placed:
             placed[joined] = torch.empty(sum(rows), *tensor.shape[1:], device=device, dtype=dtype)
         torch.split(placed[joined], rows)[_JOINED[whole].index(own)].copy_(tensor.detach())

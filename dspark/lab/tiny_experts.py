@@ -1,0 +1,55 @@
+"""Tiny random decoders that together have all the arithmetic of the families with experts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig, Experts
+from dspark.models.shapes import target_shapes
+
+_PLAIN = DecoderConfig(96, 64, 2, 2, 1, 16, 32, 1e-5, 64, False)
+LIKE_GPT_OSS = replace(
+    _PLAIN,
+    experts=Experts(6, 2, 32, biases=True, limit=1.0),
+    intermediate_size=0,
+    windows=(7, 0),
+    qkv_bias=True,
+    output_bias=True,
+    sinks=True,
+)
+LIKE_QWEN = replace(_PLAIN, experts=Experts(6, 2, 32, softmax_of_all=True, shared_gate=True))
+LIKE_GEMMA_4 = replace(
+    _PLAIN,
+    experts=Experts(4, 2, 32, own_norms=True),
+    gelu=True,
+    layers=3,
+    windows=(7, 0, 7),
+    window_heads=(2, 32),
+    window_rope_theta=100.0,
+    reusing_layers=1,
+    values_from_keys=True,
+    value_norm=True,
+    qk_norm=True,
+    output_norms=True,
+    layer_input_size=16,
+    layer_scalars=True,
+    logit_cap=5.0,
+)
+MODELS = {"gpt-oss": LIKE_GPT_OSS, "Qwen": LIKE_QWEN, "Gemma 4": LIKE_GEMMA_4}
+
+
+def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
+    """For `TargetModel`. Experts with biases are in MXFP4, as gpt-oss's are."""
+    random, weights = torch.Generator().manual_seed(0), {}
+    for name, shape in target_shapes(config).items():
+        if ".experts." in name and len(shape) == 2 and config.experts and config.experts.biases:
+            blocks = torch.randint(256, (shape[0], shape[1] // 32, 17), generator=random, dtype=torch.uint8)
+            blocks[..., 0] = 122 + blocks[..., 0] % 2
+            weights[name] = blocks
+        else:
+            is_factor = len(shape) == 1 and name.endswith(("norm.weight", "scales.weight", "scalar.weight"))
+            weights[name] = 0.15 * torch.randn(shape, generator=random) + is_factor
+    return weights

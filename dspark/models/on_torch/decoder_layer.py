@@ -1,0 +1,94 @@
+"""One block of torch's decoder: attention, then an MLP or experts, and what some families add after them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig
+from dspark.models.on_torch.attention import Attention
+from dspark.models.on_torch.feed_forward import Mixture, Mlp, activated
+from dspark.models.on_torch.layer_weights import LayerWeights, Norm
+from dspark.models.on_torch.rotation import rotate
+
+
+class _SelfAttention:
+    def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
+        self._index, self._sizes, self._heads = index, config.layer(index), config.heads
+        self._rotates, self._keeps = index not in config.unrotated_layers, self._sizes.kept_by == index
+        self._input_norm = weights.norm("input_layernorm")
+        self._qkv, self._out = weights.linear("self_attn.qkv_proj"), weights.linear("self_attn.o_proj")
+        self._q_norm = weights.norm("self_attn.q_norm") if config.qk_norm else None
+        self._k_norm = weights.norm("self_attn.k_norm")
+        self._v_norm = Norm(None, config.rms_eps) if config.value_norm else None
+        self._sinks = weights.take("self_attn.sinks").float() if config.sinks else None
+
+    def __call__(self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention) -> Tensor:
+        sizes, heads = self._sizes, self._heads
+        qkv = torch.unflatten(self._qkv(self._input_norm(x)), 1, (-1, sizes.head_dim))
+        qk = qkv[:, : heads + sizes.kv_heads]
+        if self._q_norm is not None:
+            q = self._q_norm(qk[:, :heads])
+            qk = torch.cat([q, self._k_norm(qk[:, heads:])], dim=1) if self._keeps else q
+        if self._rotates:
+            qk = rotate(qk, *angles)
+        if sizes.query_scale != 1:
+            qk[:, :heads] *= sizes.query_scale
+        new = None
+        if self._keeps:
+            v = qkv[:, -sizes.kv_heads :]  # the keys' product, where values have none
+            new = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
+        return self._out(attention(self._index, qk[:, :heads], new, self._sinks))
+
+
+class _OwnInput:
+    """What a layer adds of the input that the token has for it."""
+
+    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+        self._gate, self._up = weights.linear("per_layer_input_gate"), weights.linear("per_layer_projection")
+        self._norm, self._gelu = weights.norm("post_per_layer_input_norm"), config.gelu
+
+    def __call__(self, x: Tensor, own: Tensor) -> Tensor:
+        return self._norm(self._up(activated(self._gate(x), self._gelu) * own))
+
+
+class DecoderLayer:
+    """summed: adds up the ranks' parts of a product."""
+
+    def __init__(
+        self, config: DecoderConfig, index: int, weights: LayerWeights, summed: Callable[[Tensor], Tensor]
+    ) -> None:
+        self._summed, self._residual_scale = summed, config.residual_scale
+        self._attention = _SelfAttention(config, index, weights)
+        self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights)
+        self._output_norms = weights.norm("attention_output_norm"), weights.norm("mlp_output_norm")
+        self._own_input = _OwnInput(config, weights) if config.layer_input_size else None
+        self._scalar = weights.take("layer_scalar") if config.layer_scalars else None
+
+    def __call__(self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention, own: Tensor | None) -> Tensor:
+        """The residual stream [rows, d] after this layer. own: its part of `LayerInputs`."""
+        x = self._added(x, self._attention(x, angles, attention), self._output_norms[0])
+        x = self._added(x, self._feed_forward(x), self._output_norms[1])
+        if self._own_input is not None and own is not None:
+            x = x + self._own_input(x, own)
+        return x if self._scalar is None else x * self._scalar
+
+    def _added(self, x: Tensor, part: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
+        # Not `add(alpha=)`, whose last bit on a CPU depends on where in the batch a number lies.
+        change = norm(self._summed(part))
+        return x + (change if self._residual_scale == 1 else change * self._residual_scale)
+
+
+class LayerInputs:
+    """[rows, layers, layer_input_size]: a table's row for the token, mixed with a product of its embedding."""
+
+    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+        self._table, self._shape = weights.take("embed_tokens_per_layer"), (config.layers, config.layer_input_size)
+        self._projection = weights.linear("per_layer_model_projection")
+        self._norm = weights.norm("per_layer_projection_norm")
+
+    def __call__(self, ids: Tensor, embedded: Tensor) -> Tensor:
+        projected = torch.unflatten(self._projection(embedded) * embedded.shape[1] ** -0.5, 1, self._shape)
+        return (self._norm(projected) + self._table[ids].view_as(projected) * self._shape[1] ** 0.5) * 0.5**0.5
