@@ -104,6 +104,21 @@ def test_what_holds_only_for_json_is_named(notation):
         compiled(document, notation)
 
 
+def test_a_string_of_xml_cannot_pass_for_a_value_that_the_schema_forbids():
+    either = {"anyOf": [TEXT, WHOLE | {"minimum": 20}, {"type": "array", "minItems": 1}]}
+    _, start = compiled({"properties": {"x": either}}, "xml")
+
+    def allows(value):
+        grammar = start
+        for token in f"<parameter=x>\n{value}\n</parameter>\n</function>".encode():
+            if not grammar.allowed()[token]:
+                return False
+            grammar = grammar.after(token)
+        return True
+
+    assert [value for value in ("12", "12a", "21", "[]", "[1]") if allows(value)] == ["12a", "21", "[1]"]
+
+
 def test_a_long_string_of_xml_is_passed_on_as_it_comes():
     reader = XmlReader(parameter_kinds(compiled({"properties": {"x": {"type": ["string", "null"]}}}, "xml")[0]))
     assert [reader.read(text).json for text in ("<parameter=x>\n", "ab", "ab\n</")] == ['{"x": ', '"', "ab"]
