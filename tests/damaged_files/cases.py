@@ -1,5 +1,6 @@
 """Tiny valid models, each with up to two kinds of damage. A case depends on the seed and its number alone."""
 
+import dataclasses
 import json
 import lzma
 import zlib
@@ -10,6 +11,7 @@ import numpy as np
 from gguf import GGML_QUANT_SIZES, MODEL_ARCH, get_tensor_name_map
 from gguf import GGMLQuantizationType as Kind
 
+from dspark.models.config import DecoderConfig, Experts
 from dspark.models.drafters.phrases import FEATURES, HIDDEN, OUTPUTS
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
 from dspark.models.shapes import EMBED, drafter_shapes, target_shapes
@@ -36,6 +38,9 @@ _FORMATS = (
     *("IQ4_NL", "IQ4_XS", "IQ3_S", "IQ3_XXS", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_M", "IQ1_S", "TQ2_0", "TQ1_0"),
 )
 _FAMILIES = {"llama": "Llama", "qwen2": "Qwen2", "qwen3": "Qwen3", "gemma3": "Gemma3", "smollm3": "SmolLM3"}
+_FAMILIES |= {"qwen3moe": "Qwen3Moe", "gpt-oss": "GptOss", "gemma4": "Gemma4"}
+_MORE_SIZES = {"num_experts": 3, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
+_MORE_SIZES |= {"global_head_dim": 64, "hidden_size_per_layer_input": 32, "num_kv_shared_layers": 1}
 _SCALINGS = (
     None,
     {"rope_type": "yarn", "factor": 2.0, "original_max_position_embeddings": 32, "mscale": 1, "mscale_all_dim": 1},
@@ -53,6 +58,9 @@ _GGUF_KEYS = {
     "rms_norm_eps": "attention.layer_norm_rms_epsilon",
     "rope_theta": "rope.freq_base",
     "sliding_window": "attention.sliding_window",
+    "num_experts": "expert_count",
+    "num_experts_per_tok": "expert_used_count",
+    "moe_intermediate_size": "expert_feed_forward_length",
 }
 _GEMMA_NORMS = {
     ".post_attention_layernorm": ".pre_feedforward_layernorm",
@@ -76,7 +84,9 @@ class Case:
 
     def _safetensors(self):
         family, kind = self.random.choice(list(_FAMILIES)), self.random.choice(_FLOATS)
-        sizes, tensors = self._built(SIZES, lambda sizes: _target(sizes, family, lambda _: kind), self.damage)
+        sizes, tensors = self._built(
+            SIZES | _MORE_SIZES, lambda sizes: _published(_target(sizes, family, lambda _: kind), family), self.damage
+        )
         config = _config(family, sizes) | {"rope_scaling": self.random.choice(_SCALINGS)}
         if "tensors" in self.damage:
             further = [
@@ -95,13 +105,15 @@ class Case:
         block = GGML_QUANT_SIZES[Kind[kind]][0]
 
         def tensors_of(sizes):
-            named = _target(sizes, family, lambda shape: "F32" if len(shape) == 1 or shape[1] % block else kind)
+            named = _target(sizes, family, lambda shape: "F32" if len(shape) == 1 or shape[-1] % block else kind)
             return {_gguf_name(name, family): tensor for name, tensor in named.items()}
 
-        sizes, tensors = self._built(SIZES | {"intermediate_size": max(64, block)}, tensors_of, damage)
+        sizes, tensors = self._built(SIZES | _MORE_SIZES | {"intermediate_size": max(64, block)}, tensors_of, damage)
         config = _config(family, sizes)
         metadata = {"general.architecture": family, "general.alignment": 32, **_vocabulary(random)}
         metadata |= {f"{family}.{key}": config[field] for field, key in _GGUF_KEYS.items()}
+        if family == "gemma4":
+            metadata |= {f"gemma4.{key}": value for key, value in _gemma4_keys(config).items()}
         metadata |= {f"{family}.rope.scaling.{key}": 2.0 for key in ("factor", "attn_factor") if random.random() < 0.3}
         if "tensors" in damage:
             further = [
@@ -183,7 +195,10 @@ def whole_target():
 
 
 def _config(family, sizes):
-    fields = {"architectures": [f"{_FAMILIES[family]}ForCausalLM"], "tie_word_embeddings": family == "gemma3"}
+    fields = {"architectures": [f"{_FAMILIES[family]}ForCausalLM"], "tie_word_embeddings": "gemma" in family}
+    if family == "gemma4":
+        kinds = ["sliding_attention" if window else "full_attention" for window in _windows(sizes)]
+        fields |= {"layer_types": kinds, "enable_moe_block": True, "top_k_experts": sizes["num_experts_per_tok"]}
     return sizes | fields | {"rms_norm_eps": 1e-5, "rope_theta": 1e4, "sliding_window": 4, "eos_token_id": [1]}
 
 
@@ -193,20 +208,78 @@ def _unchecked(sizes, **fields):
     return SimpleNamespace(**sizes, **{name: sizes[field] for name, field in own.items()}, **fields)
 
 
+def _without_checks(kind, **given):
+    made = object.__new__(kind)
+    for field in dataclasses.fields(kind):
+        object.__setattr__(made, field.name, given.get(field.name, field.default))
+    return made
+
+
+def _windows(sizes):
+    """Of a Gemma 4."""
+    return tuple(4 * (layer == 0) for layer in range(sizes["num_hidden_layers"]))
+
+
+def _gemma4_keys(config):
+    return {
+        "attention.sliding_window_pattern": [bool(window) for window in _windows(config)] or [False],
+        "attention.key_length": config["global_head_dim"],
+        "attention.key_length_swa": config["head_dim"],
+        "attention.shared_kv_layers": config["num_kv_shared_layers"],
+        "embedding_length_per_layer_input": config["hidden_size_per_layer_input"],
+    }
+
+
+def _traits(sizes, family):
+    is_gemma = "gemma" in family
+    traits = {"qk_norm": is_gemma or "qwen3" in family, "qkv_bias": family in ("qwen2", "gpt-oss")}
+    traits |= {"output_norms": is_gemma, "tied_embeddings": is_gemma}
+    experts = {"count": sizes.get("num_experts"), "width": sizes.get("moe_intermediate_size")}
+    if family == "qwen3moe":
+        traits |= {"intermediate_size": 0, "experts": _without_checks(Experts, **experts)}
+    if family == "gpt-oss":
+        experts |= {"width": sizes["intermediate_size"], "biases": True}
+        traits |= {"intermediate_size": 0, "experts": _without_checks(Experts, **experts)}
+        traits |= {"sinks": True, "output_bias": True}
+    if family == "gemma4":
+        traits |= {"experts": _without_checks(Experts, **experts, own_norms=True), "layer_scalars": True}
+        traits |= {"windows": _windows(sizes), "window_heads": (sizes["num_key_value_heads"], sizes["head_dim"])}
+        traits |= {"head_dim": sizes["global_head_dim"], "layer_input_size": sizes["hidden_size_per_layer_input"]}
+    return traits
+
+
 def _target(sizes, family, kind_of):
-    is_gemma = family == "gemma3"
-    traits = {"qk_norm": is_gemma or family == "qwen3", "qkv_bias": family == "qwen2", "output_norms": is_gemma}
+    """Tensors that only the newer families have keep dspark's own names, which its readers take too."""
+    config = _without_checks(DecoderConfig, **vars(_unchecked(sizes)) | _traits(sizes, family))
     tensors = {}
-    for name, shape in target_shapes(_unchecked(sizes, tied_embeddings=is_gemma, **traits)).items():
-        renamed = (name.replace(*pair) for pair in _GEMMA_NORMS.items() if is_gemma and pair[0] in name)
+    for name, shape in target_shapes(config).items():
+        if ".experts." in name and (count := config.experts.count) > 0:
+            shape = (count, shape[0] // count, *shape[1:])
+        renamed = (name.replace(*pair) for pair in _GEMMA_NORMS.items() if "gemma" in family and pair[0] in name)
         tensors[next(renamed, name)] = filled(kind_of(shape), shape)
     return tensors
 
 
+def _published(tensors, family):
+    """With the experts as a directory of that family has them."""
+    for name in [name for name, tensor in tensors.items() if len(tensor.shape) == 3]:
+        kind, (count, outputs, inputs), _ = tensors[name]
+        if family == "qwen3moe":
+            del tensors[name]
+            tensors |= {name.replace("experts", f"experts.{n}"): filled(kind, (outputs, inputs)) for n in range(count)}
+        elif family == "gpt-oss" and "down_proj" in name:
+            del tensors[name]
+            tensors[name.replace(".weight", "_blocks")] = filled("U8", (count, outputs, inputs // 32, 16))
+            tensors[name.replace(".weight", "_scales")] = filled("U8", (count, outputs, inputs // 32))
+        elif family == "gpt-oss":
+            tensors[name] = filled(kind, (count, inputs, outputs))
+    return tensors
+
+
 def _gguf_name(name, family):
-    if family != "gemma3":
+    if "gemma" not in family:
         name = name.replace("post_attention_layernorm", "pre_feedforward_layernorm")
-    return _GGUF_NAMES.get_name(name, [".weight", ".bias"])
+    return _GGUF_NAMES.get_name(name, [".weight", ".bias"]) or name
 
 
 def _vocabulary(random):

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import torch
 import transformers
+from safetensors.torch import save_file
 
 from dspark.lab.proof.tiny_pair import hf_config
 
@@ -149,6 +150,8 @@ CASES = {
         GEMMA4_GGUF | NARROW_EXPERTS_GGUF | {"attention.head_count_kv": [2, 2, 1, 2, 1]},
     ),
 }
+WRAPPERS = {"gemma3": "Gemma3", "mistral": "Mistral3", "gemma4-small": "Gemma4"}
+_VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1}
 
 
 def published_config(case):
@@ -160,6 +163,35 @@ def random_model(case):
     del fields["model_type"]
     kind = getattr(transformers, f"{case.family}ForCausalLM")
     return randomised(kind(kind.config_class(**fields)))
+
+
+def wrapped_model(name):
+    """With a vision tower, and the text model of that case."""
+    kind = getattr(transformers, f"{WRAPPERS[name]}ForConditionalGeneration")
+    text = json.loads(json.dumps(published_config(CASES[name]) | {"pad_token_id": 0}))
+    del text["architectures"]
+    text["model_type"] += "_text" * ("gemma" in name)
+    tied = text["tie_word_embeddings"]
+    config = kind.config_class(text_config=text, vision_config={**_VISION}, tie_word_embeddings=tied)
+    return randomised(kind(config))
+
+
+def in_mxfp4(model, directory):
+    """Give the experts of a gpt-oss random values that MXFP4 holds, and save it as it is published."""
+    values, generator = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6]), torch.Generator().manual_seed(2)
+    tensors = dict(model.state_dict())
+    for name in [name for name in tensors if name.endswith(("gate_up_proj", "down_proj"))]:
+        count, inputs, outputs = (weight := tensors.pop(name)).shape
+        codes = torch.randint(16, (count, outputs, inputs // 32, 32), generator=generator)
+        scales = torch.randint(121, 124, codes.shape[:3], generator=generator)
+        weight.copy_((torch.cat([values, -values])[codes] * 2.0 ** (scales[..., None] - 127)).flatten(2).mT)
+        tensors[f"{name}_blocks"] = (codes[..., ::2] | codes[..., 1::2] << 4).to(torch.uint8)
+        tensors[f"{name}_scales"] = scales.to(torch.uint8)
+    model.config.save_pretrained(directory)
+    config = json.loads((directory / "config.json").read_text())
+    more = {"architectures": ["GptOssForCausalLM"], "quantization_config": {"quant_method": "mxfp4"}}
+    (directory / "config.json").write_text(json.dumps(config | more))
+    save_file(tensors, directory / "model.safetensors")
 
 
 def randomised(model):

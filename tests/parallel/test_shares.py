@@ -19,6 +19,7 @@ TINY = from_hf(hf_config(hidden_size=128, head_dim=32))
 NINE = replace(TINY, heads=9, kv_heads=3, intermediate_size=160, vocab_size=301, layers=2)
 QWEN = replace(NINE, qkv_bias=True, qk_norm=True, tied_embeddings=True)
 GEMMA = replace(NINE, output_norms=True, gelu=True, embedding_scale=8.0, windows=(4, 0))
+GRANITE = replace(NINE, embedding_scale=3.0, query_scale=0.5, residual_scale=0.3, logit_scale=0.25)
 
 
 def logits_of(model):
@@ -38,6 +39,8 @@ def logits_of(model):
         pytest.param(NINE, 2, "shm", "packed", "int4", 0, marks=needs_native),
         pytest.param(QWEN, 4, "tcp", "packed16", "none", 0, marks=needs_native),
         pytest.param(QWEN, 3, "gloo", "packed", "int8", 0, marks=needs_native),
+        pytest.param(GRANITE, 2, "shm", "packed", "int8", 0, marks=needs_native),
+        (replace(GRANITE, head_dim=16), 2, "auto", "fp32", "none", 1e-4),
         pytest.param(GEMMA, 3, "shm", "packed", "int4", 0, marks=needs_native),
     ],
 )
