@@ -87,7 +87,9 @@ class Case:
         sizes, tensors = self._built(
             SIZES | _MORE_SIZES, lambda sizes: _published(_target(sizes, family, lambda _: kind), family), self.damage
         )
-        config = _config(family, sizes) | {"rope_scaling": self.random.choice(_SCALINGS)}
+        config = _config(family, sizes) | {
+            "rope_scaling": self.random.choice(_SCALINGS[: 1 if family == "gemma4" else None])
+        }
         if "tensors" in self.damage:
             further = [
                 f"model.layers.0.self_attn.{name}" for name in ("q_proj.bias", "q_norm.weight", "qkv_proj.weight")

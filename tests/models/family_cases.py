@@ -165,10 +165,10 @@ def random_model(case):
     return randomised(kind(kind.config_class(**fields)))
 
 
-def wrapped_model(name):
+def wrapped_model(name, case=None):
     """With a vision tower, and the text model of that case."""
     kind = getattr(transformers, f"{WRAPPERS[name]}ForConditionalGeneration")
-    text = json.loads(json.dumps(published_config(CASES[name]) | {"pad_token_id": 0}))
+    text = json.loads(json.dumps(published_config(case or CASES[name]) | {"pad_token_id": 0}))
     del text["architectures"]
     text["model_type"] += "_text" * ("gemma" in name)
     tied = text["tie_word_embeddings"]

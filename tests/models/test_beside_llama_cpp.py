@@ -1,0 +1,117 @@
+"""Every family as a GGUF that llama.cpp's own converter has made, against llama.cpp's server on that file.
+
+DSPARK_TEST_LLAMA_CPP names llama.cpp's sources, and DSPARK_TEST_LLAMA_SERVER the program. `-s` prints the errors.
+"""
+
+import json
+import os
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tokenizers
+import transformers
+
+from dspark.app.local_worker import free_port
+from dspark.models.files.source import open_target
+from dspark.models.segments import Segment
+from dspark.models.serving import load_for_serving
+from tests.models.family_cases import CASES, WRAPPERS, in_mxfp4, random_model, wrapped_model
+from tests.processes import wait_until
+
+SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (SOURCES and SERVER), reason="llama.cpp is not named")]
+
+PROMPT = [(37 * n * n + 11) % 256 for n in range(24)]
+# The converter takes only tokenizers that it knows by their digest.
+KNOWN_TOKENIZER = "HuggingFaceTB/SmolLM2-135M-Instruct"
+CONVERTED = {
+    "granite": {"hidden_size": 128},
+    "granite-experts": {"hidden_size": 128},
+    "granite-shared": {"hidden_size": 128},
+    "qwen2-experts": {"hidden_size": 128},
+    "qwen3-experts": {},
+    "gpt-oss": {"swiglu_limit": 7.0},
+    "gemma3": {"num_hidden_layers": 7},
+    "mistral": {"sliding_window": None},
+    "gemma4-small": {},
+    "gemma4-unified": {},
+    "gemma4-experts": {},
+}
+
+
+def gemma_tokenizer():
+    pieces = ["<pad>", "<eos>", "<bos>", "<unk>", *(f"<0x{byte:02X}>" for byte in range(256)), "a", "b", "ab", "\u2581"]
+    model = tokenizers.models.BPE({piece: n for n, piece in enumerate(pieces)}, [("a", "b")], byte_fallback=True)
+    tokenizer = tokenizers.Tokenizer(model)
+    replaced = tokenizers.decoders.Replace("\u2581", " ")
+    tokenizer.decoder = tokenizers.decoders.Sequence([replaced, tokenizers.decoders.ByteFallback()])
+    names = {f"{name}_token": f"<{name}>" for name in ("pad", "eos", "bos", "unk")}
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer, **names)
+
+
+def converted(name, directory):
+    tokenizer = gemma_tokenizer() if "gemma4" in name else transformers.AutoTokenizer.from_pretrained(KNOWN_TOKENIZER)
+    sizes = {"vocab_size": len(tokenizer), "bos_token_id": 2, "eos_token_id": 1}
+    sizes |= {"vocab_size_per_layer_input": len(tokenizer)} if name == "gemma4-small" else {}
+    case = CASES[name]._replace(fields=CASES[name].fields | CONVERTED[name] | sizes)
+    model = wrapped_model(name, case) if name in WRAPPERS else random_model(case)
+    in_mxfp4(model, directory) if name == "gpt-oss" else model.save_pretrained(directory)
+    tokenizer.save_pretrained(directory)
+    file = directory / "converted.gguf"
+    command = [sys.executable, Path(SOURCES, "convert_hf_to_gguf.py"), directory, "--outtype", "f32", "--outfile", file]
+    subprocess.run(command, check=True)
+    return file
+
+
+def ask(port, path, body=None):
+    request = urllib.request.Request(f"http://127.0.0.1:{port}/{path}", body and json.dumps(body).encode())
+    try:
+        with urllib.request.urlopen(request, timeout=60) as response:
+            return json.load(response)
+    except OSError:
+        return None
+
+
+@pytest.mark.parametrize("name", CONVERTED)
+def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
+    file, port = converted(name, tmp_path), free_port()
+    options = [
+        "--host",
+        "127.0.0.1",
+        "--port",
+        str(port),
+        "-c",
+        "256",
+        "-t",
+        "1",
+        "-fa",
+        "off",
+        "-ctk",
+        "f32",
+        "-ctv",
+        "f32",
+    ]
+    server = subprocess.Popen([SERVER, "-m", str(file), *options])
+    try:
+        wait_until(lambda: ask(port, "health"))
+        asked = {"n_predict": 1, "temperature": 0, "n_probs": 20, "cache_prompt": False}
+        answers = [ask(port, "completion", {"prompt": PROMPT[:end], **asked}) for end in range(1, len(PROMPT) + 1)]
+    finally:
+        server.kill()
+        server.wait()
+    model, _ = load_for_serving(open_target(str(file)), device="cpu", dtype="fp32", max_positions=32)
+    logits = model.forward(model.new_cache(1, 32), [Segment(0, 0, PROMPT)]).logits.astype(np.float64)
+    ours = logits - np.log(np.exp(logits).sum(1, keepdims=True))
+    errors = [
+        max(abs(row[entry["id"]] - entry["logprob"]) for entry in answer["completion_probabilities"][0]["top_logprobs"])
+        for row, answer in zip(ours, answers, strict=True)
+        if answer and answer.get("completion_probabilities")  # it gives none for half a character
+    ]
+    error = np.median(errors) / np.abs(logits).max()
+    print(f"\n{name}: {len(errors)} positions, median {error:.1e}, largest {max(errors) / np.abs(logits).max():.1e}")
+    assert len(errors) >= 8
+    assert error < (2e-2 if name == "gpt-oss" else 2e-3)  # beside MXFP4 it rounds activations to 8 bits
