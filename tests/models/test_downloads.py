@@ -68,6 +68,7 @@ def until(condition):
         time.sleep(0.01)
 
 
+@pytest.mark.system
 def test_shards_come_at_once_under_one_bar_and_a_wait_is_shown(sharded, shown, capsys):
     together, busy = threading.Barrier(2, timeout=PATIENCE_S), [(429, {"Retry-After": 0})]
 
@@ -86,6 +87,7 @@ def test_shards_come_at_once_under_one_bar_and_a_wait_is_shown(sharded, shown, c
     assert "Rate limited" in capsys.readouterr().err
 
 
+@pytest.mark.system
 def test_the_failure_of_the_process_is_explained_and_keeps_what_is_whole(sharded):
     gated = 403, {"X-Error-Code": "GatedRepo"}
     sharded.answer = lambda request: gated if request.name == "2.safetensors" else None
@@ -95,7 +97,7 @@ def test_the_failure_of_the_process_is_explained_and_keeps_what_is_whole(sharded
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("stop", ["Ctrl-C", "kill"])
+@pytest.mark.parametrize("stop", ["Ctrl-C", pytest.param("kill", marks=pytest.mark.slow)])
 def test_a_download_ends_with_its_parent_and_keeps_whole_files(sharded, stop, monkeypatch):
     released = threading.Event()
 

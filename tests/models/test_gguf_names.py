@@ -117,3 +117,10 @@ def test_a_drafter_in_the_cache_is_not_taken_for_its_model(hub):
     hub.files = {"dflash-m-Q8_0.gguf": b"drafter", "m-Q8_0.gguf": b"model"}
     huggingface_hub.hf_hub_download("org/Tiny", "dflash-m-Q8_0.gguf")
     assert locate("org/Tiny:Q8_0").read_bytes() == b"model"
+
+
+def test_another_name_of_a_cached_file_does_not_fetch_its_new_upload(hub):
+    hub.files = {"m-Q4_K_M.gguf": b"old"}
+    path = locate("org/Tiny:Q4_K_M")
+    hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"new"
+    assert [locate("org/Tiny"), locate("org/Tiny")] == [path, path]

@@ -188,30 +188,42 @@ def _download(repository: str, tag: str, role: _Role, admit: Admit | None) -> Pa
 
 
 def _download_gguf(listed: Listing, tag: str, role: _Role, admit: Admit | None) -> Path:
-    repository, offered = listed.repository, gguf_names.models(list(listed.files))
-    start = f"{role.option} {repository}: the repository has"
+    repository, name, main = listed.repository, _chosen_gguf(listed, tag, role), cached_snapshot(listed.repository)
+    if main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
+        file = _mended_gguf(repository, main / name)
+    else:
+        try:
+            if admit:
+                _ask(admit, listed, gguf_files(name))
+        except TooLargeError as error:
+            raise ModelConfigError(f"{error}{_smaller_ggufs(listed, name, error.file_bytes)}") from None
+        _fetch_weights(listed, f"{Path(name).name} of {repository}", gguf_files(name))
+        if main is None:  # moving it would hide what was fetched before, from other tools too
+            hub_cache.refer_to(listed)
+        file = listed.snapshot / name
+    hub_cache.note_gguf(repository, tag, file)
+    return file
+
+
+def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
+    start = f"{role.option} {listed.repository}: the repository has"
     if not tag and role is not _TARGET:
         raise ModelConfigError(f"{start} no config.json with safetensors weights")
-    if (name := gguf_names.pick(list(listed.files), tag)) is None:
-        if not offered:
-            lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
-            raise ModelConfigError(f"{start} {lacking}")
-        example = gguf_names.short_name(gguf_names.pick(offered, "") or "")
-        names = ", ".join(map(gguf_names.short_name, offered))
-        raise ModelConfigError(f"{start} no GGUF for :{tag}: name one as in {repository}:{example}; it has {names}")
-    try:
-        if admit:
-            _ask(admit, listed, gguf_files(name))
-    except TooLargeError as error:
-        sizes = {other: _size(listed, gguf_files(other)) for other in offered if other != name}
-        fitting = sorted((other for other in sizes if 0 < sizes[other] < error.file_bytes), key=lambda one: -sizes[one])
-        hints = ", ".join(f":{gguf_names.short_name(other)} ({sizes[other] / 1e9:,.1f} GB)" for other in fitting[:3])
-        raise ModelConfigError(f"{error}; smaller files there are {hints}" if hints else str(error)) from None
-    _fetch_weights(listed, f"{Path(name).name} of {repository}", gguf_files(name))
-    if cached_snapshot(repository) is None:  # moving it would hide what was fetched before, from other tools too
-        hub_cache.refer_to(listed)
-    hub_cache.note_gguf(repository, tag, listed.snapshot / name)
-    return listed.snapshot / name
+    if name := gguf_names.pick(list(listed.files), tag):
+        return name
+    if usual := gguf_names.pick(list(listed.files), ""):
+        example = f"{listed.repository}:{gguf_names.short_name(usual)}"
+        offered = ", ".join(map(gguf_names.short_name, gguf_names.models(list(listed.files))))
+        raise ModelConfigError(f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
+    lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
+    raise ModelConfigError(f"{start} {lacking}")
+
+
+def _smaller_ggufs(listed: Listing, refused: str, most: float) -> str:
+    sizes = {name: _size(listed, gguf_files(name)) for name in gguf_names.models(list(listed.files)) if name != refused}
+    fitting = sorted((name for name in sizes if 0 < sizes[name] < most), key=lambda name: -sizes[name])
+    hints = ", ".join(f":{gguf_names.short_name(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
+    return hints and f"; smaller files there are {hints}"
 
 
 def _ask(admit: Admit, listed: Listing, weights: Sequence[str], descriptions: Sequence[Path] = ()) -> None:

@@ -45,7 +45,7 @@ def cached_gguf(repository: str, tag: str) -> Path | None:
     if not name and tag and main:
         name = gguf_names.pick(sorted(_whole_ggufs(main)), tag, is_whole_list=False) or ""
     snapshots = filter(None, (main, cached_snapshot(repository, commit) if commit else None))
-    return next((snapshot / name for snapshot in snapshots if name and _is_whole(snapshot, name)), None)
+    return next((snapshot / name for snapshot in snapshots if name and is_whole(snapshot, name)), None)
 
 
 def any_cached_gguf(repository: str, tag: str) -> Path | None:
@@ -77,8 +77,8 @@ def _noted(repository: str, tag: str) -> tuple[str, str]:
 
 def _whole_ggufs(snapshot: Path) -> list[str]:
     names = (str(file.relative_to(snapshot)) for file in snapshot.rglob("*.gguf"))
-    return [name for name in names if _is_whole(snapshot, name)]
+    return [name for name in names if is_whole(snapshot, name)]
 
 
-def _is_whole(snapshot: Path, name: str) -> bool:
+def is_whole(snapshot: Path, name: str) -> bool:
     return all((snapshot / part).is_file() for part in gguf_files(name))
