@@ -1,6 +1,7 @@
 # Two commands do all the set-up on a fresh machine: `make serve` and `make test`.
 #   make serve [PORT=8000] [SPARK_TP=2] [DTYPE=auto|fp32|bf16] [SPEC=5 | SPEC='{"method":"dspark",...}'] [TARGET=ORG/NAME]
-PYTHON ?= python3
+# Without it, deploy/setup.sh chooses.
+PYTHON ?=
 VENV ?= .venv
 PORT ?= 8000
 DTYPE ?= auto

@@ -1,20 +1,39 @@
 #!/bin/sh
 # Prepare a virtual environment. Usage: deploy/setup.sh [DIRECTORY [EXTRAS]]
+# PYTHON names the interpreter; without it, python3 or SYSTEM_PYTHON is chosen.
 # EXTRAS: "train" serves and trains; "dev", the default, also tests. TORCH_INDEX names a mirror of torch's CPU builds.
 set -eu
 cd "$(dirname "$0")/.."
 venv=${1:-.venv}
 extras=${2:-dev}
-python=${PYTHON:-python3}
+system_python=${SYSTEM_PYTHON:-/usr/bin/python3}
 torch_index=${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 torch='torch>=2.13,<2.15'
 tested_cpu_torch='torch==2.13.0+cpu'
 
+# pyenv, asdf and a plain `make` build Python without a profile, and it then needs half as long again as a
+# distribution's build. So the system's takes its place, if that is of the same series and can do the whole set-up.
+default_python() {
+    series=$(python3 -c 'import sys, sysconfig
+print("--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "") or sys.version_info[:2])') || true
+    if "$system_python" -c 'import ensurepip, os, sys, sysconfig
+headers = os.path.exists(sysconfig.get_path("include") + "/Python.h")
+sys.exit(not headers or str(sys.version_info[:2]) != sys.argv[1])' "$series" 2>/dev/null; then
+        echo "$system_python"
+    else
+        echo python3
+    fi
+}
+
+python=${PYTHON:-$(default_python)}
 "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || {
     echo "dspark needs Python 3.11 or newer; set PYTHON=/path/to/python3" >&2
     exit 1
 }
-[ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
+if [ ! -x "$venv/bin/python" ]; then
+    echo "setup: making $venv with $python (PYTHON names another)"
+    "$python" -m venv "$venv"
+fi
 
 install() {
     "$venv/bin/python" -m pip --disable-pip-version-check install --no-compile "$@"

@@ -87,6 +87,33 @@ def test_make_serve_hands_its_variables_to_dspark(make, tmp_path):
     assert said == f"serve --port 8123 --dtype fp32 --tp 2 --target a/b --speculative-config {config}"
 
 
+@pytest.mark.parametrize(
+    ("usual", "system", "named", "wanted"),
+    [
+        ("", "", False, "system"),
+        ("", "", True, "python3"),
+        ("config['CONFIG_ARGS'] = '--enable-optimizations'", "", False, "python3"),
+        ("", "sys.version_info = (3, 99)", False, "python3"),
+        ("", "sys.modules['ensurepip'] = None", False, "python3"),
+        ("", "os.remove(folder + '/Python.h')", False, "python3"),
+    ],
+)
+def test_an_unoptimised_python_yields_to_the_systems(tmp_path, usual, system, named, wanted):
+    (tmp_path / "Python.h").touch()
+    for name, change in (("python3", usual), ("system", system)):
+        (tmp_path / name).write_text(
+            f"#!{sys.executable} -IS\nimport os, sys, sysconfig\n"
+            f"if sys.argv[1] == '-m': sys.exit('venv by {name}')\n"
+            f"config, folder, code, sys.argv = {{}}, '{tmp_path}', sys.argv[2], sys.argv[2:]\n"
+            f"sysconfig.get_config_var, sysconfig.get_path = config.get, lambda _: folder\n{change}\nexec(code)"
+        )
+        (tmp_path / name).chmod(0o755)
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SYSTEM_PYTHON": str(tmp_path / "system")}
+    command = ["make", "setup", f"VENV={tmp_path}/venv", *["PYTHON=python3"] * named]
+    said = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True).stderr
+    assert f"venv by {wanted}\n" in said
+
+
 def test_a_failed_build_fails_the_set_up(make, tmp_path):
     assert make("setup", BUILD_FAILS="1").returncode != 0
     assert not (tmp_path / ".ready").exists()
