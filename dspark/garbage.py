@@ -1,9 +1,11 @@
-"""What a server has loaded at its start stays: the collector of cycles leaves it out, and it lies in huge pages."""
+"""What a process loads at its start stays: the collector of cycles leaves it out, and it lies in huge pages."""
 
 from __future__ import annotations
 
+import atexit
 import ctypes
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
@@ -12,6 +14,24 @@ from pathlib import Path
 _HUGE_PAGE = 2 << 20
 _MADV_COLLAPSE = 25
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+_USUAL_THRESHOLD = gc.get_threshold()
+_LOADING_THRESHOLD = 20_000
+
+
+@contextmanager
+def whole_process() -> Iterator[None]:
+    """Around all that a command does. Collecting would take a fifth of its imports' time, and again at the exit."""
+    atexit.register(_leave_to_the_system)
+    gc.set_threshold(_LOADING_THRESHOLD)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*_USUAL_THRESHOLD)
+
+
+def _leave_to_the_system() -> None:
+    if "triton" not in sys.modules:  # whose bindings print pages about leaks where objects stay frozen
+        gc.freeze()
 
 
 @contextmanager
@@ -20,6 +40,8 @@ def only_new_objects() -> Iterator[None]:
 
     Afterwards it sees everything again, since a rank group that starts anew must free its old model.
     """
+    gc.set_threshold(*_USUAL_THRESHOLD)  # short collections, between rounds
+    gc.collect(1)
     into_huge_pages()
     gc.freeze()
     try:

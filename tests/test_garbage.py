@@ -24,6 +24,18 @@ def test_old_objects_are_not_walked_until_the_server_has_ended_in_any_way():
     assert walked()
 
 
+def test_a_command_collects_seldom_while_it_loads_and_as_usual_once_it_serves():
+    def collections():
+        before = sum(generation["collections"] for generation in gc.get_stats())
+        _kept = [[] for _ in range(10_000)]
+        return sum(generation["collections"] for generation in gc.get_stats()) - before
+
+    with garbage.whole_process():
+        assert collections() <= 1
+        with garbage.only_new_objects():
+            assert collections() >= 4
+
+
 @pytest.mark.parametrize(
     ("setting", "asks"), [("always [madvise] never", True), ("always madvise [never]", False), (None, False)]
 )

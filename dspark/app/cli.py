@@ -13,7 +13,7 @@ from typing import Annotated
 
 import typer
 
-from dspark import __version__, logs
+from dspark import __version__, garbage, logs
 from dspark.app import help_pages, interrupts
 from dspark.app.commands import (
     bench,
@@ -168,7 +168,7 @@ def main() -> None:
     from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
 
     try:
-        with memory_explained():
+        with garbage.whole_process(), memory_explained():
             app()
     except (UserError, GroupBrokenError) as error:
         print(logs.printable(f"dspark: {error}", logging.ERROR), file=sys.stderr)
