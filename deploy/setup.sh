@@ -11,7 +11,7 @@ torch_index=${TORCH_INDEX:-https://download.pytorch.org/whl/cpu}
 torch='torch>=2.13,<2.15'
 tested_cpu_torch='torch==2.13.0+cpu'
 
-# pyenv, asdf and a plain `make` build Python without a profile, and it then needs half as long again as a
+# pyenv, asdf and a plain `make` build Python without a profile, and it then needs up to half as long again as a
 # distribution's build. So the system's takes its place, if that is of the same series and can do the whole set-up.
 default_python() {
     series=$(python3 -c 'import sys, sysconfig
