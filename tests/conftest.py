@@ -20,7 +20,7 @@ import pytest
 if TYPE_CHECKING:
     from dspark.app.local_worker import LocalWorker
 
-pytest_plugins = ["tests.required", "tests.ucx"]
+pytest_plugins = ["tests.required", "tests.shared_costs", "tests.ucx"]
 
 
 SYSTEM = (

@@ -7,17 +7,16 @@ text stays what it is, the good worker drafts, and the bad ones are tried again 
 from __future__ import annotations
 
 import logging
-import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 
 import pytest
 import zmq
 
-from dspark_proto.transports import Security, open_client, open_server
+from dspark_proto.transports import Security, open_client
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_proto.transports.zmq import ZmqClient, ZmqServer
 from dspark_spark.drafting.draft_pool import DraftPool
@@ -25,20 +24,21 @@ from dspark_spark.drafting.pool_members import Member
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
-from dspark_workers.server import turn
-from dspark_workers.worker import Worker
 from tests.conftest import TinyPair
 from tests.cutting_relay import Cut, CuttingRelay
 from tests.link_keys import Keys, make_keys
 from tests.rig import LENGTH, Parts, Rig, Wire, load_parts, plain_settings
 from tests.ucx import need_ucxx
+from tests.worker_thread import serving
 
 PATIENT_MS = 60_000
 LIMIT_S = 120.0
 PROMPT = [3, 14, 15, 92, 65, 35]
 ACTS = ("close", "reset", "stall", "garbage")
 STEPS = (0, 1, 40, 700)
-"""Bytes: nothing yet, within a greeting, after it or within a TLS or UCX handshake, within the answer to HELLO."""
+"""Bytes: nothing yet, within a greeting, after it or within a TLS or UCX handshake, among the frames that follow."""
+HEARTBEAT_MS = 200
+"""Of the bad links. An idle one takes seven heartbeats to carry 700 bytes."""
 
 
 @dataclass(frozen=True)
@@ -69,33 +69,8 @@ def parts(tiny_pair: TinyPair) -> Parts:
     return load_parts(tiny_pair.target, tiny_pair.drafter)
 
 
-@contextmanager
-def serving(worker: Worker, scheme: str, security: Security) -> Iterator[str]:
-    """The worker's own loop in a thread: its address. What ends the loop before its time is raised here."""
-    server = open_server(f"{scheme}://127.0.0.1:0", security)
-    over, failures = threading.Event(), list[Exception]()
-
-    def serve() -> None:
-        try:
-            while not over.is_set():
-                turn(worker, server, 20)
-        except Exception as error:
-            failures.append(error)
-
-    thread = threading.Thread(target=serve)
-    thread.start()
-    try:
-        yield server.endpoint
-    finally:
-        over.set()
-        thread.join()
-        server.close()
-    if failures:
-        raise failures[0]
-
-
-def member(parts: Parts, address: str, security: Security, deadline_ms: int = 200) -> Member:
-    parameters = parts.parameters(step_deadline_ms=deadline_ms)
+def member(parts: Parts, address: str, security: Security, deadline_ms: int = 200, **more: object) -> Member:
+    parameters = parts.parameters(step_deadline_ms=deadline_ms, **more)
     return Member(address, parameters, deadline_ms, partial(open_client, address, security))
 
 
@@ -128,14 +103,16 @@ def test_a_peer_that_breaks_off_anywhere_harms_no_other(
     with ExitStack() as stack:
         worker = parts.worker(slots=8, step_deadline_ms=PATIENT_MS)
         good = stack.enter_context(serving(worker, kind.scheme, kind.worker(keys)))
-        victim = stack.enter_context(serving(parts.worker(slots=8), kind.scheme, kind.worker(keys)))
+        harmed = parts.worker(slots=8, heartbeat_ms=HEARTBEAT_MS)
+        victim = stack.enter_context(serving(harmed, kind.scheme, kind.worker(keys)))
         port = int(victim.rpartition(":")[2])
         cuts = [Cut(act, after) for act in ACTS for after in STEPS]
         cuts += [Cut(act, after, "verifier") for act in ACTS for after in (1,)]
         relays = [CuttingRelay(port, cut) for cut in cuts]
         for relay in relays:
             stack.callback(relay.close)
-        bad = [member(parts, f"{kind.scheme}://127.0.0.1:{relay.port}", security) for relay in relays]
+        addresses = [f"{kind.scheme}://127.0.0.1:{relay.port}" for relay in relays]
+        bad = [member(parts, address, security, heartbeat_ms=HEARTBEAT_MS) for address in addresses]
         rig, pool = rig_of(parts, [member(parts, good, security, PATIENT_MS), *bad])
         stack.callback(pool.close)
         check_service(
