@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files import safetensors_file
+from dspark.models.files import expert_tensors, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor, from_floats, stored_bytes
 from dspark.models.packed import step_library
@@ -211,8 +211,11 @@ def resident_bytes(file: Path) -> int:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-@pytest.mark.parametrize("container", ["gguf", "safetensors"])
-def test_a_file_leaves_the_process_while_it_is_packed(container, tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize(
+    ("container", "form"),
+    [("gguf", "whole"), ("gguf", "half of each expert"), *(("safetensors", form) for form in ("transposed", "MXFP4"))],
+)
+def test_a_file_leaves_the_process_while_it_is_packed(container, form, tmp_path, monkeypatch) -> None:
     file, values = tmp_path / f"w.{container}", np.ones((4096, 1024), np.float32)
     if container == "gguf":
         writer = gguf.GGUFWriter(file, "llama")
@@ -223,12 +226,23 @@ def test_a_file_leaves_the_process_while_it_is_packed(container, tmp_path, monke
     else:
         safetensors_file.write(file, {"w": from_floats(values)})
     tensor = GgufContainer(file).stored("w") if container == "gguf" else dict(safetensors_file.stored(file))["w"]
+    experts, data = StoredTensor(0, tensor.data.reshape(128, -1), (128, 32, 1024)), tensor.data
+    if form == "half of each expert":
+        tensor = expert_tensors.joined(experts, 128, slice(16))
+    elif form == "transposed":
+        tensor = expert_tensors.joined(expert_tensors.outputs_first(experts), 128)
+    elif form == "MXFP4":
+        blocks = safetensors_file.RawTensor("U8", (128, 256, 32, 16), experts.data)
+        scales = safetensors_file.RawTensor("U8", (128, 256, 32), np.zeros((128, 256 * 32), np.uint8))
+        tensor = expert_tensors.joined(expert_tensors.from_mxfp4("w", (blocks, scales)), 128)
     panels, pack, seen = Panels({"w": tensor}), Panels._pack, []
-    monkeypatch.setattr("dspark.models.packed.weights._PIECE", 1 << 20)
+    monkeypatch.setattr("dspark.models.packed.weights._PIECE", 1 << 21)
     monkeypatch.setattr(Panels, "_pack", lambda *arguments: (pack(*arguments), seen.append(resident_bytes(file))))
     panels.matrix("w")
-    assert 1 << 20 <= max(seen) < values.nbytes / 2
-    assert tensor.data.tobytes() == values.tobytes()
+    assert max(seen) < values.nbytes / 2
+    assert resident_bytes(file) == 0
+    assert data.tobytes() == values.tobytes()
+    assert resident_bytes(file) >= values.nbytes
 
 
 def test_memory_that_is_no_file_keeps_its_contents() -> None:

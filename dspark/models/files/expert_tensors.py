@@ -14,6 +14,7 @@ import numpy as np
 from gguf import GGMLQuantizationType as Kind
 
 from dspark.models.config import ModelConfigError
+from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
 
@@ -46,8 +47,12 @@ def outputs_first(tensor: StoredTensor) -> StoredTensor:
         return tensor
     (count, inputs, outputs), matrix = tensor.shape, _matrices(tensor)
     item = np.uint32 if tensor.kind == Kind.F32 else np.uint16
-    stack = Stack(count, outputs, lambda index: matrix(index).view(item).T.copy().view(np.uint8))
-    return replace(tensor, held=stack, shape=(count, outputs, inputs))
+
+    def transposed(index: int) -> np.ndarray:
+        with read_once(data := matrix(index)):
+            return data.view(item).T.copy().view(np.uint8)
+
+    return replace(tensor, held=Stack(count, outputs, transposed), shape=(count, outputs, inputs))
 
 
 def stacked(tensors: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
@@ -86,9 +91,10 @@ def from_mxfp4(name: str, parts: Sequence[RawTensor]) -> StoredTensor:
     def matrix(index: int) -> np.ndarray:
         first, second = blocks.data[index].view("<u8").reshape(-1, 2).T
         low = np.uint64(0x0F0F0F0F0F0F0F0F)
-        even, odd = (first & low) | (second & low) << 4, (first >> 4 & low) | (second & ~low)
         out = np.empty((len(first), 17), np.uint8)
-        out[:, 0] = scales.data[index]
+        with read_once(blocks.data[index], scales.data[index]):
+            even, odd = (first & low) | (second & low) << 4, (first >> 4 & low) | (second & ~low)
+            out[:, 0] = scales.data[index]
         out[:, 1::2], out[:, 2::2] = even.view(np.uint8).reshape(-1, 8), odd.view(np.uint8).reshape(-1, 8)
         return out.reshape(outputs, -1)
 

@@ -11,6 +11,7 @@ import gguf
 import numpy as np
 
 from dspark.models.config import ModelConfigError
+from dspark.models.files.mapped_pages import read_once
 
 _BLOCKS = {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
 """The numbers and the bytes of a block, by format."""
@@ -31,7 +32,9 @@ class Stack:
     def __getitem__(self, wanted: slice) -> np.ndarray:
         begin, end, _ = wanted.indices(self.count * self.rows)
         firsts = range(begin - begin % self.rows, end, self.rows)
-        return np.concatenate([self.matrix(at // self.rows)[max(begin - at, 0) : end - at] for at in firsts])
+        parts = [self.matrix(at // self.rows)[max(begin - at, 0) : end - at] for at in firsts]
+        with read_once(*parts):
+            return np.concatenate(parts)
 
     def any(self) -> bool:
         return any(self.matrix(index).any() for index in range(self.count))

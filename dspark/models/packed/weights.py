@@ -17,7 +17,7 @@ import gguf
 import numpy as np
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files import mapped_pages
+from dspark.models.files.mapped_pages import read_once
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.packed import step_library
 from dspark.models.packed.quantize import rows_in
@@ -103,18 +103,17 @@ class Panels:
         matrix = step_library.Matrix(narrow=narrow, inputs=inputs)
         for first in range(0, rows or 1, step):
             piece = tensor.rows(slice(first, first + step))
-            mapped_pages.read_ahead(piece.data, beyond=2 * _PIECE)  # what follows a matrix is wanted soon too
-            data = piece.data if kind == piece.kind else rows_in(piece, kind)
-            if head > 1:
-                data = data.reshape(-1, 2, head // 2, data.shape[1]).transpose(0, 2, 1, 3).reshape(data.shape)
-            matrix.panels, matrix.outputs = self.base + self._offsets[name] + first * matrix.column_bytes, len(data)
-            self._pack(matrix, kind, np.ascontiguousarray(data))
-            mapped_pages.release(piece.data)
+            matrix.panels = self.base + self._offsets[name] + first * matrix.column_bytes
+            with read_once(piece.data):
+                data = piece.data if kind == piece.kind else rows_in(piece, kind)
+                if head > 1:
+                    data = data.reshape(-1, 2, head // 2, data.shape[1]).transpose(0, 2, 1, 3).reshape(data.shape)
+                self._pack(matrix, kind, np.ascontiguousarray(data))
         matrix.panels, matrix.outputs = self.base + self._offsets[name], rows
         return matrix
 
     def _pack(self, matrix: step_library.Matrix, kind: int, rows: np.ndarray) -> None:
-        threads = step_library.threads()
+        matrix.outputs, threads = len(rows), step_library.threads()
         self.native.dspark_step_pack(self.code, matrix, kind, rows.ctypes.data, rows.shape[1], _grid(kind), threads)
 
     def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:

@@ -149,7 +149,8 @@ INLINE void add_eight(const int R, const int F, const int N, ints table, const c
     if (!STRAIGHT(F, N))
         fetch(block + AHEAD + eighth * up(block_lines(F), 4) * 16, (int)up(block_lines(F), 4) * 16);
 #ifdef BYTE_MATRICES
-    UNROLLED for (; N && done < R - 1; done += 2) {
+    const int in_pairs = N ? R - R % 2 : 0; /* in the condition, a branch would part the loop from its pragma */
+    UNROLLED for (; done < in_pairs; done += 2) {
         const char *upper = a->codes + done * BLOCK + 8 * eighth;
         BOTH
             add_byte_matrix(&t[done][h], &t[done + 1][h], operand(F, N, table, block, 2 * eighth, h),
