@@ -17,7 +17,7 @@ from dspark_workers.chain import Proposal
 from tests.drafts import tamper
 from tests.rig import Parts, Reader, Rig, build_rig
 
-pytestmark = pytest.mark.usefixtures("retry_at_once")
+pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 HOT = {"temperature": 1.0, "seed": 5, "max_tokens": 60}

@@ -17,7 +17,7 @@ from tests.drafts import lie
 from tests.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 from tests.spark.drafting.long_request import PROMPT, TOKENS, start
 
-pytestmark = pytest.mark.usefixtures("retry_at_once")
+pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 
 @pytest.fixture(scope="module")

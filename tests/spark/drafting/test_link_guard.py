@@ -11,7 +11,7 @@ from dspark_spark.drafting.link.guard import Reopening
 from tests.pool_helpers import TOKENS, check_text, prompts, start
 from tests.rig import Parts, Wire, build_pool_rig, build_rig
 
-pytestmark = pytest.mark.usefixtures("retry_at_once")
+pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 
 @pytest.mark.parametrize("call", ["poll", "send"])

@@ -16,7 +16,7 @@ from dspark_workers import worker as worker_module
 from tests.pool_helpers import TOKENS, check_text, drafted_after, kill, marks, prompts, silence, start
 from tests.rig import Parts, Wire, build_pool_rig, build_rig, type_of
 
-pytestmark = pytest.mark.usefixtures("retry_at_once")
+pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 
 @pytest.fixture(scope="module")

@@ -16,16 +16,12 @@ from dspark_spark.engine.pacing.depth import (
     DepthPlanner,
 )
 from dspark_spark.engine.pacing.step_times import _profile_points
-from tests.conftest import TinyPair
-from tests.rig import CLOCK, Parts, Rig, build_rig, load_parts, plain_settings, type_of
+from tests.rig import CLOCK, Parts, Rig, build_rig, plain_settings, type_of
 from tests.spark.engine.pass_times import DEPTH, flat, steep
 
+pytestmark = pytest.mark.on_packed
+
 PROMPT = [3, 14, 15, 92, 65, 35]
-
-
-@pytest.fixture(scope="module")
-def parts(tiny_pair: TinyPair) -> Parts:
-    return load_parts(tiny_pair.target, tiny_pair.drafter)
 
 
 def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch, **others) -> Rig:

@@ -24,6 +24,8 @@ from tests.conftest import TinyPair
 from tests.drafts import known_text, tamper
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts
 
+pytestmark = pytest.mark.on_packed
+
 PROMPT = [3, 14, 15, 92, 65, 35]
 DEPTH = 4
 UNIT = 2**24
@@ -174,11 +176,6 @@ def test_the_first_of_a_seed_takes_part() -> None:
 # -- in the engine ---------------------------------------------------------------------------------------------
 
 
-@pytest.fixture(scope="module")
-def parts(tiny_pair: TinyPair) -> Parts:
-    return load_parts(tiny_pair.target, tiny_pair.drafter)
-
-
 def adaptive(parts: Parts, measure: Callable[[int], float], monkeypatch: pytest.MonkeyPatch) -> Rig:
     """An engine whose clock is `measure`, and that plans the full depth: only the early stop cuts."""
     monkeypatch.setattr("dspark_spark.engine.engine.forward_timer", lambda *_: measure)
@@ -305,7 +302,8 @@ def test_without_the_option_confidences_decide_nothing(parts: Parts, monkeypatch
     assert stats.accepted > 0
 
 
-def test_a_worker_without_a_head_is_taken_for_certain(parts: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_without_a_head_is_taken_for_certain(tiny_pair: TinyPair, monkeypatch: pytest.MonkeyPatch) -> None:
+    parts = load_parts(tiny_pair.target, tiny_pair.drafter)
     rig = adaptive(parts, sloped, monkeypatch)
     monkeypatch.setattr(parts.network, "_confidence_weight", None)
     stats = rig.answer(PROMPT, temperature=1.0, seed=3, max_tokens=40).last.stats

@@ -23,7 +23,7 @@ from tests.conftest import TinyPair
 from tests.drafts import tamper
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, plain_settings, type_of
 
-pytestmark = pytest.mark.usefixtures("retry_at_once")
+pytestmark = [pytest.mark.on_packed, pytest.mark.usefixtures("retry_at_once")]
 
 PROMPT = [3, 14, 15, 92, 65, 35]
 TOKENS = 48
@@ -186,7 +186,9 @@ def test_other_lanes_do_not_promise_that(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("depth", [1, 2, 3])
-def test_no_depth_changes_the_text(rig: Rig, tiny_pair: TinyPair, depth: int) -> None:
+def test_no_depth_changes_the_text(tiny_pair: TinyPair, depth: int) -> None:
+    """On torch, whose rows must not depend on the block around them either."""
+    rig = build_rig(load_parts(tiny_pair.target, tiny_pair.drafter))
     shallow = build_rig(load_parts(tiny_pair.target, tiny_pair.drafter, depth))
     reader = answer(shallow, "match")
     assert reader.ids == answer(rig, "match").ids

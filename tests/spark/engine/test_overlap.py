@@ -20,12 +20,9 @@ from dspark_spark.engine.sequence import Sequence as Request
 from tests.conftest import TinyPair
 from tests.rig import Parts, Reader, Rig, build_rig, load_parts, type_of
 
+pytestmark = pytest.mark.on_packed
+
 PROMPT = [3, 14, 15, 92, 65, 35]
-
-
-@pytest.fixture(scope="module")
-def parts(tiny_pair: TinyPair) -> Parts:
-    return load_parts(tiny_pair.target, tiny_pair.drafter)
 
 
 def grouped(parts: Parts, groups: int | None, **changes: Any) -> Rig:
@@ -135,7 +132,9 @@ def test_rounds_belong_to_their_request(parts: Parts) -> None:
     assert all([r for r, _, _ in rounds] == list(range(2, 2 + len(rounds))) for rounds in one.values())
 
 
-def test_prefill_rides_along_and_its_request_joins(rig: Rig, parts: Parts) -> None:
+def test_prefill_rides_along_and_its_request_joins(tiny_pair: TinyPair) -> None:
+    parts = load_parts(tiny_pair.target, tiny_pair.drafter)  # on torch, where a prompt's chunks are fixed
+    rig = grouped(parts, 2)
     first = [rig.ask(PROMPT[i:], max_tokens=80) for i in range(2)]
     while not all(len(r.deltas) > 2 for r in first):
         rig.engine.turn()
