@@ -9,8 +9,8 @@ from dspark.errors import UserError
 
 logger = logging.getLogger(__name__)
 
-TESTED = (0, 35)
-TESTED_NAME = ".".join(map(str, TESTED))
+TESTED = ((0, 35), (0, 36))
+TESTED_NAME = " or ".join(f"{major}.{minor}" for major, minor in TESTED)
 
 
 def check(version: str) -> None:
@@ -18,9 +18,9 @@ def check(version: str) -> None:
     match = re.match(r"(\d+)\.(\d+)", version)
     release = (int(match[1]), int(match[2])) if match else None
     # A build from a checkout without tags calls itself 0.1.devN, whatever its age.
-    if release is not None and release < TESTED and "dev" not in version:
+    if release is not None and release < min(TESTED) and "dev" not in version:
         raise UserError(f"dspark_remote needs vLLM {TESTED_NAME}, and this is {version}: upgrade vLLM")
-    if release != TESTED:
+    if release not in TESTED:
         logger.warning(
             "dspark_remote was tested with vLLM %s only, and this is %s: if it fails or no draft is accepted, "
             "install vLLM %s",

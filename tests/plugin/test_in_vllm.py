@@ -18,6 +18,7 @@ import torch
 from prometheus_client.parser import text_string_to_metric_families
 
 from dspark.app.local_worker import LocalWorker, free_port
+from dspark.drafter_kinds.blocks.drafter import BlockDrafter
 from dspark.lab.proof.chi_square import chi_square
 from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target
 from dspark.models.files.source import open_target
@@ -25,8 +26,10 @@ from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
 from dspark.speculative import EMBEDDED_DRAFTER
 from dspark.training import portable
+from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair, worker_arguments
 from tests.deepseek_v4.checkpoints import CODED, write_model
+from tests.worker_thread import serving
 
 RIG = os.environ.get("DSPARK_VLLM_RIG")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not RIG, reason="needs DSPARK_VLLM_RIG: see docs/guides/vllm.md")]
@@ -112,17 +115,21 @@ def in_rig(command, port, worker=None):
             os.killpg(process.pid, signal.SIGKILL)
 
 
-@contextmanager
-def with_plugin(pair, *options, method="greedy", depth=3, plugin=None, **of_worker):
-    worker = LocalWorker([*worker_arguments(pair, **{"dtype": "fp32"} | of_worker), "--no-copy"], restart=True)
-    worker.start()
-    own = {"workers": [worker.endpoint], "drafter": str(pair.drafter), "draft_deadline_ms": 20_000}
-    speculative = {
+def remote(pair, address, method="greedy", depth=3, plugin=None):
+    own = {"workers": [address], "drafter": str(pair.drafter), "draft_deadline_ms": 20_000}
+    return {
         "method": "dspark_remote",
         "num_speculative_tokens": depth,
         "draft_sample_method": method,
         "speculator_options": own | (plugin or {}),
     }
+
+
+@contextmanager
+def with_plugin(pair, *options, method="greedy", depth=3, plugin=None, **of_worker):
+    worker = LocalWorker([*worker_arguments(pair, **{"dtype": "fp32"} | of_worker), "--no-copy"], restart=True)
+    worker.start()
+    speculative = remote(pair, worker.endpoint, method, depth, plugin)
     try:
         with vllm(pair.target, *options, speculative=speculative, worker=worker) as server:
             worker.wait_ready(PATIENCE_S)
@@ -336,6 +343,36 @@ def test_two_pipeline_stages_serve_with_asynchronous_scheduling(pair, monkeypatc
     monkeypatch.setenv("DSPARK_RIG_ASYNC", "1")
     with with_plugin(pair, "--pipeline-parallel-size", 2, method="probabilistic") as server:
         check_ranks(pair, server)
+
+
+def test_taps_reach_the_worker_through_three_pipeline_stages(pair, monkeypatch):
+    """Wrong taps would leave the text right. The first tap crosses the middle stage, and the last stage has its own."""
+    monkeypatch.setenv("DSPARK_RIG_ASYNC", "1")
+    monkeypatch.setenv("VLLM_PP_LAYER_PARTITION", "1,1,2")
+    rows, add_taps = {}, BlockDrafter.add_taps
+
+    def recording(drafter, slot, first, taps):
+        rows.update(enumerate(np.array(taps), first))
+        add_taps(drafter, slot, first, taps)
+
+    monkeypatch.setattr(BlockDrafter, "add_taps", recording)
+    worker = build(WorkerSettings("tcp://127.0.0.1:0", str(pair.target), pair.drafter, threads=1, copy=False))
+    with (
+        serving(worker) as address,
+        vllm(pair.target, "--pipeline-parallel-size", 3, speculative=remote(pair, address)) as server,
+    ):
+        until(lambda: server.count("dspark:worker_up"))
+        (answer,) = server.complete(PROMPTS[9:], 16)
+    check_greedy(pair, PROMPTS[9:], [answer], 16)
+    assert len(rows) >= len(PROMPTS[9]) + 10
+    model = load_target(open_target(str(pair.target)), device="cpu", dtype=torch.float32)
+    text = (PROMPTS[9] + answer)[: len(rows)]
+    wanted = model.forward(model.new_cache(1, len(text)), [Segment(0, 0, text)], tap_layers=(0, 2)).taps.float()
+    seen = torch.from_numpy(np.stack([rows[position] for position in range(len(text))])).view(torch.bfloat16).float()
+    error, swapped = (((seen - taps).norm(dim=1) / taps.norm(dim=1)) for taps in (wanted, wanted.roll(64, 1)))
+    print(f"taps of {len(text)} positions: at most {error.max():.1e} off, and at least {swapped.min():.2f} if swapped")
+    assert error.max() < 0.004  # one step of bf16 in every feature
+    assert swapped.min() > 0.04
 
 
 def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path):

@@ -96,11 +96,12 @@ def test_tap_memory_that_cannot_work_is_refused(tiny_pair, gib, message):
 
 def test_other_versions_of_vllm_are_named(caplog):
     versions.check("0.35.1+cu130")
+    versions.check("0.36.0")
     assert caplog.text == ""
-    for version in ("0.36.0", "0.1.dev1+gabc"):
+    for version in ("0.37.0", "0.1.dev1+gabc"):
         versions.check(version)
-        assert f"tested with vLLM 0.35 only, and this is {version}" in caplog.text
-    with pytest.raises(UserError, match=r"needs vLLM 0\.35, and this is 0\.34\.0"):
+        assert f"tested with vLLM 0.35 or 0.36 only, and this is {version}" in caplog.text
+    with pytest.raises(UserError, match=r"needs vLLM 0\.35 or 0\.36, and this is 0\.34\.0"):
         versions.check("0.34.0")
 
 
@@ -122,7 +123,7 @@ def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_h
     code = "import sys, dspark_vllm; sys.modules['vllm'] = None; dspark_vllm.register(); print('numpy' in sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout == "False\n"
-    assert "install vLLM 0.35" in done.stderr
+    assert "install vLLM 0.35 or 0.36" in done.stderr
 
 
 def test_the_guide_has_every_option():
