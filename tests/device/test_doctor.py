@@ -23,6 +23,7 @@ def test_the_stand_in_passes_every_check(gpu, findings):
     report = findings()
     assert report.usable, report.device
     assert sum(seen.endswith("in CUDA graphs") for seen in report.device.values()) == 3
+    assert "the keys are not split, because Triton" in report.device["attention"]
     assert "tokens are the CPU's" in doctor.as_text(report)
 
 
@@ -44,11 +45,13 @@ def test_arithmetic_in_fp32_fails_the_rows_and_the_other_checks_still_run(gpu, f
     assert report.device["rounds of a draft model"] == "FAILED: ZeroDivisionError: division by zero"
 
 
-def test_wrong_attention_fails_the_greedy_text(gpu, tiny_pair, monkeypatch):
+def test_wrong_attention_fails_its_check_and_the_greedy_text(gpu, tiny_pair, monkeypatch):
     honest = BatchedAttention.__call__
     monkeypatch.setattr(BatchedAttention, "__call__", lambda *given: honest(*given).flip(0))
     with pytest.raises(device_check.MismatchError, match="the text differs"):
         device_check.greedy_text(tiny_pair.target, "cuda")
+    with pytest.raises(device_check.MismatchError, match="heads of 128"):
+        device_check.attention("cuda")
 
 
 @pytest.mark.system

@@ -12,7 +12,7 @@ from dspark.lab import device_check
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof import tiny_pair
 from dspark.models.coded import Experts, on_triton
-from dspark.models.coded.experts_on_torch import Gating
+from dspark.models.coded.experts_on_torch import Gating, Stack, Together
 from dspark.models.families import from_hf
 from dspark.models.on_torch import split_kernels
 from dspark.models.on_torch.drafter_contexts import ContextMemory, SlotAttention
@@ -36,7 +36,7 @@ def teach_bf16():
 
 
 def interpret():
-    """The kernels behind `Experts`, on the stand-in for CUDA. 40 rows give an expert more than one tile of choices."""
+    """The kernels of `Experts` and `SplitKeys` on the stand-in. 40 rows give an expert several tiles of choices."""
     teach_bf16()
     for width, inner, first, dtype, tolerance in (256, 128, 0, torch.float32, 1e-6), (96, 64, 2, torch.bfloat16, 1e-2):
         held, launches = cases.experts(4, width, inner)[first:], set()
@@ -56,10 +56,14 @@ def interpret():
             assert max((chosen == first + number).sum() for number in range(len(held))) > on_triton.CHOICES
         assert len(launches) == 1
     with FakeCuda():
-        apart, masked_because = device_check.attention_apart("cuda", torch.float32, 6, 2, 40, 600, True)
+        stacks = [Stack(cases.normal(3 + n, 32, 32)[n:].cuda() / 4, None, cases.normal(3, 32).cuda()) for n in range(3)]
+        gating, routed = Gating(1.5, 1.7, 0.1, 1.0), [tensor.cuda() for tensor in cases.routed(4, 32, 3, 2)]
+        found, wanted = (kind(stacks, 0, gating)(*routed).cpu() for kind in (on_triton.ExpertSum, Together))
+        assert cases.distance(found, wanted) < 1e-6
+        apart, masked_because = device_check.attention_apart("cuda", torch.float32, 2, 1, 40, 600, True)
     assert masked_because is None
     assert apart < 1e-5
-    interpret_blocks()
+    assert split_kernels.division(8, 8192, 32, 64) == (32, 256)  # Qwen3-8B verifies one request in 8 * 32 programs
 
 
 def interpret_blocks():
@@ -93,6 +97,7 @@ def check():
         one_layer = tiny_pair.write_target(folder / "model", num_hidden_layers=1, **heads)
         print(device_check.rounds(one_layer, one_layer, "cuda"))
         print(device_check.experts("cuda"))
+    interpret_blocks()
 
 
 def compile_kernel(kernel, types, other, constants, options, cards):
