@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import torch
@@ -91,4 +92,5 @@ class LayerInputs:
 
     def __call__(self, ids: Tensor, embedded: Tensor) -> Tensor:
         projected = torch.unflatten(self._projection(embedded) * embedded.shape[1] ** -0.5, 1, self._shape)
-        return (self._norm(projected) + self._table[ids].view_as(projected) * self._shape[1] ** 0.5) * 0.5**0.5
+        looked_up = self._table[ids].view_as(projected) * math.sqrt(self._shape[1])
+        return (self._norm(projected) + looked_up) * math.sqrt(0.5)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from torch import Tensor
 from torch.nn import functional as F
@@ -14,7 +14,8 @@ from dspark.models.on_torch.linear import Linear
 EMBEDDING = "model.embed_tokens.weight"
 
 
-class Norm(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Norm:
     """RMS norm of the last dimension."""
 
     weight: Tensor | None
