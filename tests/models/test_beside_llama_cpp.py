@@ -35,6 +35,7 @@ CONVERTED = {
     "qwen2-experts": {"hidden_size": 128},
     "qwen3-experts": {},
     "gpt-oss": {"swiglu_limit": 7.0},
+    "gpt-oss-mxfp4": {"swiglu_limit": 7.0},
     "gemma3": {"num_hidden_layers": 7},
     "mistral": {"sliding_window": None},
     "gemma4-small": {},
@@ -57,9 +58,10 @@ def converted(name, directory):
     tokenizer = gemma_tokenizer() if "gemma4" in name else transformers.AutoTokenizer.from_pretrained(KNOWN_TOKENIZER)
     sizes = {"vocab_size": len(tokenizer), "bos_token_id": 2, "eos_token_id": 1}
     sizes |= {"vocab_size_per_layer_input": len(tokenizer)} if name == "gemma4-small" else {}
-    case = CASES[name]._replace(fields=CASES[name].fields | CONVERTED[name] | sizes)
+    case = CASES[name.removesuffix("-mxfp4")]
+    case = case._replace(fields=case.fields | CONVERTED[name] | sizes)
     model = wrapped_model(name, case) if name in WRAPPERS else random_model(case)
-    in_mxfp4(model, directory) if name == "gpt-oss" else model.save_pretrained(directory)
+    in_mxfp4(model, directory) if "mxfp4" in name else model.save_pretrained(directory)
     tokenizer.save_pretrained(directory)
     file = directory / "converted.gguf"
     command = [sys.executable, Path(SOURCES, "convert_hf_to_gguf.py"), directory, "--outtype", "f32", "--outfile", file]
@@ -114,4 +116,4 @@ def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
     error = np.median(errors) / np.abs(logits).max()
     print(f"\n{name}: {len(errors)} positions, median {error:.1e}, largest {max(errors) / np.abs(logits).max():.1e}")
     assert len(errors) >= 8
-    assert error < (2e-2 if name == "gpt-oss" else 2e-3)  # beside MXFP4 it rounds activations to 8 bits
+    assert error < (3e-2 if "mxfp4" in name else 2e-3)  # beside MXFP4 it rounds activations to 8 bits

@@ -45,6 +45,15 @@ def test_a_row_has_the_same_bits_in_any_company(source, instructions, quantizati
         start += count
 
 
+@pytest.mark.parametrize("wanted", [[69], [0, 1, 30], [30, 0, 1], [4, 4], range(1, 70)])
+def test_rows_without_logits_change_no_bit_of_the_others(source, wanted):
+    model = packed(source)
+    whole, cache = logits_of(model, Segment(0, 0, [*TOKENS, 5])), model.new_cache(1, 96)
+    model.forward(cache, [Segment(0, 0, TOKENS)], logit_rows=[])
+    assert np.array_equal(model.forward(cache, [Segment(0, 70, [5])]).logits[0], whole[70])
+    assert np.array_equal(model.forward(cache, [Segment(0, 0, TOKENS)], logit_rows=wanted).logits, whole[list(wanted)])
+
+
 @pytest.mark.parametrize("rows", [1, 5, 70])
 def test_the_number_of_threads_changes_no_bit(source, rows):
     one, *more = (logits_of(packed(source, threads=threads), Segment(0, 0, TOKENS[:rows])) for threads in (1, 2, 7))

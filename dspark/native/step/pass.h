@@ -117,14 +117,43 @@ static void run_mixture(member *team, const layer *at, norming of_shared)
     run_light(team, add_mixed);
 }
 
-/* Returns as `run_cut` does. */
-static int run_layer(member *team, const layer *at)
+/* Whether only the head reads what this layer adds, and of rows that come in their order. Ranks may each predict other
+ * rows, and must gather the same ones. */
+static int serves_head_alone(const member *team)
 {
-    const int64_t rows = team->pass->rows;
-    const norming none = {0}, post = {at->post_norm, rows, .readers = {&at->gate, &at->up}};
-    run_normed(team, project, (norming){at->input_norm, rows, .readers = {&at->q, &at->k, &at->v}});
-    if (!(run_cut(team, HEADS, attend_all, none) && run_added(team, add_attended, at->attention_output_norm)))
+    const pass *p = team->pass;
+    int ascending = 1;
+    for (int64_t i = 1; i < p->logit_count; i++)
+        ascending &= p->logit_rows[i - 1] < p->logit_rows[i];
+    return team->layer == team->net->layer_count - 1 && team->tap == p->tap_count && ascending && !p->group &&
+           !team->net->own_inputs_projection.outputs;
+}
+
+/* From here on the pass, which becomes `rest`, has only the rows that get logits. Of a prompt that is one. */
+static void keep_predicting_rows(member *team, pass *rest)
+{
+    const int64_t width = team->net->hidden;
+    *rest = *team->pass;
+    for (int64_t i = 0; i < rest->logit_count; i++)
+        if (rest->logit_rows[i] != i)
+            memcpy(team->x + i * width, team->x + rest->logit_rows[i] * width, (size_t)width * 4);
+    rest->rows = rest->logit_count, rest->logit_rows = NULL;
+    team->pass = rest;
+}
+
+/* Returns 0 if the pass ends here: the other ranks are lost, or nobody reads the rest. */
+static int run_layer(member *team, const layer *at, pass *rest)
+{
+    const int last = serves_head_alone(team);
+    run_normed(team, project, (norming){at->input_norm, team->pass->rows, .readers = {&at->q, &at->k, &at->v}});
+    if (last && !team->pass->logit_count)
         return 0;
+    if (!(run_cut(team, HEADS, attend_all, (norming){0}) && run_added(team, add_attended, at->attention_output_norm)))
+        return 0;
+    if (last)
+        keep_predicting_rows(team, rest);
+    const int64_t rows = team->pass->rows;
+    const norming post = {at->post_norm, rows, .readers = {&at->gate, &at->up}};
     if (team->net->expert_count)
         run_mixture(team, at, post);
     else if (!(run_cut(team, MLP, expand, post) && run_added(team, add_expanded, at->mlp_output_norm)))
@@ -142,6 +171,7 @@ static void run_layers(member *team)
 {
     const network *net = team->net;
     const pass *p = team->pass;
+    pass rest;
     run(team, embed);
     if (p->group && p->group->split_embedding && !gather_embedded(team))
         return;
@@ -150,7 +180,7 @@ static void run_layers(member *team)
         run(team, finish_own_inputs);
     }
     for (const layer *at = net->layers; team->layer < net->layer_count; team->layer++, at++) {
-        if (!run_layer(team, at))
+        if (!run_layer(team, at, &rest))
             return;
         for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
             run_light(team, tap);
