@@ -150,7 +150,8 @@ CASES = {
         GEMMA4_GGUF | NARROW_EXPERTS_GGUF | {"attention.head_count_kv": [2, 2, 1, 2, 1]},
     ),
 }
-WRAPPERS = {"gemma3": "Gemma3", "mistral": "Mistral3", "gemma4-small": "Gemma4"}
+WRAPPERS = {"gemma3": "Gemma3", "mistral": "Mistral3", "gemma4-small": "Gemma4", "gemma4-unified": "Gemma4Unified"}
+_WITHOUT_TOWER = {"patch_size": 2, "mm_embed_dim": 16, "mm_posemb_size": 4, "output_proj_dims": 16}
 _VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1}
 
 
@@ -170,9 +171,10 @@ def wrapped_model(name, case=None):
     kind = getattr(transformers, f"{WRAPPERS[name]}ForConditionalGeneration")
     text = json.loads(json.dumps(published_config(case or CASES[name]) | {"pad_token_id": 0}))
     del text["architectures"]
-    text["model_type"] += "_text" * ("gemma" in name)
-    tied = text["tie_word_embeddings"]
-    config = kind.config_class(text_config=text, vision_config={**_VISION}, tie_word_embeddings=tied)
+    del text["model_type"]
+    text |= {"model_type": "mistral"} if name == "mistral" else {}
+    tied, vision = text["tie_word_embeddings"], {**(_WITHOUT_TOWER if "unified" in name else _VISION)}
+    config = kind.config_class(text_config=text, vision_config=vision, tie_word_embeddings=tied)
     return randomised(kind(config))
 
 

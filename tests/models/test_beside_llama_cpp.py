@@ -19,7 +19,7 @@ from dspark.app.local_worker import free_port
 from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
-from tests.models.family_cases import CASES, WRAPPERS, in_mxfp4, random_model, wrapped_model
+from tests.models.family_cases import CASES, WRAPPERS, YARN, in_mxfp4, random_model, wrapped_model
 from tests.processes import wait_until
 
 SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))
@@ -28,14 +28,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (SOURCES and SERVER), rea
 PROMPT = [(37 * n * n + 11) % 256 for n in range(24)]
 # The converter takes only tokenizers that it knows by their digest.
 KNOWN_TOKENIZER = "HuggingFaceTB/SmolLM2-135M-Instruct"
+# llama.cpp always has this limit, and rounds the ends of YaRN's ramp whatever the file says. dspark obeys the file.
+GPT_OSS = {"swiglu_limit": 7.0, "rope_scaling": YARN | {"truncate": True}}
 CONVERTED = {
     "granite": {"hidden_size": 128},
     "granite-experts": {"hidden_size": 128},
     "granite-shared": {"hidden_size": 128},
     "qwen2-experts": {"hidden_size": 128},
     "qwen3-experts": {},
-    "gpt-oss": {"swiglu_limit": 7.0},
-    "gpt-oss-mxfp4": {"swiglu_limit": 7.0},
+    "gpt-oss": GPT_OSS,
+    "gpt-oss-mxfp4": GPT_OSS,
     "gemma3": {"num_hidden_layers": 7},
     "mistral": {"sliding_window": None},
     "gemma4-small": {},
@@ -116,4 +118,4 @@ def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
     error = np.median(errors) / np.abs(logits).max()
     print(f"\n{name}: {len(errors)} positions, median {error:.1e}, largest {max(errors) / np.abs(logits).max():.1e}")
     assert len(errors) >= 8
-    assert error < (3e-2 if "mxfp4" in name else 2e-3)  # beside MXFP4 it rounds activations to 8 bits
+    assert error < (2e-2 if "mxfp4" in name else 2e-3)  # beside MXFP4 it rounds activations to 8 bits
