@@ -32,6 +32,7 @@ class Kind:
 
     settings: sets of its options, by name, of which none is the fastest for all models and loads: each gets a server.
     usual_modes: its ways to speculate that are tried when it has a draft model, and none is named.
+    one_slot: it speculates only in a server with a single slot.
     """
 
     engine: str
@@ -40,6 +41,7 @@ class Kind:
     prefix: str
     settings: Mapping[str, Sequence[str]]
     usual_modes: Sequence[str]
+    one_slot: bool = False
 
 
 LLAMA = Kind(
@@ -54,6 +56,7 @@ IK = Kind(
     "--ik",
     {"": _IK_OPTIONS, "repacked": (*_IK_OPTIONS, "--run-time-repack")},
     ("draft", "ngram-simple", "ngram-mod"),
+    one_slot=True,
 )
 
 
@@ -123,9 +126,11 @@ class LlamaServer(ChildServer):
         self, peer: Peer, model: Path, threads: int, room: Room, setting: str = "", mode: str = "", alone: bool = False
     ) -> None:
         self.kind, self.model, self.drafts, self.version = peer.kind, model, bool(mode), ""
+        self.one_slot = self.drafts and peer.kind.one_slot
+        slots = 1 if self.one_slot else room.slots
         self.tuning = ["-fa", "on", *peer.kind.settings[setting], *peer.arguments, *peer.modes.get(mode, ())]
         self._command = [peer.program, "--model", str(model), "--host", "127.0.0.1", "--threads", str(threads)]
-        self._command += ["-np", str(room.slots), "-c", str(room.slots * room.context), *self.tuning]
+        self._command += ["-np", str(slots), "-c", str(slots * room.context), *self.tuning]
         name = ", ".join(filter(None, (f"{peer.kind.server} with {model.name}", setting, mode)))
         environment = _ENVIRONMENT | (_ALONE if alone else {})
         super().__init__(name, Child(name, self._command, NEVER, Path(os.devnull), environment=environment))

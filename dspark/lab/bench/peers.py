@@ -136,7 +136,8 @@ def run(options: PeersOptions, log: Callable[[str], None]) -> dict[str, object]:
 
 def _arms(case: Case, own: DsparkServer, peers: Sequence[LlamaServer]) -> list[Arm]:
     drafts = not (case.alone or case.prefill)
-    arms = [Arm(server.name, server) for server in (own, *(peer for peer in peers if drafts or not peer.drafts))]
+    able = [peer for peer in peers if (drafts or not peer.drafts) and (case.streams == 1 or not peer.one_slot)]
+    arms = [Arm(server.name, server) for server in (own, *able)]
     return [*arms, Arm(OWN_PREDICTED, own, predicts=True)] if drafts else arms
 
 

@@ -184,6 +184,13 @@ def test_the_peer_s_ways_to_speculate(gguf: Path) -> None:
             peer_modes(LLAMA, named, file)
 
 
+def test_ik_speculates_with_one_slot_and_for_one_request(gguf: Path) -> None:
+    servers = Peer(IK, "ik", modes=peer_modes(IK, ["ngram-mod"], None)).servers(gguf, 1, ROOM, alone=False)
+    assert [server.child.command[server.child.command.index("-np") + 1] for server in servers] == ["2", "2", "1", "1"]
+    peers = [[arm.server for arm in peers_benchmark._arms(CASES[n], servers[0], servers)[1:-1]] for n in (0, 2)]
+    assert peers == [servers, servers[:2]]
+
+
 def test_the_table_names_what_disturbed() -> None:
     turns = {"dspark": [Turn(2, 1)], "peer": [Turn(1, 1)]}
     facts = {"target": "t", "cores": 2, "turns": 1, "max_tokens": 9, "peer_version": "b1", "peer_threads": 2}
