@@ -38,7 +38,7 @@ def options() -> argparse.Namespace:
     parser.add_argument("--die-at", type=int, default=0)
     parser.add_argument("--cache-ram", choices=["0"])
     parser.add_argument("--ubatch-size", type=int)
-    for flag in ("--run-time-repack", "--short", "--spin", "--cached"):
+    for flag in ("--log-disable", "--run-time-repack", "--short", "--spin", "--cached"):
         parser.add_argument(flag, action="store_true")
     return parser.parse_args()
 

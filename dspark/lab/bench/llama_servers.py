@@ -47,8 +47,9 @@ class Kind:
 LLAMA = Kind(
     "llama.cpp", "llama-server", "--llama-server", "--peer", {"": ()}, ("draft-simple", "ngram-simple", "ngram-mod")
 )
-_IK_OPTIONS = ("--cache-ram", "0", "--ubatch-size", "2048")
-"""Fused experts and reused graphs are its defaults. Experts gain from large batches, in which each gets more rows."""
+_IK_OPTIONS = ("--log-disable", "--cache-ram", "0", "--ubatch-size", "2048")
+"""It would leave a llama.log in the working directory. Fused experts and reused graphs are its defaults. Experts gain
+from large batches, in which each gets more rows."""
 IK = Kind(
     "ik_llama.cpp",
     "ik_llama.cpp",
