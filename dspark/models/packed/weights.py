@@ -133,7 +133,7 @@ def _grid(kind: int) -> bytes | None:
     if reader is None or reader.grid_hex is None:
         return None
     reader.init_grid()
-    return np.searchsorted(reader.grid_map, reader.grid).astype(np.uint8).tobytes()
+    return bytes(np.searchsorted(reader.grid_map, reader.grid).astype(np.uint8).tobytes())
 
 
 def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:
