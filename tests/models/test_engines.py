@@ -92,6 +92,7 @@ def test_a_worker_runs_its_draft_model_on_the_named_engine(sibling_pair):
 
 @pytest.mark.parametrize("role", [["serve"], ["spark", "--worker", "tcp://127.0.0.1:9"]])
 @pytest.mark.parametrize("drafter", ["shipped", "method", "draft model", "sibling"])
+@pytest.mark.system
 def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role, drafter):
     opened = Counter()
 

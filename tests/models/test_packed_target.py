@@ -146,6 +146,7 @@ def test_sizes_without_code_run_on_torch(tmp_path: Path) -> None:
     assert dtype == "fp32"
 
 
+@pytest.mark.system
 def test_the_embedded_target_keeps_its_answers(embedded: GgufSource) -> None:
     exact = load_target(embedded, device="cpu", dtype=torch.float32, max_positions=64)
     ids = embedded.tokenizer().encode("The capital of France is Paris. It lies on the river Seine, and it is known for")
@@ -198,6 +199,7 @@ def test_a_child_process_has_a_team_of_its_own(source: TargetSource) -> None:
 
 @pytest.mark.parametrize("kv_bytes", [1, 2])
 @pytest.mark.parametrize("kind", ["F16", "BF16", "Q8_0", "Q4_0", "Q4_1", "Q5_0", "Q5_1"])
+@pytest.mark.system
 def test_a_block_among_sixteen_has_the_bits_of_its_rows_alone(source, kind, kv_bytes) -> None:
     wanted = int(GGMLQuantizationType[kind])
     stored = {name: replace(t, packed_kind=wanted) if len(t.shape) == 2 else t for name, t in source.stored()}

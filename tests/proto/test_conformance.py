@@ -51,6 +51,7 @@ MUTANTS = {mutant.name: mutant for mutant in gallery()}
 CASES = {case.id: case for case in all_cases()}
 
 
+@pytest.mark.system
 def test_honest_peers_pass_every_case() -> None:
     results = reference_results(all_cases())
     assert [(r.case.id, r.behaviour, r.note) for r in results if r.behaviour is not Behaviour.PASS or not r.good] == []

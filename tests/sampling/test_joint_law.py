@@ -76,6 +76,7 @@ def test_the_clean_step_passes_where_mutants_must_not() -> None:
 
 
 @pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.system
 def test_every_mutant_is_killed(name: str) -> None:
     killed = any(
         joint_law(toy, depth, length, MUTANTS[name]) != oracle.ancestral_law(toy.p, length)

@@ -114,11 +114,13 @@ def cut_by(rule: Rule, step: Step) -> Step:
 
 @pytest.mark.parametrize("rule", PEEKING)
 @pytest.mark.parametrize("toy", [PLAIN, TOP_K], ids=_name)
+@pytest.mark.system
 def test_rules_that_read_the_drafts_keep_the_law(toy: Toy, rule: Rule) -> None:
     assert joint_law(toy, 2, 3, cut_by(rule, match)) == oracle.ancestral_law(toy.p, 3)
 
 
 @pytest.mark.parametrize("rule", PEEKING)
+@pytest.mark.system
 def test_the_same_rules_break_the_ratio_lane(rule: Rule) -> None:
     def ratio(case: Case, draws: Draws) -> Verdict:
         return verify_ratio(case.tickets_at, case.rows, case.tokens, case.anchor_position, draws, case.grid)

@@ -53,6 +53,7 @@ def name(toy: Toy) -> str:
 
 @pytest.mark.parametrize("toy", EDITED_TOYS, ids=name)
 @pytest.mark.parametrize("depth", [0, 1, 2, 3])
+@pytest.mark.system
 def test_joint_law_of_four_tokens_is_the_oracles(toy: EditedToy, depth: int) -> None:
     assert joint_law(toy, depth, 4, production_step) == oracle.ancestral_law(toy.p, 4)
 

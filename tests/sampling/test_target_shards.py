@@ -508,6 +508,7 @@ TOYS = [
 
 
 @pytest.mark.parametrize(("toy", "depth", "length"), TOYS, ids=lambda value: getattr(value, "name", ""))
+@pytest.mark.system
 def test_joint_law_of_sharded_verification(toy: ShardedToy, depth: int, length: int) -> None:
     """Every rank explores all draws in step with the others; all find the target's law, with ``==``."""
     laws = on_shards(toy.shards, lambda group: joint_law(toy, depth, length, sharded_step(group, toy)))

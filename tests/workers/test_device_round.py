@@ -93,6 +93,7 @@ def test_graphs_of_every_size_draft_what_the_host_drafts(kind, tiny_pair, target
     ],
     ids=str,
 )
+@pytest.mark.system
 def test_every_form_of_the_network(changes, target, gpu, eager, monkeypatch):
     monkeypatch.setattr(block_steps, "LEAST_ROWS", 1)  # so that prompts take several uploads
     assert_same(*(random_network(target, device, **changes).mixed(4, 4) for device in ("cuda", "cpu")))

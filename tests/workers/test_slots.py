@@ -46,6 +46,7 @@ def training_hidden(taps: torch.Tensor, anchors: list[int], tokens: list[int]) -
     return network.backbone(ids, positions, PackedBlockAttention(kv, batch.anchors))[0]
 
 
+@pytest.mark.system
 def test_serving_blocks_equal_training_blocks() -> None:
     taps = torch.randn(20, CONFIG.tap_width, generator=torch.Generator().manual_seed(3))
     anchors, tokens = [1, 7, 8, 19], [5, 17, 200, 31]

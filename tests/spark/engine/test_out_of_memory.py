@@ -10,6 +10,7 @@ SHORT, LONG = [3, 14, 15], list(range(20, 120))
 @pytest.mark.parametrize("error", [out_of_memory(), MemoryError()])
 @pytest.mark.parametrize("alone", [False, True])
 @pytest.mark.parametrize("longest", [60, 110], ids=["in its prompt", "in its answer"])
+@pytest.mark.system
 def test_the_largest_request_ends_and_the_others_keep_their_text(rig, monkeypatch, error, alone, longest):
     wanted, forward = rig.answer(SHORT).ids, rig.parts.model.forward
 
