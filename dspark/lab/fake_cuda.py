@@ -444,7 +444,8 @@ def main() -> None:
         try:
             cli.main()
         finally:
-            print(REPORT + json.dumps({**asdict(gpu.counts), "peak": gpu.peak}), file=sys.stderr)
+            # One write: `print` sends the newline apart, and another process's line could come between.
+            sys.stderr.write(REPORT + json.dumps({**asdict(gpu.counts), "peak": gpu.peak}) + "\n")
 
 
 if __name__ == "__main__":
