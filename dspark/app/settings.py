@@ -280,10 +280,11 @@ class Http:
         Option(max=0, help="The lowest `priority` that a request may ask for; with 0, none can jump the queue."),
     ] = None
     reasoning_parser: Annotated[
-        Literal["qwen3", "deepseek_r1"] | None,
+        Literal["qwen3", "deepseek_r1", "mistral", "none"] | None,
         Option(
-            help="Return a model's `<think>` block in a field of its own. Both of vLLM's names do the same, and work "
-            "for SmolLM3 too."
+            show_default="as the chat template shows",
+            help="Which thought goes into a field of its own: a `<think>` block for `qwen3` and `deepseek_r1`, a "
+            "`[THINK]` block for `mistral`. With `none` it stays in the text.",
         ),
     ] = None
     client_timeout: Annotated[

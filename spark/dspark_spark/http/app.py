@@ -25,16 +25,14 @@ from dspark_spark.http.errors import (
     answer_http_exception,
     answer_too_deep,
 )
-from dspark_spark.http.harmony import HarmonyTokens
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
 from dspark_spark.http.openapi import ApiDocs
 from dspark_spark.http.service import ServiceRoutes
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.http.thinking import GEMMA, MarkTokens, ThinkingTokens
+from dspark_spark.http.thinkers import find_thinking
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import find_dialect
-from dspark_spark.http.tools.formats import HARMONY
 from dspark_spark.monitoring.metrics import Metrics
 
 
@@ -42,7 +40,7 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
     """The application. Raises UserError when `settings.api_key_file` cannot be used."""
     dialect = find_dialect(tokenizer)
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
-    thinking = _thinking(tokenizer, settings.reasoning_parser)
+    thinking = find_thinking(tokenizer, settings.reasoning_parser)
     completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking)
     service = ServiceRoutes(engine, tokenizer, metrics, settings, dialect)
     routes = _routes(completions, service)
@@ -63,16 +61,6 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
             HTTPException: answer_http_exception,
         },
     )
-
-
-def _thinking(tokenizer: ChatTokenizer, parser: str | None) -> MarkTokens | None:
-    """Marks that are special tokens need no option: without them, thought and answer would run together."""
-    written = {text for text in tokenizer.special_texts.values() if text in tokenizer.template_source}
-    if "<|channel|>" in written and set(HARMONY.tokens).issubset(tokenizer.special_texts.values()):
-        return HarmonyTokens(tokenizer)
-    if written >= {GEMMA.opening, GEMMA.close}:
-        return ThinkingTokens(tokenizer, GEMMA)
-    return ThinkingTokens(tokenizer) if parser else None
 
 
 def _routes(completions: CompletionRoutes, service: ServiceRoutes) -> list[Route]:

@@ -39,6 +39,7 @@ class Marks:
 
 
 THINK = Marks("<think>", "</think>")
+MISTRAL = Marks("[THINK]", "[/THINK]")
 GEMMA = Marks("<|channel>", "<channel|>", "thought\n", recur=True)
 
 
@@ -82,10 +83,11 @@ class Place:
         phase, marks, rest, breaks = self.phase, self.marks, self.held + text, self.breaks
         stretches: Stretches = []
         if phase is Phase.START:
-            if rest.startswith(marks.open):
-                stretches.append((phase, marks.open))
-                phase, rest = Phase.THOUGHT, rest.removeprefix(marks.open)
-            elif not is_last and marks.open.startswith(rest):
+            lead = _line_breaks(rest, len(_GAP))
+            if rest.startswith(marks.open, lead):
+                stretches.append((phase, rest[: lead + len(marks.open)]))
+                phase, rest = Phase.THOUGHT, rest[lead + len(marks.open) :]
+            elif not is_last and marks.open.startswith(rest[lead:]):
                 return Place(phase, marks, rest), []
         if phase is Phase.THOUGHT:
             thought, close, rest = until_mark(rest, (marks.close,), is_last)
@@ -95,7 +97,7 @@ class Place:
             phase = Phase.GAP
             stretches.append((phase, close))
         if phase is Phase.GAP:
-            count = min(len(rest) - len(rest.lstrip("\n")), len(_GAP) - breaks)
+            count = _line_breaks(rest, len(_GAP) - breaks)
             stretches.append((phase, rest[:count]))
             rest, breaks = rest[count:], breaks + count
             if not rest and breaks < len(_GAP):
@@ -118,6 +120,11 @@ class Place:
 ANSWER = Place(Phase.ANSWER)
 
 
+def _line_breaks(text: str, most: int) -> int:
+    """How many the text begins with."""
+    return min(len(text) - len(text.lstrip("\n")), most)
+
+
 class MarkTokens(ABC):
     """What a vocabulary means for marks. Pieces are bytes read as Latin-1, which leaves the marks as they are."""
 
@@ -128,7 +135,7 @@ class MarkTokens(ABC):
         self._pieces = [self.piece(token) for token in range(tokenizer.vocab_size)]
         self._is_text = np.array([bool(piece) for piece in self._pieces])
         self._is_text[[token for token in (*tokenizer.eos_ids, *self.shown) if token < tokenizer.vocab_size]] = False
-        self.closing = {token: piece for token, piece in enumerate(self._pieces) if ">" in piece}
+        self.closing = {token: piece for token, piece in enumerate(self._pieces) if ">" in piece or "]" in piece}
         """The tokens that can end a mark."""
 
     def piece(self, token: int) -> str:
@@ -146,10 +153,11 @@ class MarkTokens(ABC):
 
 
 class ThinkingTokens(MarkTokens):
-    """Of a model that has two marks around its thought."""
+    """Of a model that has two marks around its thought. is_sure: it is known to think, and does not only seem to."""
 
-    def __init__(self, tokenizer: ChatTokenizer, marks: Marks = THINK) -> None:
+    def __init__(self, tokenizer: ChatTokenizer, marks: Marks = THINK, is_sure: bool = True) -> None:
         super().__init__(tokenizer, (marks.opening, marks.close))
+        self._is_sure = is_sure
         self._marks, pieces, whole = marks, self._pieces, marks.open
         self.breaks = {token: piece for token, piece in enumerate(pieces) if piece.startswith("\n")}
         ending = {token: piece for token, piece in enumerate(pieces) if whole[-1] in piece}
@@ -187,6 +195,9 @@ class ThinkingTokens(MarkTokens):
     def before(self, start: Position, grammar: Grammar) -> Grammar:
         """The grammar of a text that may think before it follows this one."""
         assert isinstance(start, Place)
+        # A model that does not think would take the mark as its only way around the grammar, and never close it.
+        if start.phase is Phase.START and not self._is_sure and not grammar.allowed()[self.opening[""]].any():
+            return grammar
         return BeforeAnswer(self, start, grammar, grammar if start.phase is Phase.START else None)
 
 
@@ -212,6 +223,10 @@ class BeforeAnswer:
     def allowed(self) -> NDArray[np.bool_]:
         return self._mask
 
+    @property
+    def _opening(self) -> list[int]:
+        return self.tokens.opening[self.place.held.lstrip("\n")]
+
     @cached_property
     def _mask(self) -> NDArray[np.bool_]:
         place, tokens, first = self.place, self.tokens, self.answer.allowed()
@@ -222,7 +237,7 @@ class BeforeAnswer:
             mask[list(tokens.breaks)] = [_GAP[place.breaks :].startswith(piece) for piece in tokens.breaks.values()]
             return mask
         mask = np.zeros_like(first) if self.direct is None else self.direct.allowed().copy()
-        mask[tokens.opening[place.held]] = True
+        mask[self._opening] = True
         return mask
 
     def after(self, token: int) -> Grammar:
@@ -237,7 +252,7 @@ class BeforeAnswer:
         direct = self.direct if place.phase is Phase.START else None
         direct = direct.after(token) if direct is not None and direct.allowed()[token] else None
         if isinstance(direct, StandIn):
-            return replace(self, place=place, direct=None) if token in self.tokens.opening[self.place.held] else direct
+            return replace(self, place=place, direct=None) if token in self._opening else direct
         return self if place == self.place else replace(self, place=place, direct=direct)
 
 
