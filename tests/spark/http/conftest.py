@@ -50,8 +50,8 @@ class ByteChatTokenizer:
     def encode_chat(
         self, messages: Sequence[Mapping[str, str]], *, add_generation_prompt: bool, add_special: bool, **more
     ) -> list[int]:
-        if messages[0]["role"] == "assistant":
-            raise ValueError("the conversation must not begin with the assistant")
+        if messages[-1]["content"] == "unspeakable":
+            raise ValueError("this template has a word that it refuses")
         turns = "".join(f"<{message['role']}>{message['content']}" for message in messages)
         return self.encode(turns + ("<assistant>" if add_generation_prompt else ""), add_special)
 

@@ -255,7 +255,7 @@ BAD_MESSAGES = [
     ([{"role": "user", "content": [{"type": "text"}]}], "messages[0].content[0].text"),
     ([{"role": "user", "content": [{"type": "image_url"}]}], "messages[0].content[0].type"),
     ([*USER, {"role": "assistant", "content": "x", "tool_calls": [{}]}], "messages[1].tool_calls[0].id"),
-    ([{"role": "assistant", "content": "x"}], "messages"),
+    ([{"role": "user", "content": "unspeakable"}], "messages"),
 ]
 
 

@@ -10,6 +10,7 @@ import hashlib
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import zip_longest
 from typing import Any
 
@@ -17,6 +18,7 @@ from dspark_spark.http.messages import THOUGHT, PlainMessage, joined, lines
 from dspark_spark.http.tokenizer import APPENDED, ChatTokenizer, spelled
 from dspark_spark.http.tools.formats import FORMATS, GRANITE, HARMONY, HERMES, CallFormat
 from dspark_spark.http.tools.offer import Offered
+from dspark_spark.http.turn_order import RETURNED, SAMPLE_FUNCTION, Mend, needed_mends, opening_in_question
 
 _INSTRUCTIONS = """You can call these functions:
 <tools>
@@ -37,20 +39,23 @@ _BEHIND_RESULTS = "Explain the result, unless you need more."
 
 @dataclass(frozen=True, slots=True)
 class ToolDialect:
-    """lists_tools, writes_calls, takes_system: what the template does. special: the format's special tokens.
+    """lists_tools, writes_calls: what the template does. special: the format's special tokens.
 
     alternates: the template refuses two messages of the user in a row. takes_effort: it reads `reasoning_effort`.
     nests_results: it knows no role `tool`, and wants results within the message of their calls, as Gemma 4's first did.
+    mends: what it takes for the template to show every message in its place. mends_with_tools: the same where tools
+    are offered, for which many templates take another path.
     """
 
     form: CallFormat = HERMES
     lists_tools: bool = False
     writes_calls: bool = False
-    takes_system: bool = True
     alternates: bool = False
     takes_effort: bool = False
     nests_results: bool = False
     special: Mapping[str, int] = field(default_factory=dict)
+    mends: tuple[Mend, ...] = ()
+    mends_with_tools: tuple[Mend, ...] = ()
 
     @property
     def shown_tokens(self) -> dict[int, bytes]:
@@ -61,7 +66,9 @@ class ToolDialect:
         self, messages: list[PlainMessage], functions: Sequence[Offered], answer: Mapping[str, Any] | None = None
     ) -> tuple[list[PlainMessage], dict[str, Any]]:
         """The messages and the variables that the template gets. answer: the schema of an answer without calls."""
-        form = self.form
+        form, mends = self.form, self.mends_with_tools if functions else self.mends
+        for mend in mends:
+            messages = mend(messages)
         if form.thought_key is not None:
             messages = [_words_in_thought(message, form.thought_key) for message in messages]
         if form is GRANITE:
@@ -84,7 +91,7 @@ class ToolDialect:
             variables["tools"] = _defaults_as_text(tools) if form is HARMONY else tools
         else:
             text = _INSTRUCTIONS.format(tools="\n".join(_json(_listed(one)) for one in functions)) + (text or _IN_WORDS)
-        if text and (messages[0]["role"] == "system" or not self.takes_system):
+        if text and (messages[0]["role"] == "system" or opening_in_question in mends):
             messages = [{**messages[0], "content": f"{messages[0]['content']}\n\n{text}"}, *messages[1:]]
         elif text:
             messages = [{"role": "system", "content": text}, *messages]
@@ -95,16 +102,30 @@ class ToolDialect:
 
 
 def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
+    """How the template takes calls, and then which orders of messages it takes."""
+    dialect = _dialect_of_calls(tokenizer)
+
+    def prompt_of(functions: Sequence[Offered], sample: list[PlainMessage], mends: tuple[Mend, ...]) -> str:
+        messages, variables = replace(dialect, mends=mends, mends_with_tools=mends).for_template(sample, functions)
+        return _rendered(tokenizer, *messages, **variables)
+
+    plain, with_tools = (needed_mends(partial(prompt_of, offer)) for offer in ((), (Offered(SAMPLE_FUNCTION),)))
+    return replace(dialect, mends=plain, mends_with_tools=with_tools)
+
+
+def _rendered(tokenizer: ChatTokenizer, *messages: PlainMessage, **variables: Any) -> str:
+    """Empty where the template refuses."""
+    try:
+        ids = tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False, **variables)
+    except ValueError:
+        return ""
+    return spelled(tokenizer, ids).decode("utf-8", "replace")
+
+
+def _dialect_of_calls(tokenizer: ChatTokenizer) -> ToolDialect:
     """The template's own format if it is a known one; else Hermes's, explained in the system message."""
-
-    def rendered(*messages: PlainMessage, **variables: Any) -> str:
-        try:
-            ids = tokenizer.encode_chat(messages, add_generation_prompt=True, add_special=False, **variables)
-        except ValueError:
-            return ""
-        return spelled(tokenizer, ids).decode("utf-8", "replace")
-
-    name, user = "sample_function", {"role": "user", "content": "hello"}
+    rendered = partial(_rendered, tokenizer)
+    name, user = SAMPLE_FUNCTION, {"role": "user", "content": "hello"}
     tools = [{"type": "function", "function": _listed(Offered(name))}]
     call = {"id": "a" * 9, "type": "function", "function": {"name": name, "arguments": {"x": 1}}}
     result = {"role": "tool", "content": "2", "tool_call_id": call["id"], "name": name}
@@ -124,8 +145,7 @@ def find_dialect(tokenizer: ChatTokenizer) -> ToolDialect:
             )
     # SmolLM3's template asks for Hermes's format, and leaves calls out of the history.
     lists_tools = name in listing and '<tool_call>\n{"name"' in listing
-    takes_system = name in rendered({"role": "system", "content": name}, user)
-    return replace(plain, lists_tools=lists_tools, takes_system=takes_system)
+    return replace(plain, lists_tools=lists_tools)
 
 
 def _listed(function: Offered) -> dict[str, Any]:
@@ -145,8 +165,7 @@ def _calls_as_text(messages: list[PlainMessage], behind_results: str) -> list[Pl
     for message, following in zip_longest(messages, (message["role"] for message in messages[1:])):
         role, text = message["role"], message["content"]
         if role == "tool":
-            # In words: a small model that sees a result in tags answers in tags.
-            role, text = "user", f"The function returned: {text}"
+            role, text = "user", RETURNED + text
             text += f"\n{behind_results}" if behind_results and following not in ("tool", "user") else ""
         calls = [f"<tool_call>\n{_json(call['function'])}\n</tool_call>" for call in message.get("tool_calls", ())]
         before = written.pop()["content"] if previous == "tool" and role == "user" else ""
@@ -189,7 +208,8 @@ def _nested_results(messages: list[PlainMessage]) -> list[PlainMessage]:
     nested: list[PlainMessage] = []
     names: dict[str, str] = {}
     for message in messages:
-        if message["role"] == "tool" and (name := names.get(message["tool_call_id"])):
+        if message["role"] == "tool" and names:
+            name = names.get(message["tool_call_id"], "unknown")
             nested[-1]["tool_responses"].append({"name": name, "response": message["content"]})
         else:
             names = {call["id"]: call["function"]["name"] for call in message.get("tool_calls", ())}
