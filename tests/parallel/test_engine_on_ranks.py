@@ -10,6 +10,8 @@ from dspark.errors import GroupBrokenError
 from dspark.models.files.source import open_target
 from dspark.models.serving import load_for_serving
 from dspark.parallel.heartbeats import STOPPED
+from dspark_spark.http.thinking import Phase, Place, Thinking, ThinkingTokens
+from dspark_spark.http.thought_budget import thought_budget
 from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES
@@ -72,6 +74,15 @@ def test_a_request_with_nothing_left_fails_alone_as_on_one_rank(tiny_pair, parts
     assert [refused for _, _, refused, _ in wanted] == [True, True, False]
     with on_ranks(tiny_pair, parts, sampler=sampler) as split:
         assert answers(split, requests) == wanted
+
+
+def test_a_thought_ends_at_its_budget_as_on_one_rank_without_drafts(tiny_pair, parts):
+    budget = {"dictation": thought_budget(Thinking(ThinkingTokens(parts.tokenizer), Place(Phase.THOUGHT)), 4, False)}
+    requests = [budget, {"temperature": 0.3, "lane": "match", **budget}]
+    wanted = [ids for ids, *_ in answers(parts, [{"speculate": False, **fields} for fields in requests])]
+    assert [parts.tokenizer.decode(ids[4:12]) for ids in wanted] == ["</think>"] * 2
+    with on_ranks(tiny_pair, parts) as split, patch.object(Rank, "fetch", None):
+        assert [ids for ids, *_ in answers(split, requests)] == wanted
 
 
 @pytest.mark.parametrize("sampler", ["vocabulary", "requests"])

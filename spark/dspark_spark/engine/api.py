@@ -29,6 +29,19 @@ StopScope = Callable[[str, bool], Iterable[tuple[str, bool]]]
 with whether stop strings count in it."""
 
 
+class Dictation(Protocol):
+    """Tokens that the server puts into a text, whatever the target has chosen. A state is a value, and depends on the
+    tokens so far and on nothing else. Unlike a grammar it edits no logits, so it slows no row down."""
+
+    def instead(self, token: int) -> int:
+        """What is committed if the target chooses this token here: the same, unless another is dictated."""
+        ...
+
+    def after(self, token: int) -> Dictation | None:
+        """The state one committed token later; None once nothing more can be dictated."""
+        ...
+
+
 @dataclass(frozen=True, slots=True)
 class SamplingParams:
     """How one request samples, already validated by the endpoint.
@@ -41,6 +54,7 @@ class SamplingParams:
     that are not completed. allowed_token_ids: None allows all. grammar: where the text starts in it, None is off.
     logprobs, prompt_logprobs: how many of the likeliest tokens to report beside each token's own logprob; None is off.
     shown_tokens: special tokens that have this text, instead of none. stop_scope: makes one for each choice.
+    dictation: its state before the first token; it wins over bans, and must keep to the grammar.
     """
 
     temperature: float = 1.0
@@ -65,6 +79,7 @@ class SamplingParams:
     include_stop_str_in_output: bool = False
     shown_tokens: Mapping[int, bytes] = field(default_factory=dict)
     stop_scope: Callable[[], StopScope] | None = None
+    dictation: Dictation | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from dspark.speculative import CopySettings
 from dspark_proto import Lane
 from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease
-from dspark_spark.engine.api import NO_STATS, Delta, GenerateRequest, SamplingParams, SpeculationStats
+from dspark_spark.engine.api import NO_STATS, Delta, Dictation, GenerateRequest, SamplingParams, SpeculationStats
 from dspark_spark.engine.copies.copier import Copier, Prediction
 from dspark_spark.engine.lanes import choose_lane
 from dspark_spark.engine.text import EngineTokenizer, Pushed, TextStream
@@ -54,6 +54,7 @@ class Sequence:
     edits: what its rows are edited with, behind some of the committed tokens; `edit_state` brings it up to all of them.
     prefill_end: positions to compute before it decodes: its prompt, or all its tokens after a preemption or after
     forced tokens; `catching_up` says that it is the latter. cached_tokens: of its prompt, once it has had a slot.
+    dictation: its state behind the committed tokens.
     """
 
     request: GenerateRequest
@@ -64,6 +65,7 @@ class Sequence:
     tokens: list[int]
     context_limit: int
     edits: EditState | None = None
+    dictation: Dictation | None = None
     lane: Lane = Lane.RATIO
     computed: int = 0
     round: int = 0
@@ -162,6 +164,8 @@ class Sequence:
         if pushed is not None:
             del run[pushed.kept_count :]
         self.tokens += run
+        for committed in run if self.dictation is not None else ():
+            self.dictation = self.dictation and self.dictation.after(committed)
         self.catching_up = len(run) > accepted + 1
         if self.catching_up:
             self.counters.forced += len(run) - accepted - 1
@@ -215,6 +219,7 @@ def new_sequence(
         context_limit=max_context,
         lane=choose_lane(request.lane, p.temperature, seeded=p.seed is not None),
         edits=first_edits(request, tokenizer.eos_ids, vocab),
+        dictation=p.dictation,
         prefill_end=len(prompt),
     )
     if predicted := request.prediction:

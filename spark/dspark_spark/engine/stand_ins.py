@@ -1,4 +1,4 @@
-"""Tokens that a grammar lets the target choose, and has another committed in their place.
+"""Tokens that the target may choose, and in whose place a grammar or a dictation has another committed.
 
 The text ends at such a token for this round. What is committed is a function of a text that has the target's law, so
 it is the same with and without drafts.
@@ -9,7 +9,19 @@ from __future__ import annotations
 from collections.abc import Sequence as Tokens
 
 from dspark.sampling.grammar import GrammarError, StandIn
+from dspark_spark.engine.api import Dictation
 from dspark_spark.engine.sequence import Sequence
+
+
+def with_dictation(state: Dictation | None, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:
+    """How many drafts to commit, and the token behind them."""
+    for index, chosen in enumerate((*drafts[:accepted], token)):
+        if state is None:
+            break
+        if (dictated := state.instead(chosen)) != chosen:
+            return index, dictated
+        state = state.after(chosen)
+    return accepted, token
 
 
 def with_stand_in(sequence: Sequence, drafts: Tokens[int], accepted: int, token: int) -> tuple[int, int]:

@@ -24,7 +24,7 @@ from dspark_spark.engine.pacing.depth import TurnTimes
 from dspark_spark.engine.pacing.request_groups import GroupRound
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits
-from dspark_spark.engine.stand_ins import with_stand_in
+from dspark_spark.engine.stand_ins import with_dictation, with_stand_in
 
 DRAFTING_LAPS = ("send", "drafter", "link", "validate")
 
@@ -127,6 +127,8 @@ class Turn:
                 outcome.token = sample(sequence, np.asarray(logits[rows]))
             else:
                 outcome.accepted, outcome.token = judge(sequence, np.asarray(logits[rows]), proposal, method)
+            if (dictation := sequence.dictation) is not None:
+                outcome.accepted, outcome.token = with_dictation(dictation, drafts, outcome.accepted, outcome.token)
             if sequence.edits is not None:
                 outcome.accepted, outcome.token = with_stand_in(sequence, drafts, outcome.accepted, outcome.token)
         except (LogitsError, GrammarError, ResidualIdentityError) as error:

@@ -40,6 +40,7 @@ from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, frames
 from dspark_spark.http.structured import Constraint, constraint_of
 from dspark_spark.http.thinking import ANSWER, MarkTokens, Thinking, ThinkingTokens
+from dspark_spark.http.thought_budget import EFFORT_TOKENS, thought_budget
 from dspark_spark.http.tokenizer import ChatTokenizer
 from dspark_spark.http.tools.dialect import ToolDialect
 from dspark_spark.http.tools.grammar import call_grammar, parameter_kinds
@@ -153,8 +154,21 @@ class CompletionRoutes:
             shown |= self.dialect.shown_tokens
         shown |= thinking.tokens.shown if thinking else {}
         scope = reading.stop_scope if offer or thinking else None
-        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope)
-        return _Job([prompt], params, [*conversation.ignored(self.dialect), *unenforced], reading)
+        budget, ignored = self._budget(fields, conversation)
+        dictation = thought_budget(thinking, budget, must_call=offer is not None and offer.required)
+        params = replace(params, grammar=grammar, shown_tokens=shown, stop_scope=scope, dictation=dictation)
+        return _Job([prompt], params, [*ignored, *unenforced], reading)
+
+    def _budget(self, fields: GenerationFields, conversation: Conversation) -> tuple[int | None, list[str]]:
+        """The tokens that the thought may have, and the paths of the wishes that have no effect."""
+        asked, (path, effort) = fields.thought_tokens(), conversation.effort
+        ignored = conversation.ignored(self.dialect)
+        if self.thinking is None:
+            return None, ignored if fields.thinking_token_budget is None else [*ignored, "thinking_token_budget"]
+        # A model that is told the degree has learned to keep to it.
+        if asked is None and effort in EFFORT_TOKENS and not self.dialect.takes_effort:
+            return EFFORT_TOKENS[effort], [one for one in ignored if one != path]
+        return asked, ignored
 
     async def _grammar(
         self, offer: ToolOffer | None, constraint: Constraint | None, thinking: Thinking | None

@@ -102,10 +102,23 @@ class HarmonyTokens(MarkTokens):
         super().__init__(tokenizer, HARMONY.tokens)
         self.ids = {text.decode(): token for token, text in self.shown.items()}
         self._masks: dict[tuple[str | None, bool], NDArray[np.bool_]] = {}
+        self._close = self._ids(f"{_BREAK}assistant{CHANNEL}")
+        self._final, self._commentary = self._ids("final"), self._ids("commentary")
 
     def first_place(self, prompt: Sequence[int], begun: str | None, shaped: bool) -> Position:
         """A template writes a message that is continued into the channel `final`."""
         return Channel(shaped) if begun is None else Channel(shaped, Phase.ANSWER, answered=True)
+
+    def is_thought(self, place: Position) -> bool:
+        return isinstance(place, Channel) and place.body in (Phase.THOUGHT, Phase.GAP) and place.held != END
+
+    def closing_mark(self, place: Position) -> tuple[int, ...]:
+        """It ends where the model names its next channel, and so chooses between a call and the answer."""
+        return self._close
+
+    def to_answer(self, token: int, must_call: bool) -> tuple[int, ...]:
+        name = self._commentary if must_call else self._final
+        return name if token == name[0] or self.piece(token).startswith("a") else ()  # only `analysis` begins so
 
     def in_message(self, held: str | None, may_end: bool, size: int) -> NDArray[np.bool_]:
         """Any text. held: the beginning of a break, which letters must not complete; None where none can follow."""

@@ -18,7 +18,6 @@ _COMMON: dict[str, Neutral] = {
     "length_penalty": (1,),
     "logits_processors": ([],),
     "use_beam_search": (False,),
-    "thinking_token_budget": (),
     # Grammars of other backends, and under the names of SGLang and llama.cpp
     "guided_decoding_backend": ("auto", "guidance"),
     "structural_tag": (),
@@ -45,7 +44,7 @@ CHAT: dict[str, Neutral] = _COMMON | {
     "mm_processor_kwargs": (),
 }
 
-COMPLETION: dict[str, Neutral] = _COMMON | {"suffix": ("",)}
+COMPLETION: dict[str, Neutral] = _COMMON | {"suffix": ("",), "thinking_token_budget": ()}
 
 RESPONSE: dict[str, Neutral] = _COMMON | {
     "store": (False,),

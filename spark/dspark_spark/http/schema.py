@@ -74,7 +74,11 @@ Name = Annotated[str, Field(pattern=f"^{NAME}$")]
 NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
 ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is passed over')]
 Effort = Annotated[
-    str | None, Field(description='a string; "none" switches thinking off, any other on; gpt-oss takes the degree')
+    str | None, Field(description='a string; "none" switches thinking off, and a degree such as "low" limits it')
+]
+ThoughtTokens = Annotated[
+    Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None,
+    Field(description=f"how many tokens the thought may have, from 0 to {_INT32_MAX}, or -1 for no limit"),
 ]
 Verbosity = Annotated[str | None, Field(description='a string; any but "medium" is passed over')]
 FormatType = Annotated[
@@ -193,6 +197,7 @@ class GenerationFields(StrictModel):
     allowed_token_ids: Annotated[list[TokenId], Field(min_length=1, max_length=MAX_IDS)] | None = optional(
         f"a list of 1 to {MAX_IDS} token ids"
     )
+    thinking_token_budget: ThoughtTokens = None
     stream: Switch = None
     stream_options: StreamOptions | None = optional('an object, for example {"include_usage": true}')
     response_format: ResponseFormat | None = optional('an object, for example {"type": "json_object"}')
@@ -234,6 +239,9 @@ class GenerationFields(StrictModel):
 
     def asked_tokens(self) -> int | None:
         return self.max_completion_tokens or self.max_tokens
+
+    def thought_tokens(self) -> int | None:
+        return self.thinking_token_budget
 
     def choice_counts(self) -> tuple[int, int]:
         """For each prompt, how many choices are shown and how many are made."""

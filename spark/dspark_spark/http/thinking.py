@@ -151,6 +151,24 @@ class MarkTokens(ABC):
     def first_place(self, prompt: Sequence[int], begun: str | None, shaped: bool) -> Position:
         """begun: the message that is continued, if any. shaped: a grammar will shape the text."""
 
+    @abstractmethod
+    def is_thought(self, place: Position) -> bool:
+        """Whether further text would be thought, also one that is dropped."""
+
+    @abstractmethod
+    def closing_mark(self, place: Position) -> tuple[int, ...]:
+        """The tokens that end the thought here."""
+
+    def to_answer(self, token: int, must_call: bool) -> tuple[int, ...]:
+        """Right behind the closing mark: the tokens that lead to the answer, if this one would begin another thought,
+        or is the first of them."""
+        return ()
+
+    def _ids(self, text: str) -> tuple[int, ...]:
+        """Without the space that SentencePiece puts before a text, where that is a token of its own."""
+        ids = self._tokenizer.encode(text, False)
+        return tuple(ids[self.piece(ids[0]) == " " :])
+
 
 class ThinkingTokens(MarkTokens):
     """Of a model that has two marks around its thought. is_sure: it is known to think, and does not only seem to."""
@@ -171,6 +189,11 @@ class ThinkingTokens(MarkTokens):
         }
         """The tokens that go on with the opening mark, by what is there of it."""
         self._masks: dict[str, NDArray[np.bool_]] = {}
+        close = marks.close
+        self._close = (pieces.index(close),) if close in pieces else self._ids(close)
+        # A model that spells the mark may be within it at the end of its budget.
+        rests = {close[:size]: self._ids(close[size:]) for size in range(1, len(close)) if close not in pieces}
+        self._rests = {held: ids for held, ids in rests.items() if held + "".join(map(self.piece, ids)) == close}
 
     def first_place(self, prompt: Sequence[int], begun: str | None, shaped: bool = False) -> Place:
         """A template may open the thought, or write an empty one. A grammar lets no marks into the answer."""
@@ -181,6 +204,14 @@ class ThinkingTokens(MarkTokens):
         if tail.endswith(marks.close) or begun:
             return Place(Phase.ANSWER, marks) if marks.recur else ANSWER
         return Place(Phase.START, marks)
+
+    def is_thought(self, place: Position) -> bool:
+        assert isinstance(place, Place)
+        return place.phase is Phase.THOUGHT or place.held.startswith(place.marks.open)
+
+    def closing_mark(self, place: Position) -> tuple[int, ...]:
+        assert isinstance(place, Place)
+        return self._rests.get(place.held, self._close)
 
     def in_thought(self, held: str, size: int) -> NDArray[np.bool_]:
         """Any text, but no end before the answer, and no token that reaches from the thought into the answer."""

@@ -35,7 +35,6 @@ REFUSED_IN_BOTH = {
     "length_penalty": 0.5,
     "logits_processors": ["x"],
     "use_beam_search": True,
-    "thinking_token_budget": 10,
     "guided_decoding_backend": "x",
     "structural_tag": "x",
     "grammar": "x",
@@ -58,7 +57,7 @@ REFUSED_IN_CHAT = {
     "documents": [{}],
     "mm_processor_kwargs": {},
 }
-REFUSED_IN_TEXT = {"suffix": "x"}
+REFUSED_IN_TEXT = {"suffix": "x", "thinking_token_budget": 10}
 
 REFUSALS = [
     *((CHAT, name, value) for name, value in (REFUSED_IN_BOTH | REFUSED_IN_CHAT).items()),

@@ -73,11 +73,12 @@ class MessageToolChoice(StrictModel):
 
 
 class ThinkingSwitch(StrictModel):
-    """Whether a thinking model thinks."""
+    """Whether a thinking model thinks, and for how long."""
 
     type: Annotated[
         Literal["enabled", "adaptive", "disabled"], Field(description='"enabled", "adaptive" or "disabled"')
     ]
+    budget_tokens: schema.ThoughtTokens = None
 
 
 class OutputFormat(StrictModel):
@@ -158,6 +159,10 @@ class MessageRequest(CountRequest, schema.GenerationFields):
 
     def stops(self) -> Sequence[str]:
         return self.stop_sequences or super().stops()
+
+    def thought_tokens(self) -> int | None:
+        given = super().thought_tokens()
+        return self.thinking.budget_tokens if given is None and self.thinking else given
 
     def answer_format(self) -> schema.AnswerFormat:
         path, given = self.own_format()

@@ -1,0 +1,46 @@
+"""A thought ends at its budget, and the text is the same, wherever in a round of drafts that is."""
+
+import pytest
+
+from dspark.speculative import CopySettings
+from dspark_spark.http.thinking import Phase, Place, Thinking, ThinkingTokens
+from dspark_spark.http.thought_budget import thought_budget
+from tests.rig import build_rig
+
+pytestmark = pytest.mark.on_packed
+PROMPT = [5, 6, 7]
+SAMPLING = [{}, {"temperature": 1.0, "seed": 7, "lane": "match"}, {"logprobs": 1, "frequency_penalty": 0.5}]
+
+
+@pytest.fixture(scope="module")
+def in_thought(parts):
+    return Thinking(ThinkingTokens(parts.tokenizer), Place(Phase.THOUGHT))
+
+
+@pytest.mark.parametrize("sampling", SAMPLING, ids=["greedy", "seeded", "edited"])
+def test_the_text_is_the_same_with_and_without_drafts(parts, in_thought, sampling):
+    """The prediction is the text without a budget, so its drafts are accepted up to the budget and beyond."""
+    rig, close = build_rig(parts, copies=CopySettings()), parts.tokenizer.encode("</think>")
+    free = rig.answer(PROMPT, speculate=False, **sampling).ids
+    cut_within_a_run = 0
+    for budget in (0, 6, 7, 9):
+        asked = sampling | {"dictation": thought_budget(in_thought, budget, False)}
+        plain = rig.answer(PROMPT, speculate=False, **asked)
+        assert plain.ids[: budget + len(close)] == free[:budget] + close
+        readers = [rig.answer(PROMPT, prediction=tuple(guess), **asked) for guess in ((), free, plain.ids)]
+        for reader in readers:
+            assert (reader.ids, scored(reader)) == (plain.ids, plain.ids if "logprobs" in sampling else [])
+        origins = [flag for delta in readers[1].deltas for flag in delta.from_draft]
+        cut_within_a_run += budget > 0 and origins[budget - 1 : budget + 1] == [True, False]
+    assert cut_within_a_run >= 2
+    rig.check_idle()
+
+
+def scored(reader):
+    return [entry.token_id for delta in reader.deltas for entry in delta.logprobs]
+
+
+def test_no_ban_keeps_a_thought_open(rig, in_thought):
+    dictation, close = thought_budget(in_thought, 2, False), rig.parts.tokenizer.encode("</think>")
+    reader = rig.answer(PROMPT, temperature=1.0, allowed_token_ids=(9,), dictation=dictation, max_tokens=12)
+    assert reader.ids == [9, 9, *close, 9, 9]
