@@ -72,6 +72,8 @@ _INSTEAD = {
     "--ssl-keyfile --ssl-certfile --ssl-key-file --ssl-cert-file": (
         "the endpoint speaks plain HTTP: put a proxy with TLS in front of it"
     ),
+    "--cors-origins --cors-methods --cors-headers --cors-credentials --allowed-methods --allowed-headers "
+    "--allow-credentials": "--allowed-origins names the pages that may call; they may send any header, but no cookies",
     "--metrics --enable-metrics": "/metrics is always served: leave it out",
     "--uvicorn-log-level --disable-log-requests --enable-log-requests --disable-log-stats -v --verbose": (
         "--log-level says how much is logged, and --access-log adds a line for every request"

@@ -143,7 +143,8 @@ def serve(
         return
     from dspark_spark.http.stand_in import StandIn
 
-    stand_in = StandIn(endpoint.sockets, restarts=place.owns_group and place.options.restart_group)
+    restarts = place.owns_group and place.options.restart_group
+    stand_in = StandIn(endpoint.sockets, restarts=restarts, origins=endpoint.http.allowed_origins or ())
     if not place.owns_group:  # its supervisor may be starting it again, with clients that want to know when to retry
         ports.allow_restart(endpoint.sockets)
         stand_in.start("its ranks are joining and loading the model")

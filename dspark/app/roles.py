@@ -27,6 +27,7 @@ from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerH
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, ModelEngine, Options
+from dspark.origins import origin_pattern
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -56,12 +57,13 @@ class Endpoint:
 def open_endpoint(http: Http) -> Endpoint:
     """Take the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
 
-    Raises UserError for a port that cannot be had, and for keys that cannot be used.
+    Raises UserError for a port that cannot be had, and for keys and origins that cannot be used.
     """
     if http.api_key_file is not None:
         read_api_keys(http.api_key_file, "--api-key-file")
     for key in http.api_key or ():
         check_api_key(key)
+    origin_pattern(http.allowed_origins or ())
     return Endpoint(http, ports.take_port(http.host, http.port))
 
 

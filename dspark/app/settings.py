@@ -256,6 +256,13 @@ class Http:
         list[str] | None,
         Option(help="Answer only requests for this host name, such as '*.example.org'; repeat it for more."),
     ] = None
+    allowed_origins: Annotated[
+        list[str] | None,
+        Option(
+            help="Let web pages of this origin, such as http://localhost:3000, use the server from a browser; repeat "
+            "it for more, or give a JSON list."
+        ),
+    ] = None
     max_requests: Annotated[int, Option(min=1, help="The most requests in progress. Further ones get status 503.")] = (
         1024
     )

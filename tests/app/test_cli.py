@@ -142,6 +142,7 @@ def test_wrong_options_are_refused_before_anything_is_loaded() -> None:
         (["serve", "--workers", "17"], "--workers"),
         (["frobnicate"], "frobnicate"),
         (["serve", "--api-key-file", "/nonexistent/keys"], "/nonexistent/keys"),
+        (["serve", "--allowed-origins", "localhost"], "it is no origin"),
     ]
     for (arguments, words), answer in zip(cases, run(*[a for a, _ in cases]), strict=True):
         assert answer["status"] == 2, arguments

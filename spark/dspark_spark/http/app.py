@@ -1,7 +1,7 @@
 """The endpoint as a Starlette application.
 
 Purpose: the table of routes, the middlewares and the error handlers.
-Invariants: every error of every route has the shape of that route's API; no cross-origin header is ever sent.
+Invariants: every error of every route has the shape of that route's API; only allowed origins get cross-origin headers.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
 from dspark.api_keys import KeyFile, key_digests
+from dspark.origins import origin_pattern
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
+from dspark_spark.http.cross_origin import OriginHeaders, Preflights
 from dspark_spark.http.errors import (
     ApiError,
     ClientGoneError,
@@ -37,7 +39,7 @@ from dspark_spark.monitoring.metrics import Metrics
 
 
 def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings) -> Starlette:
-    """The application. Raises UserError when `settings.api_key_file` cannot be used."""
+    """The application. Raises UserError for a file of keys or an origin that cannot be used."""
     dialect = find_dialect(tokenizer)
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
     thinking = find_thinking(tokenizer, settings.reasoning_parser)
@@ -86,6 +88,8 @@ def _middleware(settings: EndpointSettings) -> list[Middleware]:
     stack = [Middleware(RequestEnvelope)]
     if settings.allowed_host:
         stack.append(Middleware(HostGuard, patterns=settings.allowed_host))
+    if origins := origin_pattern(settings.allowed_origins or ()):
+        stack = [Middleware(OriginHeaders, origins=origins), *stack, Middleware(Preflights, origins=origins)]
     if settings.asks_for_key:
         file = KeyFile(settings.api_key_file) if settings.api_key_file else None
         stack.append(Middleware(ApiKeyGuard, file=file, keys=key_digests(settings.api_key or ())))

@@ -40,6 +40,7 @@ class EndpointSettings:
     admission_grace_s: float = 0.02
     retry_after_s: int = 1
     allowed_host: Sequence[str] | None = None
+    allowed_origins: Sequence[str] | None = None
     max_requests: int = 1024
     max_requests_per_key: int | None = None
     requests_per_minute: int | None = None

@@ -4,26 +4,32 @@ from __future__ import annotations
 
 import socket
 import threading
+from collections.abc import Iterable
 
-from starlette.types import Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
+from dspark.origins import origin_pattern
+from dspark_spark.http.cross_origin import OriginHeaders, Preflights
 from dspark_spark.http.errors import json_response, unavailable
 from dspark_spark.http.server import make_server
 
 
 class StandIn:
     """Serves in a thread of its own from `start` to `stop`. restarts: /health then stays 200, since a supervisor need
-    not step in.
+    not step in. origins: the values of `--allowed-origins`.
     """
 
-    def __init__(self, sockets: list[socket.socket], *, restarts: bool) -> None:
+    def __init__(self, sockets: list[socket.socket], *, restarts: bool, origins: Iterable[str] = ()) -> None:
         self._sockets, self.restarts, self._reason = sockets, restarts, ""
         self._thread: threading.Thread | None = None
         self.is_serving = False
+        self._app: ASGIApp = self._answer
+        if allowed := origin_pattern(origins):
+            self._app = OriginHeaders(Preflights(self._answer, allowed), allowed)
 
     def start(self, reason: str) -> None:
         self._reason, self.is_serving = reason, True
-        server = make_server(self._answer, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
+        server = make_server(self._app, "", 0, drain_s=0.1, is_alive=lambda: self.is_serving)
         self._thread = threading.Thread(target=server.run, args=([one.dup() for one in self._sockets],), daemon=True)
         self._thread.start()
 

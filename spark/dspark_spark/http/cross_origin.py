@@ -1,0 +1,62 @@
+"""CORS: lets the pages of allowed origins call the endpoint from a browser.
+
+Starlette's middleware refuses in plain text, and would have to be either outside the log or inside the last-resort
+error. Credentials are never allowed: a key travels in a header that the page sets itself.
+"""
+
+from __future__ import annotations
+
+import re
+
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from dspark_spark.http.errors import ApiError, clip
+
+_PREFLIGHT = {"access-control-allow-methods": "GET, POST", "access-control-max-age": "600"}
+
+
+class OriginHeaders:
+    """Outside all other middleware, so that a page can read their refusals too."""
+
+    def __init__(self, app: ASGIApp, origins: re.Pattern[str]) -> None:
+        self._app, self._origins = app, origins
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_origin(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                headers, origin = MutableHeaders(scope=message), Headers(scope=scope).get("origin", "")
+                headers.add_vary_header("Origin")
+                if self._origins.fullmatch(origin):
+                    headers.update({"access-control-allow-origin": origin, "access-control-expose-headers": "*"})
+            await send(message)
+
+        await self._app(scope, receive, send_with_origin)
+
+
+class Preflights:
+    """Before the key's check, because a browser asks without the page's headers."""
+
+    def __init__(self, app: ASGIApp, origins: re.Pattern[str]) -> None:
+        self._app, self._origins = app, origins
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        answer = self._app
+        if scope.get("method") == "OPTIONS":
+            asked = Headers(scope=scope)
+            if "origin" in asked and "access-control-request-method" in asked:
+                answer = self._answer(asked)
+        await answer(scope, receive, send)
+
+    def _answer(self, asked: Headers) -> Response:
+        if not self._origins.fullmatch(asked["origin"]):
+            message = f"pages of {clip(asked['origin'])!r} may not use this server; add it to --allowed-origins"
+            return ApiError(403, message, code="origin_not_allowed").response()
+        headers = _PREFLIGHT | {"vary": "Access-Control-Request-Headers"}
+        # A star would not cover Authorization.
+        if names := asked.get("access-control-request-headers"):
+            headers["access-control-allow-headers"] = names
+        if asked.get("access-control-request-private-network") == "true":
+            headers["access-control-allow-private-network"] = "true"
+        return Response(status_code=204, headers=headers)
