@@ -1,6 +1,7 @@
 """Models with experts, sinks and layers of several shapes on a GPU: what the host waits for, and what memory takes."""
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from dspark.lab.drafted_rounds import GREEDY, DraftedRounds
 from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.coded import decode_fp4
 from dspark.models.coded.experts_on_torch import Stack
+from dspark.models.config import Experts
 from dspark.models.engines.engine import Options
 from dspark.models.engines.on_torch import TorchEngine
 from dspark.models.families import from_hf
@@ -83,7 +85,20 @@ def test_a_graph_follows_the_routing_of_other_tokens(gpu, config):
         torch.testing.assert_close(logits[0].cpu(), wanted, atol=1e-4, rtol=0)
 
 
-@each_model
+def ragged(config):
+    """With widths that fill no vector of any processor, so that a number's place in a vector depends on the batch."""
+    experts = config.experts and replace(config.experts, width=32 if config.experts.biases else 23)
+    odd = {name: getattr(config, name) and 23 for name in ("intermediate_size", "layer_input_size")}
+    return replace(config, experts=experts, **odd)
+
+
+BATCHED = {
+    **tiny_experts.MODELS,
+    "clamped": replace(tiny_experts.LIKE_QWEN, experts=Experts(6, 2, 32, limit=1.0)),
+}
+
+
+@pytest.mark.parametrize("config", [ragged(config) for config in BATCHED.values()], ids=BATCHED)
 def test_a_row_on_a_cpu_has_the_same_bits_in_any_batch(config):
     model, text = network(config, "cpu"), [(37 * n * n + 11) % 96 for n in range(20)]
     cache = model.new_cache(2, 20)

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.models.coded.formats import Expert, as_tensor, decode_fp4
+from dspark.models.on_torch.activations import sigmoid, silu
 
 _PIECE = 1 << 25
 """Weights that a GPU decodes at a time."""
@@ -31,9 +31,9 @@ class Gating(NamedTuple):
         if self.limit < math.inf:
             gate, up = gate.clamp(max=self.limit), up.clamp(-self.limit, self.limit)
         if self.cubic:
-            active = gate * (gate * (self.slope + self.cubic * gate * gate)).sigmoid()
+            active = gate * sigmoid(gate * (self.slope + self.cubic * gate * gate))
         else:
-            active = F.silu(gate) if self.slope == 1 else gate * (gate * self.slope).sigmoid()
+            active = silu(gate) if self.slope == 1 else gate * sigmoid(gate * self.slope)
         return active * (up + self.offset if self.offset else up)
 
 

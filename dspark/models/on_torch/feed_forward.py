@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 
 from torch import Tensor
-from torch.nn import functional as F
 
 from dspark.models.coded.experts import RoutedSum, on_gpu
 from dspark.models.coded.experts_on_torch import Gating, OneByOne, Stack
 from dspark.models.coded.formats import decode_fp4
 from dspark.models.config import DecoderConfig, Experts
+from dspark.models.on_torch import activations
 from dspark.models.on_torch.layer_weights import LayerWeights
 from dspark.models.on_torch.linear import Linear
 
-_GELU = Gating(slope=math.sqrt(8 / math.pi), cubic=0.044715 * math.sqrt(8 / math.pi))
-"""Its tanh form: (1 + tanh(y)) / 2 is sigmoid(2 y)."""
+_GELU = Gating(slope=activations.GELU_SLOPE, cubic=activations.GELU_CUBIC)
 
 
 def activated(gate: Tensor, gelu: bool) -> Tensor:
-    return F.gelu(gate, approximate="tanh") if gelu else F.silu(gate)
+    return activations.gelu(gate) if gelu else activations.silu(gate)
 
 
 class Mlp:
@@ -60,8 +58,7 @@ class Mixture:
             return total
         shared = self._shared_norm(self._shared.of_normed(h))
         if self._shared_gate is not None:
-            # Widened first: a CPU rounds the sigmoids at the ragged end of a tensor otherwise.
-            shared = shared * self._shared_gate(h).expand_as(shared).contiguous().sigmoid_()
+            shared = shared * activations.sigmoid(self._shared_gate(h))
         return total + shared
 
     def _route(self, h: Tensor) -> tuple[Tensor, Tensor]:
