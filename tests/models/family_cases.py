@@ -203,4 +203,8 @@ def randomised(model):
     for name, weight in (*model.train(False).requires_grad_(False).named_parameters(), *scalars):
         noise = (1 if name.endswith("sinks") else 0.12) * torch.randn(weight.shape, generator=generator)
         weight.copy_(weight + noise if "norm" in name or "scal" in name else noise)
+        if name.endswith("k_norm.weight") and model.config.model_type.startswith("gemma4"):
+            # Its attention does not scale the scores. Unless this norm does, the softmax is so sharp that rounding
+            # alone moves transformers' own logits by 2e-5.
+            weight.mul_(len(weight) ** -0.5)
     return model
