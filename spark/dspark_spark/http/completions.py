@@ -23,7 +23,7 @@ from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.conversation import Conversation, chat_conversation
 from dspark_spark.http.disconnect import until_disconnect
-from dspark_spark.http.errors import bad_request, json_response
+from dspark_spark.http.errors import ContextOverflowError, bad_request, json_response
 from dspark_spark.http.generation import Generation
 from dspark_spark.http.harmony import HarmonyTokens, message_grammar
 from dspark_spark.http.logprobs import LogprobShapes
@@ -37,7 +37,7 @@ from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, sampling_params
 from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.http.stream import EventStream, Reply, frames
+from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
 from dspark_spark.http.structured import Constraint, constraint_of
 from dspark_spark.http.thinking import ANSWER, MarkTokens, Thinking, ThinkingTokens
 from dspark_spark.http.thought_budget import EFFORT_TOKENS, thought_budget
@@ -87,8 +87,15 @@ class CompletionRoutes:
         """Answer a conversation in the form of the Responses API; nothing is stored."""
         fields = await read_model(request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE)
         head = self._head("resp_", fields)
-        job = await self._prepared(fields, fields.as_conversation())
-        return await self._answer(request, fields, head, ResponseReply(head, fields, job.params, job.reading), job)
+        try:
+            job = await self._prepared(fields, fields.as_conversation())
+            return await self._answer(request, fields, head, ResponseReply(head, fields, job.params, job.reading), job)
+        except ContextOverflowError as error:
+            if not fields.stream:
+                raise
+            # Codex takes any 400 for a wrong request, and knows an overflow only from the stream.
+            params = await self._params(fields, self.engine.max_context)
+            return failed_stream(ResponseReply(head, fields, params, Reading()), error)
 
     async def message(self, request: Request) -> Response:
         """Answer a conversation in the form of Anthropic's Messages API."""

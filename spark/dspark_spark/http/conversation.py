@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from dspark_spark.engine.api import SamplingParams
-from dspark_spark.http.errors import ApiError, bad_request, clip
+from dspark_spark.http.errors import ContextOverflowError, bad_request, clip
 from dspark_spark.http.messages import PlainMessage, joined, plain_messages, present
 from dspark_spark.http.prompts import Ids, check_size, most_bytes, not_empty, text_end
 from dspark_spark.http.sampling_parameters import prompt_room
@@ -21,6 +22,8 @@ from dspark_spark.http.tools.offer import Toolbox, ToolOffer
 _OWN_VARIABLES = {"self", "messages", "tools", "add_generation_prompt", "continue_final_message", "add_special"}
 _BESIDE_CONTENT = ("tool_calls", "tool_responses", APPENDED)
 """What else of a message the prompt has, and what therefore counts towards its size."""
+_ATTRIBUTION = re.compile(r"x-anthropic-billing-header:(?: ?[\w-]++=[^;\s]*+;?)++\s*")
+"""Claude Code begins its system text with this, also through proxies. Its values change, and would spoil the cache."""
 _EFFORTS = {
     **dict.fromkeys(("none", "minimal", "low"), "low"),
     "medium": "medium",
@@ -74,9 +77,7 @@ class Conversation:
         def length(start: int) -> int:
             try:
                 return len(since(start).prompt(tokenizer, dialect, max_context))
-            except ApiError as error:
-                if error.body.error.code != "context_length_exceeded":
-                    raise
+            except ContextOverflowError:
                 return max_context
 
         starts = [index for index, one in enumerate(messages) if one["role"] in ("user", "assistant")]
@@ -92,7 +93,8 @@ class Conversation:
         for name in _OWN_VARIABLES & self.variables.keys():
             raise bad_request(f"chat_template_kwargs: the server sets {name}; remove it", "chat_template_kwargs")
         shown, may_answer = (self.offer.shown, not self.offer.required) if self.offer else ((), True)
-        messages, variables = dialect.for_template(self.messages, shown, self.answer_schema if may_answer else None)
+        messages = _without_attribution(self.messages)
+        messages, variables = dialect.for_template(messages, shown, self.answer_schema if may_answer else None)
         variables |= {} if self.thinks is None else {"enable_thinking": self.thinks}
         effort = _EFFORTS.get("none" if self.thinks is False else self.effort[1] or "")
         variables |= {"reasoning_effort": effort} if effort and dialect.takes_effort else {}
@@ -132,7 +134,7 @@ def chat_conversation(fields: TemplateFields, messages: Sequence[Message]) -> Co
             box.passed_over.append(f"tools[{index}]")
     effort = fields.reasoning_effort
     return Conversation(
-        joined(plain_messages(messages), ("assistant",)),
+        joined(plain_messages(messages, box.passed_over), ("assistant",)),
         box.offer(*_chosen(choice), fields.parallel_tool_calls),
         fields.chat_template_kwargs or {},
         add_generation_prompt=fields.add_generation_prompt is not False and not continues,
@@ -158,6 +160,14 @@ def _chosen(choice: ToolChoice | None) -> tuple[str, list[str | None] | None]:
         return choice.type, [named.name if named else None]
     allowed = present(choice.allowed_tools, "tool_choice.allowed_tools", "an object with mode and tools")
     return allowed.mode, [named.name for tool in allowed.tools if (named := tool.function or tool.custom)]
+
+
+def _without_attribution(messages: list[PlainMessage]) -> list[PlainMessage]:
+    first, *rest = messages
+    if first["role"] != "system" or not (found := _ATTRIBUTION.match(first["content"])):
+        return messages
+    text = first["content"][found.end() :]
+    return [first | {"content": text}, *rest] if text or not rest else rest
 
 
 def _last_bytes(messages: list[PlainMessage], room: int) -> list[PlainMessage]:

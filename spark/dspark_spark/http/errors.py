@@ -23,6 +23,7 @@ logger = logging.getLogger(__name__)
 MAX_ECHO = 200
 
 ANTHROPIC_PATH = "/v1/messages"
+OVERFLOW = "context_length_exceeded"
 
 _ANTHROPIC_TYPES = {
     401: "authentication_error",
@@ -82,6 +83,26 @@ class ApiError(Exception):
     def response(self) -> Response:
         """The whole HTTP answer."""
         return _ErrorResponse(self)
+
+
+class ContextOverflowError(ApiError):
+    """400: the prompt leaves no room for an answer. Agents know by these very words that they must shorten it.
+
+    tokens: of the prompt; the fewest that it can have, if it was not read because of its `size` in bytes.
+    """
+
+    def __init__(self, tokens: int, max_context: int, param: str | None = None, size: int | None = None) -> None:
+        length = f"{tokens} input tokens" if size is None else f"{size} bytes of text, or {tokens} tokens at the least"
+        message = (
+            f"This model's maximum context length is {max_context} tokens. However, your request has {length}, "
+            f"and with an answer that exceeds the context window. Please reduce the length of the {param or 'prompt'}."
+        )
+        super().__init__(400, message, param=param, code=OVERFLOW)
+        self._anthropic_message = f"prompt is too long: {tokens} tokens > {max_context - 1} maximum"
+
+    @property
+    def anthropic_body(self) -> MessagesErrorBody:
+        return MessagesErrorBody(msgspec.structs.replace(self.body.error, message=self._anthropic_message))
 
 
 class _ErrorResponse(Response):

@@ -31,18 +31,20 @@ _TEXT_KEYS = {
 }
 
 
-def plain_messages(messages: Sequence[Message]) -> list[PlainMessage]:
-    """Raises ApiError 400 with the path of the offending field."""
-    return [_plain(message, f"messages[{index}]") for index, message in enumerate(messages)]
+def plain_messages(messages: Sequence[Message], passed_over: list[str]) -> list[PlainMessage]:
+    """passed_over: as for `plain_result`. Raises ApiError 400 with the path of the offending field."""
+    return [_plain(message, f"messages[{index}]", passed_over) for index, message in enumerate(messages)]
 
 
-def _plain(message: Message, path: str) -> PlainMessage:
+def _plain(message: Message, path: str, passed_over: list[str]) -> PlainMessage:
     for name in ("function_call", "audio"):
         if (message.model_extra or {}).get(name):
             raise unsupported_parameter(f"{path}.{name}", remedy=_TEXT_MODEL.format(name) if name in _MEDIA else "")
-    plain = plain_message(message.role, message.content, f"{path}.content")
     if message.role == "tool":
-        plain["tool_call_id"] = present(message.tool_call_id, f"{path}.tool_call_id")
+        call_id = present(message.tool_call_id, f"{path}.tool_call_id")
+        plain = plain_result(call_id, message.content, f"{path}.content", passed_over)
+    else:
+        plain = plain_message(message.role, message.content, f"{path}.content")
     if message.tool_calls:
         if message.role != "assistant":
             raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
@@ -90,8 +92,46 @@ def plain_message(role: str, content: object, path: str) -> PlainMessage:
         said = (_part_text(part, f"{path}[{i}]") for i, part in enumerate(content) if not _is_thought(part))
         thought = "\n".join(text for text in texts if isinstance(text, str))
         return {"role": role, "content": "\n".join(said)} | ({THOUGHT: thought} if thought else {})
-    said_nothing = role in ("assistant", "tool") and content in (None, [])
+    said_nothing = role == "assistant" and content in (None, [])
     return {"role": "system" if role == "developer" else role, "content": "" if said_nothing else _text(content, path)}
+
+
+def plain_result(call_id: str, content: object, path: str, passed_over: list[str]) -> PlainMessage:
+    """A part that is no text becomes a note, and its path joins `passed_over`.
+
+    No user chose what a tool returns, and the result comes back in every later turn: an error would end the work.
+    """
+    if isinstance(content, list):
+        content = "\n".join(_result_text(part, f"{path}[{index}]", passed_over) for index, part in enumerate(content))
+    return {"role": "tool", "content": "" if content is None else _text(content, path), "tool_call_id": call_id}
+
+
+def _result_text(part: object, path: str, passed_over: list[str]) -> str:
+    if not isinstance(part, dict) or not isinstance(kind := part.get("type"), str) or kind in _TEXT_KEYS:
+        return _part_text(part, path)
+    if kind in ("document", "search_result") and (text := _document_text(part)):
+        return text
+    passed_over.append(path)
+    if kind == "tool_reference" and isinstance(name := part.get("tool_name"), str):
+        return f"[The tool {clip(name)} can be called.]"
+    return left_out(kind)
+
+
+def _document_text(part: dict[str, Any]) -> str:
+    """Of a search result, or of a document that is sent as text, with its title. Empty for any other, such as a PDF."""
+    source = part.get("source")
+    body = part.get("content")
+    if isinstance(source, dict):
+        body = source.get("data") if source.get("type") == "text" else source.get("content")
+    texts = [one.get("text") for one in body if isinstance(one, dict)] if isinstance(body, list) else [body]
+    if not all(isinstance(text, str) for text in texts):
+        return ""
+    return lines(text for text in (part.get("title"), source, *texts) if isinstance(text, str))
+
+
+def left_out(kind: str) -> str:
+    """What the model reads in the place of a part of this type."""
+    return f"[A part of the type {clip(kind)} was left out, because you can read only text.]"
 
 
 def _is_thought(part: object) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from dspark_spark.engine.api import GenerateRequest
-from dspark_spark.http.errors import bad_request
+from dspark_spark.http.errors import OVERFLOW, bad_request
 from dspark_spark.http.messages import plain_message
 from dspark_spark.http.prompts import text_prompt
 from dspark_spark.http.schema import Prediction
@@ -22,5 +22,5 @@ def with_prediction(
     ids = text_prompt(tokenizer, text, max_context, add_special=False, path=_PATH)
     if len(ids) > max_context:
         message = f"{_PATH}: {len(ids)} tokens are more than this model's context of {max_context}; shorten it"
-        raise bad_request(message, _PATH, "context_length_exceeded")
+        raise bad_request(message, _PATH, OVERFLOW)
     return [replace(request, prediction=ids) for request in requests]

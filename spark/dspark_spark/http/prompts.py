@@ -6,9 +6,10 @@ Invariants: every prompt that comes out has at least one token and only ids belo
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 
-from dspark_spark.http.errors import bad_request
+from dspark_spark.http.errors import ContextOverflowError, bad_request
 from dspark_spark.http.schema import CompletionRequest
 from dspark_spark.http.tokenizer import ChatTokenizer
 
@@ -35,13 +36,9 @@ def text_prompt(
 
 def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
     """Raises ApiError 400 for texts that no context could hold, however well they were encoded."""
-    size, most = sum(len(text.encode()) for text in texts), most_bytes(tokenizer, max_context)
-    if size > most:
-        message = (
-            f"{path}: {size} bytes of text are more than this model's maximum context length of {max_context} tokens "
-            f"can hold ({most} bytes at the very most); shorten it"
-        )
-        raise bad_request(message, path, "context_length_exceeded")
+    size = sum(len(text.encode()) for text in texts)
+    if size > most_bytes(tokenizer, max_context):
+        raise ContextOverflowError(math.ceil(size / tokenizer.max_token_bytes), max_context, path, size)
 
 
 def completion_prompts(

@@ -64,11 +64,12 @@ class ChoicesReply(ABC):
         choice, has_text = self._choice(state, delta, is_first)
         if not (has_text or is_first or delta.finish_reason or (self._shows_tokens and delta.token_ids)):
             return b""
-        answer = self._answer(self.chunk_object)
-        self._add(answer, choice, state, delta, is_first)
-        if self._with_usage:
-            answer.usage = usage_of([state]) if self._running_usage else None
-        return event(answer)
+        return self._chunk(choice, state, delta, is_first)
+
+    def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
+        """A choice without text. Many clients take the first choice of every chunk, so there must be one."""
+        state, nothing = next(one for one in choices if one.finish_reason is None), Delta()
+        return self._chunk(self._choice(state, nothing, False)[0], state, nothing, False)
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
         return (event(self._counted(self.chunk_object, choices)) if self._with_usage else b"") + DONE
@@ -88,6 +89,13 @@ class ChoicesReply(ABC):
     @abstractmethod
     def _choice(self, state: ChoiceState, delta: Delta, is_first: bool) -> tuple[Choice, bool]:
         """The dialect's own part of a choice, and whether it has any text."""
+
+    def _chunk(self, choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> bytes:
+        answer = self._answer(self.chunk_object)
+        self._add(answer, choice, state, delta, is_first)
+        if self._with_usage:
+            answer.usage = usage_of([state]) if self._running_usage else None
+        return event(answer)
 
     def _add(self, answer: Answer[Choice], choice: Choice, state: ChoiceState, delta: Delta, is_first: bool) -> None:
         fields = self.fields
@@ -143,6 +151,7 @@ class ChatReply(ChoicesReply):
         self._parsers: dict[int, AnswerParser] = defaultdict(lambda: AnswerParser(reading))
         self._reading, self._shows_thought = reading, fields.include_reasoning is not False
         self._echo = echo
+        self._have_role: set[int] = set()
         self._logprobs: dict[int, PlacedLogprobs] = defaultdict(
             lambda: PlacedLogprobs(head.shapes.tokenizer, params.shown_tokens)
         )
@@ -156,9 +165,11 @@ class ChatReply(ChoicesReply):
         choice: chunks.ChatChunkChoice | chunks.ChatChoice
         if self.fields.stream:
             new: chunks.ChatDelta | chunks.ChatMessage
-            new = chunks.ChatDelta(
-                role="assistant" if is_first else UNSET, content=text if text or is_first else UNSET, tool_calls=calls
-            )
+            new = chunks.ChatDelta(content=text if text or is_first else UNSET, tool_calls=calls)
+            # A heartbeat may come before the first delta, and clients join the roles of all chunks.
+            if state.index not in self._have_role:
+                self._have_role.add(state.index)
+                new.role = "assistant"
             choice = chunks.ChatChunkChoice(index=state.index, delta=new)
         else:
             new = chunks.ChatMessage(content=text if text or not pieces else None, tool_calls=calls)

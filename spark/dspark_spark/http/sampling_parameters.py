@@ -14,7 +14,7 @@ from typing import TypeVar
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.lanes import AUTO, choose_lane
 from dspark_spark.http.defaults import SamplingDefaults
-from dspark_spark.http.errors import bad_request
+from dspark_spark.http.errors import ContextOverflowError, bad_request
 from dspark_spark.http.logit_fields import bias_by_id, word_sequences
 from dspark_spark.http.prompts import Ids, check_ids
 from dspark_spark.http.schema import MAX_CHOICES, GenerationFields
@@ -162,11 +162,7 @@ def _given(value: Number | None, default: Number) -> Number:
 def _fitted(params: SamplingParams, max_context: int, prompt_count: int) -> SamplingParams:
     left = max_context - prompt_count
     if left < 1:
-        message = (
-            f"this model's maximum context length is {max_context} tokens; the prompt has {prompt_count}, "
-            "which leaves none to generate; shorten it"
-        )
-        raise bad_request(message, None, "context_length_exceeded")
+        raise ContextOverflowError(prompt_count, max_context)
     budget = min(params.max_tokens, left)
     if params.min_tokens > budget:
         message = f"min_tokens: {params.min_tokens} is more than the {budget} tokens that may be generated"

@@ -39,6 +39,11 @@ def _whole(value: object) -> object:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
+def _limit(value: object) -> object:
+    """-1 is how llama.cpp's clients ask for no limit."""
+    return _INT32_MAX if value == -1 else _whole(value)
+
+
 def _parsed(value: object) -> object:
     return from_json(value, allow_inf_nan=False) if isinstance(value, str) else value
 
@@ -51,7 +56,10 @@ _WHOLE = BeforeValidator(_whole)
 """It stands behind the bounds, or the OpenAPI document would not have them."""
 
 TokenId = Annotated[int, Field(ge=0, le=_INT32_MAX), _WHOLE]
-TokenBudget = Annotated[int, Field(ge=1, le=_INT32_MAX), _WHOLE]
+_Positive = Annotated[int, Field(ge=1, le=_INT32_MAX)]
+_Count = Annotated[int, Field(ge=0, le=_INT32_MAX)]
+TokenBudget = Annotated[_Positive, BeforeValidator(_limit, json_schema_input_type=_Positive | Literal[-1])]
+_BudgetOrZero = Annotated[_Count, BeforeValidator(_limit, json_schema_input_type=_Count | Literal[-1])]
 StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)]
 Penalty = Annotated[float, Field(ge=-2, le=2)]
 Bias = Annotated[float, Field(ge=-100, le=100)]
@@ -90,7 +98,7 @@ _Regex = Annotated[str | None, Field(description="a regular expression")]
 _Grammar = Annotated[str | None, Field(description="a grammar in GBNF or Lark")]
 _Choices = Annotated[list[str] | None, Field(min_length=1, description="a list of one or more strings")]
 
-BUDGET = f"an integer from 1 to {_INT32_MAX}"
+BUDGET = f"an integer from 1 to {_INT32_MAX}, or -1 for the rest of the context"
 TOOLS = f"a list of at most {MAX_TOOLS} functions"
 _SCHEMA = "a JSON schema"
 MODEL = "the model's name, a string of at most 256 characters"
@@ -425,7 +433,7 @@ class CompletionRequest(ChoiceFields):
         SkipValidation[str | list[int] | list[str | list[int]]],
         Field(description="a string, a list of strings, or token ids"),
     ]
-    max_tokens: Annotated[int, Field(ge=0, le=_INT32_MAX), _WHOLE] | None = optional(f"{BUDGET}, or 0 with echo")
+    max_tokens: _BudgetOrZero | None = optional(f"{BUDGET}, or 0 with echo")
     logprobs: TopCount = None
     add_special_tokens: Switch = None
 

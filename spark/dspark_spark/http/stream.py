@@ -22,8 +22,6 @@ from dspark_spark.http.generation import Arrival, ChoiceState, Generation
 
 logger = logging.getLogger(__name__)
 
-KEEPALIVE = b": keepalive\n"
-"""A comment without an empty line behind it: some clients take that for the end of an event without data."""
 DONE = b"data: [DONE]\n\n"
 
 _HEADERS = {"Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
@@ -36,6 +34,10 @@ class Reply(Protocol):
 
     def events(self, state: ChoiceState, delta: Delta) -> bytes:
         """For a delta that `state` has already taken."""
+        ...
+
+    def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
+        """An event that adds nothing to the answer. A comment would not do: clients' idle timers wait for events."""
         ...
 
     def closing(self, choices: Sequence[ChoiceState]) -> bytes: ...
@@ -53,21 +55,26 @@ def event(body: object) -> bytes:
 async def frames(
     generation: Generation, reply: Reply, first: Arrival | None, keepalive_s: float
 ) -> AsyncIterator[bytes]:
-    """Frames of the answer. `first` is what was received before the headers went out, if anything; a comment follows
-    whenever nothing was sent for `keepalive_s` seconds."""
+    """Frames of the answer. `first` is what was received before the headers went out, if anything; a heartbeat
+    follows whenever nothing was sent for `keepalive_s` seconds."""
     try:
         sent_at = time.monotonic()
         if frame := reply.opening() + (b"" if first is None else reply.events(*first)):
             yield frame
         while not generation.finished:
             arrival = await generation.next(max(0.0, sent_at + keepalive_s - time.monotonic()))
-            if frame := KEEPALIVE if arrival is None else reply.events(*arrival):
+            if frame := reply.heartbeat(generation.choices) if arrival is None else reply.events(*arrival):
                 yield frame
                 sent_at = time.monotonic()
     except ApiError as error:
         yield reply.failure(error)
     else:
         yield reply.closing(generation.choices)
+
+
+def failed_stream(reply: Reply, error: ApiError) -> Response:
+    """A stream that fails as soon as it has begun."""
+    return Response(reply.opening() + reply.failure(error), headers=_HEADERS, media_type=EventStream.media_type)
 
 
 class EventStream(Response):

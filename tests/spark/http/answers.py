@@ -7,6 +7,12 @@ from dspark_spark.engine.api import GrammarError, StandIn
 END = (257,)
 IGNORED = "x-dspark-ignored-params"
 USER = [{"role": "user", "content": "hi"}]
+QUESTIONS = {
+    "completions": {"prompt": "hi"},
+    "chat/completions": {"messages": USER},
+    "responses": {"input": "hi"},
+    "messages": {"messages": USER, "max_tokens": 9},
+}
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}}
 
 
@@ -17,6 +23,10 @@ def call(name, **arguments):
 def rounds(text, width=5):
     data = text.encode()
     return [*(data[start : start + width] for start in range(0, len(data), width)), END]
+
+
+def events_of(answer):
+    return [json.loads(line[6:]) for line in answer.text.splitlines() if line.startswith("data: {")]
 
 
 def last_prompt(endpoint):

@@ -179,12 +179,18 @@ def test_async_clients_are_served_at_the_same_time(endpoint: Any) -> None:
     assert asyncio.run(several()) == ["ab"] * 5
 
 
-def test_client_reads_over_keepalives(serve_with: Any) -> None:
-    with serve_with(EndpointSettings(keepalive_s=0.02)) as endpoint:
-        endpoint.engine.script = [0.2, b"a", 0.2, b"b", (EOS,)]
+def test_clients_read_over_heartbeats(serve_with: Any) -> None:
+    with serve_with(EndpointSettings(keepalive_s=0.01)) as endpoint:
+        endpoint.engine.script = [0.06, b"a", 0.03, b"b", (EOS,)]
         with openai.OpenAI(base_url=f"{endpoint.url}/v1", api_key="none", max_retries=0) as client:
-            stream = client.chat.completions.create(model="toy", messages=USER, stream=True)
-            assert chat_text(stream) == "ab"
+            with client.chat.completions.stream(model="toy", messages=USER, n=2, logprobs=True) as stream:
+                choices = stream.get_final_completion().choices
+            assert [(one.message.role, one.message.content) for one in choices] == [("assistant", "ab")] * 2
+            with client.responses.stream(model="toy", input="hi") as events:
+                numbers = [event.sequence_number for event in events]
+                assert (events.get_final_response().output_text, numbers) == ("ab", list(range(len(numbers))))
+            chunks = client.completions.create(model="toy", prompt="hi", stream=True, echo=True)
+            assert "".join(chunk.choices[0].text for chunk in chunks) == "hiab"
 
 
 def test_parameters_reach_the_engine(endpoint: Any, client: Any) -> None:

@@ -136,7 +136,7 @@ BAD_VALUES = [
     ("seed", -(2**63) - 1, "seed"),
     ("seed", "1", "seed"),
     ("max_tokens", 0, "max_tokens"),
-    ("max_tokens", -1, "max_tokens"),
+    ("max_tokens", -2, "max_tokens"),
     ("max_tokens", 10.5, "max_tokens"),
     ("max_completion_tokens", 0, "max_completion_tokens"),
     ("stop", "", "stop[0]"),

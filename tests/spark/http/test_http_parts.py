@@ -1,13 +1,11 @@
 """Wherever an answer is cut, logprobs and status go to the part that they describe: thought, message or call."""
 
-import json
-
 import pytest
 
 from dspark_spark.engine.api import Delta, TokenLogprob
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.logprobs import PlacedLogprobs
-from tests.spark.http.answers import CITY, USER, call, rounds
+from tests.spark.http.answers import CITY, USER, call, events_of, rounds
 from tests.spark.http.conftest import ByteChatTokenizer, running_endpoint
 
 TOOL = {"type": "function", "name": "f", "parameters": CITY}
@@ -20,10 +18,6 @@ UP_TO_NAME = WHOLE[: WHOLE.index('"f')]
 def shared_endpoint():
     with running_endpoint(EndpointSettings(reasoning_parser="qwen3")) as endpoint:
         yield endpoint
-
-
-def events_of(answer):
-    return [json.loads(line[6:]) for line in answer.text.splitlines() if line.startswith("data: {")]
 
 
 def spelled(entries):

@@ -1,4 +1,4 @@
-"""The stream as bytes: framing, order, headers, keepalives, failures."""
+"""The stream as bytes: framing, order, headers, heartbeats, failures."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import pytest
 
 from dspark_spark.engine.api import Delta
 from dspark_spark.http import EndpointSettings, stream
+from tests.spark.http.answers import QUESTIONS
 
 EOS = 257
 
@@ -92,31 +93,37 @@ def test_held_back_first_round_still_brings_the_role(endpoint: Any) -> None:
     assert deltas == [{"role": "assistant", "content": ""}, {"content": "#x"}, {}]
 
 
-def test_headers_come_before_the_prefill_ends_and_silence_is_kept_alive(
-    serve_with: Callable[[EndpointSettings], Any],
+@pytest.mark.parametrize(
+    ("route", "heartbeat", "text"),
+    [
+        ("completions", '"text":""', '"text":"a"'),
+        ("chat/completions", '"delta":{}', '"content":"a"'),
+        ("responses", "event: response.in_progress", '"delta":"a"'),
+        ("messages", 'event: ping\ndata: {"type":"ping"}', '"text":"a"'),
+    ],
+)
+def test_headers_come_before_the_prefill_ends_and_silence_is_filled_with_events(
+    serve_with: Callable[[EndpointSettings], Any], route: str, heartbeat: str, text: str
 ) -> None:
-    """Each comment is one line: an empty one behind it is an event without data to some clients."""
     prefill_ends = threading.Event()
-    body = {"prompt": "x", "stream": True}
-    with serve_with(EndpointSettings(keepalive_s=0.05)) as endpoint:
+    with serve_with(EndpointSettings(keepalive_s=0.01)) as endpoint:
         endpoint.engine.script = [prefill_ends, b"a", (EOS,)]
-        with endpoint.http.stream("POST", "/v1/completions", json=body) as response:
+        with endpoint.http.stream("POST", f"/v1/{route}", json=QUESTIONS[route] | {"stream": True}) as response:
             assert response.status_code == 200
-            text = ""
+            sent = ""
             for piece in response.iter_text():
-                text += piece
-                if text.count(": keepalive\n") >= 2:
+                sent += piece
+                if piece.startswith(":") or sent.count(heartbeat) >= 3:
                     prefill_ends.set()
-    comments, data, rest = text.partition("data: ")
-    assert comments == ": keepalive\n" * comments.count(":")
-    assert (data + rest).count('"text":"a"') == 1
-    assert text.endswith("data: [DONE]\n\n")
+    before, found, _ = sent.partition(text)
+    assert (before.count(heartbeat) >= 3, found) == (True, text)
+    assert not re.search("^:", sent, re.M)
 
 
-def test_no_comment_before_the_interval_is_over(endpoint: Any) -> None:
+def test_no_heartbeat_before_the_interval_is_over(endpoint: Any) -> None:
     """The headers left without a token, as they do for every prompt that takes longer than the engine's moment."""
     endpoint.engine.script = [10 * EndpointSettings().admission_grace_s, b"a", 0.05, (EOS,)]
-    assert endpoint.chat(stream=True).text.startswith("data: ")
+    assert endpoint.chat(stream=True).text.count("data: {") == 2
 
 
 class ManualGeneration:
@@ -146,13 +153,14 @@ def test_silence_is_counted_from_the_last_byte_that_was_sent(monkeypatch: pytest
     shown = iter([b"a", b"", b"", b"b"])
     monkeypatch.setattr(stream, "time", clock)
     reply = SimpleNamespace(opening=bytes, events=lambda *_: next(shown), closing=lambda choices: stream.DONE)
+    reply.heartbeat = lambda choices: b"beat"
 
     async def run() -> list[tuple[float, bytes]]:
         generation = ManualGeneration([14.0, 10.0, 10.0, 5.0], clock)
         sent = stream.frames(generation, reply, None, 15.0)  # type: ignore[arg-type]
         return [(clock.now, frame) async for frame in sent]
 
-    assert asyncio.run(run()) == [(14, b"a"), (29, stream.KEEPALIVE), (39, b"b"), (39, stream.DONE)]
+    assert asyncio.run(run()) == [(14, b"a"), (29, b"beat"), (39, b"b"), (39, stream.DONE)]
 
 
 MID_STREAM_FAILURES = [

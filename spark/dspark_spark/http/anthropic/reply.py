@@ -100,6 +100,9 @@ class MessageReply:
             events += self._of_block("delta", delta={"type": "input_json_delta", "partial_json": piece.arguments})
         return events
 
+    def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
+        return self._event("ping")
+
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
         message, [state] = self._message, choices
         reason = self._parser.calls.finish_reason(state.finish_reason)

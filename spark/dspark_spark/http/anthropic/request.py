@@ -11,7 +11,16 @@ from pydantic import BeforeValidator, Field
 from dspark_spark.http import schema
 from dspark_spark.http.conversation import Conversation
 from dspark_spark.http.errors import bad_request
-from dspark_spark.http.messages import THOUGHT, PlainMessage, joined, plain_call, plain_message, present, refused_part
+from dspark_spark.http.messages import (
+    THOUGHT,
+    PlainMessage,
+    joined,
+    left_out,
+    plain_call,
+    plain_result,
+    present,
+    refused_part,
+)
 from dspark_spark.http.schema import StrictModel, optional
 from dspark_spark.http.tools.offer import Offered, Toolbox
 
@@ -20,10 +29,31 @@ MAX_TOOLS = 1024
 
 _MODES = {"auto": "auto", "none": "none", "any": "required", "tool": "function"}
 _BLOCK_TYPES = ("text", "tool_use", "tool_result", "thinking", "redacted_thinking")
+_HOSTED = ("server_tool_use", "mcp_tool_use", "_tool_result", "mcp_tool_listing")
+"""Endings of the types that record what another server did by itself; what came of it is in the text behind them."""
+_TOOL_CHANGES = ("tool_addition", "tool_removal")
+
+
+class MessageTool(StrictModel):
+    """A function. One of another `type`, whose schema only Anthropic knows, is passed over."""
+
+    type: schema.Text = None
+    name: schema.Name | None = optional(schema.NAMING)
+    description: schema.Text = None
+    input_schema: dict[str, Any] | None = optional("the JSON schema of an object")
+    strict: schema.Switch = None
+    cache_control: object = None
+
+
+class ChangedTool(StrictModel):
+    """A tool that is added or withdrawn within the conversation. A new one has a `definition`."""
+
+    type: schema.Text = None
+    definition: MessageTool | None = optional("an object like those in tools")
 
 
 class Block(StrictModel):
-    """A text, a call (id, name, input), its result (tool_use_id, content) or a thought."""
+    """A text, a call (id, name, input), its result (tool_use_id, content), a thought, or a further `tool`."""
 
     type: Annotated[str, Field(description='"text", "tool_use", "tool_result" or "thinking"')]
     text: schema.Text = None
@@ -34,6 +64,7 @@ class Block(StrictModel):
     content: schema.Content = None
     is_error: schema.Switch = None
     thinking: schema.Text = None
+    tool: ChangedTool | None = optional("an object with a type and a definition")
     signature: object = None
     cache_control: object = None
 
@@ -47,21 +78,10 @@ _BLOCKS = "a string or a list of blocks"
 
 
 class Turn(StrictModel):
-    """One message."""
+    """One message. That of the system may have settings alone, and no content."""
 
     role: Annotated[Literal["user", "assistant", "system"], Field(description='"user", "assistant" or "system"')]
-    content: Annotated[_Blocks, Field(description=_BLOCKS)]
-
-
-class MessageTool(StrictModel):
-    """A function. One of another `type`, whose schema only Anthropic knows, is passed over."""
-
-    type: schema.Text = None
-    name: schema.Name | None = optional(schema.NAMING)
-    description: schema.Text = None
-    input_schema: dict[str, Any] | None = optional("the JSON schema of an object")
-    strict: schema.Switch = None
-    cache_control: object = None
+    content: _Blocks | None = optional(_BLOCKS)
 
 
 class MessageToolChoice(StrictModel):
@@ -76,7 +96,8 @@ class ThinkingSwitch(StrictModel):
     """Whether a thinking model thinks, and for how long."""
 
     type: Annotated[
-        Literal["enabled", "adaptive", "disabled"], Field(description='"enabled", "adaptive" or "disabled"')
+        Literal["enabled", "adaptive", "between_tools", "disabled"],
+        Field(description='"enabled", "adaptive", "between_tools" or "disabled"'),
     ]
     budget_tokens: schema.ThoughtTokens = None
 
@@ -116,20 +137,16 @@ class CountRequest(StrictModel):
 
     def as_conversation(self, sets_thoughts_apart: bool) -> Conversation:
         """A last message of the assistant is continued. Raises ApiError 400."""
-        messages = _plain("system", self.system, "system") if self.system else []
-        # Messages of one role that follow each other are one turn in this API.
-        for role, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
-            parts = (part for index, turn in run for part in _plain(role, turn.content, f"messages[{index}].content"))
-            messages += sorted(parts, key=lambda part: part["role"] != "tool")
-        messages = joined(messages, ("system", "user", "assistant"))
-        box = Toolbox()
+        box, later = Toolbox(), Toolbox()
         for index, tool in enumerate(self.tools or ()):
-            path = f"tools[{index}]"
-            if tool.type in (None, "custom"):
-                name, text = present(tool.name, f"{path}.name"), tool.description or ""
-                box.tools.append(Offered(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
-            else:
-                box.passed_over.append(path)
+            _offer(box, tool, f"tools[{index}]")
+        messages = _plain("system", self.system, "system", later) if self.system else []
+        # Messages of one role that follow each other are one turn in this API.
+        for _, run in groupby(enumerate(self.messages), lambda numbered: numbered[1].role):
+            parts = (part for index, turn in run for part in _of_turn(turn, f"messages[{index}].content", later))
+            messages += sorted(parts, key=lambda part: part["role"] != "tool")
+        messages = joined(present(messages or None, "messages", "a message with text"), ("system", "user", "assistant"))
+        box.update(later)
         choice = self.tool_choice or MessageToolChoice(type="auto")
         parallel = None if choice.disable_parallel_tool_use is None else not choice.disable_parallel_tool_use
         thinks = None if self.thinking is None else self.thinking.type != "disabled"
@@ -169,21 +186,48 @@ class MessageRequest(CountRequest, schema.GenerationFields):
         return super().answer_format() if given is None else schema.AnswerFormat(path, given.type, given.json_schema)
 
 
-def _plain(role: str, blocks: Sequence[Block], path: str) -> list[PlainMessage]:
-    """Results are messages of their own for a template, and stand before the user's words."""
+def _offer(box: Toolbox, tool: MessageTool, path: str) -> None:
+    if tool.type in (None, "custom"):
+        name, text = present(tool.name, f"{path}.name"), tool.description or ""
+        box.tools.append(Offered(name, text, tool.input_schema, bool(tool.strict), path, "input_schema"))
+    else:
+        box.passed_over.append(path)
+
+
+def _of_turn(turn: Turn, path: str, box: Toolbox) -> list[PlainMessage]:
+    if turn.role != "system":
+        return _plain(turn.role, present(turn.content, path, _BLOCKS), path, box)
+    return [message for message in _plain(turn.role, turn.content or (), path, box) if message["content"]]
+
+
+def _plain(role: str, blocks: Sequence[Block], path: str, box: Toolbox) -> list[PlainMessage]:
+    """Results are messages of their own for a template, and stand before the user's words.
+
+    box: gets the tools that the blocks define, and the paths of those that are passed over.
+    """
     results, texts, thoughts, calls = [], [], [], []
+    has_results = any(block.type == "tool_result" for block in blocks)
     for index, block in enumerate(blocks):
         at = f"{path}[{index}]"
-        if block.type not in _BLOCK_TYPES:
-            raise refused_part(block.type, at)
-        if block.type == "text":
+        if block.type == "tool_addition" and block.tool and block.tool.definition:
+            _offer(box, block.tool.definition, f"{at}.tool.definition")
+        elif block.type in _TOOL_CHANGES or block.type.endswith(_HOSTED):
+            box.passed_over.append(at)
+        elif block.type not in _BLOCK_TYPES:
+            if not has_results:
+                raise refused_part(block.type, at)
+            # Agents also put what a tool has read, such as a PDF, beside its result.
+            box.passed_over.append(at)
+            texts.append(left_out(block.type))
+        elif block.type == "text":
             texts.append(present(block.text, f"{at}.text"))
         elif role != ("user" if block.type == "tool_result" else "assistant"):
             raise bad_request(f"{at}.type: a {block.type} block does not belong to the role {role}", f"{at}.type")
         elif block.type == "tool_result":
-            result = plain_message("tool", block.content, f"{at}.content")
+            call_id = present(block.tool_use_id, f"{at}.tool_use_id")
+            result = plain_result(call_id, block.content, f"{at}.content", box.passed_over)
             result["content"] = f"Error: {result['content']}" if block.is_error else result["content"]
-            results.append(result | {"tool_call_id": present(block.tool_use_id, f"{at}.tool_use_id")})
+            results.append(result)
         elif block.type == "tool_use":
             calls.append(
                 plain_call(present(block.id, f"{at}.id"), present(block.name, f"{at}.name"), block.input or {})

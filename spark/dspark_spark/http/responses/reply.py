@@ -11,7 +11,7 @@ from msgspec import UNSET
 
 from dspark.finish_reasons import FINISH_LENGTH
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
-from dspark_spark.http.errors import ApiError
+from dspark_spark.http.errors import OVERFLOW, ApiError, ContextOverflowError
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.logprobs import PlacedLogprobs
 from dspark_spark.http.messages import custom_input
@@ -81,6 +81,9 @@ class ResponseReply:
             events += self._add_thought("") if has_thought else self._add_text("", self._take_logprobs(0, is_last))
         return events
 
+    def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
+        return self._event("in_progress", response=self._response)
+
     def closing(self, choices: Sequence[ChoiceState]) -> bytes:
         response, usage = self._response, usage_of(choices)
         response.status = "completed"
@@ -100,7 +103,8 @@ class ResponseReply:
     def failure(self, error: ApiError) -> bytes:
         response = self._response
         response.status = "failed"
-        response.error = {"code": "server_error" if error.status >= 500 else "invalid_prompt", "message": str(error)}
+        code = "server_error" if error.status >= 500 else "invalid_prompt"
+        response.error = {"code": OVERFLOW if isinstance(error, ContextOverflowError) else code, "message": str(error)}
         if response.output:
             response.output[-1].status = "completed" if self._is_complete(was_cut=True) else "incomplete"
         return self._event("failed", response=response)

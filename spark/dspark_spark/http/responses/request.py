@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal
 
-from pydantic import BeforeValidator, Field
+from pydantic import BeforeValidator, Field, model_validator
 
 from dspark_spark.http import schema
 from dspark_spark.http.conversation import Conversation, unheard
@@ -17,6 +17,7 @@ from dspark_spark.http.messages import (
     lines,
     plain_call,
     plain_message,
+    plain_result,
     present,
 )
 from dspark_spark.http.schema import StrictModel, optional
@@ -24,27 +25,12 @@ from dspark_spark.http.tools.offer import CUSTOM_INPUT, Toolbox, full_name
 
 _LOGPROBS = "message.output_text.logprobs"
 _CALLS, _RESULTS = ("function_call", "custom_tool_call"), ("function_call_output", "custom_tool_call_output")
-_HOSTED = ("web_search_call", "file_search_call", "code_interpreter_call", "mcp_list_tools")
+_WITH_TOOLS = ("additional_tools", "tool_search_output")
+_HOSTED = (
+    *("web_search_call", "file_search_call", "code_interpreter_call", "image_generation_call"),
+    *("tool_search_call", "mcp_list_tools", "mcp_call"),
+)
 """Records of what another server did by itself; what came of it is in the message behind them."""
-
-
-class InputItem(StrictModel):
-    """A message (role, content), a thought (content), a call (call_id, name, arguments or input) or its `output`."""
-
-    type: schema.Text = None
-    role: Literal["system", "developer", "user", "assistant"] | None = optional(
-        '"system", "developer", "user" or "assistant"'
-    )
-    content: schema.Content = None
-    call_id: schema.Text = None
-    name: schema.Text = None
-    arguments: schema.Text = None
-    input: schema.Text = None
-    namespace: schema.Text = None
-    output: schema.Content = None
-    summary: object = None
-    id: object = None
-    status: object = None
 
 
 class InnerTool(StrictModel):
@@ -62,6 +48,33 @@ class ResponseTool(InnerTool):
     """Or, with the type "namespace", a group of them."""
 
     tools: Annotated[list[InnerTool], Field(max_length=schema.MAX_TOOLS)] | None = optional(schema.TOOLS)
+
+
+class InputItem(StrictModel):
+    """A message (role, content), a thought (content), a call (call_id, name, arguments or input), its `output`, or
+    further `tools`."""
+
+    type: schema.Text = None
+    role: Literal["system", "developer", "user", "assistant"] | None = optional(
+        '"system", "developer", "user" or "assistant"'
+    )
+    content: schema.Content = None
+    call_id: schema.Text = None
+    name: schema.Text = None
+    arguments: schema.Text = None
+    input: schema.Text = None
+    namespace: schema.Text = None
+    output: schema.Content = None
+    tools: Annotated[list[ResponseTool], Field(max_length=schema.MAX_TOOLS)] | None = optional(schema.TOOLS)
+    summary: object = None
+    id: object = None
+    status: object = None
+
+    @model_validator(mode="before")
+    @classmethod
+    def _without_record(cls, item: object) -> object:
+        """Nothing of a record is read, and its `arguments` or `tools` have other types than those here."""
+        return {"type": item["type"]} if isinstance(item, dict) and item.get("type") in _HOSTED else item
 
 
 class NamedTool(StrictModel):
@@ -154,14 +167,19 @@ class ResponseRequest(schema.GenerationFields):
     def as_conversation(self) -> Conversation:
         """Raises ApiError 400."""
         messages = [plain_message("system", self.instructions, "instructions")] if self.instructions else []
-        box = Toolbox()
+        box, later = Toolbox(), Toolbox()
         for index, tool in enumerate(self.tools or ()):
             _offer(box, tool, f"tools[{index}]")
         for index, item in enumerate(self.input):
+            path = f"input[{index}]"
             if item.type in _HOSTED:
-                box.passed_over.append(f"input[{index}]")
-            elif message := _plain(item, f"input[{index}]"):
+                box.passed_over.append(path)
+            elif item.type in _WITH_TOOLS:
+                for number, tool in enumerate(present(item.tools, f"{path}.tools", schema.TOOLS)):
+                    _offer(later, tool, f"{path}.tools[{number}]")
+            elif message := _plain(item, path, box.passed_over):
                 messages.append(message)
+        box.update(later)
         present(messages or None, "input", "at least one message")
         effort, verbosity = (
             self.reasoning.effort if self.reasoning else None,
@@ -197,7 +215,7 @@ def _offer(box: Toolbox, tool: InnerTool, path: str, group: InnerTool | None = N
         box.add_function(path, function, namespace)
 
 
-def _plain(item: InputItem, path: str) -> PlainMessage | None:
+def _plain(item: InputItem, path: str, passed_over: list[str]) -> PlainMessage | None:
     """None for a thought without text, such as one that another server has encrypted."""
     if item.type in (None, "message"):
         return plain_message(present(item.role, f"{path}.role"), item.content, f"{path}.content")
@@ -206,8 +224,7 @@ def _plain(item: InputItem, path: str) -> PlainMessage | None:
         thought = lines([parts.get(THOUGHT), parts["content"]])
         return {"role": "assistant", "content": "", THOUGHT: thought} if thought else None
     if item.type in _RESULTS:
-        call_id = present(item.call_id, f"{path}.call_id")
-        return plain_message("tool", item.output, f"{path}.output") | {"tool_call_id": call_id}
+        return plain_result(present(item.call_id, f"{path}.call_id"), item.output, f"{path}.output", passed_over)
     if item.type in _CALLS:
         name = full_name(item.namespace, present(item.name, f"{path}.name"))
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}

@@ -82,6 +82,12 @@ class Toolbox:
             raise bad_request(f"{tool.path}.name: with its namespace it is too long; shorten one", f"{tool.path}.name")
         self.tools.append(replace(tool, name=name, namespace=namespace))
 
+    def update(self, later: Toolbox) -> None:
+        """Takes the tools that a conversation brings on its way. Of several with one name, the last holds."""
+        new = {tool.name: tool for tool in later.tools}
+        self.tools = [new.pop(tool.name, tool) for tool in self.tools] + list(new.values())
+        self.passed_over += later.passed_over
+
     def offer(self, mode: str, names: Sequence[str | None] | None, parallel: bool | None) -> ToolOffer | None:
         """None where nothing may be called. Raises ApiError 400.
 
