@@ -55,6 +55,25 @@ def test_shares_give_the_logits_of_the_whole(tmp_path, config, size, backend, dt
     np.testing.assert_allclose(np.concatenate(parts, axis=1), logits_of(load("whole", None)), rtol=0, atol=within)
 
 
+@needs_native
+def test_ranks_that_predict_different_rows_still_gather_the_same_ones(tmp_path):
+    """As when they share out the requests. Alone, a pass drops the rows without logits within its last layer."""
+
+    def load(name, share):
+        with own_library(tmp_path / name):
+            return load_for_serving(source_of(NINE), device="cpu", dtype="fp32", share=share)[0]
+
+    def logits_at(model, row):
+        return model.forward(model.new_cache(1, 8), [Segment(0, 0, [300, 0, 7])], logit_rows=[row]).logits[0].copy()
+
+    with groups_of(2, "shm") as groups:
+        models = [load(str(group.rank), Share.of(NINE, group)) for group in groups]
+        first, second = on_all(range(2), lambda rank: logits_at(models[rank], 1 + rank))
+    whole = load("whole", None)
+    assert np.array_equal(first, logits_at(whole, 1)[: len(first)])
+    assert np.array_equal(second, logits_at(whole, 2)[len(first) :])
+
+
 def test_every_query_head_is_on_one_rank_beside_its_keys():
     for size in range(1, 10):
         shares = [Share.of(NINE, SimpleNamespace(rank=rank, size=size)) for rank in range(size)]
