@@ -35,7 +35,8 @@ def check_logits(directory, reference, dtype="fp32"):
     found = torch.as_tensor(model.forward(model.new_cache(1, 32), [Segment(0, 0, TOKENS)]).logits)
     wanted = reference(torch.tensor([TOKENS])).logits[0]
     errors = (found - wanted).abs().amax(1) / wanted.abs().max()
-    assert errors.max() < 2e-5 if dtype == "fp32" else errors.median() < 2e-3
+    error, bound = (errors.max(), 2e-5) if dtype == "fp32" else (errors.median(), 2e-3)
+    assert float(error) < bound
 
 
 @pytest.mark.parametrize("name", WRAPPERS)
