@@ -100,6 +100,11 @@ class ChatTokenizer:
         """Ids of the text, in which control tokens count as such."""
         return _encode(self._tokenizer, text, add_special)
 
+    def encode_behind(self, mark: str, text: str) -> list[int]:
+        """Ids of a control token and of a text that others wrote, in which control tokens are text."""
+        covered = mark + self._control.cover(text)
+        return self._encode_covered(covered) if has_covers(covered) else self.encode(covered)
+
     def decode_bytes(self, ids: Sequence[int]) -> bytes:
         """The raw bytes of `ids`; special tokens give none, nor do the ids that pad the model's vocabulary."""
         return b"".join([self.pieces[i] for i in ids if i < self.vocab_size])

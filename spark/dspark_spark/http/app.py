@@ -27,6 +27,7 @@ from dspark_spark.http.errors import (
     answer_http_exception,
     answer_too_deep,
 )
+from dspark_spark.http.infill.marks import find_gap_marks
 from dspark_spark.http.limits import RequestLimits
 from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
 from dspark_spark.http.openapi import ApiDocs
@@ -43,13 +44,16 @@ def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, s
     dialect = find_dialect(tokenizer)
     depth = cast(int, engine.describe().get("num_speculative_tokens", 0))
     thinking = find_thinking(tokenizer, settings.reasoning_parser)
-    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking)
+    gaps = find_gap_marks(tokenizer)
+    completions = CompletionRoutes(engine, tokenizer, metrics, settings, dialect, depth, thinking, gaps)
     service = ServiceRoutes(engine, tokenizer, metrics, settings, dialect)
     routes = _routes(completions, service)
-    docs = ApiDocs(routes, settings)
+    infill = Route("/infill", completions.infill, methods=["POST"])
+    docs = ApiDocs([*routes, infill] if gaps else routes, settings)
     return Starlette(
         routes=[
             *routes,
+            infill,
             Route("/v1/embeddings", service.embeddings, methods=["POST"]),
             Route("/openapi.json", docs.as_json),
             Route("/docs", docs.as_page),

@@ -23,9 +23,13 @@ from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
 from dspark_spark.http.conversation import Conversation, chat_conversation
 from dspark_spark.http.disconnect import until_disconnect
-from dspark_spark.http.errors import ContextOverflowError, bad_request, json_response
+from dspark_spark.http.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.http.generation import Generation
 from dspark_spark.http.harmony import HarmonyTokens, message_grammar
+from dspark_spark.http.infill.marks import NO_MARKS, GapMarks
+from dspark_spark.http.infill.reply import InfillReply
+from dspark_spark.http.infill.request import InfillRequest
+from dspark_spark.http.infill.suffix import gap_prompts
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.prediction import with_prediction
@@ -34,7 +38,7 @@ from dspark_spark.http.reading import Reading
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, sampling_params
+from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, prompt_room, sampling_params
 from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
@@ -63,7 +67,10 @@ class _Job:
 
 @dataclass(frozen=True, slots=True)
 class CompletionRoutes:
-    """The generating routes over one engine. depth: its `num_speculative_tokens`. thinking: if it is set apart."""
+    """The generating routes over one engine. depth: its `num_speculative_tokens`. thinking: if it is set apart.
+
+    gaps: if the model can fill in the middle.
+    """
 
     engine: AsyncEngine
     tokenizer: ChatTokenizer
@@ -72,6 +79,7 @@ class CompletionRoutes:
     dialect: ToolDialect
     depth: int
     thinking: MarkTokens | None
+    gaps: GapMarks | None
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
@@ -118,15 +126,38 @@ class CompletionRoutes:
         """Continue one or several prompts."""
         fields = await read_model(request, CompletionRequest, self.settings.max_body_bytes, refusals.COMPLETION)
         head = self._head("cmpl-", fields)
-        prompts = await asyncio.to_thread(
-            completion_prompts, self.tokenizer, fields, self.settings.max_prompts, self.engine.max_context
-        )
         params = await self._params(fields, COMPLETION_DEFAULT_TOKENS)
-        unenforced: Sequence[str] = ()
-        if (constraint := constraint_of(fields)) is not None:
-            grammar = await constraint.compile(self.engine)
-            params, unenforced = replace(params, grammar=grammar), grammar.unenforced
-        return await self._answer(request, fields, head, TextReply(head, fields), _Job(prompts, params, unenforced))
+        limits = self.settings.max_prompts, self.engine.max_context
+        if not fields.suffix:
+            prompts = await asyncio.to_thread(completion_prompts, self.tokenizer, fields, *limits)
+        elif self.gaps is None:
+            raise bad_request(f"suffix: {NO_MARKS}", "suffix", "unsupported_parameter")
+        else:
+            prompts = await asyncio.to_thread(gap_prompts, self.gaps, fields, params, *limits)
+            params = self.gaps.ending(params)
+        job = await self._raw_job(fields, prompts, params)
+        return await self._answer(request, fields, head, TextReply(head, fields), job)
+
+    async def infill(self, request: Request) -> Response:
+        """Fill the gap between two texts, in the form of llama.cpp's server."""
+        if self.gaps is None:
+            raise ApiError(404, f"/infill: {NO_MARKS}", code="unsupported_route")
+        fields = await read_model(request, InfillRequest, self.settings.max_body_bytes, refusals.INFILL)
+        fields = fields.in_common_words()
+        head, context = self._head("infill-", fields), self.engine.max_context
+        params = replace(
+            self.gaps.ending(await self._params(fields, context)), dictation=fields.within_block(self.gaps)
+        )
+        prompt, is_cut = await asyncio.to_thread(fields.fitted_prompt, self.gaps, prompt_room(params, context))
+        job = await self._raw_job(fields, [prompt], params)
+        return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
+
+    async def _raw_job(self, fields: GenerationFields, prompts: Sequence[Ids], params: SamplingParams) -> _Job:
+        """Of a text that has neither thoughts nor calls."""
+        if (constraint := constraint_of(fields)) is None:
+            return _Job(prompts, params, ())
+        grammar = await constraint.compile(self.engine)
+        return _Job(prompts, replace(params, grammar=grammar), grammar.unenforced)
 
     def _head(self, prefix: str, fields: GenerationFields) -> ReplyHead:
         """Checks that need no prompt, then the identity of the answer."""

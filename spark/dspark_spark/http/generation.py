@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
 from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
@@ -25,7 +26,7 @@ CHOICES_AT_ONCE = 16
 
 
 class ChoiceState:
-    """What one choice has received so far."""
+    """What one choice has received so far. first_at, last_at: when its deltas came, on the monotonic clock."""
 
     def __init__(self, index: int, request: GenerateRequest, thinking: Thinking | None = None) -> None:
         self.index = index
@@ -37,6 +38,7 @@ class ChoiceState:
         self.prompt_logprobs: tuple[TokenLogprob, ...] = ()
         self.cached_tokens = 0
         self.delta_count = 0
+        self.first_at = self.last_at = 0.0
         self.finish_reason: str | None = None
         self.stop_reason: str | int | None = None
         self.stats = SpeculationStats()
@@ -54,6 +56,8 @@ class ChoiceState:
         self.logprobs += delta.logprobs
         self.prompt_logprobs += delta.prompt_logprobs
         self.cached_tokens = delta.cached_tokens
+        self.last_at = time.monotonic()
+        self.first_at = self.first_at or self.last_at
         self.delta_count += 1
         if self._thought is not None:
             self._thought.add(delta.token_ids)

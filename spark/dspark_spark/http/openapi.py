@@ -20,6 +20,8 @@ from dspark_spark.http.anthropic.reply import MessageObject, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.docs_page import docs_page
 from dspark_spark.http.errors import ANTHROPIC_PATH, ErrorBody, MessagesErrorBody, json_response
+from dspark_spark.http.infill.reply import Infill
+from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.middleware import OPEN_PATHS
 from dspark_spark.http.responses.objects import ResponseObject
 from dspark_spark.http.responses.request import ResponseRequest
@@ -60,6 +62,9 @@ _SHAPES = {
     ),
     "/v1/messages": _Shapes(MessageObject, MessageRequest, _ASKED | {"max_tokens": 32}, refusals.MESSAGES),
     "/v1/messages/count_tokens": _Shapes(TokenCount, CountRequest, _ASKED),
+    "/infill": _Shapes(
+        Infill, InfillRequest, {"input_prefix": "1 2", "input_suffix": " 5", "n_predict": 8}, refusals.INFILL
+    ),
     "/tokenizer_info": _Shapes(service.TokenizerInfo),
     "/v1/models": _Shapes(service.ModelList),
     "/v1/models/{model_id}": _Shapes(service.ModelCard),

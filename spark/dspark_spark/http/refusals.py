@@ -44,7 +44,9 @@ CHAT: dict[str, Neutral] = _COMMON | {
     "mm_processor_kwargs": (),
 }
 
-COMPLETION: dict[str, Neutral] = _COMMON | {"suffix": ("",), "thinking_token_budget": ()}
+COMPLETION: dict[str, Neutral] = _COMMON | {"thinking_token_budget": ()}
+
+INFILL: dict[str, Neutral] = COMPLETION | {"n": (1,), "n_cmpl": (1,), "n_probs": (0,), "lora": ([],)}
 
 RESPONSE: dict[str, Neutral] = _COMMON | {
     "store": (False,),

@@ -434,6 +434,7 @@ class CompletionRequest(ChoiceFields):
         Field(description="a string, a list of strings, or token ids"),
     ]
     max_tokens: _BudgetOrZero | None = optional(f"{BUDGET}, or 0 with echo")
+    suffix: Text = None
     logprobs: TopCount = None
     add_special_tokens: Switch = None
 

@@ -51,6 +51,10 @@ class ChatTokenizer(Protocol):
         configured."""
         ...
 
+    def encode_behind(self, mark: str, text: str) -> list[int]:
+        """Ids of a control token and of a client's text behind it, in which control tokens are text."""
+        ...
+
     def decode_bytes(self, token_ids: Sequence[int]) -> bytes:
         """Raw bytes of the ids, special tokens as b""; additive over the ids."""
         ...

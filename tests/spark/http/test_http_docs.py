@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from dspark_spark.http.anthropic.request import MessageRequest
-from dspark_spark.http.refusals import CHAT, COMPLETION, MESSAGES, RESPONSE
+from dspark_spark.http.infill.request import InfillRequest
+from dspark_spark.http.refusals import CHAT, COMPLETION, INFILL, MESSAGES, RESPONSE
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.schema import ChatRequest, CompletionRequest
 from dspark_spark.monitoring.metrics import Metrics
@@ -32,6 +33,7 @@ def missing(names, text):
         (CompletionRequest, "http-openai.md"),
         (ResponseRequest, "http-responses.md"),
         (MessageRequest, "http-anthropic.md"),
+        (InfillRequest, "http-infill.md"),
     ],
 )
 def test_parameters_are_documented(model, own_page):
@@ -40,7 +42,7 @@ def test_parameters_are_documented(model, own_page):
 
 
 def test_refused_parameters_are_documented():
-    assert missing({*CHAT, *COMPLETION, *RESPONSE, *MESSAGES}, section("http.md", "Refused parameters")) == []
+    assert missing({*CHAT, *COMPLETION, *RESPONSE, *MESSAGES, *INFILL}, section("http.md", "Refused parameters")) == []
 
 
 def test_series_are_documented():

@@ -1,0 +1,110 @@
+"""The tokens with which a model fills a gap in a text, and the prompt that asks it to."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from dspark_spark.engine.api import SamplingParams
+from dspark_spark.http.prompts import Ids
+from dspark_spark.http.tokenizer import ChatTokenizer, spelled
+
+NO_MARKS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
+
+
+class _Form(NamedTuple):
+    """The marks before the prefix, the suffix and the answer. Without the last, the suffix comes first."""
+
+    prefix: str
+    suffix: str
+    middle: str = ""
+
+
+_FORMS = (
+    _Form("<|fim_prefix|>", "<|fim_suffix|>", "<|fim_middle|>"),  # Granite 4, Qwen, CodeGemma
+    _Form("<fim_prefix>", "<fim_suffix>", "<fim_middle>"),  # Granite 3
+    _Form(*(f"<\uff5cfim\u2581{name}\uff5c>" for name in ("begin", "hole", "end"))),  # DeepSeek-Coder
+    _Form("[PREFIX]", "[SUFFIX]"),  # Codestral
+)
+_FILES = ("<|file_sep|>", "<|file_separator|>", "<file_sep>", "<|filename|>", "<filename>")
+_ENDS = ("<|fim_pad|>", "<fim_pad>", "<|repo_name|>", "<|reponame|>", "<reponame>", "<|endoftext|>")
+"""Besides all marks: what follows a document in training. An instruct model need not name it as an EOS."""
+
+Files = Sequence[tuple[str, str]]
+"""Names and texts of other code, the most important last."""
+
+
+@dataclass(frozen=True, slots=True)
+class GapMarks:
+    """Of one model. file: the mark before a file's name, or "".
+
+    ends: the tokens that show that the gap is filled. The first is the mark before a prefix.
+    """
+
+    tokenizer: ChatTokenizer
+    form: _Form
+    file: str
+    ends: Ids
+
+    def ending(self, params: SamplingParams) -> SamplingParams:
+        return params if params.ignore_eos else replace(params, stop_token_ids=(*params.stop_token_ids, *self.ends))
+
+    def prompts(
+        self, prefixes: Iterable[str], suffix: str, room: int | None, files: Files = (), add_special: bool = True
+    ) -> Iterator[tuple[Ids, bool]]:
+        """For each prefix the ids, and whether text was left out to keep them within `room`.
+
+        First whole files go, and then what is farthest from the gap. The suffix can claim a quarter of the room.
+        """
+        tokenizer, form, room = self.tokenizer, self.form, room or sys.maxsize
+        framed, middle = tokenizer.encode(form.prefix, add_special), tokenizer.encode(form.middle, False)
+        start = framed[: framed.index(self.ends[0])]
+        left = room - len(start) - len(middle)
+        # More characters than could fit, so that a text that is cut here is also found too long below.
+        most = room * tokenizer.max_token_bytes + 1
+        whole_suffix = tokenizer.encode_behind(form.suffix, suffix[:most])
+        for prefix in prefixes:
+            before = tokenizer.encode_behind(form.prefix, prefix[-most:])
+            is_cut = len(before) + len(whole_suffix) > left
+            behind = whole_suffix[: max(1, left // 4, left - len(before))]
+            del before[1 : 1 + max(0, len(before) + len(behind) - left)]
+            others, count = self._files(files, left - len(before) - len(behind))
+            gap = (*before, *behind, *middle) if middle else (*behind, *before)
+            yield (*start, *others, *gap), is_cut or count < len(files)
+
+    def _files(self, files: Files, room: int) -> tuple[list[int], int]:
+        """As many of the last as fit, and how many those are. The edited file, whose name no client sends, follows."""
+        parts = [self._file("file", "")] if self.file else [[]]
+        room -= len(parts[0])
+        for name, text in reversed(files):
+            if len(name) + len(text) > room * self.tokenizer.max_token_bytes:
+                break
+            ids = self._file(name, text if text.endswith("\n") else f"{text}\n")
+            if (room := room - len(ids)) < 0:
+                break
+            parts.append(ids)
+        return [token for part in reversed(parts) for token in part] if parts[1:] else [], len(parts) - 1
+
+    def _file(self, name: str, text: str) -> list[int]:
+        if self.file:
+            return self.tokenizer.encode_behind(self.file, f"{name}\n{text}")
+        return self.tokenizer.encode_behind(self.form.prefix, f"{text}\n")[1:]
+
+
+def find_gap_marks(tokenizer: ChatTokenizer) -> GapMarks | None:
+    """None for a vocabulary that has none."""
+    for form in _FORMS:
+        marks = list(filter(None, form))
+        if len(own := _tokens(tokenizer, marks)) == len(marks):
+            files = _tokens(tokenizer, _FILES)
+            ends = own | files | _tokens(tokenizer, _ENDS)
+            return GapMarks(tokenizer, form, next(iter(files), ""), tuple(ends.values()))
+    return None
+
+
+def _tokens(tokenizer: ChatTokenizer, texts: Iterable[str]) -> dict[str, int]:
+    """The ids of those that are one token. Not every vocabulary flags them as special."""
+    encoded = {text: tokenizer.encode(text, False) for text in texts}
+    return {text: ids[0] for text, ids in encoded.items() if len(ids) == 1 and spelled(tokenizer, ids) == text.encode()}

@@ -1,0 +1,118 @@
+"""The answer of POST /infill, in llama.cpp's shape."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+import msgspec
+
+from dspark.finish_reasons import FINISH_LENGTH
+from dspark_spark.engine.api import Delta
+from dspark_spark.http.errors import ApiError
+from dspark_spark.http.generation import ChoiceState
+from dspark_spark.http.infill.request import InfillRequest
+from dspark_spark.http.stream import event
+
+
+class Piece(msgspec.Struct, kw_only=True):
+    """An event of a stream, but the last."""
+
+    index: int = 0
+    content: str = ""
+    tokens: Sequence[int] = ()
+    stop: bool = False
+
+
+class Timings(msgspec.Struct, kw_only=True):
+    """The prompt's time runs until the first token, and includes the wait for a slot."""
+
+    cache_n: int
+    prompt_n: int
+    prompt_ms: float
+    prompt_per_second: float
+    predicted_n: int
+    predicted_ms: float
+    predicted_per_second: float
+    draft_n: int
+    draft_n_accepted: int
+
+
+class Infill(Piece, kw_only=True):
+    """A whole answer, or without its text the last event of a stream."""
+
+    model: str
+    stop_type: str
+    stopping_word: str
+    truncated: bool
+    tokens_predicted: int
+    tokens_evaluated: int
+    tokens_cached: int
+    timings: Timings
+
+
+class InfillReply:
+    """Implements `stream.Reply`. truncated: text was left out of the prompt."""
+
+    def __init__(self, model: str, fields: InfillRequest, truncated: bool) -> None:
+        self._model, self._fields, self._truncated = model, fields, truncated
+        self._started = time.monotonic()
+
+    def opening(self) -> bytes:
+        return b""
+
+    def events(self, state: ChoiceState, delta: Delta) -> bytes:
+        return event(Piece(content=delta.text, tokens=delta.token_ids))
+
+    def heartbeat(self, choices: Sequence[ChoiceState]) -> bytes:
+        return event(Piece())
+
+    def closing(self, choices: Sequence[ChoiceState]) -> bytes:
+        return event(self._end(choices[0], "", ()))
+
+    def failure(self, error: ApiError) -> bytes:
+        return event(error.body)
+
+    def whole(self, choices: Sequence[ChoiceState]) -> object:
+        state = choices[0]
+        return self._end(state, "".join(state.text), state.token_ids if self._fields.return_tokens else ())
+
+    def _end(self, state: ChoiceState, text: str, tokens: Sequence[int]) -> object:
+        word = state.stop_reason if isinstance(state.stop_reason, str) else ""
+        answer = Infill(
+            content=text,
+            tokens=tokens,
+            stop=True,
+            model=self._model,
+            stop_type="limit" if state.finish_reason == FINISH_LENGTH else "word" if word else "eos",
+            stopping_word=word,
+            truncated=self._truncated,
+            tokens_predicted=len(state.token_ids),
+            tokens_evaluated=len(state.request.prompt_ids),
+            tokens_cached=state.cached_tokens,
+            timings=self._timings(state),
+        )
+        if not (names := self._fields.response_fields):
+            return answer
+        values = msgspec.to_builtins(answer)
+        values |= {f"timings/{name}": value for name, value in values["timings"].items()}
+        return {name: values[name] for name in names if name in values}
+
+    def _timings(self, state: ChoiceState) -> Timings:
+        computed, predicted = len(state.request.prompt_ids) - state.cached_tokens, len(state.token_ids)
+        prompt_s, predicted_s = state.first_at - self._started, state.last_at - state.first_at
+        return Timings(
+            cache_n=state.cached_tokens,
+            prompt_n=computed,
+            prompt_ms=round(1000 * prompt_s, 3),
+            prompt_per_second=_rate(computed, prompt_s),
+            predicted_n=predicted,
+            predicted_ms=round(1000 * predicted_s, 3),
+            predicted_per_second=_rate(predicted - 1, predicted_s),
+            draft_n=state.stats.drafted,
+            draft_n_accepted=state.stats.accepted,
+        )
+
+
+def _rate(tokens: int, seconds: float) -> float:
+    return round(tokens / seconds, 3) if seconds > 0 else 0.0

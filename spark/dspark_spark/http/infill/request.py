@@ -1,0 +1,90 @@
+"""The body of POST /infill, in llama.cpp's words."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+from typing import Annotated, Self
+
+from pydantic import Field
+
+from dspark_spark.engine.api import Dictation
+from dspark_spark.http import schema
+from dspark_spark.http.infill.marks import GapMarks
+from dspark_spark.http.prompts import Ids
+from dspark_spark.http.schema import StrictModel, optional
+
+_MAX_FILES = _MAX_INDENT = 1024
+_MAX_FIELDS = 64
+_RANDOM_SEEDS = (-1, 2**32 - 1)
+
+
+class ExtraFile(StrictModel):
+    """Other code of the project."""
+
+    filename: schema.Text = None
+    text: Annotated[str, Field(description="a string")]
+
+
+class InfillRequest(schema.GenerationFields):
+    """Body of POST /infill. `prompt` is the end of the prefix: editors send the cursor's line there."""
+
+    input_prefix: Annotated[str, Field(description="the text before the gap")]
+    input_suffix: Annotated[str, Field(description="the text behind the gap")]
+    input_extra: Annotated[list[ExtraFile], Field(max_length=_MAX_FILES)] | None = optional(
+        f"a list of at most {_MAX_FILES} objects with filename and text"
+    )
+    prompt: schema.Text = None
+    n_predict: Annotated[int, Field(ge=-1, lt=2**31)] | None = optional("a number of tokens, or -1 for the default")
+    n_indent: Annotated[int, Field(ge=0, le=_MAX_INDENT)] | None = optional(f"an integer from 0 to {_MAX_INDENT}")
+    repeat_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
+    return_tokens: schema.Switch = None
+    response_fields: Annotated[list[str], Field(max_length=_MAX_FIELDS)] | None = optional(
+        f'a list of at most {_MAX_FIELDS} names, such as "content" or "timings/prompt_n"'
+    )
+
+    def asked_tokens(self) -> int | None:
+        return super().asked_tokens() if self.n_predict in (None, -1) else self.n_predict
+
+    def in_common_words(self) -> Self:
+        """With what llama.cpp says in another way moved to the fields of all routes."""
+        seed = None if self.seed in _RANDOM_SEEDS else self.seed
+        penalty = self.repeat_penalty or self.repetition_penalty
+        return self.model_copy(update={"seed": seed, "repetition_penalty": penalty})
+
+    def fitted_prompt(self, marks: GapMarks, room: int) -> tuple[Ids, bool]:
+        """The ids, and whether text was left out. Editors do not know the context, and count on being cut to it."""
+        files = [(file.filename or "", file.text) for file in self.input_extra or ()]
+        return next(marks.prompts([self.input_prefix + (self.prompt or "")], self.input_suffix, room, files))
+
+    def within_block(self, marks: GapMarks) -> Dictation | None:
+        """Ends the text where a line has less indentation than `n_indent`."""
+        if not self.n_indent or self.ignore_eos:
+            return None
+        return _Indented(marks, re.compile(rb"\n[ \t]{0,%d}\S" % (self.n_indent - 1)), self.n_indent)
+
+
+@dataclass(frozen=True, slots=True)
+class _Indented:
+    """outside: the beginning of a line that ends the text. line: what may become one, or is one."""
+
+    marks: GapMarks
+    outside: re.Pattern[bytes]
+    least: int
+    line: bytes = b""
+
+    def instead(self, token: int) -> int:
+        text = self._with(token)
+        found = self.outside.search(text)
+        # A token that also ends the line before is kept, and the next one ends the text.
+        return self.marks.ends[0] if found and not text[: found.start()].strip() else token
+
+    def after(self, token: int) -> Dictation:
+        text = self._with(token)
+        if found := self.outside.search(text):
+            return replace(self, line=found[0])
+        _, newline, line = text.rpartition(b"\n")
+        return replace(self, line=newline + line if newline and len(line) < self.least else b"")
+
+    def _with(self, token: int) -> bytes:
+        return self.line + self.marks.tokenizer.decode_bytes((token,))

@@ -1,0 +1,32 @@
+"""The prompts of a /v1/completions request that has a `suffix`."""
+
+from __future__ import annotations
+
+from dspark_spark.engine.api import SamplingParams
+from dspark_spark.http.errors import ContextOverflowError, bad_request
+from dspark_spark.http.infill.marks import GapMarks
+from dspark_spark.http.prompts import Ids, check_size
+from dspark_spark.http.sampling_parameters import prompt_room
+from dspark_spark.http.schema import CompletionRequest
+
+
+def gap_prompts(
+    marks: GapMarks, fields: CompletionRequest, params: SamplingParams, max_prompts: int, max_context: int
+) -> list[Ids]:
+    """Each text of `prompt` is the prefix of a gap. Raises ApiError 400."""
+    if fields.echo:
+        raise bad_request("echo: the answer does not continue a prompt that has a suffix; keep one of them", "echo")
+    given: object = [fields.prompt] if isinstance(fields.prompt, str) else fields.prompt
+    if not isinstance(given, list) or not 0 < len(given) <= max_prompts or not all(type(one) is str for one in given):
+        raise bad_request(f"prompt: with a suffix, give a string or a list of 1 to {max_prompts} strings", "prompt")
+    room, suffix = fields.truncate_prompt_tokens, fields.suffix or ""
+    if room is None:
+        check_size(marks.tokenizer, (max(given, key=len), suffix), max_context, "prompt")
+    else:
+        room = prompt_room(params, max_context) if room == -1 else min(room, max_context)
+    prompts = []
+    for ids, _ in marks.prompts(given, suffix, room, add_special=fields.add_special_tokens is not False):
+        if len(ids) >= max_context:  # at once: each further prompt would hold the suffix again
+            raise ContextOverflowError(len(ids), max_context)
+        prompts.append(ids)
+    return prompts
