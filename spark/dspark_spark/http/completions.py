@@ -26,7 +26,7 @@ from dspark_spark.http.disconnect import until_disconnect
 from dspark_spark.http.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.http.generation import Generation
 from dspark_spark.http.harmony import HarmonyTokens, message_grammar
-from dspark_spark.http.infill.marks import NO_MARKS, GapMarks
+from dspark_spark.http.infill.marks import NO_MARKS, GapMarks, gap_room
 from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.infill.suffix import gap_prompts
@@ -38,7 +38,7 @@ from dspark_spark.http.reading import Reading
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, prompt_room, sampling_params
+from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, sampling_params
 from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
@@ -148,7 +148,7 @@ class CompletionRoutes:
         params = replace(
             self.gaps.ending(await self._params(fields, context)), dictation=fields.within_block(self.gaps)
         )
-        prompt, is_cut = await asyncio.to_thread(fields.fitted_prompt, self.gaps, prompt_room(params, context))
+        prompt, is_cut = await asyncio.to_thread(fields.fitted_prompt, self.gaps, gap_room(fields, params, context))
         job = await self._raw_job(fields, [prompt], params)
         return await self._answer(request, fields, head, InfillReply(head.model, fields, is_cut), job)
 

@@ -97,6 +97,7 @@ def test_marks_within_the_code_are_text(coder):
     ("route", "body", "param"),
     [
         ("/v1/completions", {"prompt": [1], "suffix": "z"}, "prompt"),
+        ("/v1/completions", {"prompt": ["a"] * 129, "suffix": "z"}, "prompt"),
         ("/v1/completions", {"prompt": [], "suffix": "z"}, "prompt"),
         ("/v1/completions", {"prompt": "a", "suffix": "z" * 99_999}, "prompt"),
         ("/v1/completions", {"prompt": "a", "suffix": "z", "echo": True}, "echo"),
@@ -120,6 +121,8 @@ def test_an_editors_request(coder):
     assert (prompts(coder), answer.headers[IGNORED]) == ([f"{PRE}ab{SUF}z{MID}"], "id_slot")
     params = coder.engine.requests[-1].params
     assert (params.seed, params.repetition_penalty) == (None, 1.1)
+    coder.post("/infill", GAP | {"prompt": "bcd", "truncate_prompt_tokens": 5})
+    assert prompts(coder)[1] == f"{PRE}cd{SUF}{MID}"
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,8 @@ from typing import NamedTuple
 
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.http.prompts import Ids
+from dspark_spark.http.sampling_parameters import prompt_room
+from dspark_spark.http.schema import GenerationFields
 from dspark_spark.http.tokenizer import ChatTokenizer, spelled
 
 NO_MARKS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
@@ -91,6 +93,12 @@ class GapMarks:
         if self.file:
             return self.tokenizer.encode_behind(self.file, f"{name}\n{text}")
         return self.tokenizer.encode_behind(self.form.prefix, f"{text}\n")[1:]
+
+
+def gap_room(fields: GenerationFields, params: SamplingParams, max_context: int) -> int:
+    """How long a prompt that is cut to fit may be."""
+    asked = fields.truncate_prompt_tokens or -1
+    return prompt_room(params, max_context) if asked == -1 else min(asked, max_context)
 
 
 def find_gap_marks(tokenizer: ChatTokenizer) -> GapMarks | None:

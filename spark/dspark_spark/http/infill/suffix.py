@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from dspark_spark.engine.api import SamplingParams
 from dspark_spark.http.errors import ContextOverflowError, bad_request
-from dspark_spark.http.infill.marks import GapMarks
+from dspark_spark.http.infill.marks import GapMarks, gap_room
 from dspark_spark.http.prompts import Ids, check_size
-from dspark_spark.http.sampling_parameters import prompt_room
-from dspark_spark.http.schema import CompletionRequest
+from dspark_spark.http.schema import MAX_CHOICES, CompletionRequest
 
 
 def gap_prompts(
@@ -17,16 +16,17 @@ def gap_prompts(
     if fields.echo:
         raise bad_request("echo: the answer does not continue a prompt that has a suffix; keep one of them", "echo")
     given: object = [fields.prompt] if isinstance(fields.prompt, str) else fields.prompt
+    max_prompts = min(max_prompts, MAX_CHOICES)  # each holds the suffix, which the body has only once
     if not isinstance(given, list) or not 0 < len(given) <= max_prompts or not all(type(one) is str for one in given):
         raise bad_request(f"prompt: with a suffix, give a string or a list of 1 to {max_prompts} strings", "prompt")
-    room, suffix = fields.truncate_prompt_tokens, fields.suffix or ""
-    if room is None:
+    room, suffix = None, fields.suffix or ""
+    if fields.truncate_prompt_tokens is None:
         check_size(marks.tokenizer, (max(given, key=len), suffix), max_context, "prompt")
     else:
-        room = prompt_room(params, max_context) if room == -1 else min(room, max_context)
+        room = gap_room(fields, params, max_context)
     prompts = []
     for ids, _ in marks.prompts(given, suffix, room, add_special=fields.add_special_tokens is not False):
-        if len(ids) >= max_context:  # at once: each further prompt would hold the suffix again
+        if len(ids) >= max_context:
             raise ContextOverflowError(len(ids), max_context)
         prompts.append(ids)
     return prompts
