@@ -60,6 +60,7 @@ class Answer:
     is_stopped: bool = False
     speculation: dict[str, Any] = field(default_factory=dict)
     column: int = 0
+    thought: str = ""
 
     def wrapped(self, piece: str, width: int) -> str:
         """The next piece of text with line ends between its words, where a terminal would cut one. Code stays whole."""
@@ -85,7 +86,7 @@ class Answer:
 def verdict(alone: Answer, drafted: Answer) -> str:
     """Of the same request without and with drafts."""
     times = f"{alone.seconds:.1f} s without drafts, {drafted.seconds:.1f} s with them"
-    if alone.text != drafted.text:
+    if (alone.thought, alone.text) != (drafted.thought, drafted.text):
         return f"{times}, but the texts differ: in bf16 and on GPUs a near-tie can fall the other way."
     if not drafted.speculation.get("verified"):
         return "The text is the same, but no drafts were used: the server's log says why."
@@ -172,7 +173,7 @@ class Conversation:
             answer.is_stopped = True
             self.console.print("\n[stopped]", style="yellow", markup=False)
         except ChatError:
-            self.console.print(end="\n" * bool(answer.text))
+            self.console.print(end="\n" * bool(answer.text or answer.thought))
             raise
         else:
             answer.seconds = self.clock() - began
@@ -189,6 +190,9 @@ class Conversation:
             style = DRAFT_STYLE if sum(flags) * 2 >= len(flags) and any(flags) else TARGET_STYLE
             if thought := choice["delta"].get("reasoning"):
                 self.console.print(Text(thought, style="dim"), end="", soft_wrap=True)
+                answer.thought += thought
+            if piece and answer.thought and not answer.text:
+                self.console.print(end="\n" if answer.thought.endswith("\n") else "\n\n")
             shown = answer.wrapped(piece, self.console.width) if self.console.is_terminal else piece
             self.console.print(Text(shown, style=style), end="", soft_wrap=True)
             answer.text += piece

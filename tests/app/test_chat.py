@@ -62,6 +62,19 @@ def test_a_terminal_gets_line_ends_between_words_but_not_in_code(monkeypatch, is
     assert conversation.messages[1]["content"] == prose + code
 
 
+def test_a_thought_stands_apart_and_counts_in_a_comparison(monkeypatch):
+    thoughts = iter(("Hm, so", "Other\n"))
+
+    def stream(self, fields):
+        deltas = ({"reasoning": next(thoughts)}, {"content": "Ye"}, {"content": "s."})
+        return ({"choices": [{"delta": delta}]} for delta in deltas)
+
+    monkeypatch.setattr(Client, "stream", stream)
+    console = Console(file=io.StringIO(), width=200)
+    Conversation(options("http://127.0.0.1:1"), console).compare("why?")
+    assert re.search("Hm, so\n\nYes.\n.*Other\n\nYes.\n.*the texts differ", console.file.getvalue(), re.DOTALL)
+
+
 def test_the_lines_under_an_answer() -> None:
     assert Answer("", 30, 2.0).summary() == "30 tokens in 2.0 s, 15.0 tokens/s, no drafts"
     drafted = Answer("", 30, 2.0, is_cut=True, speculation={"verified": 20, "accepted": 9, "mean_tokens_per_step": 2.5})

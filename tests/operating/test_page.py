@@ -54,6 +54,16 @@ def test_colours_follow_the_tokens_and_a_cut_stream_is_said(page):
     assert page.locator(".answer mark").all_text_contents() == ["né <b>x</b>"]
 
 
+def test_a_thought_is_shown_apart_and_with_its_drafts(page):
+    origins = {"token_ids": [0, 0], "from_draft": [True, False]}
+    choices = [{"delta": {"reasoning": "ab"}, "dspark": origins}, {"delta": {"reasoning": "c", "content": "d"}}]
+    events = "".join(f"data: {json.dumps({'choices': [choice]})}\n\n" for choice in choices)
+    page.route("**/token-lengths", lambda route: route.fulfill(json=[1]))
+    page.route("**/completions", lambda route: route.fulfill(body=events))
+    send(page, "hello", 5)
+    assert [page.text_content(part) for part in (".answer", ".thought", ".thought mark")] == ["abcd", "abc", "a"]
+
+
 def answer_with(page, *texts):
     """Each request gets the next text, letter by letter. Returns the list that their bodies go to."""
     asked, rest = [], iter(texts)

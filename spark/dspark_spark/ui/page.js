@@ -69,6 +69,7 @@ function piecesOf(text, origins) {
 class Answer {
   node = element("div", "answer");
   text = "";
+  thought = null; // an Answer of its own, above the text
   #block = this.node; // where lines go: the answer, or the code block that is open
   #fence = "";
   #line = "";
@@ -84,7 +85,17 @@ class Answer {
     });
   }
 
+  think(text, drafted) {
+    if (!this.thought) {
+      this.thought = new Answer();
+      this.thought.node.className = "thought";
+      this.node.prepend(this.thought.node);
+    }
+    this.thought.add(text, drafted);
+  }
+
   draw() {
+    this.thought?.draw();
     this.#shown?.remove();
     const isFence = this.#isFence() || /^\s*`+$/.test(this.#line);
     const parts = isFence ? [] : this.#fence ? this.#marked(0, this.#line.length) : this.#inline();
@@ -172,7 +183,9 @@ async function stream(fields, answer, signal, onChunk = () => {}) {
     if (chunk.error) throw new Error(chunk.error.message);
     result.seconds = (performance.now() - started) / 1000;
     for (const choice of chunk.choices) {
-      for (const piece of piecesOf(choice.delta.content ?? "", choice.dspark)) answer.add(...piece);
+      const { reasoning, content } = choice.delta;
+      if (reasoning) for (const piece of piecesOf(reasoning, content ? null : choice.dspark)) answer.think(...piece);
+      for (const piece of piecesOf(content ?? "", choice.dspark)) answer.add(...piece);
       result.isCut ||= choice.finish_reason === "length";
     }
     if (chunk.usage) Object.assign(result, { usage: chunk.usage, speculation: chunk.speculation });
@@ -227,7 +240,7 @@ async function ask(content, twice) {
 const EVEN = 1.05; // times that differ by less than this factor count as equal
 
 function verdictOn(alone, drafted) {
-  if (alone.answer.text !== drafted.answer.text) {
+  if (alone.answer.text !== drafted.answer.text || alone.answer.thought?.text !== drafted.answer.thought?.text) {
     return [element("b", "bad", "The texts differ."), " In bf16 and on GPUs a near-tie can fall the other way."];
   }
   const same = element("span", "same", "✓ The text is the same");
