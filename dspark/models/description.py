@@ -29,6 +29,8 @@ class Description(TargetSizes):
     """How many of a slot's last positions a segment may replace; None for any number. It may always start at 0."""
     copies_prefixes: bool = False
     """A new text can start from any prefix of what a slot holds, in that slot or after `copy_rows` in another."""
+    saves_prefixes: bool = False
+    """With `copies_prefixes`: it is a `SavingTarget`, so that a prefix can outlast its slot."""
     cut_invariant: bool = False
     """The bits of a row depend neither on its batch nor on how the tokens before it were cut into segments."""
 
@@ -48,5 +50,6 @@ class Description(TargetSizes):
             tap_layers=range(config.layers),
             rollback=None,
             copies_prefixes=True,
+            saves_prefixes=True,
             cut_invariant=compiled,
         )

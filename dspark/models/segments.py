@@ -92,3 +92,17 @@ class Target(Protocol):
         logit_rows: Sequence[int] | None = None,
     ) -> ForwardResult:
         """Run all segments in one pass. logit_rows: the rows, counted over all segments, to give logits of; or all."""
+
+
+class SavingTarget(Target, Protocol):
+    """A target whose description says `saves_prefixes`."""
+
+    def saved_bytes(self, cache: Any, count: int) -> int:
+        """The memory that `save_rows` takes for so many positions."""
+
+    def save_rows(self, cache: Any, slot: int, count: int) -> Any:
+        """A copy in the host's memory of all that the slot needs to go on behind its first `count` positions. The
+        memory is given back with the last reference to it. May raise MemoryError."""
+
+    def restore_rows(self, cache: Any, saved: Any, slot: int, count: int) -> None:
+        """`copy_rows` from what `save_rows` gave, which stays as it is. count: at most as many as were saved."""

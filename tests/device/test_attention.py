@@ -77,8 +77,8 @@ def test_short_contexts_are_not_padded_to_a_very_long_one():
     assert [block.among for block in blocks_of(segments)] == [range(15), range(15, 16)]
 
 
-@pytest.mark.parametrize("copied", [False, True])
-def test_nan_that_an_earlier_request_left_reaches_no_later_one(gpu, copied):
+@pytest.mark.parametrize(("copied", "saved"), [(False, False), (True, False), (True, True)])
+def test_nan_that_an_earlier_request_left_reaches_no_later_one(gpu, copied, saved):
     weights = target_weights(PLAIN)
     weights["model.embed_tokens.weight"][9] = torch.nan
     model = model_on("cuda", weights=weights)
@@ -87,8 +87,22 @@ def test_nan_that_an_earlier_request_left_reaches_no_later_one(gpu, copied):
     failed = model.forward(cache, [later[0], Segment(1, 0, [1, 2, 3, 9, 4])]).logits
     assert np.isfinite(failed[:12]).all()
     assert np.isnan(failed[-1]).all()
-    model.copy_rows(cache, 1, 2, 5)
+    if saved:
+        model.restore_rows(cache, model.save_rows(cache, 1, 5), 2, 5)
+    else:
+        model.copy_rows(cache, 1, 2, 5)
     assert np.array_equal(model.forward(cache, later).logits, wanted)
+
+
+def test_rows_are_saved_on_the_host_and_come_back(gpu):
+    model = model_on("cuda")
+    cache = model.new_cache(2, 16)
+    model.forward(cache, [Segment(0, 0, [5, 6, 7, 8]), Segment(1, 0, [1, 2, 3, 4])])
+    saved = model.save_rows(cache, 0, 4)
+    assert {rows.device.type for rows in saved.held} == {"cpu"}
+    wanted = model.forward(cache, [Segment(0, 3, [2])]).logits.copy()
+    model.restore_rows(cache, saved, 1, 3)
+    assert np.array_equal(model.forward(cache, [Segment(1, 3, [2])]).logits, wanted)
 
 
 @torch.inference_mode()

@@ -41,3 +41,31 @@ def test_packed_rows_are_copied_and_freed(source, instructions, kv_bytes):
 
 def test_torch_rows_are_copied(source):
     check_copy(TorchTarget.load(source, device="cpu", dtype="fp32", max_positions=None, threads=None), 77)
+
+
+def check_saved(model):
+    """Into another slot, whole and in part, after the first one has been written over."""
+    cache = model.new_cache(3, 150)
+    model.forward(cache, [Segment(2, 0, TOKENS)])
+    saved = model.save_rows(cache, 2, 80)
+    for count in (80, 16):
+        model.forward(cache, [Segment(2, 0, TOKENS)])
+        wanted = model.forward(cache, [Segment(2, count, [7, 8])]).logits.copy()
+        model.forward(cache, [Segment(1, 0, TOKENS[::-1]), Segment(2, 0, TOKENS[::-1])])
+        model.restore_rows(cache, saved, 1, count)
+        assert np.array_equal(model.forward(cache, [Segment(1, count, [7, 8])]).logits, wanted)
+    return saved, model.saved_bytes(cache, 80)
+
+
+@pytest.mark.parametrize("kv_bytes", [1, 2, 4])
+@pytest.mark.parametrize("instructions", step_library.usable_instructions() if step_library.library() else [])
+def test_packed_rows_are_saved_in_the_stated_memory(source, instructions, kv_bytes):
+    model = PackedTarget(source.config, dict(source.stored()), instructions=instructions, kv_bytes=kv_bytes, threads=1)
+    saved, size = check_saved(model)
+    assert size == sum(rows.nbytes for rows in saved) >= 80 * model.description.position_bytes
+
+
+def test_torch_rows_are_saved_in_the_stated_memory(source):
+    model = TorchTarget.load(source, device="cpu", dtype="fp32", max_positions=None, threads=None)
+    saved, size = check_saved(model)
+    assert size == sum(rows.untyped_storage().nbytes() for rows in saved.held) == 80 * model.description.position_bytes

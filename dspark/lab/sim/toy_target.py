@@ -77,6 +77,15 @@ class ToyTarget:
     def copy_rows(self, cache: Cache, source: int, slot: int, count: int) -> None:
         cache[slot][:count] = cache[source][:count]
 
+    def saved_bytes(self, cache: Cache, count: int) -> int:
+        return count * self.description.position_bytes
+
+    def save_rows(self, cache: Cache, slot: int, count: int) -> list[tuple[int, int]]:
+        return cache[slot][:count]
+
+    def restore_rows(self, cache: Cache, saved: list[tuple[int, int]], slot: int, count: int) -> None:
+        cache[slot][:count] = saved[:count]
+
     def free_slot(self, cache: Cache, slot: int) -> None:
         cache[slot] = [_EMPTY] * len(cache[slot])
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
+from dspark.models.host_memory import own_mapping
 from dspark.models.on_torch.split_keys import SplitKeys
 
 
@@ -18,6 +19,13 @@ class Kind(NamedTuple):
 
     window: int
     group: int
+
+
+class SavedRows(NamedTuple):
+    """The first positions of a slot, in the host's memory."""
+
+    held: list[Tensor]
+    spoiled: bool
 
 
 class KVCache:
@@ -57,6 +65,26 @@ class KVCache:
         for rows in self._held:
             rows[:, slot, :, :count] = rows[:, source, :, :count]
         if source in self.spoiled:
+            self.spoiled.add(slot)
+
+    def saved_bytes(self, count: int) -> int:
+        return sum(rows[:, 0, :, :count].nbytes for rows in self._held)
+
+    def save(self, slot: int, count: int) -> SavedRows:
+        """Layer by layer, as `restore`: a GPU needs room for a dense copy of all that it transfers at once."""
+        held = []
+        for rows in self._held:
+            own = rows[:, slot, :, :count]
+            held.append(torch.frombuffer(own_mapping(own.nbytes), dtype=self.dtype).view(own.shape))
+            for index in range(len(own)):
+                held[-1][index].copy_(own[index])
+        return SavedRows(held, slot in self.spoiled)
+
+    def restore(self, source: SavedRows, slot: int, count: int) -> None:
+        for rows, saved in zip(self._held, source.held, strict=True):
+            for index in range(len(rows)):
+                rows[index, slot, :, :count].copy_(saved[index, :, :count])
+        if source.spoiled:
             self.spoiled.add(slot)
 
     def clear(self, slots: int | slice, positions: slice) -> None:

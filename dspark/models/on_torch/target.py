@@ -11,7 +11,7 @@ from dspark.models.description import Description
 from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.device_logits import TorchLogits
-from dspark.models.on_torch.kv_cache import KVCache
+from dspark.models.on_torch.kv_cache import KVCache, SavedRows
 from dspark.models.on_torch.loading import DTYPES, load_target
 from dspark.models.on_torch.staging import Staging
 from dspark.models.segments import ForwardResult, Logits, Segment
@@ -54,6 +54,17 @@ class TorchTarget:
     @torch.inference_mode()
     def copy_rows(self, cache: KVCache, source: int, slot: int, count: int) -> None:
         cache.copy(source, slot, count)
+
+    def saved_bytes(self, cache: KVCache, count: int) -> int:
+        return cache.saved_bytes(count)
+
+    @torch.inference_mode()
+    def save_rows(self, cache: KVCache, slot: int, count: int) -> SavedRows:
+        return cache.save(slot, count)
+
+    @torch.inference_mode()
+    def restore_rows(self, cache: KVCache, saved: SavedRows, slot: int, count: int) -> None:
+        cache.restore(saved, slot, count)
 
     def free_slot(self, cache: KVCache, slot: int) -> None:
         """torch's cache is allocated once, and stays."""

@@ -8,6 +8,7 @@ from itertools import groupby
 import numpy as np
 
 from dspark.models.config import DecoderConfig
+from dspark.models.host_memory import own_mapping
 from dspark.models.packed import step_library
 from dspark.models.packed.step_library import padded
 from dspark.models.packed.weights import address_of, anonymous_memory
@@ -38,13 +39,33 @@ class PackedCache:
 
     def copy_rows(self, source: int, slot: int, count: int, columns: int) -> None:
         """See `Target.copy_rows`. columns: of a panel."""
+        self.restore_rows(self._rows(source, count, columns), slot, count, columns)
+
+    def saved_bytes(self, count: int, columns: int) -> int:
+        return sum(rows.nbytes for rows in self._rows(0, count, columns))
+
+    def save_rows(self, slot: int, count: int, columns: int) -> list[np.ndarray]:
+        """See `SavingTarget.save_rows`."""
+        memory = own_mapping(self.saved_bytes(count, columns))
+        saved, offset = [], 0
+        for rows in self._rows(slot, count, columns):
+            saved.append(np.frombuffer(memory, rows.dtype, rows.size, offset).reshape(rows.shape))
+            saved[-1][...] = rows
+            offset += rows.nbytes
+        return saved
+
+    def restore_rows(self, saved: list[np.ndarray], slot: int, count: int, columns: int) -> None:
+        for rows, source in zip(self._rows(slot, count, columns), saved, strict=True):
+            rows[...] = source[:, : rows.shape[1]]
+
+    def _rows(self, slot: int, count: int, columns: int) -> list[np.ndarray]:
+        """Views of all that belongs to the slot's first positions, which lie along their second axis."""
         _, values, scales = self._parts
         end = count + -count % columns  # the keys of a panel's positions are interleaved
         parts = [*self._keys, values.view(self._item).reshape(self.slots, -1, self.length, columns)]
         if scales.size:
             parts.append(scales.view("f4").reshape(self.slots, -1, self.length))
-        for rows in parts:
-            rows[slot, :, :end] = rows[source, :, :end]
+        return [rows[slot, :, :end] for rows in parts]
 
     def free_slot(self, slot: int) -> None:
         """See `Target.free_slot`. A page that it shares with another slot stays."""

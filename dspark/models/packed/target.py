@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import gguf
+import numpy as np
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
@@ -73,12 +74,22 @@ class PackedTarget:
             share=share,
         )
         self._network.forget_file()
+        self._columns = PANEL_COLUMNS[self._network.panels.code]
 
     def new_cache(self, slots: int, length: int) -> PackedCache:
         return PackedCache(self.config, slots, length, number_bytes=self._kv_bytes)
 
     def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
-        cache.copy_rows(source, slot, count, PANEL_COLUMNS[self._network.panels.code])
+        cache.copy_rows(source, slot, count, self._columns)
+
+    def saved_bytes(self, cache: PackedCache, count: int) -> int:
+        return cache.saved_bytes(count, self._columns)
+
+    def save_rows(self, cache: PackedCache, slot: int, count: int) -> list[np.ndarray]:
+        return cache.save_rows(slot, count, self._columns)
+
+    def restore_rows(self, cache: PackedCache, saved: list[np.ndarray], slot: int, count: int) -> None:
+        cache.restore_rows(saved, slot, count, self._columns)
 
     def free_slot(self, cache: PackedCache, slot: int) -> None:
         cache.free_slot(slot)

@@ -6,11 +6,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import cast
+from weakref import WeakValueDictionary
 
 from msgspec.msgpack import Decoder
 
 from dspark.models.config import DecoderConfig
-from dspark.models.segments import ForwardResult, Logits, Segment, Target
+from dspark.models.segments import ForwardResult, Logits, SavingTarget, Segment, Target
 from dspark.models.shares import Share
 from dspark.parallel.group import RankGroup
 from dspark.sampling.grammar import GrammarError
@@ -20,7 +21,21 @@ from dspark.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.engine.split_logits import Round, SplitLogits
 from dspark_spark.ranks import judging
-from dspark_spark.ranks.plans import Case, CopyRows, Fetch, Forward, FreeSlot, Judge, Load, NewCache, Plan, Rule
+from dspark_spark.ranks.plans import (
+    CachePlan,
+    Case,
+    CopyRows,
+    Fetch,
+    Forward,
+    FreeSlot,
+    Judge,
+    Load,
+    NewCache,
+    Plan,
+    RestoreRows,
+    Rule,
+    SaveRows,
+)
 from dspark_spark.ranks.rank import REPLICATED, VOCABULARY, Rank
 
 Loader = Callable[[int, Share], Target]
@@ -60,11 +75,20 @@ def _load(group: RankGroup, config: DecoderConfig, sampler: str, load: Loader, p
     return Rank(group, model, config.vocab_size, sampler)
 
 
+@dataclass(frozen=True)
+class _Saved:
+    """Stands for the shares that the ranks have saved. They drop them at the first save after this has gone."""
+
+    name: int
+
+
 class GroupTarget:
-    """See `segments.Target`. Every method raises GroupBrokenError once a rank has failed."""
+    """See `segments.SavingTarget`. Every method raises GroupBrokenError once a rank has failed."""
 
     def __init__(self, rank: Rank, vocab_size: int) -> None:
         self.description, self._rank = replace(rank.model.description, vocab_size=vocab_size), rank
+        self._saved: WeakValueDictionary[int, _Saved] = WeakValueDictionary()
+        self._saves = 0
 
     def new_cache(self, slots: int, length: int) -> int:
         self._change(NewCache(slots, length))
@@ -72,6 +96,21 @@ class GroupTarget:
 
     def copy_rows(self, cache: int, source: int, slot: int, count: int) -> None:
         self._change(CopyRows(cache, source, slot, count))
+
+    def saved_bytes(self, cache: int, count: int) -> int:
+        """Of all ranks together."""
+        rank = self._rank
+        return rank.group.size * cast(SavingTarget, rank.model).saved_bytes(rank.caches[cache], count)
+
+    def save_rows(self, cache: int, slot: int, count: int) -> _Saved:
+        self._saves += 1
+        gone = [name for name in self._rank.saved if name not in self._saved]
+        self._change(SaveRows(cache, slot, count, self._saves, gone))
+        saved = self._saved[self._saves] = _Saved(self._saves)
+        return saved
+
+    def restore_rows(self, cache: int, saved: _Saved, slot: int, count: int) -> None:
+        self._change(RestoreRows(cache, saved.name, slot, count))
 
     def free_slot(self, cache: int, slot: int) -> None:
         self._change(FreeSlot(cache, slot))
@@ -93,7 +132,7 @@ class GroupTarget:
             return result
         return ForwardResult(cast(Logits, _Rows(self._rank, range(len(rows)))), result.taps)
 
-    def _change(self, plan: NewCache | CopyRows | FreeSlot) -> None:
+    def _change(self, plan: CachePlan) -> None:
         with self._rank.group.together(plan):
             self._rank.change_cache(plan)
 

@@ -40,6 +40,23 @@ class FreeSlot(_Plan):
     slot: int
 
 
+class SaveRows(_Plan):
+    """Each rank keeps its share under this name, and first drops those of the names that are `gone`."""
+
+    cache: int
+    slot: int
+    count: int
+    name: int
+    gone: list[int]
+
+
+class RestoreRows(_Plan):
+    cache: int
+    name: int
+    slot: int
+    count: int
+
+
 class Forward(_Plan):
     cache: int
     segments: list[Segment]
@@ -70,4 +87,5 @@ class Fetch(_Plan):
     rows: list[int]
 
 
-Plan: TypeAlias = NewCache | CopyRows | FreeSlot | Forward | Judge | Fetch
+CachePlan: TypeAlias = NewCache | CopyRows | FreeSlot | SaveRows | RestoreRows
+Plan: TypeAlias = CachePlan | Forward | Judge | Fetch

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
-from dspark.models.segments import DeviceLogits, ForwardResult, Logits, Target
+from dspark.models.segments import DeviceLogits, ForwardResult, Logits, SavingTarget, Target
 from dspark.parallel.group import RankGroup
 from dspark.sampling.request_shards import owner_of
 from dspark.sampling.target_shards import Shards
-from dspark_spark.ranks.plans import CopyRows, Forward, FreeSlot, NewCache
+from dspark_spark.ranks.plans import CachePlan, CopyRows, Forward, NewCache, RestoreRows, SaveRows
 
 VOCABULARY, REPLICATED, REQUESTS = "vocabulary", "replicated", "requests"
 
@@ -32,6 +32,7 @@ class Rank:
     def __init__(self, group: RankGroup, model: Target, vocab: int, sampler: str) -> None:
         self.group, self.model, self.vocab, self.sampler = group, model, vocab, sampler
         self.caches: list[Any] = []
+        self.saved: dict[int, Any] = {}
         self.best: list[int] = []
         self._even = Shards.even(vocab, group.size)
         self._whole_on = [Shards((0,) * (rank + 1) + (vocab,) * (group.size - rank)) for rank in range(group.size)]
@@ -40,11 +41,19 @@ class Rank:
         self._logits: Logits | DeviceLogits = np.empty((0, 0), np.float32)
         self._nothing = np.empty(0, np.float32)
 
-    def change_cache(self, plan: NewCache | CopyRows | FreeSlot) -> None:
+    def change_cache(self, plan: CachePlan) -> None:
         if isinstance(plan, NewCache):
             self.caches.append(self.model.new_cache(plan.slots, plan.length))
         elif isinstance(plan, CopyRows):
             self.model.copy_rows(self.caches[plan.cache], plan.source, plan.slot, plan.count)
+        elif isinstance(plan, SaveRows):
+            for name in plan.gone:
+                del self.saved[name]
+            model = cast(SavingTarget, self.model)
+            self.saved[plan.name] = model.save_rows(self.caches[plan.cache], plan.slot, plan.count)
+        elif isinstance(plan, RestoreRows):
+            model = cast(SavingTarget, self.model)
+            model.restore_rows(self.caches[plan.cache], self.saved[plan.name], plan.slot, plan.count)
         else:
             self.model.free_slot(self.caches[plan.cache], plan.slot)
 
