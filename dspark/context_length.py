@@ -1,6 +1,6 @@
 """How long a context is where nobody says: the model's own, as far as memory allows.
 
-Memory must hold every slot at full length, so that no load can exhaust it.
+Memory must hold every slot at full length, and the prefixes that are saved beyond them, so that no load can exhaust it.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import psutil
 
 from dspark.drafter_kinds.draft_model import ModelSpec
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
+from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.drafters.drafter_config import DrafterConfig
@@ -22,6 +23,9 @@ from dspark.models.engines.engine import ModelEngine
 
 LEAST = 2048
 """Memory never makes the default shorter than this."""
+GIB = 1 << 30
+MOST_SAVED_GIB = 8.0
+"""Of the default for saved prefixes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +78,23 @@ def of_target(
     budget = (memory - sum(model.weight_bytes() for model in models)) * _share(target.options.device, own.cache_grows)
     states = slots * sum(model.description.slot_bytes for model in models)
     return _within(context, budget * slots / (slots + spare) - states, slots, token_bytes)
+
+
+def check_saved(gib: float, memory: float) -> None:
+    """Raises UserError if so much is asked for saved prefixes, and only `memory` bytes are free beside the weights."""
+    if gib and not 0 < gib * GIB <= memory:
+        raise UserError(
+            f"--prefix-cache-gib {gib:g}: only {max(memory, 0) / GIB:.1f} GiB of memory are free beside the weights: "
+            "give less, or leave it out"
+        )
+
+
+def saved_gib(models: Sequence[ModelEngine], memory: float, slots: int, tokens: int, tap_bytes: int) -> float:
+    """The default for saved prefixes: a quarter of what the weights and full slots leave, so it shortens no context."""
+    slot = tokens * tap_bytes
+    slot += sum(tokens * model.description.position_bytes + model.description.slot_bytes for model in models)
+    left = memory - sum(model.weight_bytes() for model in models) - slots * slot
+    return min(MOST_SAVED_GIB, int(max(left, 0) / 4 / GIB * 10) / 10)
 
 
 def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -> Context:

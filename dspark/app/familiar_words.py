@@ -57,6 +57,7 @@ _INSTEAD = {
     "--max-num-batched-tokens --enable-chunked-prefill --chunked-prefill-size -b --batch-size -ub --ubatch-size "
     "-cb --cont-batching": "requests are always batched and prompts computed in chunks; --slots bounds the batch",
     "--block-size": "the cache has a slot for each request and no blocks; --kv-cache-tokens bounds all slots together",
+    "-cram --cache-ram --kv-offloading-size": "--prefix-cache-gib sets the memory for prefixes beyond the slots",
     "-ctk --cache-type-k -ctv --cache-type-v": "--kv-cache-dtype int8 keeps keys and values in 8 bits",
     "--mlock --no-mmap": "dspark chooses itself how weights are read: leave it out",
     "--seed -s": "a seed belongs to a request: send it as the field `seed`",

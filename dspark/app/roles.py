@@ -161,35 +161,48 @@ def open_pair(
 
 
 def with_context(machine: Machine, pair: Pair, place: Place | None = None, workers: int = 0) -> Machine:
-    """A prepared machine with its context chosen, if nobody has. Says what it is; raises UserError for a wrong one.
+    """A prepared machine with its context and its memory for saved prefixes chosen, if nobody has. Says what they are;
+    raises UserError for wrong ones.
 
     workers: how many will run the drafter on the same device, with the same context.
     """
     from dspark import context_length
 
-    own = pair.engine.description
+    own, on_cpu = pair.engine.description, machine.device == "cpu"
     context_length.check(machine.max_context, own)
     context = context_length.Context(machine.max_context, own.max_context)
-    if not machine.max_context:
+    caches = machine.enable_prefix_caching and own.copies_prefixes
+    saved = machine.prefix_cache_gib if caches and own.saves_prefixes else 0.0
+    if saved is None and (machine.kv_cache_tokens or not on_cpu):
+        saved = 0.0  # the user has bounded the cache; or a copy from the GPU would hold up all requests unasked
+    if not machine.max_context or saved != 0:
         check_device(machine.device)
         memories = place.memories(machine.device) if place else 1
         model = _draft_model(machine, pair.drafter) if workers else None
-        tap_bytes = 2 * pair.drafter.config.tap_width if pair.drafter else 0
-        if machine.enable_prefix_caching and own.copies_prefixes:
-            tap_bytes *= 2  # as many again are kept of requests that have ended
-        on_cpu = machine.device == "cpu"
-        context = context_length.of_target(
-            pair.engine,
-            context_length.free_memory(machine.device) * memories,
-            slots=machine.slots,
-            kv_cache_tokens=machine.kv_cache_tokens,
-            # Workers and taps are not split: the one rank beside them must have room for all of them.
-            beside=[model] * workers * memories if model else [],
-            tap_bytes=tap_bytes * memories if on_cpu else tap_bytes,
-            host_memory=None if on_cpu else context_length.free_memory("cpu"),
-        )
+        # Workers and taps are not split: the one rank beside them must have room for all of them.
+        beside = [model] * workers * memories if model else []
+        tap_bytes = 2 * pair.drafter.config.tap_width * (memories if on_cpu else 1) if pair.drafter else 0
+        tap_bytes *= 2 if caches else 1  # as many again are kept of requests that have ended
+        host = context_length.free_memory("cpu") * (memories if on_cpu else 1)
+        if saved:
+            context_length.check_saved(saved, host - (pair.engine.weight_bytes() if on_cpu else 0))
+            host -= int(saved * context_length.GIB)
+        if not machine.max_context:
+            context = context_length.of_target(
+                pair.engine,
+                host if on_cpu else context_length.free_memory(machine.device) * memories,
+                slots=machine.slots,
+                kv_cache_tokens=machine.kv_cache_tokens,
+                beside=beside,
+                tap_bytes=tap_bytes,
+                host_memory=None if on_cpu else host,
+            )
+        if saved is None:
+            saved = context_length.saved_gib([pair.engine, *beside], host, machine.slots, context.tokens, tap_bytes)
     say(str(context))
-    return replace(machine, max_context=context.tokens)
+    if saved:
+        say(f"up to {saved:g} GiB of memory keep cached prefixes beyond the slots (--prefix-cache-gib)")
+    return replace(machine, max_context=context.tokens, prefix_cache_gib=saved)
 
 
 def _draft_model(machine: Machine, drafter: ResolvedDrafter | None) -> ModelEngine | None:
@@ -207,6 +220,8 @@ def announce_loading(machine: Machine, engine: ModelEngine) -> None:
     say(f"loading the target {machine.target!r} ({how})")
     if machine.enable_prefix_caching and not engine.description.copies_prefixes:
         say(f"no prefix is cached, since the engine {engine.name} cannot copy one of this target")
+    elif machine.enable_prefix_caching and not engine.description.saves_prefixes:
+        say(f"prefixes are cached in the slots only, since the engine {engine.name} cannot save one of this target")
 
 
 def mention_gpu(machine: Machine) -> None:

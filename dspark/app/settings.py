@@ -25,7 +25,8 @@ from dspark.errors import UserError
 class Machine:
     """For every role on one machine: the engines' `Options`, `EngineSettings`, `WorkerSettings` and local workers.
 
-    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.with_context` a context of 0.
+    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.with_context` a context of 0
+    and a `prefix_cache_gib` of None.
     """
 
     TITLE: ClassVar[str] = "Model and machine"
@@ -34,6 +35,7 @@ class Machine:
         "kv_cache_dtype",
         "enable_prefix_caching",
         "kv_cache_tokens",
+        "prefix_cache_gib",
     )
 
     target: options.Target = "embedded"
@@ -62,6 +64,15 @@ class Machine:
             min=1,
             help="The most tokens that the KV cache holds for all requests together. Beyond that, requests wait or "
             "are preempted.",
+        ),
+    ] = None
+    prefix_cache_gib: Annotated[
+        float | None,
+        Option(
+            min=0,
+            help="The host memory, in GiB, that keeps cached prefixes which have lost their slot; 0 keeps none. By "
+            "default a quarter of what the weights and full slots leave, and at most 8; but 0 on a GPU, and with "
+            "--kv-cache-tokens.",
         ),
     ] = None
 

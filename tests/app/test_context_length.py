@@ -11,6 +11,7 @@ from dspark.app import roles
 from dspark.app.settings import Machine
 from dspark.drafter_kinds import dspark_checkpoint
 from dspark.drafter_kinds.kind import Loading
+from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
@@ -82,7 +83,7 @@ def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
     own = open_target(machine.target).config.max_context
     assert with_context(machine).max_context == own
     assert with_context(replace(machine, max_context=64)).max_context == 64
-    first, second = capsys.readouterr().out.splitlines()
+    first, second = capsys.readouterr().out.splitlines()[::2]
     assert (f"{own:,} tokens, all" in first, "64 of the model's" in second) == (True, True)
     with pytest.raises(ModelConfigError, match=f"at most {own}"):
         with_context(replace(machine, max_context=own + 1))
@@ -161,3 +162,38 @@ def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, monkeypa
     config = json.loads((tiny_pair.drafter / "config.json").read_text())
     token = 2 * config["hidden_size"] * len(config["target_layer_ids"])
     assert seen == [token, 2 * token]
+
+
+def with_memory(monkeypatch, gib, **options):
+    """Context and memory for saved prefixes of an 8B model in bf16, whose weights take 15 GiB."""
+    monkeypatch.setattr(context_length, "free_memory", lambda device: gib * GIB)
+    monkeypatch.setattr(roles, "check_device", lambda device: None)
+    machine = Machine(dtype="bf16", **options)
+    pair = SimpleNamespace(engine=engine(LLAMA_8B, machine.device, "bf16"), drafter=None)
+    machine = roles.with_context(machine, pair)
+    return machine.max_context, machine.prefix_cache_gib
+
+
+@pytest.mark.parametrize(
+    ("memory_gib", "options", "wanted"),
+    [
+        (32, {}, (4096, 3.2)),
+        (80, {}, (16384, 8)),
+        (32, {"max_context": 32768}, (32768, 0)),
+        (32, {"kv_cache_tokens": 4096}, (4096, 0)),
+        (32, {"enable_prefix_caching": False, "prefix_cache_gib": 8}, (4096, 0)),
+        (32, {"prefix_cache_gib": 0}, (4096, 0)),
+        (32, {"prefix_cache_gib": 8}, (2048, 8)),
+        (32, {"device": "cuda"}, (8192, 0)),
+        (32, {"device": "cuda", "prefix_cache_gib": 20}, (8192, 20)),
+    ],
+)
+def test_saved_prefixes_count_in_the_memory(monkeypatch, capsys, memory_gib, options, wanted):
+    assert with_memory(monkeypatch, memory_gib, **options) == wanted
+    assert (f"up to {wanted[1]} GiB" in capsys.readouterr().out) == bool(wanted[1])
+
+
+@pytest.mark.parametrize("gib", [20, float("inf"), float("nan")])
+def test_more_memory_for_prefixes_than_is_free_is_refused(monkeypatch, gib):
+    with pytest.raises(UserError, match=r"--prefix-cache-gib \w+: only 17.0 GiB .* give less"):
+        with_memory(monkeypatch, 32, max_context=2048, prefix_cache_gib=gib)

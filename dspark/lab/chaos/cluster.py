@@ -152,6 +152,7 @@ def _start_endpoint(pair: Pair, workers_file: Path, slots: int, report: Path, st
         "--target": pair.target,
         "--port": 0,
         "--slots": slots,
+        "--prefix-cache-gib": 0.002,  # a larger memory would fill so slowly that it looked like a leak
         **_common(pair),
         "--draft-deadline-ms": pair.draft_deadline_ms,
         "--speculative-config": json.dumps({"method": pair.method, **model}),

@@ -34,6 +34,8 @@ from dspark_spark.engine.events import Event, Stage, StepOutput
 SESSIONS_PER_HOST = 10_000_000
 LONGEST_IDLE = 64
 """Turns for which adaptive depth may ask for no draft at all: several of a world's longest rests."""
+SAVED_BYTES = 8192
+"""For prefixes beyond the slots: a few texts, so that they are saved, restored and evicted."""
 
 
 class Host(Process):
@@ -115,6 +117,7 @@ class Host(Process):
             adaptive_depth=options.adaptive_depth,
             request_groups=options.request_groups,
             enable_prefix_caching=options.prefix_caching,
+            prefix_cache_gib=SAVED_BYTES / 2**30,
         )
 
         def pass_seconds(rows: int) -> float:

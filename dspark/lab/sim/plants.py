@@ -41,8 +41,10 @@ from dspark_spark.engine.copies import choice
 from dspark_spark.engine.copies.copier import Prediction
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.held_texts import Text
 from dspark_spark.engine.pacing.account import DraftAccount
-from dspark_spark.engine.prefix_cache import PrefixCache, _Prefix
+from dspark_spark.engine.prefix_cache import PrefixCache
+from dspark_spark.engine.saved_prefixes import SavedPrefixes
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.plans import CopyRows
 from dspark_spark.ranks.rank import Rank
@@ -350,25 +352,26 @@ def _free_copy() -> list[Change]:
 
 
 def _long_hit() -> list[Change]:
-    hit = PrefixCache._longest_hit
+    take = PrefixCache.take
 
-    def one_more(self: PrefixCache, sequence: Sequence) -> tuple[int, int]:
-        source, count = hit(self, sequence)
-        return source, count + (0 < count < len(sequence.tokens) - 1)
+    def one_more(self: PrefixCache, sequence: Sequence, thrifty: bool) -> None:
+        take(self, sequence, thrifty)
+        sequence.computed += 0 < sequence.computed < len(sequence.tokens) - 1
 
-    return [(PrefixCache, "_longest_hit", one_more)]
+    return [(PrefixCache, "take", one_more)]
 
 
 def _any_salt() -> list[Change]:
-    shared, find = _Prefix.shared, TapStore.find
+    find = TapStore.find
 
     def any_taps(self: TapStore, key: Any) -> int | None:
         return next((find(self, other) for other in self._by_key if other[1] == key[1]), None)  # type: ignore[index]
 
-    return [
-        (_Prefix, "shared", lambda self, tokens, _salt, most, grain: shared(self, tokens, self.salt, most, grain)),
-        (TapStore, "find", any_taps),
-    ]
+    return [(Text, "_scope", lambda self: b""), (TapStore, "find", any_taps)]
+
+
+def _unrestored_rows() -> list[Change]:
+    return [(SavedPrefixes, "restore", lambda *_: None)]
 
 
 def _unheld_taps() -> list[Change]:
@@ -459,6 +462,7 @@ PLANTS: dict[str, Plant] = {
     "free-copy": Plant("a copy that takes a worker's round does not use the round up", _free_copy),
     "long-hit": Plant("a hit in the prefix cache is one token longer than the shared prefix", _long_hit),
     "no-salt-check": Plant("requests of different cache salts share rows and taps", _any_salt),
+    "unrestored-rows": Plant("a hit in a saved prefix leaves the slot's rows as they were", _unrestored_rows),
     "unheld-taps": Plant("cached taps are evicted although a request has just taken them", _unheld_taps),
     "uncopied-rows": Plant("only rank 0 copies the rows of a cached prefix", _uncopied_rows),
     "no-step-check": Plant("a rank takes a plan whatever its step number is", _any_step),

@@ -44,6 +44,7 @@ from dspark_spark.engine.pacing.group_choice import GroupChoice
 from dspark_spark.engine.pacing.step_times import PROFILED_TEXT, forward_timer
 from dspark_spark.engine.prefill import PrefillPlanner
 from dspark_spark.engine.prefix_cache import PrefixCache
+from dspark_spark.engine.saved_prefixes import MOST_SAVED
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
@@ -66,6 +67,7 @@ class EngineSettings:
     audit_rate: share of the drafted tokens whose draw is repeated, 0 to 1. adaptive_depth: choose depths by past
     acceptance and measured times, and stop rounds early by the worker's confidences. request_groups: 1 or 2 groups that
     take turns on the link; None chooses by measurement. kv_cache_tokens: the most positions of all slots together.
+    prefix_cache_gib: memory for prefixes beyond the slots. `dspark serve` chooses it by the machine; None is none.
     """
 
     slots: int = 8
@@ -77,6 +79,7 @@ class EngineSettings:
     request_groups: int | None = None
     enable_prefix_caching: bool = True
     kv_cache_tokens: int | None = None
+    prefix_cache_gib: float | None = None
 
     def __post_init__(self) -> None:
         if self.kv_cache_tokens is not None and self.kv_cache_tokens < self.max_context:
@@ -84,6 +87,13 @@ class EngineSettings:
                 f"--kv-cache-tokens {self.kv_cache_tokens} cannot hold one request of full length: "
                 f"give at least {self.max_context}, or a smaller --max-context"
             )
+
+
+def _cached_taps(settings: EngineSettings, saved_bytes: int, token_bytes: int) -> int:
+    """The most positions that the prefix cache can have taps for: those of the slots, and the saved ones."""
+    in_slots = settings.slots * settings.max_context
+    saved = min(saved_bytes // max(1, token_bytes), MOST_SAVED * settings.max_context)
+    return min(in_slots, settings.kv_cache_tokens or in_slots) + saved
 
 
 class Engine:
@@ -114,25 +124,28 @@ class Engine:
             in_passes, even = bool(drafter and not drafter.config.tap_width), model.description.even_passes
             self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes, even_passes=even)
         self.contexts: DraftContexts | None = None
-        caching = settings.enable_prefix_caching and model.description.copies_prefixes
+        own = model.description
+        caching = settings.enable_prefix_caching and own.copies_prefixes
+        saved_bytes = int((settings.prefix_cache_gib or 0) * 2**30) if caching and own.saves_prefixes else 0
         if drafter and link:
-            most = slots * settings.max_context
-            cached = min(most, settings.kv_cache_tokens or most) if caching else 0
+            token_bytes = own.position_bytes + 2 * drafter.config.tap_width
+            cached = _cached_taps(settings, saved_bytes, token_bytes) if caching else 0
             self.contexts = DraftContexts(drafter, link, slots, settings.max_context, settings.audit_rate, cached)
         self.rounds = DraftRounds(
             self.contexts.client if self.contexts else None, depth, self.groups, self.planner, copies
         )
         self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
-        self._cache = PrefixCache(
+        self.cache = PrefixCache(
             model,
             slots,
             settings.max_context + depth + 1,
             enabled=caching,
             chunk=settings.prefill_chunk,
             taps=self.contexts.client.taps if self.contexts else None,
+            saved_bytes=saved_bytes,
         )
-        self.scheduler = Scheduler(self._cache, settings.kv_cache_tokens, self._start, self._preempt)
+        self.scheduler = Scheduler(self.cache, settings.kv_cache_tokens, self._start, self._preempt)
         self._prefill = PrefillPlanner(settings.prefill_chunk, model.description.cut_invariant)
         self._logprobs = LogprobReader(vocab)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
@@ -247,7 +260,7 @@ class Engine:
         batch = self.turn.batch
         try:
             self.turn.result = self.model.forward(
-                self._cache.rows, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
+                self.cache.rows, batch.segments(), tap_layers=self._tap_layers, logit_rows=batch.logit_rows()
             )
         except (MemoryError, RuntimeError) as error:
             if not is_out_of_memory(error):

@@ -1,41 +1,30 @@
 """The target's KV cache by slot: whose rows each slot holds, also after their request has ended.
 
-A new request starts from the longest prefix that any slot holds. It takes over a free slot whose prompt it continues.
-Otherwise the prefix is copied into the slot that has been free for longest.
+A new request starts from the longest prefix that any slot or saved text holds. It takes over a free slot whose text it
+continues. Otherwise the prefix is copied into the free slot whose text is worth least, and that text is saved.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
 
 from dspark.models.segments import Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.held_texts import HeldTexts, Text
+from dspark_spark.engine.saved_prefixes import SavedPrefixes
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.monitoring.metrics import PrefixCounts
 
-
-@dataclass(frozen=True, slots=True)
-class _Prefix:
-    """What a slot holds: valid rows for the first `count` of `tokens`."""
-
-    tokens: list[int] = field(default_factory=list)
-    count: int = 0
-    prompt_length: int = 0
-    salt: str = ""
-
-    def shared(self, tokens: list[int], salt: str, most: int, grain: int) -> int:
-        """How many of these tokens it has rows for: at most `most`, and a multiple of `grain`."""
-        start, limit = 0, min(self.count, most) if salt == self.salt else 0
-        while (end := start + grain) <= limit and tokens[start:end] == self.tokens[start:end]:
-            start = end
-        return start
+OPENING = 4
+"""So many tokens at a prompt's end may be missing from the next turn: templates leave out the opening of a thought."""
 
 
 class PrefixCache:
-    """Owns `rows`, the target's cache. `free` has the slots without a request, the next one to be reused first.
+    """Owns `rows`, the target's cache. `free` has the slots without a request: empty ones first, then the oldest.
 
     chunk: where prompts are cut. taps: where the taps of the same positions are cached; None without a drafter.
+    saved_bytes: the memory for prefixes beyond the slots.
     """
 
     def __init__(
@@ -47,103 +36,177 @@ class PrefixCache:
         enabled: bool,
         chunk: int,
         taps: KeptContexts | None,
+        saved_bytes: int = 0,
     ) -> None:
         self.rows = model.new_cache(slots, length)
-        self.free = {slot: _Prefix() for slot in range(slots)}
-        self._model, self._enabled, self._taps = model, enabled, taps
-        self._running: dict[int, Sequence] = {}
+        self.free = {slot: Text() for slot in range(slots)}
+        self._model, self._enabled, self._chunk, self._taps = model, enabled, chunk, taps
+        self._running: dict[int, tuple[Sequence, Text]] = {}
         self._written = [0] * slots  # by earlier requests: these positions still take memory
         self._cut_invariant = model.description.cut_invariant
         # Where the last bits of a row depend on its chunk, a hit must end where a fresh prompt is cut too.
         self._grain = BLOCK if self._cut_invariant else math.lcm(BLOCK, chunk)
+        self._texts = HeldTexts(taps if enabled else None)
+        self._saved = SavedPrefixes(
+            model,
+            self.rows,
+            self._texts,
+            limit=saved_bytes,
+            tap_bytes=taps.store.rows[:1].nbytes if taps else 0,
+            grain=self._grain,
+            least=chunk // 4,
+        )
+        self._restored = 0
 
     def positions(self, sequence: Sequence) -> int:
         """What a running request takes of the memory, its whole prompt included."""
         return max(self._written[sequence.slot], len(sequence.tokens))
+
+    def counts(self) -> PrefixCounts:
+        return PrefixCounts(self._restored, self._texts.evicted, len(self._saved.copies), self._saved.size)
 
     def take(self, sequence: Sequence, thrifty: bool) -> None:
         """Give the request a free slot, and count what is cached of its tokens as computed.
 
         thrifty: first give back the memory of the slot's last request, though taking it again costs time.
         """
-        source, hit = self._longest_hit(sequence)
-        continues = hit and source in self.free and self.free[source].prompt_length - hit <= self._grain
-        slot = source if continues else next(iter(self.free))
-        if thrifty and slot == source and self._written[slot] - len(sequence.tokens) > hit:
+        self._texts.started += 1
+        self._hold_computed()
+        text = self._text_of(sequence)
+        source, hit = self._longest_hit(sequence, text)
+        self._texts.hold(text, hit)  # from here on, losing the source costs only what lies behind the hit
+        continues = bool(hit) and self._continues(text, source)
+        if hit and not continues:
+            self._drop_earlier_turns(text, source)
+        origin = self._slots().get(source)
+        slot = origin if continues and origin in self.free else self._cheapest(list(self.free))
+        if thrifty and slot == origin and self._written[slot] - len(sequence.tokens) > hit:
             # Memory goes back by whole slots, and this one holds more of an old text than the hit is worth.
-            slot = next((other for other in self.free if other != source), source)
-            hit = hit if slot != source else 0
-        if thrifty and not (hit and slot == source):
+            slot = self._cheapest([other for other in self.free if other != origin] or [slot])
+            if slot == origin:
+                hit, continues = 0, False
+                self._texts.cut(text)
+        if continues and slot == origin:
+            self._texts.cut(self.free.pop(slot))
+        else:
+            self._saved.offer(self.free.pop(slot), slot, needed=source if hit and origin is None else None)
+        if thrifty and not (hit and slot == origin):
             self._give_back(slot)
-        if hit and slot != source:
-            self._model.copy_rows(self.rows, source, slot, hit)
-        self._running[slot] = sequence
+        if hit and origin is None:
+            self._saved.restore(source, slot, hit)
+            self._restored += hit
+            if continues:
+                self._saved.drop(source)
+            elif source.count <= 2 * hit:  # such as a system prompt, which would else age while it is in use
+                source.ended = self._texts.started
+        elif hit and origin is not None and slot != origin:
+            self._model.copy_rows(self.rows, origin, slot, hit)
+        self._running[slot] = sequence, text
         sequence.slot, sequence.computed = slot, hit
-        self._drop_prefix(slot)
 
     def release(self, sequence: Sequence, keep: bool) -> None:
         """Free the request's slot. keep: later requests may use its rows."""
-        slot, prefix = sequence.slot, self._prefix_of(sequence)
+        self._hold_computed()
+        slot = sequence.slot
         self._written[slot] = self.positions(sequence)
-        del self._running[slot]
-        self.free[slot] = prefix
-        if not (keep and self._enabled and prefix.count >= self._grain):
-            self._forget(slot)
+        text = self.free[slot] = self._running.pop(slot)[1]
+        text.ended = self._texts.started
+        self._texts.cut(text, text.count if keep else 0)  # it may have taps of positions that no hit can reach
+        if not text.count:
+            self._empty(slot)
 
     def shrink(self, positions: int) -> None:
         """Give back the memory of free slots until they hold at most so many positions."""
-        excess = sum(self._written[slot] for slot in self.free) - positions
-        for slot in list(self.free):
-            if excess > 0 and self._written[slot]:
-                excess -= self._written[slot]
-                self._give_back(slot)
-                self._forget(slot)
+        while sum(self._written[slot] for slot in self.free) > positions:
+            self._hold_computed()
+            slot = self._cheapest([slot for slot in self.free if self._written[slot]])
+            self._saved.offer(self.free[slot], slot)
+            self._give_back(slot)
+            self._empty(slot)
 
     def is_coming(self, sequence: Sequence) -> bool:
         """Whether a request that is as urgent is about to compute more of this one's prompt, as for `n` choices."""
-        return self._enabled and any(
-            other.computed < other.prompt_length
+        ahead = [
+            (other, text)
+            for other, text in self._running.values()
+            if other.computed < other.prompt_length
             and other.request.priority <= sequence.request.priority
             and other.request.speculate >= sequence.request.speculate
-            and self._shared(sequence, _Prefix(other.tokens, other.prompt_length, 0, other.request.cache_salt))
-            > other.computed + BLOCK
-            for other in self._running.values()
+        ]
+        if not ahead:
+            return False
+        own = self._text_of(sequence)
+        return any(
+            self._usable(sequence, min(own.shared(text), other.prompt_length)) > other.computed + BLOCK
+            for other, text in ahead
         )
+
+    def _text_of(self, sequence: Sequence) -> Text:
+        return Text(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt) if self._enabled else Text()
+
+    def _slots(self) -> dict[Text, int]:
+        """Free ones first."""
+        running = {text: slot for slot, (_, text) in self._running.items()}
+        return {text: slot for slot, text in self.free.items()} | running
+
+    def _hold_computed(self) -> None:
+        """Catch up with the running requests, whose rounds do nothing for this cache."""
+        for sequence, text in self._running.values() if self._enabled else ():
+            count = sequence.computed if self._cut_invariant else min(sequence.computed, sequence.prompt_length)
+            if (count := count - count % self._grain) > text.count:
+                self._texts.hold(text, count)
+
+    def _longest_hit(self, sequence: Sequence, text: Text) -> tuple[Text, int]:
+        """Where it is, on ties in a free slot, and how many positions. Sets `text.known`."""
+        shared = {other: text.shared(other) for other in (*self._slots(), *self._saved.copies)}
+        text.known = max(shared.values())
+        hits = {other: self._usable(sequence, min(count, other.count)) for other, count in shared.items()}
+        hit = max(hits.values())
+        if hit and sequence.request.speculate and self._taps is not None:
+            # Without their taps, cached positions would be missing from the drafter's context.
+            hit = self._usable(sequence, self._taps.cached(sequence.tokens[:hit], sequence.request.cache_salt))
+        return (next(other for other in hits if hits[other] >= hit), hit) if hit else (Text(), 0)
+
+    def _usable(self, sequence: Sequence, count: int) -> int:
+        """How many of so many cached positions the request can start from: none whose logits it needs."""
+        count = 0 if sequence.scores_prompt else min(count, len(sequence.tokens) - 1)
+        return count - count % self._grain
+
+    def _continues(self, text: Text, source: Text) -> bool:
+        """Whether the source is of no further use once `text`, which holds its hit, has been computed."""
+        if min(source.prompt_length, source.count) - text.count > self._grain:
+            return False
+        # Short prompts differ in their last block only. So a long answer gives way only to its own next turn.
+        asked = source.tokens[: max(0, source.prompt_length - OPENING)]
+        is_next_turn = len(text.tokens) > source.prompt_length and text.tokens[: len(asked)] == asked
+        return is_next_turn or source.count <= 3 * text.count
+
+    def _drop_earlier_turns(self, text: Text, source: Text) -> None:
+        """A client that puts something behind its newest message only, such as a reminder, never continues a text.
+
+        Each of its turns branches off near the end of the last one. A turn is over once two have passed it by.
+        Another conversation with the same beginning differs: it branches off where the text was known already.
+        """
+        for other in (*self.free.values(), *self._saved.copies):
+            shared = text.shared(other)
+            near_end = other.prompt_length - shared <= max(self._chunk, shared // 16) and other.count <= 3 * shared
+            if other is not source and near_end and other.known < shared < text.known:
+                if other in self._saved.copies:
+                    self._saved.drop(other)
+                else:
+                    self._texts.cut(other)
+                    self._empty(self._slots()[other])
+
+    def _cheapest(self, slots: list[int]) -> int:
+        """Of these free slots, the first whose text is worth least."""
+        if not self.free[slots[0]].count:
+            return slots[0]
+        return min(slots, key=lambda slot: self._texts.worth(self.free[slot]))
 
     def _give_back(self, slot: int) -> None:
         self._written[slot] = 0
         self._model.free_slot(self.rows, slot)
 
-    def _forget(self, slot: int) -> None:
-        self._drop_prefix(slot)
-        self.free = {slot: _Prefix(), **self.free}
-
-    def _drop_prefix(self, slot: int) -> None:
-        """Its taps go too, as far as no other slot has their rows: they would crowd out taps that can still be hit."""
-        gone = self.free.pop(slot)
-        if self._enabled and self._taps is not None:
-            running = (_Prefix(s.tokens, s.computed, salt=s.request.cache_salt) for s in self._running.values())
-            kept = [p.shared(gone.tokens, gone.salt, p.count, BLOCK) for p in (*self.free.values(), *running)]
-            self._taps.discard(gone.tokens, max(kept, default=0), gone.salt)
-
-    def _prefix_of(self, sequence: Sequence) -> _Prefix:
-        count = sequence.computed if self._cut_invariant else min(sequence.computed, sequence.prompt_length)
-        return _Prefix(sequence.tokens, count, sequence.prompt_length, sequence.request.cache_salt)
-
-    def _longest_hit(self, sequence: Sequence) -> tuple[int, int]:
-        """The slot, a free one on ties, and how many positions."""
-        if not self._enabled:
-            return 0, 0
-        prefixes = self.free | {slot: self._prefix_of(other) for slot, other in self._running.items()}
-        hits = {slot: self._shared(sequence, prefix) for slot, prefix in prefixes.items()}
-        source = max(hits, key=hits.__getitem__)
-        hit = hits[source]
-        if hit and sequence.request.speculate and self._taps is not None:
-            # Without their taps, cached positions would be missing from the drafter's context.
-            hit = self._taps.cached(sequence.tokens[:hit], sequence.request.cache_salt)
-        return source, hit - hit % self._grain
-
-    def _shared(self, sequence: Sequence, prefix: _Prefix) -> int:
-        """Positions that the request can use: none whose logits it needs."""
-        most = 0 if sequence.scores_prompt else len(sequence.tokens) - 1
-        return prefix.shared(sequence.tokens, sequence.request.cache_salt, most, self._grain)
+    def _empty(self, slot: int) -> None:
+        del self.free[slot]
+        self.free = {slot: Text(), **self.free}

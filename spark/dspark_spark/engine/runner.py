@@ -161,6 +161,7 @@ class EngineRunner:
         while self._records:
             self.metrics.record_round(self._records.popleft())
         self.metrics.set_load(*self._load)
+        self.metrics.set_prefixes(self.core.cache.counts())
         if self.link is not None:
             self._reporter.publish(self.link)
 

@@ -55,6 +55,15 @@ class CopyCounts(NamedTuple):
 NO_COPIES = CopyCounts()
 
 
+class PrefixCounts(NamedTuple):
+    """Of the prefix cache: tokens that it has restored and evicted so far, and what it has saved beyond the slots."""
+
+    restored: int = 0
+    evicted: int = 0
+    saved_texts: int = 0
+    saved_bytes: int = 0
+
+
 @dataclass(slots=True)
 class RoundRecord:
     """What one batched round did, summed over its requests.
@@ -148,6 +157,14 @@ class Metrics:
         self._running.set(running)
         self._waiting.set(waiting)
 
+    def set_prefixes(self, counts: PrefixCounts) -> None:
+        before, self._prefixes = self._prefixes, counts
+        if counts != before:
+            self._prefix_restored.inc(counts.restored - before.restored)
+            self._prefix_evicted.inc(counts.evicted - before.evicted)
+            self._saved_texts.set(counts.saved_texts)
+            self._saved_bytes.set(counts.saved_bytes)
+
     def set_worker_up(self, is_up: bool) -> None:
         """Whether the drafter worker answers; False from the start until this is called."""
         self._worker_up.set(int(is_up))
@@ -219,6 +236,11 @@ class Metrics:
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")
         self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")
         self._prefix_hits = self._counter("prefix_cache_hits", "Prompt tokens that the prefix cache had")
+        self._prefixes = PrefixCounts()
+        self._prefix_restored = self._counter("prefix_cache_restored", "Tokens that came back from saved prefixes")
+        self._prefix_evicted = self._counter("prefix_cache_evicted", "Cached tokens given up for lack of room")
+        self._saved_texts = self._gauge("prefix_cache_saved_prefixes", "Prefixes that are kept beyond the slots")
+        self._saved_bytes = self._gauge("prefix_cache_saved_bytes", "Memory of those prefixes, with their taps")
         self._preemptions = self._counter("num_preemptions", "Requests that lost their slot and went on later")
         self._generation_tokens = self._counter("generation_tokens", "Tokens delivered")
         self._finished = self._counter("request_success", "Requests that ended, by reason", "finished_reason")

@@ -40,6 +40,7 @@ CAUGHT = {
     "free-copy": (4, "drop", "keys_reused"),
     "long-hit": (0, "drop", "wrong_context"),
     "no-salt-check": (0, "drop", "wrong_context"),
+    "unrestored-rows": (0, "drop", "wrong_context"),
     "unheld-taps": (3, "drop", "wrong_context,corrupt_accepted"),
     "uncopied-rows": (0, "slow_rank", "half_commits"),
     "no-step-check": (0, "rank_drop", "half_commits"),

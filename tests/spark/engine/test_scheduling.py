@@ -56,12 +56,15 @@ def taps_behind_prompt(rig, reader):
 
 
 @pytest.mark.parametrize(("kind", "hit"), [("packed", 80), ("parts", 64)])
-@pytest.mark.parametrize("earlier", [LONG[:90], LONG[:90] + text(1, 70)], ids=["taken over", "copied"])
-def test_a_hit_has_the_bits_taps_and_drafts_of_a_miss(request, monkeypatch, kind, hit, earlier):
-    cold, warm = (rig_of(request.getfixturevalue(kind)) for _ in range(2))
+@pytest.mark.parametrize("way", ["taken over", "copied", "restored"])
+def test_a_hit_has_the_bits_taps_and_drafts_of_a_miss(request, monkeypatch, kind, hit, way):
+    earlier = LONG[:90] + text(1, 70 * (way != "taken over"))
+    changes = {"slots": 1, "prefix_cache_gib": 0.01} if way == "restored" else {}
+    cold, warm = (rig_of(request.getfixturevalue(kind), **changes) for _ in range(2))
     miss = cold.ask(LONG, logprobs=3)
     taps = taps_behind_prompt(cold, miss)
     warm.answer(earlier, max_tokens=2)
+    warm.answer(text(2, 100), max_tokens=2)
     passes = segments_of(warm, monkeypatch)
     again = warm.ask(LONG, logprobs=3)
     assert taps_behind_prompt(warm, again) == taps
@@ -70,6 +73,7 @@ def test_a_hit_has_the_bits_taps_and_drafts_of_a_miss(request, monkeypatch, kind
     assert again.last.stats == miss.last.stats
     assert again.last.stats.accepted > 0
     assert warm.total("prefix_cache_hits_total") == hit
+    assert warm.total("prefix_cache_restored_total") == hit * (way == "restored")
     assert cached(warm, earlier) >= len(earlier) - 32
     warm.check_idle()
 
@@ -100,6 +104,15 @@ def test_taps_go_with_their_rows_and_no_sooner(packed):
     store = rig.engine.core.contexts.client.contexts.store
     assert store.cached_bytes == store.rows[: 16 + 2 * 32].nbytes
     assert cached(rig, LONG[:16] + text(7, 40)) == 48
+
+
+def test_saved_prefixes_keep_more_taps_than_the_slots_could(packed):
+    rig = rig_of(packed, slots=1, max_context=64, prefix_cache_gib=0.01)
+    assert [cached(rig, text(seed % 4, 60)) for seed in range(8)] == [0] * 4 + [48] * 4
+    taps = rig.engine.core.contexts.client.contexts.store.rows[:48].nbytes
+    rows = packed.model.saved_bytes(rig.engine.core.cache.rows, 48)
+    assert rig.total("prefix_cache_saved_prefixes") == 3
+    assert rig.total("prefix_cache_saved_bytes") == 3 * (rows + taps)
 
 
 def test_a_hit_does_not_inherit_the_memory_of_a_long_answer(packed):
@@ -162,9 +175,11 @@ def test_a_memory_for_less_than_one_request_is_refused():
         EngineSettings(kv_cache_tokens=100)
 
 
-@pytest.mark.parametrize(("groups", "memory"), [(1, None), (2, 200)])
-def test_texts_do_not_depend_on_random_traffic(packed, groups, memory):
-    rig = rig_of(packed, slots=3, max_context=160, kv_cache_tokens=memory, request_groups=groups)
+@pytest.mark.parametrize(("groups", "memory", "saved"), [(1, None, 0), (2, 200, 0), (1, 200, 2e-4)])
+def test_texts_do_not_depend_on_random_traffic(packed, groups, memory, saved):
+    rig = rig_of(
+        packed, slots=3, max_context=160, kv_cache_tokens=memory, request_groups=groups, prefix_cache_gib=saved
+    )
     rng, asked = random.Random(groups), []
     for index in range(30):
         prompt = text(rng.randrange(2), 100)[: rng.randrange(90)] + text(index + 9, rng.randint(1, 20))
@@ -178,6 +193,7 @@ def test_texts_do_not_depend_on_random_traffic(packed, groups, memory):
     rig.finish(*(reader for _, _, reader in asked))
     assert rig.total("num_preemptions_total") > 3
     assert rig.total("prefix_cache_hits_total") > 100
+    assert bool(rig.total("prefix_cache_restored_total")) == bool(saved)
     assert set(rig.labelled("proposal_discards_total")) <= {"cancelled"}
     rig.check_idle()
     alone = rig_of(packed, enable_prefix_caching=False)
