@@ -1,12 +1,11 @@
 """What drafts for a target when nobody says: the DSpark drafter that it brings or that ships for it, else a small
-sibling, else copies from the text.
+sibling, else a small model with other tokens, else copies from the text.
 
 `serve`, `spark`, `worker` and the vLLM plugin all ask here, so that they agree.
 """
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -17,14 +16,14 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files import hub
 from dspark.models.files.source import Admit, servable
 from dspark.models.outline import TargetOutline, open_outline
-from dspark.siblings import Sibling, sibling_of
-from dspark.speculative import SHIPPED, SUFFIX, NoDrafterError, SpeculativeConfig, model_mark
+from dspark.siblings import Sibling, sibling_of, small_models
+from dspark.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark
 
 _OTHERWISE = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
 
 
 class NoSiblingError(NoDrafterError):
-    """The target has a sibling, which cannot be downloaded or has other tokens."""
+    """The small models for a target cannot be downloaded, or do not fit it."""
 
 
 def usual_drafter(
@@ -49,6 +48,7 @@ def _usual(
     outline: TargetOutline | None,
     *,
     is_needed: bool,
+    only_sibling: bool = False,
 ) -> tuple[str, DrafterSpec | None]:
     """Its name, and its spec where the choice had to read it. is_needed: the hub is asked though it has refused."""
     if (own := deepseek_v4.inside(target_name, revision)) is not None:
@@ -58,15 +58,27 @@ def _usual(
     if (shipped := SHIPPED.get(model_mark(target))) is not None:
         say(f"drafts come from the DSpark drafter that ships for this target; choose otherwise with {option}")
         return str(shipped), None
-    if (sibling := sibling_of(target.config)) is None:
-        raise NoDrafterError(
-            f"no drafter ships for this target, and no small sibling is known: name a small model with its tokens, or "
-            f"what `dspark train --target {shlex.quote(target_name)} --output run` makes, with {option}"
-        )
-    cached = cached_name(sibling)
-    name = cached or _on_offer(sibling, is_needed)
-    cost = "in the cache" if cached else f"a download of {sibling.megabytes:,} MB"
-    say(f"drafts come from the target's small sibling {name} ({cost}); choose otherwise with {option}")
+    models = [model for model in small_models(target.config) if model == sibling_of(target.config) or not only_sibling]
+    if not models:
+        reason = "a draft model needs a --worker" if small_models(target.config) else "a draft model would not pay"
+        raise NoDrafterError(f"no drafter ships for this target, and {reason}: name one with {option}; {TRAINING}")
+    for model in models[:-1]:
+        try:
+            return _small_model(model, target, option, say, is_needed)
+        except NoSiblingError as error:
+            say(f"warning: another draft model is tried, because {error}")
+    return _small_model(models[-1], target, option, say, is_needed)
+
+
+def _small_model(
+    model: Sibling, target: TargetOutline, option: str, say: Callable[[str], None], is_needed: bool
+) -> tuple[str, DrafterSpec]:
+    """Raises NoSiblingError."""
+    what = "the target's small sibling" if model == sibling_of(target.config) else "the small model"
+    cached = cached_name(model)
+    name = cached or _on_offer(model, what, is_needed)
+    cost = "in the cache" if cached else f"a download of {model.megabytes:,} MB"
+    say(f"drafts come from {what} {name} ({cost}); choose otherwise with {option}")
     try:
         spec = draft_model.read(name, target.config)
         spec.compatibility(target, tokenizer_hash(target.tokenizer()))
@@ -79,7 +91,7 @@ def cached_name(sibling: Sibling) -> str | None:
     return next(filter(hub.is_cached, sibling.names), None)
 
 
-def _on_offer(sibling: Sibling, ask_again: bool) -> str:
+def _on_offer(sibling: Sibling, what: str, ask_again: bool) -> str:
     """The first of its names that the hub gives to this user. Raises NoSiblingError."""
     reasons = []
     for name in sibling.names:
@@ -90,11 +102,13 @@ def _on_offer(sibling: Sibling, ask_again: bool) -> str:
         reasons.append(f"{name} cannot be downloaded ({failure})")
         if failure.cause in ("silence", "limit"):  # the same would hold for the next
             break
-    raise NoSiblingError(f"the target's small sibling {', and '.join(reasons)}: once it can, run `hf download {name}`")
+    raise NoSiblingError(f"{what} {', and '.join(reasons)}: once it can, run `hf download {name}`")
 
 
 def needs_worker(wanted: SpeculativeConfig, target_name: str, admit: Admit = servable) -> bool:
-    """Whether the choice would be a drafter in a worker. Downloads no drafter, but a target that is a GGUF."""
+    """Whether the choice would be a drafter in a worker, even where there is none. Downloads no drafter, but a target
+    that is a GGUF.
+    """
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted.enabled and not wanted.copies_only
     if deepseek_v4.inside(target_name):
@@ -108,19 +122,21 @@ def choose(
     target_name: str,
     say: Callable[[str], None],
     *,
-    has_workers: bool = False,
+    has_workers: bool | None = None,
     outline: TargetOutline | None = None,
 ) -> tuple[SpeculativeConfig, DrafterSpec | None]:
     """The config with a model or a method filled in, and the model's spec where the choice had to read it.
 
     A config that names either, or is off, stays as it is.
 
-    has_workers: the user has started a drafter somewhere, so not knowing which is an error: NoDrafterError.
+    has_workers: the user has started a drafter somewhere, so not knowing which is an error: NoDrafterError. None: the
+    caller starts the workers that it needs.
     """
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted, None
     try:
-        model, spec = _usual(target_name, _OTHERWISE, say, None, outline, is_needed=has_workers)
+        how = {"is_needed": bool(has_workers), "only_sibling": has_workers is False}
+        model, spec = _usual(target_name, _OTHERWISE, say, None, outline, **how)
         return wanted.model_copy(update={"model": model}), spec
     except NoSiblingError as error:
         say(f"warning: drafts are copied from each request's own text instead, because {error}")

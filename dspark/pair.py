@@ -41,11 +41,17 @@ class Pair:
 
 
 def find_pair(
-    target_name: str, engine: ModelEngine, wanted: SpeculativeConfig, say: Callable[[str], None], *, has_workers: bool
+    target_name: str,
+    engine: ModelEngine,
+    wanted: SpeculativeConfig,
+    say: Callable[[str], None],
+    *,
+    has_workers: bool | None,
 ) -> Pair:
     """May download the drafter. Raises ModelConfigError.
 
     has_workers: the user has started a drafter somewhere, so there is no falling back to copies or to no drafts.
+    None: the caller starts the workers that it needs.
     """
     outline, deepest = SourceOutline(engine.source, engine.description), _deepest(engine)
     if wanted.enabled and deepest < (wanted.num_speculative_tokens or DEPTH_MAX):

@@ -1,7 +1,6 @@
-"""Which small model of a target's own family drafts for it when nobody names one.
+"""Which small model drafts for a target when nobody names one: one of its own family, else one that drafts for any.
 
-A target is known by its sizes, not by its name: so a hub name, a directory, a GGUF and a fine-tune are all found. The
-tokens of both are compared before the sibling is used.
+A target is known by its sizes, not by its name: so a hub name, a directory, a GGUF and a fine-tune are all found.
 """
 
 from __future__ import annotations
@@ -62,6 +61,16 @@ SIBLINGS = (
     ),
 )
 """Each has at most a sixth of its targets' active weights: at a third, 135M for 360M, chat gains nothing."""
+STRANGER = SIBLINGS[0]
+"""For targets of any tokenizer. Larger ones are right more often, but not by as much as they cost."""
+LEAST_WEIGHTS = 1.2e9
+"""In the layers of a target for which the stranger pays, taken as 12 x hidden size^2 x layers: about 1.7B in all."""
+
+
+def small_models(target: DecoderConfig | TargetSizes) -> list[Sibling]:
+    """Those that pay for a target, the best first."""
+    sibling, pays = sibling_of(target), 12 * target.hidden_size**2 * target.layers >= LEAST_WEIGHTS
+    return [model for model in dict.fromkeys((sibling, STRANGER if pays else None)) if model]
 
 
 def sibling_of(target: DecoderConfig | TargetSizes) -> Sibling | None:

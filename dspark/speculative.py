@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import math
-import shlex
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Self
@@ -50,6 +49,9 @@ def _instead_of(method: str | None) -> str:
     if any(name in (method or "").lower() for name in ("eagle", "medusa", "mlp_speculator", "mtp")):
         return f"dspark runs no such heads; its like is a DSpark drafter, published or made by `dspark train`: {use}"
     return use
+
+
+TRAINING = "`dspark train --help` says how to make one"
 
 
 class NoDrafterError(ModelConfigError):
@@ -208,10 +210,7 @@ def shipped_drafter(target_name: str, option: str, outline: TargetOutline | None
     """The drafter that ships for a target. Raises NoDrafterError, whose remedy ends with `option`."""
     directory = SHIPPED.get(model_mark(outline or target_name))
     if directory is None:
-        raise NoDrafterError(
-            f"no drafter ships for this target: make one with `dspark train --target {shlex.quote(target_name)} "
-            f"--output run`, then add {option}"
-        )
+        raise NoDrafterError(f"no drafter ships for this target: name one with {option}; {TRAINING}")
     return directory
 
 

@@ -132,6 +132,14 @@ def sibling_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory
     return TinyPair(packed_pair.target, sibling)
 
 
+@pytest.fixture(scope="session")
+def stranger_pair(packed_pair: TinyPair, tmp_path_factory: pytest.TempPathFactory) -> TinyPair:
+    """The packed target, and a draft model that is often right, in another tokenizer."""
+    from dspark.lab.proof.tiny_pair import write_stranger
+
+    return TinyPair(packed_pair.target, write_stranger(tmp_path_factory.mktemp("small") / "other", packed_pair.target))
+
+
 def worker_arguments(pair: TinyPair, **options: object) -> list[str]:
     values = {"target": pair.target, "drafter": pair.drafter, "threads": 1, "slots": 4, **options}
     return [text for name, value in values.items() for text in (f"--{name.replace('_', '-')}", str(value))]

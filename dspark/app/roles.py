@@ -150,7 +150,7 @@ def open_pair(
     log: Callable[[str], None] = say,
     *,
     place: Place | None = None,
-    has_workers: bool = False,
+    has_workers: bool | None = None,
 ) -> Pair:
     """`open_engine`, and the drafter that a --speculative-config names or leaves open."""
     from dspark.pair import find_pair

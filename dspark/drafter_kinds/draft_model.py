@@ -1,4 +1,4 @@
-"""The kind `draft_model`: any model that dspark can serve, drafting for a target that has the same tokens."""
+"""The kind `draft_model`: any model that dspark can serve, drafting for a target with the same tokens or others."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ import numpy as np
 from dspark import identity
 from dspark.drafter_kinds.kind import Drafter, Loading
 from dspark.drafter_kinds.small_model.contexts import Model, ModelContexts
-from dspark.drafter_kinds.small_model.drafter import ModelDrafter
+from dspark.drafter_kinds.small_model.drafter import GPU_SLICE, ModelDrafter
 from dspark.drafter_kinds.small_model.sharded import ShardedModel
+from dspark.drafter_kinds.translation.drafter import TranslatingDrafter
+from dspark.drafter_kinds.translation.view import Translator
+from dspark.drafter_kinds.translation.vocabulary import Vocabulary
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.drafters.drafter_layouts import LAYOUTS
@@ -26,6 +29,7 @@ from dspark.models.files.source import EMBEDDED, open_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.outline import TargetOutline
 from dspark.models.shares import Share
+from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:
@@ -58,12 +62,11 @@ class ModelSpec:
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         with _as_drafter(self.location):
             own = register.read_tokenizer(self.source)
-        if identity.tokenizer_hash(own) != tokenizer_hash:
-            self._check_tokens(own.pieces, target)
+        is_same = identity.tokenizer_hash(own) == tokenizer_hash or not _other_tokens(self.location, own, target)
         self.source.digest_whole_files = target.digest_whole_files
         return Compatibility(
             vocab_size=self.vocab_size,
-            token_map_hash=identity.token_map_hash(np.arange(self.drafted)),
+            token_map_hash=identity.token_map_hash(np.arange(self.drafted if is_same else self.vocab_size)),
             draft_identity=self.source.identity(),
             target_identity=target.identity(),
             tokenizer_hash=tokenizer_hash,
@@ -75,17 +78,6 @@ class ModelSpec:
     def engine(self, options: Options) -> ModelEngine:
         """The one that a worker with these options takes. Raises ModelConfigError."""
         return _engine(self.source, options)
-
-    def _check_tokens(self, own: list[bytes], target: TargetOutline) -> None:
-        """Sizes of one family pad their vocabularies differently, and later releases add a few tokens at the end."""
-        remedy = 'name a model of the target\'s family, or use {"method": "suffix"}'
-        start = f"the draft model {self.location} has another tokenizer than the target {target.name}"
-        theirs = target.tokenizer()
-        if isinstance(theirs, bytes):
-            raise ModelConfigError(f"{start}, which has no tokenizer.json to compare it with: {remedy}")
-        for token, (mine, other) in enumerate(zip(own, theirs.pieces, strict=False)):
-            if mine != other and not (_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other)):
-                raise ModelConfigError(f"{start}: its token {token} is {mine!r}, the target's {other!r}: {remedy}")
 
 
 def claims(where: str) -> bool:
@@ -115,17 +107,24 @@ def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     engine = _engine(open_target(str(location)), loading.options)
     own, room = engine.description, _room(engine, loading)
     stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
+    translator = _translator(location, engine, target)
     model, drafted = _model(engine, loading), min(own.vocab_size, target.config.vocab_size)
+    is_on_gpu = engine.name == "torch" and loading.device != "cpu"
     if loading.group is not None:
         model = ShardedModel(loading.group, model, own.vocab_size)
-    elif engine.name == "torch" and loading.device != "cpu" and not loading.work_ahead:
-        # Working ahead needs each pass's logits on the host.
+    elif is_on_gpu and not (loading.work_ahead or translator):  # both need each pass's logits on the host
         from dspark.drafter_kinds.on_device.model_drafter import DeviceModelDrafter
 
         return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, room, stop_below, MAX_DEPTH)
     contexts = ModelContexts(model, loading.slots, room, rollback=own.rollback, copies_prefixes=own.copies_prefixes)
-    drafter = ModelDrafter(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
+    drafter = (
+        TranslatingDrafter(contexts, translator, stop_below)
+        if translator
+        else ModelDrafter(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
+    )
     drafter.works_ahead = own.rollback is None  # a wrong guess is taken back together with the round before it
+    if is_on_gpu:
+        drafter.slice_tokens = GPU_SLICE
     return drafter
 
 
@@ -137,6 +136,35 @@ def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
     assert loading.group is not None
     engine = _engine(open_target(str(location)), loading.options)
     ShardedModel(loading.group, _model(engine, loading), engine.description.vocab_size).follow()
+
+
+def _translator(location: Path, engine: ModelEngine, target: TargetOutline) -> Translator | None:
+    """None where both have the same tokens."""
+    with _as_drafter(location):
+        own = register.read_tokenizer(engine.source)
+    if (theirs := _other_tokens(location, own, target)) is None:
+        return None
+    return Translator(Vocabulary(theirs, target.config.vocab_size), Vocabulary(own, engine.description.vocab_size))
+
+
+def _other_tokens(location: Path, own: ChatTokenizer, target: TargetOutline) -> ChatTokenizer | None:
+    """The target's tokenizer, unless the drafter has the same. Raises ModelConfigError.
+
+    Sizes of one family pad their vocabularies differently, and later releases add a few tokens at the end.
+    """
+    theirs = target.tokenizer()
+    if identity.tokenizer_hash(own) == identity.tokenizer_hash(theirs):
+        return None
+    if not isinstance(theirs, bytes):
+        differing = ((mine, other) for mine, other in zip(own.pieces, theirs.pieces, strict=False) if mine != other)
+        if all(_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other) for mine, other in differing):
+            return None
+        if theirs.file_digest is None:  # else a worker would know that digest only
+            return theirs
+    raise ModelConfigError(
+        f"the draft model {location} has another tokenizer than the target {target.name}, which has no tokenizer.json "
+        'to translate its drafts with: name a model of the target\'s family, or use {"method": "suffix"}'
+    )
 
 
 def _engine(source: TargetSource, options: Options) -> ModelEngine:

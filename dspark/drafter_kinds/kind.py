@@ -111,6 +111,7 @@ class Chain:
 
     remember: the worker works ahead for this request, and may ask for the same text again. settled: the ratio lane has
     begun to draw, so each further outlook must take the same work, whatever the tokens are and whatever is remembered.
+    ends_below: the next draft is the last if its confidence is less.
     """
 
     slot: int
@@ -119,6 +120,7 @@ class Chain:
     tokens: list[int]
     remember: bool = False
     settled: bool = False
+    ends_below: float = 0.0
 
 
 class Outlook(NamedTuple):
@@ -139,7 +141,8 @@ class DrafterSlots(Protocol):
     draft_ids: the target's id of each logit, ascending. stop_below: a chain ends once the chance that all of it is
     accepted is below this; 0 where a further draft costs nothing. works_ahead: it needs no taps, so it gives the logits
     after any tokens, also between rounds, and remembers them where a chain asks for that. even_passes: the outlook
-    after a draft takes the same time whatever token that is; not so where the token chooses experts.
+    after a draft takes the same time whatever token that is; not so where the token chooses experts, or has to be
+    spelled in other tokens.
     """
 
     draft_ids: NDArray[np.int32]

@@ -108,6 +108,10 @@ class DirectoryOutline:
             return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")), gemma)
 
     def tokenizer(self) -> ChatTokenizer | bytes:
+        return self._tokenizer
+
+    @cached_property
+    def _tokenizer(self) -> ChatTokenizer | bytes:
         file = self.files.first_of(VOCABULARIES)
         if file.name == "tokenizer.json":
             return ChatTokenizer(stored_tokenizer(file.parent), "", special_tokens={}, eos_ids=())

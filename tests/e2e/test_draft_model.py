@@ -51,6 +51,17 @@ def test_a_worker_on_two_ranks_works_ahead_and_passes_the_check(sibling_pair, pa
         assert "the target is the same, but its drafter is" in check("--target", target, "--drafter", target)["problem"]
 
 
+def test_a_remote_worker_with_another_tokenizer_works_ahead_on_two_ranks(stranger_pair):
+    port, small = free_port(), str(stranger_pair.drafter)
+    with (
+        worker(stranger_pair, "--tp", "2", "--work-ahead", "on", "--http-port", str(port)) as address,
+        verifier("spark", stranger_pair, "--worker", address, model=small) as client,
+    ):
+        await_workers(client, 1)
+        drafted(client)
+        assert count(client, "dspark:worker_ahead_", f"http://127.0.0.1:{port}/metrics") > 0
+
+
 def test_the_request_of_a_killed_worker_is_taken_over(sibling_pair):
     others, options = workers(), ("--workers", "2", "--no-restart-worker")
     one_for_each = BODY | {"prompt": [BODY["prompt"]] * 2, "stream": True, "dspark_token_origins": True}

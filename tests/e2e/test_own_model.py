@@ -17,7 +17,7 @@ def test_a_target_without_a_drafter_serves_alone(packed_pair, tmp_path):
                 lines.append(line)
                 if line.startswith("ready: "):
                     break
-            assert sum(f"dspark train --target {packed_pair.target}" in line for line in lines) == 1, lines
+            assert sum("dspark train --help" in line for line in lines) == 1, lines
             with httpx.Client(base_url=lines[-1].split()[1], timeout=60) as client:
                 assert client.get("/v1/models").json()["data"][0]["id"] == "mine"
                 for name, status in (("mine", 200), ("other", 200), ("target", 404)):

@@ -15,8 +15,9 @@ CITY = {"type": "object", "properties": {"city": {"type": "string"}}, "required"
 WEATHER = {"name": "get_weather", "description": "Get the current weather in a city.", "parameters": CITY}
 
 
-def served(name):
-    return serving("--quantization", "int8", "--served-model-name", "it", "--max-context", "2048", target=(name,))
+def served(name, *more):
+    options = ("--quantization", "int8", "--served-model-name", "it", "--max-context", "2048", *more)
+    return serving(*options, target=(name,))
 
 
 def choice(server, question, max_tokens, more=None, **fields):
@@ -65,3 +66,28 @@ def test_greedy_text_with_experts_is_the_same_with_drafts_and_without_alone_and_
         print(f"\n{accepted} drafts accepted, {rejected} rejected")
         assert accepted > 50
         assert rejected > 10
+
+
+HARD_TO_SPELL = (
+    "Repeat this line three times: 🎉 good 👩\u200d👩\u200d👧 morning 🇯🇵!",
+    "用中文介绍一下长城。",
+    "Write a Go function that adds two numbers, indented with tabs. Only code.",
+    "Write out 2 to the power of 64, and the first thirty digits of pi.",
+)
+SMALL, GRANITE = "HuggingFaceTB/SmolLM2-135M-Instruct", "ibm-granite/granite-4.0-350m"
+
+
+@pytest.mark.parametrize(
+    ("target", "drafter"), [("HuggingFaceTB/SmolLM3-3B", None), (GRANITE, SMALL), (SMALL, GRANITE)]
+)
+def test_greedy_and_seeded_text_is_the_same_with_a_drafter_of_other_tokens(target, drafter):
+    named, accepted = ("--drafter", drafter) if drafter else (), 0
+    with served(target, *named, "--stop-below", "0.4", "--draft-deadline-ms", "60000") as server:
+        for question in HARD_TO_SPELL:
+            for sampling in ({}, {"temperature": 0.8, "seed": 3}):
+                on, off = (choice(server, question, 40, sampling | {"dspark_speculate": how}) for how in (True, False))
+                print(f"\n{target}: {on.choices[0].message.content!r} {on.model_extra['speculation']}")
+                first, second = (one.choices[0].model_extra["dspark"]["token_ids"] for one in (on, off))
+                assert first == second
+                accepted += on.model_extra["speculation"]["accepted"]
+    assert accepted > 40

@@ -6,7 +6,6 @@ import pytest
 from dspark import drafter_choice
 from dspark.app.launcher import inspection
 from dspark.app.launcher.preflight import Preflight
-from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.files.source import open_target
 from dspark.siblings import Sibling
 from tests.launcher.conftest import read
@@ -28,20 +27,18 @@ def test_preflight_looks_at_the_drafter_that_the_roles_will_choose(user, sibling
         return found(user, service)
 
     assert "smollm2-135m-instruct" in chosen("embedded")["drafter"]["directory"]
-    assert "no small sibling is known" in chosen(user.pair.target)["drafter"]["error"]
+    assert "a draft model would not pay" in chosen(user.pair.target)["drafter"]["error"]
     small = str(sibling_pair.drafter)
-    monkeypatch.setattr(drafter_choice, "sibling_of", lambda target: Sibling(small, 1, ()))
+    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
     assert chosen(user.pair.target)[small]["digest"] == open_target(small).identity()
 
 
-def test_preflight_refuses_a_draft_model_that_cannot_work(user, sibling_pair):
+def test_preflight_refuses_a_draft_model_that_cannot_work(user, sibling_pair, stranger_pair):
     def error(service, drafter, pool=None, **fields):
         return found(user, service, drafter=str(drafter), workers={"pool": pool or {}}, **fields)[str(drafter)]["error"]
 
-    small, other = sibling_pair.drafter, write_target(user.home / "other")
-    tokenizer = other / "tokenizer.json"
-    tokenizer.write_text(tokenizer.read_text().replace('"a":', '"swap":').replace('"b":', '"a":').replace("swap", "b"))
-    assert "another tokenizer" in error("main", other)
+    small, other = sibling_pair.drafter, str(stranger_pair.drafter)
+    assert "error" not in found(user, "main", drafter=other, workers={"pool": {}})[other]
     assert "ranks_per_worker" in error("pool", small, {"ranks_per_worker": 5})
     assert "its method is draft_model" in error("main", small, speculative_config={"method": "dspark"})
     assert "its method is dspark" in error("main", user.pair.drafter, speculative_config={"method": "draft_model"})

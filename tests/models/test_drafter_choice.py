@@ -12,10 +12,11 @@ from dspark import drafter_choice, siblings
 from dspark.drafter_kinds import draft_model, dspark_checkpoint, foreign
 from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
 from dspark.drafter_kinds.register import kind_of
-from dspark.identity import tokenizer_hash
+from dspark.identity import token_map_hash, tokenizer_hash
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError, TargetSizes
 from dspark.models.files.source import open_target
+from dspark.models.outline import open_outline
 from dspark.speculative import EMBEDDED_DRAFTER, CopySettings, copy_settings, parse, resolve
 from dspark_proto import Lane
 
@@ -82,9 +83,13 @@ def test_vocabularies_may_be_padded_differently(tmp_path, target_size, model_siz
     assert len(next(drafter.next_logits(chains)).logits) == len(drafter.draft_ids) == 288
 
 
-def test_another_tokenizer_is_refused_with_both_names_and_a_token(tiny_pair):
-    with pytest.raises(ModelConfigError, match=r"draft model embedded has another tokenizer than the target .* token"):
-        identity(tiny_pair.target, "embedded")
+def test_another_tokenizer_is_refused_only_where_the_targets_cannot_be_read(tiny_pair, tmp_path):
+    assert identity(tiny_pair.target, "embedded").token_map_hash == token_map_hash(range(288))
+    target = shutil.copytree(tiny_pair.target, tmp_path / "target")
+    (target / "tokenizer.json").rename(target / "tokenizer.model")
+    outline = open_outline(str(target))
+    with pytest.raises(ModelConfigError, match=r"draft model embedded has another tokenizer .* no tokenizer.json"):
+        draft_model.read("embedded", outline.config).compatibility(outline, tokenizer_hash(outline.tokenizer()))
 
 
 def test_other_weights_are_another_drafter(tiny_pair, tmp_path):
@@ -115,9 +120,33 @@ def test_a_sibling_comes_next_and_one_line_says_so(tiny_pair, tmp_path, monkeypa
     assert drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter") == config.model
 
 
-@pytest.mark.parametrize("sibling", ["missing", "embedded"])
-def test_a_sibling_that_cannot_be_had_is_a_warning_and_copies_take_over(tiny_pair, monkeypatch, sibling):
-    with_sibling(monkeypatch, sibling)
+@pytest.fixture
+def stranger(stranger_pair, monkeypatch):
+    """The tiny target counts as large."""
+    monkeypatch.setattr(siblings, "LEAST_WEIGHTS", 1000)
+    monkeypatch.setattr(siblings, "STRANGER", siblings.Sibling(str(stranger_pair.drafter), 7, ()))
+    return str(stranger_pair.drafter)
+
+
+@pytest.mark.parametrize("sibling", [None, "missing"])
+def test_without_a_sibling_a_model_with_other_tokens_drafts(tiny_pair, stranger, monkeypatch, sibling):
+    if sibling:
+        with_sibling(monkeypatch, sibling)
+    config, said = chosen(tiny_pair.target)
+    assert config.model == stranger == drafter_choice.usual_drafter(str(tiny_pair.target), "--drafter")
+    assert f"the small model {stranger} (a download of 7 MB)" in said[-1]
+    assert any(line.startswith("warning") for line in said) == bool(sibling)
+
+
+def test_a_verifier_without_workers_goes_on_copying_for_such_a_target(tiny_pair, stranger):
+    said = []
+    config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), said.append, has_workers=False)
+    assert (config.copies_only, "needs a --worker" in said[0]) == (True, True)
+    assert not drafter_choice.needs_worker(parse("{}"), str(tiny_pair.target))
+
+
+def test_a_sibling_that_cannot_be_had_is_a_warning_and_copies_take_over(tiny_pair, monkeypatch):
+    with_sibling(monkeypatch, "missing")
     config, said = chosen(tiny_pair.target)
     assert (config.method, config.model) == ("suffix", None)
     assert said[-1].startswith("warning: drafts are copied")
@@ -188,5 +217,7 @@ def test_a_choice_that_was_made_reads_nothing(config):
 def test_a_sibling_is_found_by_sizes_and_only_where_it_pays():
     assert siblings.sibling_of(TargetSizes(2048, 49152, 24, True)).name == "HuggingFaceTB/SmolLM2-135M-Instruct"
     assert siblings.sibling_of(TargetSizes(960, 49152, 32, True)) is None
+    three_billion, one_billion = TargetSizes(2048, 128256, 36, True), TargetSizes(2048, 128256, 16, True)
+    assert (siblings.small_models(three_billion), siblings.small_models(one_billion)) == ([siblings.STRANGER], [])
     sizes = [sizes for sibling in siblings.SIBLINGS for sizes in sibling.targets]
     assert len(sizes) == len(set(sizes))

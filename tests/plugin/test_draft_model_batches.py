@@ -1,5 +1,7 @@
 """The plugin between made-up vLLM batches and a real worker whose drafter reads no taps."""
 
+from functools import partial
+
 import pytest
 
 from dspark.drafter_kinds.small_model import drafter as small_drafter
@@ -15,10 +17,8 @@ pytestmark = pytest.mark.skipif(step_library.library() is None, reason="needs th
 def make(packed_pair, sibling_pair):
     parts = load_parts(packed_pair.target, packed_pair.drafter)
 
-    def runner(rows=False, stop_below=0.0, **how):
-        return Runner(
-            with_draft_model(parts, sibling_pair.target, sibling_pair.drafter, DEPTH, stop_below), rows, **how
-        )
+    def runner(rows=False, stop_below=0.0, pair=sibling_pair, **how):
+        return Runner(with_draft_model(parts, pair.target, pair.drafter, DEPTH, stop_below), rows, **how)
 
     return runner
 
@@ -42,6 +42,16 @@ def test_the_worker_has_the_prompt_before_the_first_chunk_and_keeps_its_lease(ma
     assert runner.client.last_session == 1
     assert runner.count("spec_decode_num_accepted_tokens_total") == 6
     assert not [family for family in runner.series.collect() if "tap_" in family.name]
+    runner.check()
+
+
+@pytest.mark.parametrize("rows", [False, True])
+def test_a_model_with_another_tokenizer_drafts_for_vllm(make, stranger_pair, rows):
+    make = partial(make, rows, pair=stranger_pair)
+    runner = make()
+    runner.add("a", 2)
+    for number in (len(PROMPT), 0, 1):
+        assert runner.step(a=number) == [drafts_after(make, runner.texts["a"])]
     runner.check()
 
 

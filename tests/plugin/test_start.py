@@ -63,7 +63,7 @@ def test_dflash_is_recognised_and_gives_taps_and_depth(tiny_pair, tmp_path):
 @pytest.mark.parametrize("field", ["drafter", "model", None])
 def test_a_draft_model_is_named_or_chosen_as_a_worker_chooses(sibling_pair, monkeypatch, field):
     small, said = str(sibling_pair.drafter), []
-    monkeypatch.setattr(drafter_choice, "sibling_of", lambda target: Sibling(small, 1, ()))
+    monkeypatch.setattr(drafter_choice, "small_models", lambda target: [Sibling(small, 1, ())])
     drafter = find_pair(
         spec(sibling_pair, **{"drafter": None} | ({field: small} if field else {})), said.append
     ).drafter

@@ -294,6 +294,13 @@ def test_a_draft_model_goes_on_from_its_own_accepted_drafts_without_a_further_pa
     assert_same(*made)
 
 
+def test_a_model_with_another_tokenizer_drafts_on_a_gpu_what_it_drafts_on_the_host(stranger_pair, gpu):
+    target = open_target(str(stranger_pair.target))
+    on_device, on_host = (loaded(stranger_pair.drafter, target, device, slots=3) for device in ("cuda", "cpu"))
+    assert gpu.memory > 0
+    assert_same(on_device.mixed(3, 4), on_host.mixed(3, 4))
+
+
 def test_who_insists_on_working_ahead_gets_the_hosts_sampler(target, sibling, gpu):
     rounds = loaded(sibling, target, "cuda", slots=2, work_ahead=True)
     assert rounds.drafter.works_ahead

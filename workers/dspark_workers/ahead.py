@@ -41,7 +41,7 @@ class Guesses:
         self._passes = self._work()
 
     def advance(self) -> bool:
-        """Run one pass at most; False when all guesses are done."""
+        """Work on one draft at most; False when all guesses are done."""
         return next(self._passes, False)
 
     def foresaw(self, committed: list[int]) -> bool:
@@ -75,13 +75,14 @@ class Guesses:
             rejected = prod(confidences[: kept - 1]) * (1 - confidence)
             if rejected >= LEAST_CHANCE and (outlook := self._outlook(tokens[:kept])) and outlook.logits is not None:
                 rivals = np.argpartition(outlook.logits, -_RIVALS - 1)[-_RIVALS - 1 :]
-                rivals = rivals[self._drafter.draft_ids[rivals] != tokens[kept]]
-                weights = np.exp(outlook.logits[rivals] - outlook.logits[rivals].max())
+                rivals = rivals[(self._drafter.draft_ids[rivals] != tokens[kept]) & (outlook.logits[rivals] > -np.inf)]
+                weights = np.exp(outlook.logits[rivals] - outlook.logits[rivals].max(initial=-np.inf))
                 for rival, share in zip(self._drafter.draft_ids[rivals].tolist(), weights / weights.sum(), strict=True):
                     yield rejected * float(share), [*tokens[:kept], rival]
 
     def _outlook(self, tokens: list[int]) -> Outlook | None:
-        return next(self._drafter.next_logits([replace(self._sent.chain, tokens=tokens, settled=False)]))
+        chain = replace(self._sent.chain, tokens=tokens, settled=False, ends_below=0.0)
+        return next(self._drafter.next_logits([chain]))
 
     def _round_after(self, guess: list[int]) -> Draft:
         """Verifiers number rounds one by one, or by the position of the anchor. A wrong number is a miss."""

@@ -120,6 +120,9 @@ class ChainSampler:
 
     def extend(self, drafts: Sequence[Draft]) -> None:
         """Draw the next token of each."""
+        for draft in drafts:
+            is_last = len(draft.proposal.tokens) + 1 == draft.chain.depth
+            draft.chain.ends_below = inf if is_last else self.drafter.stop_below / max(draft.survival, 1e-9)
         outlooks = self.drafter.next_logits([draft.chain for draft in drafts])
         for draft, outlook in zip(drafts, outlooks, strict=True):
             try:

@@ -48,6 +48,8 @@ class PromptSet(StrEnum):
     PEOPLE = "people"
     CODE = "code"
     EDIT = "edit"
+    FOREIGN = "foreign"
+    THOUGHTS = "thoughts"
 
 
 Cases = Annotated[
@@ -61,7 +63,8 @@ Prompts = Annotated[
     PromptSet,
     typer.Option(
         help="The prompts: 'self' are held out from the drafter's corpus, 'people' are chat questions, 'code' ask for "
-        "new code, and 'edit' ask to change a given text."
+        "new code, 'edit' ask to change a given text, 'foreign' are in Chinese and Hindi, and 'thoughts' let the model "
+        "think."
     ),
 ]
 _LinkMs = Annotated[

@@ -21,6 +21,7 @@ class PairName(StrEnum):
 
     TINY = "tiny"
     EMBEDDED = "embedded"
+    TRANSLATED = "translated"
 
 
 class Method(StrEnum):
@@ -42,7 +43,10 @@ class Scenario(StrEnum):
 
 PairOption = Annotated[
     PairName,
-    typer.Option(help="The models: 'tiny' has random weights, and 'embedded' has real ones."),
+    typer.Option(
+        help="The models: 'tiny' has random weights, and 'embedded' has real ones. 'translated' is 'tiny' with a draft "
+        "model of another tokenizer, whatever the --method."
+    ),
 ]
 MethodOption = Annotated[
     Method,
@@ -95,6 +99,7 @@ def chaos(
     cores.prepare(cores.choose(threads=1))
     from dspark.lab.chaos import run as runs
 
+    method = Method.DRAFT_MODEL if pair is PairName.TRANSLATED else method
     usual = 8 if scenario is Scenario.TAKEOVER else SOAK_CONCURRENCY
     if method is Method.DRAFT_MODEL and not soak:
         usual = 2 * workers  # a worker that holds more requests does not work ahead

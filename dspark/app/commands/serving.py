@@ -179,7 +179,7 @@ def worker(
     drafter: Annotated[
         Path | None,
         typer.Option(
-            help="A DSpark or DFlash checkpoint, or a small model of the target's family. By default dspark chooses."
+            help="A DSpark or DFlash checkpoint, or a small model with any tokenizer. By default dspark chooses."
         ),
     ] = None,
     listen: Annotated[

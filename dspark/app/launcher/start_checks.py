@@ -142,7 +142,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     """
     from dspark.drafter_choice import cached_name, usual_drafter
     from dspark.models.outline import open_outline
-    from dspark.siblings import sibling_of
+    from dspark.siblings import small_models
     from dspark.speculative import SHIPPED, model_mark
 
     host, demands = service.placements[0][0], Demands.of(service)
@@ -154,10 +154,10 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     demands.check_target(target)
     names = cluster.drafters(service)
     if cluster.chooses_drafter(service):
-        sibling = None if model_mark(target) in SHIPPED else sibling_of(open_outline(target).config)
-        if sibling is None:
+        models = [] if model_mark(target) in SHIPPED else small_models(open_outline(target).config)
+        if not models:
             demands.check_drafters(target, [usual_drafter(target, "a pool's `drafter`")])
-        names = [cached_name(sibling) or sibling.name] if sibling else []
+        names = [cached_name(model) or model.name for model in models[:1]]
     found = {name: _here(cluster, host, name) for name in names}
     demands.check_drafters(target, [where for where in found.values() if where])
     return [*(name for name, where in found.items() if where is None), *files]

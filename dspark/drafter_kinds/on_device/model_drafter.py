@@ -26,7 +26,7 @@ LINE, END, LAST, ANCHOR, COLD, DEPTH, WORDS = range(7)
 class DeviceModelDrafter(rules.ModelDrafter):
     """A `DeviceDrafter`. Line `slots` of the cache takes the padding."""
 
-    works_ahead, eager_because, slice_tokens = False, None, 512
+    works_ahead, eager_because, slice_tokens = False, None, rules.GPU_SLICE
 
     def __init__(self, model: TorchTarget, drafted: int, slots: int, room: int, stop_below: float, depth: int) -> None:
         contexts, own = ModelContexts(model, slots, room, spare=1), model.description

@@ -80,6 +80,10 @@ class ModelContexts:
         """The committed tokens; the caller appends to them."""
         return self._contexts[slot].text
 
+    def rewritten(self, slot: int) -> None:
+        """The caller has changed the text before its end."""
+        self._contexts[slot].agreed = 0
+
     def backlog(self, slot: int) -> int:
         """Committed tokens that no line has."""
         context = self._contexts[slot]
@@ -95,20 +99,21 @@ class ModelContexts:
         start = context.agreed = self._reachable(line, _common(line.tokens, context.text, context.agreed))
         self._run([Segment(line.number, start, context.text[start : start + count])], [])
 
-    def logits(self, tails: Sequence[tuple[int, Sequence[int]]]) -> ForwardResult:
-        """One pass, with a row of logits for each (slot, tokens after its text)."""
-        segments, ends, rows = [], [], 0
-        for slot, tail in tails:
+    def logits(self, tails: Sequence[tuple[int, Sequence[int]]], counts: Sequence[int] = ()) -> ForwardResult:
+        """One pass, with logits for each (slot, tokens after its text): after the last token, or the last `counts`."""
+        segments, ends, rows = [], list[int](), 0
+        for (slot, tail), count in zip(tails, counts or [1] * len(tails), strict=True):
             context = self._contexts[slot]
-            line, agreed = self._line(context), context.agreed
+            line = self._line(context)
+            agreed = min(context.agreed, len(context.text) + len(tail) - count)
             wanted = [*context.text[agreed:], *tail]
-            same = min(_common(line.tokens[agreed:], wanted), len(wanted) - 1)  # the last one gives the logits
+            same = min(_common(line.tokens[agreed:], wanted), len(wanted) - count)  # the last ones give the logits
             if self._reachable(line, agreed + same) < agreed + same:
                 agreed, same, wanted = 0, 0, [*context.text, *tail]
             context.agreed = min(agreed + same, len(context.text))
             segments.append(Segment(line.number, agreed + same, wanted[same:]))
             rows += len(wanted) - same
-            ends.append(rows - 1)
+            ends += range(rows - count, rows)
         return self._run(segments, ends)
 
     def rewind(self, slots: Sequence[int]) -> list[int]:

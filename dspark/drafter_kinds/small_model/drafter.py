@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import log
+from typing import Generic, TypeVar
 
 import numpy as np
 
@@ -20,19 +21,22 @@ from dspark.models.segments import Logits, Taps
 
 ROUND_BACKLOG = 384
 """The most committed tokens that a round takes in before it drafts, for all its requests together."""
+GPU_SLICE = 512
+"""`slice_tokens` on a GPU."""
 COLD_BELIEF, SAMPLED_BELIEF = (0.35, 1.35), (0.25, 0.76)
 """Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
 drafting for the 1.7B, on prompts of no benchmark."""
 SUREST = 8.0
 """Log-odds beyond this, either way, say no more; and a confidence of 0 would mark a filler."""
+Known = TypeVar("Known")
 
 
 @dataclass(slots=True)
-class _Remembered:
+class _Remembered(Generic[Known]):
     """Outlooks by the tokens after the first `base` of a slot's text."""
 
     base: int = 0
-    outlooks: dict[tuple[int, ...], Outlook] = field(default_factory=dict)
+    outlooks: dict[tuple[int, ...], Known] = field(default_factory=dict)
 
     def move_to(self, text: list[int]) -> None:
         """Keep what may still follow this text."""
@@ -41,22 +45,18 @@ class _Remembered:
         self.base = len(text)
 
 
-class ModelDrafter:
-    """vocab_size: the model's. drafted: how many of the first ids it may draft. The others: see `DrafterSlots`."""
+class ModelSlots(Generic[Known]):
+    """When the texts of a model's slots are computed, and what it remembers after each."""
 
     works_ahead = True
     slice_tokens = 32
     """Of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a STEP."""
 
-    def __init__(
-        self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float, *, even_passes: bool = True
-    ) -> None:
-        self.draft_ids, self.stop_below, self.even_passes = np.arange(drafted, dtype=np.int32), stop_below, even_passes
-        self._contexts, self._vocab_size = contexts, vocab_size
-        self._remembered: dict[int, _Remembered] = {}
+    def __init__(self, contexts: ModelContexts) -> None:
+        self._contexts = contexts
+        self._remembered: dict[int, _Remembered[Known]] = {}
         self._behind: dict[int, None] = {}  # slots that may have a backlog, in turn
         self._unready: set[int] = set()  # of this round
-        self._scratch = np.empty(drafted, np.float32)
 
     def open(self, slot: int, scope: Hashable) -> None:
         self.close(slot)
@@ -68,11 +68,6 @@ class ModelDrafter:
         self._remembered.pop(slot, None)
         self._behind.pop(slot, None)
         self._unready.discard(slot)
-
-    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
-        text = self._contexts.text(slot)
-        text += self._known(tokens[len(text) - first :])
-        self._behind[slot] = None
 
     def add_taps(self, slot: int, first: int, taps: Taps) -> None:
         """It reads none."""
@@ -89,7 +84,7 @@ class ModelDrafter:
 
     def begin(self, chains: Sequence[Chain]) -> None:
         left = ROUND_BACKLOG
-        for backlog, slot in sorted((self._contexts.backlog(chain.slot), chain.slot) for chain in chains):
+        for backlog, slot in sorted((self._backlog(chain.slot), chain.slot) for chain in chains):
             self._remembered[slot].move_to(self._contexts.text(slot))
             left -= backlog
             if left >= 0:
@@ -97,6 +92,25 @@ class ModelDrafter:
                 self._behind.pop(slot, None)  # the round's next pass takes it in
             else:
                 self._unready.add(slot)
+
+    def _backlog(self, slot: int) -> int:
+        return self._contexts.backlog(slot)
+
+
+class ModelDrafter(ModelSlots[Outlook]):
+    """vocab_size: the model's. drafted: how many of the first ids it may draft. The others: see `DrafterSlots`."""
+
+    def __init__(
+        self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float, *, even_passes: bool = True
+    ) -> None:
+        super().__init__(contexts)
+        self.draft_ids, self.stop_below, self.even_passes = np.arange(drafted, dtype=np.int32), stop_below, even_passes
+        self._vocab_size, self._scratch = vocab_size, np.empty(drafted, np.float32)
+
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+        text = self._contexts.text(slot)
+        text += self._known(tokens[len(text) - first :])
+        self._behind[slot] = None
 
     def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
         known = [self._recalled(chain) for chain in chains]

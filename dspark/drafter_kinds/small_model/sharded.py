@@ -75,10 +75,11 @@ class ShardedModel:
         match plan:
             case _NewCache(slots, length):
                 self._cache = self._share.new_cache(slots, length)
-                self._logits = np.empty((slots, self._logits.shape[1]), np.float32)
             case _CopyRows(source, slot, count):
                 self._share.copy_rows(self._cache, source, slot, count)
             case _Forward(segments, logit_rows):
                 parts = self._share.forward(self._cache, segments, logit_rows=logit_rows).logits
+                if len(logit_rows) > len(self._logits):
+                    self._logits = np.empty((len(logit_rows), self._logits.shape[1]), np.float32)
                 for own, whole in zip(parts, self._logits, strict=False):  # the confidence reads a whole row
                     merge_best(self._group, self._shards, own, 0, -1, whole)

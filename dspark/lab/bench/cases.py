@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cache
 
 from dspark.errors import UserError
-from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS
+from dspark.lab.bench.held_out import PREDICTIONS, PROMPT_SETS, chat
 
 WHOLE_LAW = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """No server may put the model's recommended defaults in place of what is compared."""
@@ -73,7 +73,7 @@ class Request:
         prompt: dict[str, object] = {"prompt": self.tokens}
         if predicted:
             prediction = {"type": "content", "content": PREDICTIONS[self.question]}
-            prompt = {"messages": [{"role": "user", "content": self.question}], "prediction": prediction}
+            prompt = {**chat(self.question), "prediction": prediction}
         sampling = {"max_tokens": self.max_tokens, "temperature": self.temperature, "ignore_eos": self.ignore_eos}
         return {**prompt, **sampling, **WHOLE_LAW, **({} if self.seed is None else {"seed": self.seed})}
 

@@ -3,7 +3,7 @@
 `SELF_WRITTEN` are held-out instructions of the drafter's own corpus: the target wrote them, like those that it was
 trained on (every complete instruction of the held-out conversations, in corpus order). `PROMPTS` are model-written
 after what people ask, which is another distribution and the harder one. The sets `code` and `edit` are in
-`code_prompts`.
+`code_prompts`. `FOREIGN` and `THOUGHTS` are model-written too.
 """
 
 from __future__ import annotations
@@ -116,6 +116,43 @@ SELF_WRITTEN = (
     "I am a millionaire.",
 )
 
-PROMPT_SETS = {"self": SELF_WRITTEN, "people": PROMPTS, "code": NEW_CODE, "edit": tuple(edit.prompt for edit in EDITS)}
+FOREIGN = (
+    "请解释一下为什么海水是咸的。",
+    "भारत में मानसून कैसे आता है? विस्तार से समझाइए।",
+    "写一封邮件给经理说明我下周需要请假三天。",
+    "अच्छी नींद के लिए पाँच सुझाव दीजिए।",
+    "介绍一下唐代诗歌的主要特点。",
+    "एक किसान और उसके बैल के बारे में छोटी कहानी लिखिए।",
+    "怎样在家里做一道番茄炒蛋。请列出步骤。",
+    "कंप्यूटर की मेमोरी और स्टोरेज में क्या अंतर है?",
+)
+"""Chinese and Hindi in turn, of which the small drafters know little."""
+
+THOUGHTS = (
+    "A shop raises a price by 20 % and later cuts it by 20 %. Is it the same as before?",
+    "Should I rent or buy a flat if I expect to move in four years?",
+    "How many handshakes are there if each of twelve people greets each of the others once?",
+    "Why is the night sky dark, if there are so many stars?",
+    "One pipe fills a tank in 3 hours and another in 6. How long do both take together?",
+    "My laptop is slow only in the afternoon. What could be the cause, and how would I find out?",
+    "Which is larger, 2 to the power of 30 or 3 to the power of 20?",
+    "Would a bridge of steel or of concrete be better for a short span over a salty bay?",
+)
+"""Only these are asked with thinking on, where a model's template has that switch."""
+
+PROMPT_SETS = {
+    "self": SELF_WRITTEN,
+    "people": PROMPTS,
+    "code": NEW_CODE,
+    "edit": tuple(edit.prompt for edit in EDITS),
+    "foreign": FOREIGN,
+    "thoughts": THOUGHTS,
+}
 PREDICTIONS = {edit.prompt: edit.file for edit in EDITS}
 """For the prompts that have one: the text that a client expects the answer to keep most of."""
+
+
+def chat(question: str) -> dict[str, object]:
+    """The fields of a request that asks it."""
+    messages = [{"role": "user", "content": question}]
+    return {"messages": messages, "chat_template_kwargs": {"enable_thinking": question in THOUGHTS}}

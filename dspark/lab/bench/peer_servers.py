@@ -17,6 +17,7 @@ from typing import Any
 
 from dspark.app import cores
 from dspark.errors import UserError
+from dspark.lab.bench.held_out import chat
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed, ask, ask_together, call
 from dspark.lab.chaos.endpoint_view import EndpointView
 from dspark.lab.chaos.processes import Child, cpu_seconds, family, peak_rss_kib, rss_kib
@@ -65,7 +66,7 @@ class Server:
 
     def tokenize(self, question: str) -> list[int]:
         """As a chat, with the model's template."""
-        return list(call(self.url, "/tokenize", {"messages": [{"role": "user", "content": question}]})["tokens"])
+        return list(call(self.url, "/tokenize", chat(question))["tokens"])
 
     def settle(self) -> None:
         """Wait for the end of any work that a start leaves behind."""

@@ -1,8 +1,8 @@
 """The models of a run: a target, two versions of a drafter that fits it, and how much is asked of them.
 
 ``tiny`` is a pair of random weights, written on the fly, for quick runs; ``embedded`` is the target and the drafter
-that ship, or with a draft model SmolLM2-360M and its small sibling. The second version of a drafter has another
-identity: a worker that serves it is another worker.
+that ship, or with a draft model SmolLM2-360M and its small sibling; ``translated`` is ``tiny`` with a draft model
+of another tokenizer. The second version of a drafter has another identity: a worker that serves it is another worker.
 
 torch is imported when a pair is written.
 """
@@ -12,6 +12,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 DSPARK, DRAFT_MODEL, COPIES = "dspark", "draft_model", "suffix"
@@ -35,12 +36,12 @@ class Pair:
     copy: bool = True
 
 
-def tiny_pair(directory: Path, method: str = DSPARK) -> Pair:
+def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False) -> Pair:
     """Random weights, the same in every run."""
-    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target, write_sibling
+    from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target, write_sibling, write_stranger
 
     target = write_packable_target(directory / "target")
-    write = write_sibling if method == DRAFT_MODEL else write_drafter
+    write = write_stranger if translated else write_sibling if method == DRAFT_MODEL else write_drafter
     seeds = () if method == COPIES else (1, 2)
     drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
     return Pair(str(target), drafters, max_tokens=128, context=320, draft_deadline_ms=300, method=method)
@@ -72,4 +73,8 @@ def _as_another_version(drafter: Path, directory: Path) -> Path:
     return directory
 
 
-PAIRS: Mapping[str, Callable[[Path, str], Pair]] = {"tiny": tiny_pair, "embedded": embedded_pair}
+PAIRS: Mapping[str, Callable[[Path, str], Pair]] = {
+    "tiny": tiny_pair,
+    "embedded": embedded_pair,
+    "translated": partial(tiny_pair, translated=True),
+}

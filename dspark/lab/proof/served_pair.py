@@ -72,6 +72,13 @@ def with_draft_model(pair: Pair) -> Pair:
     return Pair(pair.target, write_sibling(pair.target.with_name("sibling"), pair.target), "draft_model")
 
 
+def with_other_tokens(pair: Pair) -> Pair:
+    """The same target, for which a model with another tokenizer drafts."""
+    from dspark.lab.proof.tiny_pair import write_stranger
+
+    return Pair(pair.target, write_stranger(pair.target.with_name("stranger"), pair.target), "draft_model")
+
+
 @dataclass(frozen=True)
 class Worker:
     """A worker's process, and its metrics."""

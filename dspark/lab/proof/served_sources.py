@@ -45,7 +45,8 @@ BESIDE_MODEL = Series("copies and a prediction beside a draft model", copied=Tru
 ALONE = Series("copies alone", copied=True)
 PREDICTED = Series("a prediction alone", copied=True, predicted=True)
 RESTING = Series("draft model between rests", copied=False)
-SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, RESTING)
+TRANSLATED = Series("draft model with another tokenizer", copied=False)
+SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, RESTING, TRANSLATED)
 _LONG_TESTS = {
     "places in the target rows, chi2": place_test,
     "places of consecutive tokens, chi2": neighbour_test,
@@ -78,6 +79,11 @@ class Run:
             resting.rested(served, self.evidence, TIER, RESTING.name),
         ):
             self.series(replace(served, clients=resting.CLIENTS), RESTING)
+
+    def other_tokens(self, pair: Pair, worker: Worker) -> None:
+        """With so few clients that the worker works ahead too."""
+        with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
+            self.series(replace(served, clients=2), TRANSLATED)
 
     def without_a_worker(self, pair: Pair) -> None:
         """No match is as long as the second server wants it, so all that it drafts is from the prediction."""

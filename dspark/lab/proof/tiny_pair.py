@@ -16,6 +16,7 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
+from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.families import from_hf
@@ -32,6 +33,8 @@ CHAT_TEMPLATE = (
 SPECIALS = ("<|mask|>", "<|end|>", "<|user|>", "<|assistant|>", "<|system|>")
 LETTERS = (64, 65, 66)
 """The ids of a, b and c."""
+_PRINTABLE = 94
+"""The first ids are the visible characters of ASCII."""
 
 
 def hf_config(architecture: str = "LlamaForCausalLM", **changes: object) -> dict[str, object]:
@@ -131,6 +134,25 @@ def write_sibling(directory: Path, target: Path, seed: int = 1) -> Path:
     weights, noise = load_file(target / "model.safetensors"), torch.Generator().manual_seed(seed)
     noisy = {name: w + 0.15 * w.std() * torch.randn(w.shape, generator=noise) for name, w in weights.items()}
     save_file(noisy, str(directory / "model.safetensors"), metadata={"format": "pt"})
+    return directory
+
+
+def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
+    """A sibling with another tokenizer: its bytes have other ids, and some pairs of them are one token."""
+    write_sibling(directory, target, seed)
+    weights, letters = load_file(directory / "model.safetensors"), sorted(pre_tokenizers.ByteLevel.alphabet())
+    embedding, head = weights["model.embed_tokens.weight"], weights["lm_head.weight"]
+    firsts = range(LETTERS[0], LETTERS[0] + len(head) - len(letters) - len(SPECIALS))
+    pairs = [(first, int((head[:_PRINTABLE] @ embedding[first]).argmax())) for first in firsts]
+    # A token is predicted as the first of the target's that it spells, and read as the last.
+    spelled = [*((byte, byte) for byte in reversed(range(len(letters)))), *pairs]
+    spelled += [(special, special) for special in range(len(letters), len(letters) + len(SPECIALS))]
+    weights["lm_head.weight"] = head[[first for first, _ in spelled]]
+    weights["model.embed_tokens.weight"] = embedding[[last for _, last in spelled]]
+    save_file(weights, str(directory / "model.safetensors"), metadata={"format": "pt"})
+    tokenizer = pair_tokenizer(letters[::-1], [(letters[first], letters[last]) for first, last in pairs])
+    tokenizer.add_special_tokens(list(SPECIALS))
+    tokenizer.save(str(directory / "tokenizer.json"))
     return directory
 
 

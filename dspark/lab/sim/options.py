@@ -35,7 +35,7 @@ class Options:
     worker fails at once, as on a socket whose peer has closed. direct: rows are written into staging by the transport.
     watched: every event of the ledgers is checked against the model. priorities: how many its requests have.
     predictions: some requests bring one. period: positions after which the target's rows repeat, 0 for never; texts
-    that repeat themselves are worth copying from.
+    that repeat themselves are worth copying from. translated: a worker that reads tokens has another tokenizer.
     """
 
     groups: int
@@ -73,6 +73,7 @@ class Options:
     source: Source = Source.TAPS
     predictions: bool = False
     period: int = 0
+    translated: bool = False
 
     @property
     def copies_own_text(self) -> bool:
@@ -146,6 +147,7 @@ def _drawn(seed: int, world: int) -> Options:
         row_us=forward_us[0] // 25,  # enough that some drafts are not worth their rows
         sampler=rng.choice((VOCABULARY, VOCABULARY, REQUESTS, REPLICATED)),
         source=Source.COPIES if world % 9 == 8 else Source.TOKENS if world % 3 == 1 else Source.TAPS,
+        translated=world % 6 == 4,
         predictions=rng.random() < 0.5,
         period=rng.choice((0, 0, 1, 3)),
     )

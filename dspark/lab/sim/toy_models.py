@@ -53,11 +53,15 @@ class DraftRow:
 class ToyModels:
     """`logits[i]` is a target row and `masses[i]` its tickets at temperature 1; `drafts[i]` guesses it.
 
-    period: see `Options`. taps: whether the drafter reads them; else it reads tokens, and ends chains with `fillers`.
+    period, translated: see `Options`. taps: whether the drafter reads them; else it reads tokens, and ends chains with
+    `fillers`.
     """
 
-    def __init__(self, rng: Random, vocab: int, support: int, period: int = 0, *, taps: bool = True) -> None:
+    def __init__(
+        self, rng: Random, vocab: int, support: int, period: int = 0, *, taps: bool = True, translated: bool = False
+    ) -> None:
         self.vocab, self.taps, self._period = vocab, taps, period
+        self.translated = translated and not taps
         with np.errstate(divide="ignore"):
             self.logits = np.log([_weights(rng, vocab) for _ in range(ROWS)]).astype(np.float32)
         self.masses: list[list[int]] = [target_row(row, SamplingPolicy(1.0)).tolist() for row in self.logits]

@@ -17,11 +17,13 @@ from dspark.lab.sim.faults import Fault
 from dspark.lab.sim.ledger import Drafted, Ledger
 from dspark.lab.sim.process import Process
 from dspark.lab.sim.toy_models import DraftRow, ToyModels
+from dspark.lab.sim.toy_view import ToyView
 from dspark.lab.sim.watch import ModelWatch
 from dspark.sampling.dyadic import draw
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import (
     CONFIDENCE_MAX,
+    Buffer,
     ContextArrived,
     DrafterConnection,
     DrafterState,
@@ -47,7 +49,8 @@ Send = Callable[[int, list[bytes]], None]
 class ToySlot:
     """What the drafter keeps of one lease; `context` is a checksum over all tap rows or tokens so far.
 
-    scope: the digest that its context starts from, by which a real worker shares prefixes.
+    scope: the digest that its context starts from, by which a real worker shares prefixes. view: of a worker with
+    another tokenizer.
     """
 
     seed: int
@@ -57,6 +60,13 @@ class ToySlot:
     session: int
     scope: bytes
     context: int = 0
+    view: ToyView | None = None
+
+    def read(self, rows: Buffer) -> None:
+        self.context = self.view.read(rows) if self.view else crc32(rows, self.context)
+
+    def forget(self) -> None:
+        self.context, self.view = 0, self.view and ToyView()
 
 
 @dataclass(slots=True)
@@ -174,14 +184,15 @@ class ToyWorker(Process):
                 self._begin(group, connection, event.items)
             case ContextArrived():
                 slot = self.slots[group, event.slot]
-                slot.context = crc32(event.taps if self._models.taps else event.token_ids or b"", slot.context)
+                slot.read(event.taps if self._models.taps else event.token_ids or b"")
                 connection.context_consumed(event.rows)
             case SlotOpened():
+                view = ToyView() if self._models.translated else None
                 self.slots[group, event.slot] = ToySlot(
-                    event.seed, event.choice, event.support, event.lane, event.session, event.start_digest
+                    event.seed, event.choice, event.support, event.lane, event.session, event.start_digest, view=view
                 )
             case SlotReset():
-                self.slots[group, event.slot].context = 0
+                self.slots[group, event.slot].forget()
             case SlotClosed():
                 self.slots.pop((group, event.slot), None)
             case HelloReceived():
@@ -196,7 +207,7 @@ class ToyWorker(Process):
         work = []
         for item in items:
             slot = self.slots[group, item.slot]
-            slot.context = crc32(item.taps if self._models.taps else item.token_ids, slot.context)
+            slot.read(item.taps if self._models.taps else item.token_ids)
             work.append((item, slot.context))
         pause = self._rng.randint(*self._draft_us) * 1000
         self.after(pause, lambda: self._answer(group, connection, work))

@@ -121,6 +121,7 @@ class World:
             int(options.support),
             options.period,
             taps=options.source is Source.TAPS,
+            translated=options.translated,
         )
         self.oracle = Oracle(
             self.models, self.ledger, "block" if options.source is Source.COPIES else options.rule, options.source

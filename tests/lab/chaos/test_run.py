@@ -14,7 +14,7 @@ from dspark.lab.chaos.endpoint_view import Metrics
 from dspark.lab.chaos.folder import judge_again
 from dspark.lab.chaos.judge import COPIED, COUNTS, EXERCISED, exercised
 from dspark.lab.chaos.load import Mix
-from dspark.lab.chaos.pairs import PAIRS, tiny_pair
+from dspark.lab.chaos.pairs import PAIRS
 from dspark.lab.chaos.processes import process_state
 from dspark.lab.chaos.programs import PROGRAMS, Program
 from dspark.lab.chaos.report import as_text
@@ -41,12 +41,19 @@ def test_copies_are_no_evidence_for_workers() -> None:
     assert exercised(Metrics({}), after, workers=True, copies=True)["accepted_from_workers"] == 0
 
 
-@pytest.mark.parametrize(("method", "program"), [("dspark", "endurance"), ("draft_model", "mixed")])
-def test_a_short_run_on_real_processes(tmp_path, monkeypatch, method, program) -> None:
+@pytest.mark.parametrize(
+    ("pair", "method", "program"),
+    [
+        ("tiny", "dspark", "endurance"),
+        ("translated", "draft_model", "mixed"),
+        pytest.param("tiny", "draft_model", "mixed", marks=pytest.mark.slow),
+    ],
+)
+def test_a_short_run_on_real_processes(tmp_path, monkeypatch, pair, method, program) -> None:
     monkeypatch.setitem(PROGRAMS, program, four_faults)
-    monkeypatch.setitem(PAIRS, "tiny", lambda *how: replace(tiny_pair(*how), max_tokens=40))
+    monkeypatch.setitem(PAIRS, pair, lambda *how, make=PAIRS[pair]: replace(make(*how), max_tokens=40))
     monkeypatch.setattr(runs, "LEAD_S", 0.5)
-    options = runs.Options(30.0, 1, 2, 0.0, "tiny", 2, tmp_path, 120.0, program, method)
+    options = runs.Options(30.0, 1, 2, 0.0, pair, 2, tmp_path, 120.0, program, method)
     values = runs.run(options, runs.Interrupt(), lambda text: None)
     if program == "endurance":  # too short for its verdict, which has tests of its own
         assert [problem for problem in values["problems"] if not problem.startswith("endurance: ")] == []

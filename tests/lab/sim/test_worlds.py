@@ -11,6 +11,8 @@ from dataclasses import replace
 
 import pytest
 
+from dspark.drafter_kinds.translation import view
+from dspark.drafter_kinds.translation.view import Translator
 from dspark.lab.sim import campaign
 from dspark.lab.sim.faults import KINDS, RANK_KINDS
 from dspark.lab.sim.ledger import EXERCISED, SOURCES
@@ -93,6 +95,17 @@ def test_every_source_is_accepted_and_rejected_under_faults(source: Source, coun
     assert result.violations == []
     assert [name for name in SOURCES if 0 < done[f"{name}_accepted"] < done[f"{name}_verified"]] == list(counts)
     assert bool(done["fillers"]) == (source is Source.TOKENS)
+
+
+def test_a_worker_with_another_tokenizer_reads_the_committed_text_under_faults(monkeypatch) -> None:
+    options = replace(draw_options(SEED, 4), vocab=8, fault_every=20)
+    result = World(SEED, 4, 300, options=options).run()
+    assert (options.translated, result.violations) == (True, [])
+    assert result.exercised["tokens_accepted"] > 0
+    spell = Translator.spell
+    monkeypatch.setattr(Translator, "spell", lambda self, word: spell(self, word)[::-1])
+    monkeypatch.setattr(view, "LONG_WORD", 4)
+    assert World(SEED, 4, 300, options=options).run().violations[0].kind == "wrong_context"
 
 
 @pytest.mark.parametrize("source", SOURCES)
