@@ -132,6 +132,11 @@ def test_a_file_beside_a_result_becomes_a_note_too(server):
     assert f"It is a picture.\n{NOTE.format('image')}" in last_prompt(server)
 
 
+def test_a_result_needs_no_call(server):
+    server.post("/v1/responses", {"input": [*USER, {"type": "function_call_output", "output": "Built."}]})
+    assert "The function returned: Built." in last_prompt(server)
+
+
 @pytest.mark.parametrize("part", ["words", {}, {"type": "text"}])
 def test_a_malformed_part_of_a_result_is_still_refused(server, part):
     assert server.post(*codex([part])).json()["error"]["param"].startswith("input[6].output[0]")

@@ -224,7 +224,8 @@ def _plain(item: InputItem, path: str, passed_over: list[str]) -> PlainMessage |
         thought = lines([parts.get(THOUGHT), parts["content"]])
         return {"role": "assistant", "content": "", THOUGHT: thought} if thought else None
     if item.type in _RESULTS:
-        return plain_result(present(item.call_id, f"{path}.call_id"), item.output, f"{path}.output", passed_over)
+        # A result may come unasked, as the news of a task that ran in the background.
+        return plain_result(item.call_id or "", item.output, f"{path}.output", passed_over)
     if item.type in _CALLS:
         name = full_name(item.namespace, present(item.name, f"{path}.name"))
         values = arguments_of(item.arguments) if item.type == "function_call" else {CUSTOM_INPUT: item.input or ""}
