@@ -111,11 +111,11 @@ def test_each_rank_saves_its_share_of_a_prefix_and_drops_it(tiny_pair, parts):
         settings = plain_settings(1, 160, 16, enable_prefix_caching=True, prefix_cache_gib=0.01)
         rig = build_rig(split, settings=settings, deadline_ms=600_000)
         readers = [rig.answer(range(first, first + 40), logprobs=2, max_tokens=3) for first in (0, 100) * 3]
-        assert [reader.last.cached_tokens for reader in readers] == [0, 0, 32, 32, 32, 32]
-        scores = [[entry for delta in reader.deltas for entry in delta.logprobs] for reader in readers]
-        assert scores == scores[:2] * 3
-        assert len(split.model._rank.saved) == 2  # of five, and the last but one goes with the next save
-        assert rig.total("prefix_cache_saved_bytes") >= 32 * parts.model.description.position_bytes
+    assert [reader.last.cached_tokens for reader in readers] == [0, 0, 32, 32, 32, 32]
+    scores = [[entry for delta in reader.deltas for entry in delta.logprobs] for reader in readers]
+    assert scores == scores[:2] * 3
+    assert len(split.model._rank.saved) == 2  # of five, and the last but one goes with the next save
+    assert rig.total("prefix_cache_saved_bytes") >= 32 * parts.model.description.position_bytes
 
 
 def test_a_rank_that_still_computes_when_rank_0_stops_has_not_failed(tiny_pair, parts, monkeypatch):

@@ -163,6 +163,7 @@ def test_a_saved_system_prompt_does_not_age_while_it_is_used():
     for _ in range(10):
         server.ask(system + new(40))
         server.ask(new(1200))
+        server.ask(new(1200))
     assert server.cache.counts().restored == 9 * 992
 
 
