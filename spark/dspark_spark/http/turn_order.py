@@ -91,11 +91,11 @@ def past_words_behind_calls(messages: Messages) -> Messages:
 
 
 def answer_before_question(messages: Messages) -> Messages:
-    """An empty answer ends a round of calls that the user breaks into."""
+    """An answer ends a round of calls that the user breaks into. Mistral's newer templates refuse an empty one."""
     mended = messages[:1]
     for before, message in pairwise(messages):
         if message["role"] == "user" and (before["role"] == "tool" or "tool_calls" in before):
-            mended.append({"role": "assistant", "content": ""})
+            mended.append({"role": "assistant", "content": "..."})
         mended.append(message)
     return mended
 
@@ -119,15 +119,18 @@ A letter is a message of the system, the user or the assistant, a call, a call w
 def needed_mends(prompt_of: Callable[[Messages, tuple[Mend, ...]], str]) -> tuple[Mend, ...]:
     """prompt_of: what the template makes of a conversation after some mends; an empty text where it refuses."""
 
-    def is_kept(letters: str) -> bool:
+    def is_kept(letters: str, mends: tuple[Mend, ...]) -> bool:
         messages = _sample(letters)
         prompt = prompt_of(messages, mends)
         places = [prompt.find(message["content"]) for message in messages if message["content"]]
         return -1 not in places and places == sorted(places)
 
+    # A template that refuses even this may need variables from the request, and then no sample tells anything.
+    if not is_kept("uau", (opening_in_question,)):
+        return ()
     mends: tuple[Mend, ...] = ()
     for mend, samples in _SAMPLES.items():
-        mends += () if all(map(is_kept, samples)) else (mend,)
+        mends += () if all(is_kept(letters, mends) for letters in samples) else (mend,)
     return mends
 
 

@@ -74,7 +74,7 @@ def codex(*results):
 
 
 def chat_agent(*results):
-    """aider's messages, with its examples and its closing reminder, and then the calls that other agents make."""
+    """aider's messages, with its examples and files as earlier turns, and then a reminder and calls as others add."""
     turns = [("system", "You write code."), ("user", "An example."), ("assistant", "Its edit.")]
     turns += [
         ("user", "You are in /project."),

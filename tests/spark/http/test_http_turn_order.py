@@ -156,6 +156,11 @@ def test_a_template_gets_only_the_mends_that_it_needs():
     assert prompt(served("llama3"), "s").endswith("<user>")
 
 
+def test_a_template_that_refuses_every_sample_gets_no_mends():
+    dialect = find_dialect(families.tokenizer_of("{{ greeting + '!' }}" + MANNERS["qwen3"]))
+    assert dialect.mends == dialect.mends_with_tools == ()
+
+
 def test_a_folded_message_says_whose_it_is():
     shown = prompt(served("smollm3"), "ssusasu", tools=False)
     later = "<user>(u2)\n\nSystem message: (s3)<assistant>(a4)<user>System message: (s5)<user>(u6)"
@@ -163,6 +168,10 @@ def test_a_folded_message_says_whose_it_is():
     assert prompt(served("mistral_nemo"), "uwrs").endswith(
         "<tool>You said with this call: (w1)\n\n(r2)\n\nSystem message: (s3)"
     )
+
+
+def test_an_answer_that_the_server_adds_is_not_empty():
+    assert prompt(served("mistral_nemo"), "ucru").endswith("(r2)<assistant>...<user>(u3)")
 
 
 def test_words_stay_a_thought_until_their_round_of_calls_is_over():
