@@ -80,7 +80,7 @@ def test_a_thought_ends_at_its_budget_as_on_one_rank_without_drafts(tiny_pair, p
     budget = {"dictation": thought_budget(Thinking(ThinkingTokens(parts.tokenizer), Place(Phase.THOUGHT)), 4, False)}
     requests = [budget, {"temperature": 0.3, "lane": "match", **budget}]
     wanted = [ids for ids, *_ in answers(parts, [{"speculate": False, **fields} for fields in requests])]
-    assert [parts.tokenizer.decode(ids[4:12]) for ids in wanted] == ["</think>"] * 2
+    assert [parts.tokenizer.decode(ids[4:13]) for ids in wanted] == ["\n</think>"] * 2
     with on_ranks(tiny_pair, parts) as split, patch.object(Rank, "fetch", None):
         assert [ids for ids, *_ in answers(split, requests)] == wanted
 

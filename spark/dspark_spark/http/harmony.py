@@ -112,7 +112,7 @@ class HarmonyTokens(MarkTokens):
     def is_thought(self, place: Position) -> bool:
         return isinstance(place, Channel) and place.body in (Phase.THOUGHT, Phase.GAP) and place.held != END
 
-    def closing_mark(self, place: Position) -> tuple[int, ...]:
+    def closing_mark(self, place: Position, token: int) -> tuple[int, ...]:
         """It ends where the model names its next channel, and so chooses between a call and the answer."""
         return self._close
 

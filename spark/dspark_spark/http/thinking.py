@@ -21,6 +21,8 @@ from dspark_spark.http.marks import until_mark
 from dspark_spark.http.tokenizer import ChatTokenizer, spelled
 
 _GAP = "\n\n"
+_CUT = "\n"
+"""Before the mark of a thought that is cut short. Behind a mark within a sentence, a model thinks on in its answer."""
 _TAIL_TOKENS = 16
 
 
@@ -156,8 +158,8 @@ class MarkTokens(ABC):
         """Whether further text would be thought, also one that is dropped."""
 
     @abstractmethod
-    def closing_mark(self, place: Position) -> tuple[int, ...]:
-        """The tokens that end the thought here."""
+    def closing_mark(self, place: Position, token: int) -> tuple[int, ...]:
+        """The tokens that end the thought here, where the model has chosen this one."""
 
     def to_answer(self, token: int, must_call: bool) -> tuple[int, ...]:
         """Right behind the closing mark: the tokens that lead to the answer, if this one would begin another thought,
@@ -191,6 +193,7 @@ class ThinkingTokens(MarkTokens):
         self._masks: dict[str, NDArray[np.bool_]] = {}
         close = marks.close
         self._close = (pieces.index(close),) if close in pieces else self._ids(close)
+        self._cut = self._ids(_CUT)
         # A model that spells the mark may be within it at the end of its budget.
         rests = {close[:size]: self._ids(close[size:]) for size in range(1, len(close)) if close not in pieces}
         self._rests = {held: ids for held, ids in rests.items() if held + "".join(map(self.piece, ids)) == close}
@@ -209,9 +212,9 @@ class ThinkingTokens(MarkTokens):
         assert isinstance(place, Place)
         return place.phase is Phase.THOUGHT or place.held.startswith(place.marks.open)
 
-    def closing_mark(self, place: Position) -> tuple[int, ...]:
+    def closing_mark(self, place: Position, token: int) -> tuple[int, ...]:
         assert isinstance(place, Place)
-        return self._rests.get(place.held, self._close)
+        return self._rests.get(place.held) or (self._close if token == self._close[0] else self._cut + self._close)
 
     def in_thought(self, held: str, size: int) -> NDArray[np.bool_]:
         """Any text, but no end before the answer, and no token that reaches from the thought into the answer."""

@@ -50,5 +50,5 @@ class _Budget:
         if self.due or self.left:
             return self.due
         if self.marks.is_thought(self.place):
-            return self.marks.closing_mark(self.place)
+            return self.marks.closing_mark(self.place, token)
         return self.marks.to_answer(token, self.must_call) if self.cut_short else ()

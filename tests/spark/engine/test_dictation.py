@@ -8,7 +8,7 @@ from dspark_spark.http.thought_budget import thought_budget
 from tests.rig import build_rig
 
 pytestmark = pytest.mark.on_packed
-PROMPT = [5, 6, 7]
+PROMPT, CLOSE = [5, 6, 7], "\n</think>"
 SAMPLING = [{}, {"temperature": 1.0, "seed": 7, "lane": "match"}, {"logprobs": 1, "frequency_penalty": 0.5}]
 
 
@@ -20,7 +20,7 @@ def in_thought(parts):
 @pytest.mark.parametrize("sampling", SAMPLING, ids=["greedy", "seeded", "edited"])
 def test_the_text_is_the_same_with_and_without_drafts(parts, in_thought, sampling):
     """The prediction is the text without a budget, so its drafts are accepted up to the budget and beyond."""
-    rig, close = build_rig(parts, copies=CopySettings()), parts.tokenizer.encode("</think>")
+    rig, close = build_rig(parts, copies=CopySettings()), parts.tokenizer.encode(CLOSE)
     free = rig.answer(PROMPT, speculate=False, **sampling).ids
     cut_within_a_run = 0
     for budget in (0, 6, 7, 9):
@@ -41,6 +41,6 @@ def scored(reader):
 
 
 def test_no_ban_keeps_a_thought_open(rig, in_thought):
-    dictation, close = thought_budget(in_thought, 2, False), rig.parts.tokenizer.encode("</think>")
-    reader = rig.answer(PROMPT, temperature=1.0, allowed_token_ids=(9,), dictation=dictation, max_tokens=12)
+    dictation, close = thought_budget(in_thought, 2, False), rig.parts.tokenizer.encode(CLOSE)
+    reader = rig.answer(PROMPT, temperature=1.0, allowed_token_ids=(9,), dictation=dictation, max_tokens=4 + len(close))
     assert reader.ids == [9, 9, *close, 9, 9]

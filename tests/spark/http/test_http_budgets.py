@@ -70,8 +70,8 @@ def test_each_api_states_a_budget(endpoint, route, fields, tokens, ignored):
     if tokens is None:
         assert dictation is None
     else:
-        text = bytes(committed(dictation, b"<think>" + b"a" * (tokens + 10)))
-        assert text == b"<think>" + b"a" * tokens + b"</think>aa"
+        text = bytes(committed(dictation, b"<think>" + b"a" * (tokens + 11)))
+        assert text == b"<think>" + b"a" * tokens + b"\n</think>aa"
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_each_api_states_a_budget(endpoint, route, fields, tokens, ignored):
         (None, "<think>a</think>bcdefgh", "<think>a</think>bcdefgh"),
         (None, "<think>abc</think>d", "<think>abc</think>d"),
         (None, "<think>a</.......", "<think>a</think>."),
-        ("<think>Not counted", "abc.........", "abc</think>."),
+        ("<think>Not counted", "abc..........", "abc\n</think>."),
     ],
 )
 def test_only_the_generated_thought_counts(endpoint, begun, chosen, text):
@@ -107,7 +107,7 @@ def test_a_required_call_follows_the_closed_thought(endpoint):
     endpoint.chat(tools=TOOLS, tool_choice="required", thinking_token_budget=2)
     params = endpoint.engine.requests[-1].params
     grammar = params.grammar
-    for token in committed(params.dictation, f"<think>ab........{call('weather')}".encode()):
+    for token in committed(params.dictation, f"<think>ab.........{call('weather')}".encode()):
         grammar = grammar.after(token)
     assert grammar.allowed()[endpoint.tokenizer.eos_ids[0]]
 
@@ -116,8 +116,8 @@ def test_gemma_cannot_think_on_within_its_answer():
     tokenizer, opening = family("gemma4"), "<|channel>thought\n"
     marks = find_thinking(tokenizer, None)
     state = thought_budget(Thinking(marks, marks.first_place((), None, False)), 2, False)
-    chosen = tokenizer.encode(f"{opening}1234{opening}56")
-    assert spelled(tokenizer, committed(state, chosen)).decode() == f"{opening}12<channel|>4{opening}<channel|>6"
+    chosen = tokenizer.encode(f"{opening}12..4{opening}..6")
+    assert spelled(tokenizer, committed(state, chosen)).decode() == f"{opening}12\n<channel|>4{opening}\n<channel|>6"
 
 
 @pytest.fixture(scope="module")
