@@ -169,7 +169,7 @@ INLINE void add_eight(const int R, const int F, const int N, ints table, const c
                 const ints x = repeated(a->codes + r * row_of_codes(N) + 4 * (size_t)g);
                 BOTH {
                     t[r][h] = N ? add_bytes(t[r][h], w[h], x) : add_pairs(t[r][h], w[h], x);
-                    KEEP(t[r][h]);
+                    HOLD(t[r][h]);
                 }
             }
     }
@@ -186,8 +186,8 @@ INLINE void add_eight(const int R, const int F, const int N, ints table, const c
 #define JOINED(a, b) ((a) + (b))
 #endif
 
-/* t = the integer sums of one run of a block. */
-INLINE void sum_run(const int R, const int F, const int N, ints table, const char *block, const coded *a, unsigned run,
+/* t = the integer sums of one run of a block, before `finish_bytes`. */
+INLINE void add_run(const int R, const int F, const int N, ints table, const char *block, const coded *a, unsigned run,
                     ints t[][2])
 {
     const unsigned eighths = 4 / RUNS(F, N);
@@ -205,6 +205,12 @@ INLINE void sum_run(const int R, const int F, const int N, ints table, const cha
         _Pragma("GCC unroll 1") for (unsigned i = 0; i < eighths; i++)
             add_eight(R, F, N, table, block, a, run * eighths + i, t);
     }
+}
+
+INLINE void sum_run(const int R, const int F, const int N, ints table, const char *block, const coded *a, unsigned run,
+                    ints t[][2])
+{
+    add_run(R, F, N, table, block, a, run, t);
 #ifdef BYTE_MATRICES
     EACH_ROW
         if (N && r % 2)
@@ -247,6 +253,55 @@ INLINE void add_scaled(const int R, const int F, const int N, const char *super,
     }
 }
 
+#ifdef SHORT_SUMS
+/* `coded_rows` for narrow Q4_K and Q6_K. Sums of 16 bits are finished by a multiplication in any case, which here takes
+ * in the block's small scale. The scale of the scales and the minima then come once for eight blocks. */
+INLINE void k_rows(const int R, const int F, const char *panel, const char *rows, int64_t blocks, tile_sums y)
+{
+    const int runs = RUNS(F, 1), bytes = block_bytes(F) * COLUMNS;
+    for (; blocks > 0; blocks -= 8, panel += super_bytes(F) * COLUMNS + 8 * bytes, rows += 8 * coded_bytes(1)) {
+        const char *first = panel + super_bytes(F) * COLUMNS;
+        tile_sums part, sums;
+        EACH_ROW
+            BOTH
+                part[r][h] = (floats){0};
+        __asm__("" : : "r"(part) : "memory"); /* the registers are for the sums of integers */
+        _Pragma("GCC unroll 1") for (int b = 0; b < 8; b++) UNROLLED for (int run = 0; run < runs; run++) {
+            const coded *a = (const coded *)(rows + b * coded_bytes(1));
+            ints t[TILE][2], factors[2];
+            add_run(R, F, 1, (ints){0}, first + b * bytes, a, (unsigned)run, t);
+            BOTH
+                factors[h] = factors_of(first + b * bytes + run * COLUMNS + h * LANES);
+            EACH_ROW {
+                const floats row_scale = all(a->scale[r]);
+                BOTH
+                    part[r][h] = fused(as_floats(finish_times(t[r][h], factors[h])), row_scale, part[r][h]);
+                __asm__("" ::: "memory");
+            }
+        }
+        EACH_ROW
+            BOTH
+                sums[r][h] = fused(part[r][h], from_half(panel + 2 * h * LANES), y[r][h]);
+        if (has_minimum(F)) {
+            floats minima[2], minimum[2];
+            BOTH
+                minima[h] = -from_half(panel + 2 * h * LANES + 2 * COLUMNS);
+            _Pragma("GCC unroll 1") for (int b = 0; b < 8; b++) {
+                const coded *a = (const coded *)(rows + b * coded_bytes(1));
+                BOTH
+                    minimum[h] = minima[h] * from_bytes(first + b * bytes + COLUMNS + h * LANES);
+                EACH_ROW
+                    BOTH
+                        sums[r][h] = fused(minimum[h], all(a->sum[r]), sums[r][h]);
+            }
+        }
+        EACH_ROW
+            BOTH
+                y[r][h] = sums[r][h];
+    }
+}
+#endif
+
 /* The sums of a block are in registers, those of the whole row in y: both together would not fit. */
 INLINE void coded_rows(const int R, const int F, const int N, const char *panel, const char *rows, int64_t blocks,
                        tile_sums y, ints table)
@@ -255,6 +310,12 @@ INLINE void coded_rows(const int R, const int F, const int N, const char *panel,
     EACH_ROW
         BOTH
             y[r][h] = (floats){0};
+#ifdef SHORT_SUMS
+    if (N && (F == FORMAT_Q4K || F == FORMAT_Q6K)) {
+        k_rows(R, F, panel, rows, blocks, y);
+        return;
+    }
+#endif
     for (int64_t b = 0; b < blocks; b++, rows += coded_bytes(N), panel += block_bytes(F) * COLUMNS) {
         const coded *a = (const coded *)rows;
         ints t[TILE][2], second[TILE][2];

@@ -10,7 +10,8 @@
  *   look_up(table, places)  for each byte of `places` that byte of the table's same 16; 0 for the place 128
  *   bytes_as_ints(from)     LANES bytes without a sign, one in each lane
  *   first_longs(a, b)       of each 16 bytes, the first 8 of a and of b; `second_longs` has the others
- *   KEEP(v)                 holds a sum in its register: left alone the compiler reorders a block and spills
+ *   KEEP(v)                 holds a sum in its register: left alone the compiler reorders a block and spills. HOLD
+ *                           does so for a sum of integers
  *
  * Products and sums are never fused by the compiler's choice (-ffp-contract=off): `fused` is the only place, so that a
  * row's bits do not depend on how many rows were compiled into one loop.
@@ -66,6 +67,9 @@ INLINE floats as_floats(ints v) { return __builtin_convertvector(v, floats); }
 INLINE floats neighbours(floats v) { return (floats)((longs)v << 32 | (longs)v >> 32); }
 
 #include INSTRUCTIONS
+#ifndef HOLD
+#define HOLD KEEP
+#endif
 
 /* The nearest integers of values below 2^22. */
 #define ROUNDING 12582912.0f /* 1.5 * 2^23 */

@@ -45,6 +45,7 @@ INLINE void to_bytes(void *to, ints v) { _mm_storel_epi64(to, _mm_packs_epi16(na
 #endif
 
 #define KEEP(v) __asm__ volatile("" : "+v"(v))
+#define HOLD(v) __asm__ volatile("" : : "v"(v)) /* after KEEP, GCC copies each sum of 16 bits to another register */
 
 INLINE floats fused(floats a, floats b, floats c) { return X86(fmadd_ps)(a, b, c); }
 INLINE floats larger(floats a, floats b) { return X86(max_ps)(a, b); }
@@ -81,5 +82,14 @@ INLINE ints add_bytes(ints total, ints w, ints x)
 {
     return (ints)((shorts)total + (shorts)X86(maddubs_epi16)((whole)w, (whole)x));
 }
-INLINE ints finish_bytes(ints total) { return (ints)X86(madd_epi16)((whole)total, X86(set1_epi16)(1)); }
+INLINE ints finish_times(ints total, ints factors) { return (ints)X86(madd_epi16)((whole)total, (whole)factors); }
+INLINE ints finish_bytes(ints total) { return finish_times(total, (ints)X86(set1_epi16)(1)); }
+/* LANES bytes with a sign, each in both halves of its lane. */
+INLINE ints factors_of(const void *from)
+{
+    static const int32_t low_twice[16] = {0x01000100, 0x05040504, 0x09080908, 0x0d0c0d0c, 0x01000100, 0x05040504,
+                                          0x09080908, 0x0d0c0d0c, 0x01000100, 0x05040504, 0x09080908, 0x0d0c0d0c,
+                                          0x01000100, 0x05040504, 0x09080908, 0x0d0c0d0c};
+    return look_up((ints)X86(cvtepi8_epi32)(load_bytes(from)), (ints)load(low_twice));
+}
 #endif
