@@ -10,19 +10,19 @@ import json
 import math
 import textwrap
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from dspark import plots
 from dspark.errors import UserError
-from dspark.lab.bench.llama_servers import IK, LLAMA
+from dspark.lab.bench.llama_servers import IK, LLAMA, Kind
 from dspark.lab.bench.peers import chosen_cases
 from dspark.lab.bench.peers_report import OWN, OWN_ALONE, peer_builds
 from dspark.lab.bench.record import NOTABLE_CORES
 from dspark.lab.bench.report import three_quartiles
 
-_OURS, _THEIRS, _INK, _FAINT = plots.BLUE, plots.GREY, "#1f2328", "#59636e"
+_OURS, _THEIRS, _SLOWER, _INK, _FAINT = plots.BLUE, plots.GREY, "#d1d9e0", "#1f2328", "#59636e"
 _WIDTH, _LABELS, _ROW, _TITLE, _HEAD, _LINE = 9.0, 1.75, 0.52, 0.5, 0.5, 0.19
 """Inches: of the picture, the cases' names, a case, a panel's title, the heading, and a line of the caption."""
 _STYLE: Any = {"font.size": 10, "text.color": _INK}
@@ -30,12 +30,16 @@ _STYLE: Any = {"font.size": 10, "text.color": _INK}
 
 @dataclass(frozen=True, slots=True)
 class Pair:
-    """ours, theirs: quartiles of tokens a second. peer: how its fastest server differs from a plain one on our file."""
+    """ours, theirs: quartiles of tokens a second. peer: how its fastest server differs from a plain one on our file.
+
+    slower: the quartiles of the other engine's fastest server, by its name, where two took part.
+    """
 
     ours: Sequence[float]
     theirs: Sequence[float]
     ratio: float
     peer: str
+    slower: Mapping[str, Sequence[float]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,9 +58,14 @@ class Panel:
             own, best = arms.get(OWN) or arms[OWN_ALONE], result[f"peer_{case}"]
             server, _, how = best.partition(" with ")
             how = _without_common_start(how.removeprefix(model).removeprefix(", "), model)
-            engine = "" if server == LLAMA.server else server
+            slower = {
+                kind.engine: max(found, key=lambda rates: rates[1])
+                for kind in (LLAMA, IK)
+                if kind.server != server and (found := _rates_of(kind, arms))
+            }
+            engine = (LLAMA.engine if slower else "") if server == LLAMA.server else server
             rates = three_quartiles(own["tok_s"]), three_quartiles(arms[best]["tok_s"])
-            pairs[case] = Pair(*rates, float(result[f"ratio_{case}"]), ", ".join(filter(None, (engine, how))))
+            pairs[case] = Pair(*rates, float(result[f"ratio_{case}"]), ", ".join(filter(None, (engine, how))), slower)
         return cls(model, pairs, _method(result))
 
     def __post_init__(self) -> None:
@@ -65,9 +74,14 @@ class Panel:
         if not (isinstance(self.model, str) and isinstance(self.method, str) and self.pairs):
             raise ValueError("it has no model, method or cases")
         for case, pair in self.pairs.items():
-            ordered = all(0 < low <= median <= high < math.inf for low, median, high in (pair.ours, pair.theirs))
+            bars = pair.ours, pair.theirs, *pair.slower.values()
+            ordered = all(0 < low <= median <= high < math.inf for low, median, high in bars)
             if not (ordered and pair.ratio > 0 and isinstance(pair.peer, str)):
                 raise ValueError(f"{case} lacks ascending quartiles, a ratio or a peer")
+
+
+def _rates_of(kind: Kind, arms: Mapping[str, Any]) -> list[Sequence[float]]:
+    return [three_quartiles(arm["tok_s"]) for name, arm in arms.items() if name.startswith(f"{kind.server} with ")]
 
 
 def read(file: Path) -> list[Panel]:
@@ -102,17 +116,20 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
     import matplotlib
     from matplotlib.patches import Patch
 
-    cases = list(dict.fromkeys(case for panel in panels for case in panel.pairs))
     columns, caption = min(2, len(panels)), _caption(panels)
-    width, height = (_WIDTH - _LABELS) / columns, _ROW * len(cases)
-    total = _HEAD + -(-len(panels) // columns) * (_TITLE + height) + _LINE * (len(caption) + 1.5)
+    rows = [panels[first : first + columns] for first in range(0, len(panels), columns)]
+    names = [list(dict.fromkeys(case for panel in row for case in panel.pairs)) for row in rows]
+    heights = [_ROW * len(cases) * (1 + 0.45 * _has_three_bars(row)) for row, cases in zip(rows, names, strict=True)]
+    width = (_WIDTH - _LABELS) / columns
+    total = _HEAD + len(rows) * _TITLE + sum(heights) + _LINE * (len(caption) + 1.5)
     longest = max(max(pair.ours[2], pair.theirs[2]) / pair.theirs[1] for one in panels for pair in one.pairs.values())
     with matplotlib.rc_context(_STYLE):
         figure = plots.new_figure(_WIDTH, total, layout=None)
         inches = figure.dpi_scale_trans
         for number, panel in enumerate(panels):
             row, column = divmod(number, columns)
-            left, bottom = _LABELS + column * width, total - _HEAD - (row + 1) * (_TITLE + height)
+            cases, height = names[row], heights[row]
+            left, bottom = _LABELS + column * width, total - _HEAD - (row + 1) * _TITLE - sum(heights[: row + 1])
             axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
             axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)
@@ -131,16 +148,22 @@ def _draw_panel(axes: Any, panel: Panel, cases: Sequence[str], limit: float) -> 
     axes.spines[["top", "right", "bottom"]].set_visible(False)
     for case, pair in panel.pairs.items():
         row = cases.index(case)
-        for y, rates, color, note in (
-            (row - 0.19, pair.ours, _OURS, ""),
-            (row + 0.19, pair.theirs, _THEIRS, pair.peer),
-        ):
+        bars = [(pair.ours, _OURS, ""), (pair.theirs, _THEIRS, pair.peer)]
+        bars += [(rates, _SLOWER, engine) for engine, rates in pair.slower.items()]
+        step = 0.76 / len(bars)
+        for number, (rates, color, note) in enumerate(bars):
+            y = row - 0.38 + (number + 0.5) * step
             low, median, high = (rate / pair.theirs[1] for rate in rates)
-            axes.barh(y, median, height=0.35, color=color)
+            axes.barh(y, median, height=0.92 * step, color=color)
             axes.errorbar(median, y, xerr=[[median - low], [high - median]], color=_INK, linewidth=0.9, capsize=2)
             text = f"{rates[1]:,.{0 if rates[1] >= 100 else 1}f}" + (f"  {textwrap.shorten(note, 36)}" if note else "")
             axes.annotate(text, (high, y), (4, 0), textcoords="offset points", va="center", size=8.5)
-        axes.text(limit, row - 0.19, f"{pair.ratio:.2f}\N{MULTIPLICATION SIGN}", ha="right", va="center", weight="bold")
+        ratio = f"{pair.ratio:.2f}\N{MULTIPLICATION SIGN}"
+        axes.text(limit, row - 0.38 + step / 2, ratio, ha="right", va="center", weight="bold")
+
+
+def _has_three_bars(panels: Sequence[Panel]) -> bool:
+    return any(pair.slower for panel in panels for pair in panel.pairs.values())
 
 
 def _rival(panels: Sequence[Panel]) -> str:

@@ -253,7 +253,7 @@ INLINE void add_scaled(const int R, const int F, const int N, const char *super,
     }
 }
 
-#ifdef SHORT_SUMS
+#ifdef FINISH_TIMES
 /* `coded_rows` for narrow Q4_K and Q6_K. Sums of 16 bits are finished by a multiplication in any case, which here takes
  * in the block's small scale. The scale of the scales and the minima then come once for eight blocks. */
 INLINE void k_rows(const int R, const int F, const char *panel, const char *rows, int64_t blocks, tile_sums y)
@@ -310,7 +310,7 @@ INLINE void coded_rows(const int R, const int F, const int N, const char *panel,
     EACH_ROW
         BOTH
             y[r][h] = (floats){0};
-#ifdef SHORT_SUMS
+#ifdef FINISH_TIMES
     if (N && (F == FORMAT_Q4K || F == FORMAT_Q6K)) {
         k_rows(R, F, panel, rows, blocks, y);
         return;

@@ -77,6 +77,7 @@ INLINE ints add_bytes(ints total, ints w, ints x) { return (ints)X86(dpbusd_epi3
 INLINE ints finish_bytes(ints total) { return total; }
 #else
 #define SHORT_SUMS
+#define FINISH_TIMES
 INLINE ints add_pairs(ints total, ints w, ints x) { return total + (ints)X86(madd_epi16)((whole)w, (whole)x); }
 INLINE ints add_bytes(ints total, ints w, ints x)
 {
