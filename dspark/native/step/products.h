@@ -266,7 +266,8 @@ INLINE void k_rows(const int R, const int F, const char *panel, const char *rows
             BOTH
                 part[r][h] = (floats){0};
         __asm__("" : : "r"(part) : "memory"); /* the registers are for the sums of integers */
-        _Pragma("GCC unroll 1") for (int b = 0; b < 8; b++) UNROLLED for (int run = 0; run < runs; run++) {
+        _Pragma("GCC unroll 1") for (int b = 0; b < 8; b++) UNROLLED for (int run = 0; run < runs; run++)
+        {
             const coded *a = (const coded *)(rows + b * coded_bytes(1));
             ints t[TILE][2], factors[2];
             add_run(R, F, 1, (ints){0}, first + b * bytes, a, (unsigned)run, t);
@@ -286,7 +287,8 @@ INLINE void k_rows(const int R, const int F, const char *panel, const char *rows
             floats minima[2], minimum[2];
             BOTH
                 minima[h] = -from_half(panel + 2 * h * LANES + 2 * COLUMNS);
-            _Pragma("GCC unroll 1") for (int b = 0; b < 8; b++) {
+            _Pragma("GCC unroll 1") for (int b = 0; b < 8; b++)
+            {
                 const coded *a = (const coded *)(rows + b * coded_bytes(1));
                 BOTH
                     minimum[h] = minima[h] * from_bytes(first + b * bytes + COLUMNS + h * LANES);
