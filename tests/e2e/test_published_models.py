@@ -71,7 +71,7 @@ def test_greedy_text_with_experts_is_the_same_with_drafts_and_without_alone_and_
 HARD_TO_SPELL = (
     "Repeat this line three times: 🎉 good 👩\u200d👩\u200d👧 morning 🇯🇵!",
     "用中文介绍一下长城。",
-    "Write a Go function that adds two numbers, indented with tabs. Only code.",
+    "Repeat this exactly:\n```go\nfunc f(a int) int {\n\tif a > 0 {\n\t\treturn a\n\t}\n\treturn 0\n}\n```",
     "Write out 2 to the power of 64, and the first thirty digits of pi.",
 )
 SMALL, GRANITE = "HuggingFaceTB/SmolLM2-135M-Instruct", "ibm-granite/granite-4.0-350m"
