@@ -160,4 +160,5 @@ def _has_token(event: Mapping[str, Any]) -> bool:
 
 
 def _text(choice: Mapping[str, Any]) -> str:
-    return choice.get("text") or (choice.get("delta") or {}).get("content") or ""
+    delta = choice.get("delta") or {}
+    return choice.get("text") or delta.get("content") or delta.get("reasoning") or ""
