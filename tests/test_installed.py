@@ -77,7 +77,7 @@ def archive_wheel(sources: Path, place: Path) -> Path:
 def repository_wheel(sources: Path, place: Path) -> Path:
     """The wheel that is made from a repository on this machine."""
     repository = place / "repository"
-    shutil.copytree(sources, repository)
+    shutil.copytree(sources, repository, symlinks=True)
     call("git", "init", "--quiet", cwd=repository)
     call("git", "add", "--all", cwd=repository)
     call("git", "-c", "user.name=test", "-c", "user.email=test", "commit", "--quiet", "-m", "all", cwd=repository)
@@ -96,7 +96,7 @@ def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     sources = tmp_path_factory.mktemp("sources")
     for name in call("git", "ls-files", cwd=ROOT).splitlines():
         (sources / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy2(ROOT / name, sources / name)
+        shutil.copy2(ROOT / name, sources / name, follow_symlinks=False)
     repository = tmp_path_factory.mktemp("from_repository")
     with ThreadPoolExecutor() as pool:
         from_repository = pool.submit(repository_wheel, sources, repository)
