@@ -2,21 +2,39 @@
 
 from __future__ import annotations
 
+from bisect import bisect
 from fractions import Fraction
+from itertools import pairwise
 
 import pytest
 
 from dspark.lab import oracle
 from dspark.lab.proof.tier0 import COLD_DRAFT, GREEDY, ONE_ENTRY, PLAIN, TOP_K, TOP_P
-from dspark.lab.proof.toys import SMALL, Toy, joint_law, round_law
+from dspark.lab.proof.toys import MEDIUM, SMALL, Toy, joint_law, round_law, verdict_law
 from dspark.lab.proof.zoo import CLEAN, MUTANTS
+from dspark.sampling.philox import Domain
 from dspark.sampling.tickets import STANDARD, Grid
+from dspark.sampling.verify import Kind, Verdict
 
 TOYS = [PLAIN, TOP_K, TOP_P, GREEDY, COLD_DRAFT, ONE_ENTRY]
 
 
 def _name(toy: Toy) -> str:
     return toy.name
+
+
+@pytest.mark.parametrize("off", [0, -1, 1, 12345])
+def test_the_explorer_finds_every_border_and_simple_fractions_in_few_steps(off: int) -> None:
+    coin, tried = MEDIUM.coin, []
+    borders = [1, *(coin // 63 * share + off for share in (1, 21, 22, 62)), coin - 1]
+
+    def step(draws) -> Verdict:
+        tried.append(draws.draw64(Domain.BONUS, 0))
+        return Verdict(0, bisect(borders, tried[-1]), Kind.BONUS)
+
+    law = verdict_law(step, coin)
+    assert [share * coin for share in law.values()] == [end - start for start, end in pairwise([0, *borders, coin])]
+    assert off or len(tried) < 4 * coin.bit_length()  # halving alone takes six times the bits
 
 
 @pytest.mark.parametrize("toy", TOYS, ids=_name)

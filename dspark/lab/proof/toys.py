@@ -165,27 +165,40 @@ def verdict_law(run: Callable[[Draws], Verdict], coin: int) -> dict[Verdict, Fra
         if isinstance(outcome, Verdict):
             law[outcome] = law.get(outcome, Fraction(0)) + weight
             return
-        for low, high in _intervals(lambda value: follow({**script, outcome: value}), 0, coin - 1):
+        for low, high in _intervals(lambda value: follow({**script, outcome: value}), coin):
             explore({**script, outcome: low}, weight * Fraction(high - low + 1, coin))
 
     explore({}, Fraction(1))
     return law
 
 
-def _intervals(outcome: Callable[[int], object], low: int, high: int) -> Iterator[tuple[int, int]]:
-    """Split [low, high] into runs of equal outcome; each outcome of a step fills one run of the coin."""
-    start = low
-    while start <= high:
-        same, probe = start, high
-        first = outcome(start)
-        while same < probe:
-            middle = (same + probe + 1) // 2
-            if outcome(middle) == first:
-                same = middle
-            else:
-                probe = middle - 1
-        yield start, same
-        start = same + 1
+def _intervals(outcome: Callable[[int], object], coin: int) -> Iterator[tuple[int, int]]:
+    """Split [0, coin) into runs of equal outcome; each outcome of a step fills one run of the coin."""
+    start = 0
+    while start < coin:
+        last = _last_of_run(outcome, start, coin)
+        yield start, last
+        start = last + 1
+
+
+def _last_of_run(outcome: Callable[[int], object], start: int, coin: int) -> int:
+    """By halving, which alone takes up to 90 steps.
+
+    Most runs end at a simple fraction of the coin, so now and then both sides of the nearest one are tried too. A wrong
+    guess costs only those two steps.
+    """
+    first, low, high, halvings = outcome(start), start, coin - 1, 0
+    while low < high:
+        probes = [(low + high + 1) // 2]
+        halvings += 1
+        if halvings % 4 == 0:
+            share = Fraction(probes[0], coin).limit_denominator(math.isqrt(coin // (high - low)))
+            border = math.ceil(share * coin)
+            probes += [border - 1, border]
+        for probe in probes:
+            if low < probe <= high:
+                low, high = (probe, high) if outcome(probe) == first else (low, probe - 1)
+    return low
 
 
 def drawn_from_the_row(toy: Toy, prefix: Prefix) -> dict[int, Fraction]:
