@@ -17,16 +17,27 @@ pytestmark = [
 ]
 
 
-def by_clang(name, folder):
+def by_clang(name, folder, unoptimised=()):
     module, library = extension(name), folder / "by_clang.so"
-    flags = [*module["extra-compile-args"], "-Werror", "-fPIC", "-shared", f"-I{sysconfig.get_path('include')}"]
-    subprocess.run(["clang", *flags, *module["sources"], "-lm", "-lpthread", "-o", library], cwd=ROOT, check=True)
+    flags = [*module["extra-compile-args"], "-Werror", "-fPIC", f"-I{sysconfig.get_path('include')}"]
+    for source in (ROOT / source for source in module["sources"]):
+        quickly = ["-O0", "-Dalways_inline=unused"] if source.stem in unoptimised else []
+        subprocess.run(["clang", *flags, *quickly, "-c", source], cwd=folder, check=True)
+    subprocess.run(["clang", "-shared", *folder.glob("*.o"), "-lm", "-lpthread", "-o", library], check=True)
     return library
 
 
-def test_passes_and_products_have_the_same_bits(tmp_path):
+@pytest.mark.parametrize(
+    "unoptimised",
+    [
+        pytest.param(("step_plain", "step_avx512", "step_vnni", "step_i8mm"), id="one set optimised"),
+        pytest.param((), id="all optimised", marks=pytest.mark.slow),
+    ],
+)
+def test_passes_and_products_have_the_same_bits(tmp_path, unoptimised):
+    """The sets of instructions share one source, and optimising it takes 20 seconds for each."""
     results = []
-    for library in STEP.find(), by_clang("dspark.native._step", tmp_path):
+    for library in STEP.find(), by_clang("dspark.native._step", tmp_path, unoptimised):
         source, program = Path(__file__).with_name("step_check.c"), tmp_path / "check"
         subprocess.run(["cc", "-O1", f"-I{NATIVE / 'step'}", source, library, "-lm", "-o", program], check=True)
         results.append(digests(program))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
 
 from dspark.lab.sim import plants
@@ -32,35 +34,38 @@ CAUGHT = {
     "rejected-taps": (0, "drop", "wrong_context"),
     "waiting-stays": (0, "drop", "wrong_tokens"),
     "cut-front": (3, "drop", "corrupt_accepted,stale_accepted"),
-    "endless-rest": (7, "drop", "not_live"),
+    "endless-rest": (10, "drop", "not_live"),
     "kept-fillers": (19, "drop", "corrupt_accepted"),
     "one-scope": (4, "drop", "wrong_context"),
     "unsure-copy": (8, "slow_rank", "wrong_tokens"),
-    "foreign-prediction": (3, "drop", "wrong_context"),
+    "foreign-prediction": (4, "drop", "wrong_context"),
     "free-copy": (4, "drop", "keys_reused"),
     "long-hit": (0, "drop", "wrong_context"),
     "no-salt-check": (0, "drop", "wrong_context"),
     "unrestored-rows": (0, "drop", "wrong_context"),
-    "unheld-taps": (3, "drop", "wrong_context,corrupt_accepted"),
+    "unheld-taps": (6, "drop", "wrong_context,corrupt_accepted"),
     "uncopied-rows": (0, "slow_rank", "half_commits"),
-    "no-step-check": (0, "rank_drop", "half_commits"),
+    "no-step-check": (3, "rank_drop", "half_commits"),
     "unheard-beats": (3, "drop", "unexplained"),
     "ignored-loss": (0, "rank_restart", "wrong_tokens"),
 }
 """The world to try first, kinds of faults, violations. The world only saves time: a change to the engine moves it."""
 
 
+def found(world, kinds):
+    return World(SEED, world, 300, kinds=tuple(kinds.split(","))).run().violations
+
+
+found_without_a_bug = cache(found)
+
+
 def is_caught(name, first, kinds, violations):
     """Whether some world has one of these violations with the bug, and none without it."""
-
-    def found(world):
-        return World(SEED, world, 300, kinds=tuple(kinds.split(","))).run().violations
-
     for world in range(first, first + WORLDS):
         with plants.planted(name):
-            seen = found(world)
+            seen = found(world, kinds)
         if seen and seen[0].kind in violations.split(","):
-            return not found(world)
+            return not found_without_a_bug(world, kinds)
     return False
 
 
@@ -74,8 +79,15 @@ def test_a_planted_bug_is_caught(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", plants.RENAMED)
-def test_a_released_name_plants_a_bug_that_is_caught(name: str) -> None:
-    assert is_caught(name, *CAUGHT[plants.RENAMED[name]])
+def test_a_released_name_plants_one_of_those_bugs(name: str) -> None:
+    changes = plants.PLANTS[plants.RENAMED[name]].changes()
+
+    def held():
+        return [(owner if isinstance(owner, dict) else vars(owner))[attribute] for owner, attribute, _ in changes]
+
+    before = held()
+    with plants.planted(name):
+        assert {now is was for now, was in zip(held(), before, strict=True)} == {False}
 
 
 def test_a_plant_is_gone_after_its_context() -> None:
