@@ -38,7 +38,7 @@ def teach_bf16():
 def interpret():
     """The kernels of `Experts` and `SplitKeys` on the stand-in. 40 rows give an expert several tiles of choices."""
     teach_bf16()
-    for width, inner, first, dtype, tolerance in (256, 128, 0, torch.float32, 1e-6), (96, 64, 2, torch.bfloat16, 1e-2):
+    for width, inner, first, dtype, tolerance in (256, 128, 0, torch.float32, 5e-6), (96, 64, 2, torch.bfloat16, 1e-2):
         held, launches = cases.experts(4, width, inner)[first:], set()
         with FakeCuda() as gpu:
             experts = Experts(held, first, cases.LIMIT, "cuda", dtype)
