@@ -39,6 +39,8 @@ METHOD = "draft_model"
 MAX_DEPTH = 16
 STOP_BELOW = 0.4
 """A further draft takes a pass, which pays only while the chain so far is likely to be accepted."""
+TRANSLATED_STOP_BELOW = 0.55
+"""With another tokenizer a draft takes more passes, and is less often accepted."""
 _FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
 """How converters spell the ids that pad a vocabulary; control tokens have no bytes."""
 
@@ -106,8 +108,9 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     engine = _engine(open_target(str(location)), loading.options)
     own, room = engine.description, _room(engine, loading)
-    stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
     translator = _translator(location, engine, target)
+    usual = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
+    stop_below = usual if loading.stop_below is None else loading.stop_below
     model, drafted = _model(engine, loading), min(own.vocab_size, target.config.vocab_size)
     is_on_gpu = engine.name == "torch" and loading.device != "cpu"
     if loading.group is not None:

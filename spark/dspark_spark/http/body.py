@@ -3,7 +3,7 @@
 Purpose: the steps between the socket and a route, in order: content type, size, coding, JSON, refusals, types and
 ranges.
 Invariants: the first step that fails answers; nothing is tokenised or generated before all of them passed;
-the body is never held beyond `max_body_bytes`.
+no more than `max_body_bytes` are parsed, and no more than `WITH_MEDIA` times that held.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ from starlette.requests import Request
 
 from dspark_spark.http.errors import ApiError, bad_request, clip
 from dspark_spark.http.refusals import Neutral, without_refusals
-from dspark_spark.http.unpacking import json_object, path_of, too_large, unpacked
+from dspark_spark.http.unpacking import json_object, path_of, too_large, unpacked, without_media
 
 IGNORED_HEADER = "x-dspark-ignored-params"
+WITH_MEDIA = 8
+"""A conversation may be so many times larger, if the rest is pictures: an agent sends all of its own in every turn."""
 
 _MAX_IGNORED_NAMES = 20
 
@@ -26,11 +28,19 @@ Model = TypeVar("Model", bound=BaseModel)
 
 
 async def read_model(
-    request: Request, model: type[Model], max_bytes: int, refusals: Mapping[str, Neutral] | None = None
+    request: Request,
+    model: type[Model],
+    max_bytes: int,
+    refusals: Mapping[str, Neutral] | None = None,
+    *,
+    media: bool = False,
 ) -> Model:
-    """The request's body as `model`. Raises ApiError 400, 413 or 415."""
+    """The request's body as `model`. media: it may hold tools' results. Raises ApiError 400, 413 or 415."""
     _require_json(request)
-    body = unpacked(await _read(request, max_bytes), request.headers.get("content-encoding", ""), max_bytes)
+    most = max_bytes * (WITH_MEDIA if media else 1)
+    body = unpacked(await _read(request, most), request.headers.get("content-encoding", ""), most)
+    if len(body) > max_bytes and len(body := without_media(body)) > max_bytes:
+        raise too_large(max_bytes)
     fields = without_refusals(json_object(body), refusals or {})
     try:
         return model.model_validate(fields)

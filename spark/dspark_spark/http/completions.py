@@ -83,7 +83,7 @@ class CompletionRoutes:
 
     async def chat(self, request: Request) -> Response:
         """Answer a conversation."""
-        fields = await read_model(request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT)
+        fields = await read_model(request, ChatRequest, self.settings.max_body_bytes, refusals.CHAT, media=True)
         head = self._head("chatcmpl-", fields)
         conversation = chat_conversation(fields, fields.messages)
         job = await self._prepared(fields, conversation)
@@ -93,7 +93,7 @@ class CompletionRoutes:
 
     async def respond(self, request: Request) -> Response:
         """Answer a conversation in the form of the Responses API; nothing is stored."""
-        fields = await read_model(request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE)
+        fields = await read_model(request, ResponseRequest, self.settings.max_body_bytes, refusals.RESPONSE, media=True)
         head = self._head("resp_", fields)
         try:
             job = await self._prepared(fields, fields.as_conversation())
@@ -107,14 +107,14 @@ class CompletionRoutes:
 
     async def message(self, request: Request) -> Response:
         """Answer a conversation in the form of Anthropic's Messages API."""
-        fields = await read_model(request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES)
+        fields = await read_model(request, MessageRequest, self.settings.max_body_bytes, refusals.MESSAGES, media=True)
         head = self._head("msg_", fields)
         job = await self._prepared(fields, fields.as_conversation(self.thinking is not None))
         return await self._answer(request, fields, head, MessageReply(head, bool(fields.stream), job.reading), job)
 
     async def count_tokens(self, request: Request) -> Response:
         """How many tokens the prompt of such a conversation has."""
-        fields = await read_model(request, CountRequest, self.settings.max_body_bytes)
+        fields = await read_model(request, CountRequest, self.settings.max_body_bytes, media=True)
         checked_model(self.engine, self.settings, fields.model)
         conversation = fields.as_conversation(self.thinking is not None)
         prompt = await asyncio.to_thread(conversation.prompt, self.tokenizer, self.dialect, self.engine.max_context)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import codecs
 import json
 import math
+import re
 import zlib
 
 import msgspec
@@ -18,6 +19,10 @@ from dspark_spark.http.errors import ApiError, bad_request, clip
 
 _CODINGS = "gzip, deflate"
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS
+_MEDIA = re.compile(
+    rb'("(?:file_data|data|url|image_url)" ?: ?"(?:data:[\w/.+-]{1,99};base64,)?)[A-Za-z0-9+/=]{1024,}+"'
+)
+"""A field whose whole value is a file in base64."""
 
 
 def too_large(max_bytes: int) -> ApiError:
@@ -44,6 +49,11 @@ def unpacked(body: bytes, coding: str, max_bytes: int) -> bytes:
     if not stream.eof or stream.unused_data:
         raise bad_request(f"the body is not whole {coding} data, which its Content-Encoding says", None)
     return plain
+
+
+def without_media(body: bytes) -> bytes:
+    """The same JSON with empty files. No model here reads them."""
+    return _MEDIA.sub(rb'\1"', body)
 
 
 def json_object(body: bytes) -> dict[str, object]:

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from dspark_spark.http import EndpointSettings
 from tests.spark.http.answers import CITY, IGNORED, QUESTIONS, USER, allows, call, events_of, last_prompt, rounds
 
 ATTRIBUTION = "x-anthropic-billing-header: cc_version=2.1.358.{}; cc_entrypoint=sdk-cli;"
@@ -213,3 +214,14 @@ def test_a_budget_of_minus_one_is_the_rest_of_the_context(server, route, field):
     assert server.post(f"/v1/{route}", QUESTIONS[route] | {field: -1}).status_code == 200
     request = server.engine.requests[-1]
     assert len(request.prompt_ids) + request.params.max_tokens == 4000
+
+
+@pytest.mark.parametrize(("data", "status"), [("QUJD" * 5000, 200), ("QUJD" * 9000, 413), ("word " * 1000, 413)])
+def test_pictures_have_more_room_than_text(serve_with, data, status):
+    """They add up, and an agent cannot take one back."""
+    picture = {"type": "image", "source": PICTURE["source"] | {"data": data}}
+    shown = {"type": "input_image", "image_url": f"data:image/png;base64,{data}"}
+    with serve_with(EndpointSettings(max_body_bytes=4096)) as endpoint:
+        endpoint.engine.max_context = 4000
+        for path, body in (claude_code([picture]), codex([shown])):
+            assert endpoint.http.post(path, json=body).status_code == status
