@@ -228,7 +228,7 @@ class Drafting:
         Option(
             min=0,
             max=1,
-            show_default="0.4; 0 with --fixed-depth",
+            show_default="0.4, or 0.55 with another tokenizer; 0 with --fixed-depth",
             help="A draft model stops drafting once the chance that all its drafts are accepted is below this.",
         ),
     ] = None

@@ -10,6 +10,7 @@ and what is drawn from.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Generator, Iterator, Mapping
 from itertools import islice
@@ -28,6 +29,8 @@ LOOK_AHEAD = 6
 LIKELY_LONGER = 0.35
 """After a chain's last draft a look ahead serves no further draft, and pays only from this `longer_share` on."""
 _KEPT, _FOLLOWED = 64, 16
+_SIGNS = re.compile(rb"\s+|[!-/:-@\[-`{-~]{2,}\n?")
+"""Runs whose end a tokenizer may give to what follows: a blank to the next word, a sign to the line breaks after it."""
 
 Tail: TypeAlias = tuple[int, ...]
 Odds: TypeAlias = dict[int, float]
@@ -112,22 +115,28 @@ class NextToken:
     def _would_join(self, token: int) -> bool:
         """Had the target meant this token to follow, it would have taken the one that spells both."""
         both, target = self._last + self._target.pieces[token], self._target
-        if both.isspace():  # the end of white space is often set apart for the word after it
-            return target.pieces[target.spell(both + b"a")[0]] != self._last != b""
-        return bool(self._last) and both in target.ids
+        if both.isspace():
+            return self._joins(both + b"a")
+        is_token = both in target.ids
+        if is_token and _SIGNS.fullmatch(both):
+            return self._joins(both + b"\n\n")
+        return is_token and bool(self._last)
+
+    def _joins(self, text: bytes) -> bool:
+        return bool(self._last) and self._target.pieces[self._target.spell(text)[0]] != self._last
 
     def _follow(self, way: _Way, least_share: float, chances: Odds) -> Generator[Question, None, None]:
         """Share out a way's chance among the target's tokens that its likely continuations begin with."""
         (chance, tail, text, token), pieces = way, self._own.pieces
         for _ in range(LOOK_AHEAD):
-            if self._target.longer_share(text) <= least_share and (least_share or not text.isspace()):
+            if self._target.longer_share(text) <= least_share and (least_share or not _SIGNS.fullmatch(text)):
                 break
             if tail not in self._known:
                 yield tail, 1
             (best, share), *others = likely = list(islice(self._known[tail].items(), _FOLLOWED))
             chance /= sum(other for _, other in likely)
             for own, other in others:
-                chances[self._cut(text + pieces[own], is_exact=text[-1:].isspace())] += chance * other
+                chances[self._cut(text + pieces[own], is_exact=bool(_SIGNS.fullmatch(text)))] += chance * other
             chance, tail, text = chance * share, (*tail, best), text + pieces[best]
             if not pieces[best]:
                 break

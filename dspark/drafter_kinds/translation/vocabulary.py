@@ -42,8 +42,8 @@ class Vocabulary:
         return tuple(tokens)
 
     def spell_unfinished(self, data: bytes) -> tuple[int, ...]:
-        """Some tokenizers spell line breaks apart before a word, and as one token where the text ends."""
-        if data.endswith(b"\n") and self.pieces[(tokens := self.spell(data + b"a"))[-1]] == b"a":
+        """Some tokenizers spell line breaks and tabs apart before a word, and as one token where the text ends."""
+        if data.endswith((b"\n", b"\t")) and self.pieces[(tokens := self.spell(data + b"a"))[-1]] == b"a":
             return tokens[:-1]
         return self.spell(data)
 
