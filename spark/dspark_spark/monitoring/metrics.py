@@ -236,7 +236,7 @@ class Metrics:
         self._prompt_tokens = self._counter("prompt_tokens", "Prompt tokens handed to the engine")
         self._prefix_queries = self._counter("prefix_cache_queries", "Prompt tokens of requests that got a slot")
         self._prefix_hits = self._counter("prefix_cache_hits", "Prompt tokens that the prefix cache had")
-        self._prefixes = PrefixCounts()
+        self._prefixes: PrefixCounts = PrefixCounts()
         self._prefix_restored = self._counter("prefix_cache_restored", "Tokens that came back from saved prefixes")
         self._prefix_evicted = self._counter("prefix_cache_evicted", "Cached tokens given up for lack of room")
         self._saved_texts = self._gauge("prefix_cache_saved_prefixes", "Prefixes that are kept beyond the slots")

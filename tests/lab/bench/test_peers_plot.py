@@ -91,3 +91,15 @@ def test_another_file_is_named(tmp_path, content):
 def test_a_picture_that_cannot_be_written_is_refused_before_anything_is_measured(tmp_path, name, said):
     with pytest.raises(UserError, match=said):
         plot("peers", "--llama-server", "none", "--plot", tmp_path / name)
+
+
+def test_the_slower_peer_gets_a_bar_of_its_own(tmp_path):
+    file = Path(saved(tmp_path / "a.json", "Tiny-Q4_0.gguf", (15, 31, 45)))
+    result = json.loads(file.read_bytes())
+    for setting, rate in (("", 7), (", repacked", 9)):
+        result["raw"]["16_t0"][f"ik_llama.cpp with Tiny-Q4_0.gguf{setting}"] = {"tok_s": [rate] * 3}
+    file.write_text(json.dumps(result))
+    plot("plot", FIGURES, file, "--output", tmp_path / "one.svg", "--figures", tmp_path / "figures.json")
+    plot("plot", tmp_path / "figures.json", "--output", tmp_path / "two.svg")
+    texts = re.findall(r"<!-- (.*?) -->", (tmp_path / "two.svg").read_text("utf-8"))
+    assert {"20.0  llama.cpp", "9.0  ik_llama.cpp"} <= set(texts)
