@@ -133,7 +133,7 @@ def draw(panels: Sequence[Panel], file: Path) -> None:
             axes = figure.add_axes((left / _WIDTH, bottom / total, (width - 0.25) / _WIDTH, height / total))
             _draw_panel(axes, panel, cases, longest * (width - 0.25) / (width - 1.5))
             axes.set_yticks(range(len(cases)), [""] * len(cases) if column else [*map(_label, cases)], color=_INK)
-        heading = f"Tokens per second, and dspark's speed over {_rival(panels)}'s"
+        heading = f"Tokens per second, and the lead over {_rival(panels)}"
         figure.text(0.2, total - 0.36, heading, size=12.5, weight="bold", transform=inches)
         sides = [Patch(color=_OURS, label="dspark"), Patch(color=_THEIRS, label=_rival(panels))]
         figure.legend(handles=sides, loc="upper right", ncols=2, frameon=False, borderaxespad=1.0)

@@ -56,7 +56,11 @@ def test_the_committed_picture_the_table_and_the_readme_show_the_committed_figur
     readme, page = (
         " ".join((ROOT / f).read_text("utf-8").split()) for f in ("README.md", "docs/reference/benchmarks.md")
     )
-    panels = peers_plot.read(FIGURES)
+    *panels, with_both = peers_plot.read(FIGURES)
+    for case, pair in with_both.pairs.items():
+        rates = {pair.peer.partition(",")[0]: pair.theirs, **pair.slower}
+        cells = (f"{one[1]:.1f}" for one in (pair.ours, rates["llama.cpp"], rates["ik_llama.cpp"]))
+        assert f"| `{case}` | {' | '.join(cells)} | {pair.ratio:.2f} |" in page
 
     def span(*cases):
         ratios = sorted(panel.pairs[case].ratio for panel in panels for case in cases)
