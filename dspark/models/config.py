@@ -23,10 +23,14 @@ _LARGEST = {
     "head_dim": 1 << 14,
     "n_routed_experts": 1 << 14,
     "num_experts": 1 << 14,
+    "linear_conv_kernel_dim": 1 << 4,
     "hc_sinkhorn_iters": 1 << 10,
     "max_position_embeddings": 1 << 62,
 }
 """Far above any model's. Tables and loops of these sizes come before the comparison with the tensors."""
+
+REPLAYED_ROWS = 24
+"""The most positions that a recurrent state stays behind its text, so that they can be taken back."""
 
 
 class ModelConfigError(UserError):
@@ -84,8 +88,54 @@ class Experts:
 
 
 @dataclass(frozen=True, slots=True)
+class DeltaNet:
+    """These `layers` have the gated delta rule in place of attention: each value head has a state [key_dim, value_dim].
+
+    A row's queries, keys and values pass a convolution over the last `convolution` positions and SiLU, and queries and
+    keys get length 1. The state decays, learns from the difference between the value and what it recalls for the key,
+    and is read with the query. The result is normed by heads and gated.
+    """
+
+    layers: tuple[int, ...]
+    key_heads: int
+    value_heads: int
+    key_dim: int
+    value_dim: int
+    convolution: int
+    tiled: bool = False
+    """Value head v belongs to key head v % key_heads, as in a GGUF; else those of one key head are neighbours."""
+
+    def __post_init__(self) -> None:
+        check_sizes(
+            linear_num_key_heads=self.key_heads,
+            linear_num_value_heads=self.value_heads,
+            linear_key_head_dim=self.key_dim,
+            linear_value_head_dim=self.value_dim,
+            linear_conv_kernel_dim=self.convolution,
+        )
+        if self.value_heads % self.key_heads:
+            raise ModelConfigError(
+                f"linear_num_value_heads {self.value_heads} is not a multiple of linear_num_key_heads {self.key_heads}"
+            )
+
+    @property
+    def channels(self) -> int:
+        """Of the convolution: queries, keys and values, in that order."""
+        return 2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim
+
+    @property
+    def slot_numbers(self) -> int:
+        """What a slot keeps in all layers: the states, and the inputs of the rows that they have not yet taken in."""
+        inputs = (REPLAYED_ROWS + self.convolution - 1) * (self.channels + 2 * self.value_heads)
+        return len(self.layers) * (self.value_heads * self.key_dim * self.value_dim + inputs)
+
+
+@dataclass(frozen=True, slots=True)
 class LayerSizes:
-    """What may differ from layer to layer. kept_by: the layer whose keys and values it attends to, usually itself."""
+    """What may differ from layer to layer. kept_by: the layer whose keys and values it attends to, usually itself.
+
+    A layer of a `DeltaNet` has no `kv_heads`.
+    """
 
     kv_heads: int
     head_dim: int
@@ -158,6 +208,14 @@ class DecoderConfig:
     """Where set, each layer ends by adding a gated input of this width, which is made from the token alone."""
     layer_scalars: bool = False
     """The residual stream is multiplied by a number after each layer."""
+    delta_net: DeltaNet | None = None
+    attention_gate: bool = False
+    """The attended values are multiplied by the sigmoid of a further product of the layer's input."""
+    rotary_dim: int = 0
+    """Where set, only so many first numbers of a head are rotated, as if they were a head of their own."""
+
+    def is_recurrent(self, layer: int) -> bool:
+        return self.delta_net is not None and layer in self.delta_net.layers
 
     def window(self, layer: int) -> int:
         return self.windows[layer] if self.windows else 0
@@ -166,6 +224,8 @@ class DecoderConfig:
         window, keepers = self.window(index), self.layers - self.reusing_layers
         kv_heads, head_dim = self.window_heads if window and self.window_heads else (self.kv_heads, self.head_dim)
         scale = self.query_scale * (head_dim**0.5 if self.unscaled_scores else 1)
+        if self.is_recurrent(index):
+            return LayerSizes(0, head_dim, self.intermediate_size, 0, scale, index)
         if index < keepers:
             from_keys = self.values_from_keys and not window
             return LayerSizes(kv_heads, head_dim, self.intermediate_size, window, scale, index, from_keys)
@@ -196,6 +256,10 @@ class DecoderConfig:
                 )
             if head_dim % 2:
                 raise ModelConfigError(f"head_dim {head_dim} is odd: rotary embedding needs pairs")
+        if self.rotary_dim % 2 or not 0 <= self.rotary_dim <= self.head_dim:
+            raise ModelConfigError(
+                f"partial_rotary_factor leaves {self.rotary_dim} numbers to rotate, which must be pairs within a head"
+            )
         keepers = self.layers - self.reusing_layers
         if not 0 < keepers <= self.layers or set(self.windows[keepers:]) - set(self.windows[:keepers]):
             raise ModelConfigError(

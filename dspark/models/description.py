@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from dspark.models.config import DecoderConfig, TargetSizes
+from dspark.models.config import REPLAYED_ROWS, DecoderConfig, TargetSizes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,17 +26,21 @@ class Description(TargetSizes):
     tap_layers: Collection[int] = ()
     """The layers whose outputs a pass can give."""
     rollback: int | None = 0
-    """How many of a slot's last positions a segment may replace; None for any number. It may always start at 0."""
+    """How many of a slot's last positions a segment may replace, if they are not `Segment.firm`; None for any number,
+    firm or not. It may always start at 0."""
     copies_prefixes: bool = False
     """A new text can start from any prefix of what a slot holds, in that slot or after `copy_rows` in another."""
     saves_prefixes: bool = False
     """With `copies_prefixes`: it is a `SavingTarget`, so that a prefix can outlast its slot."""
+    saves_states: bool = False
+    """It is a `RecurrentTarget`: what the two fields above say holds only for prefixes whose state was saved."""
     cut_invariant: bool = False
     """The bits of a row depend neither on its batch nor on how the tokens before it were cut into segments."""
 
     @classmethod
     def of_decoder(cls, config: DecoderConfig, number_bytes: int, *, compiled: bool) -> Description:
         """Of a decoder in the compiled pass or on torch. number_bytes: of a number in its cache."""
+        recurrent = config.delta_net
         return cls(
             config.hidden_size,
             config.vocab_size,
@@ -45,11 +49,13 @@ class Description(TargetSizes):
             max_context=config.max_context,
             even_passes=config.experts is None,
             position_bytes=2 * config.position_numbers * number_bytes,
+            slot_bytes=4 * recurrent.slot_numbers if recurrent else 0,
             cache_grows=compiled,
             eos_ids=config.eos_ids,
             tap_layers=range(config.layers),
-            rollback=None,
+            rollback=REPLAYED_ROWS if recurrent else None,
             copies_prefixes=True,
             saves_prefixes=True,
+            saves_states=recurrent is not None,
             cut_invariant=compiled,
         )

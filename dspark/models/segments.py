@@ -15,15 +15,22 @@ from dspark.models.description import Description
 Logits: TypeAlias = NDArray[np.float32]
 Taps: TypeAlias = NDArray[np.uint16]
 """The bits of bf16 values, for which numpy has no type."""
+FINAL_NORM = 0xFFFF
+"""In place of a layer's number: the tap behind the last norm, which is what the head reads."""
 
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """New tokens of one request: they get KV rows [start, start + len(tokens)) of `slot`."""
+    """New tokens of one request: they get KV rows [start, start + len(tokens)) of `slot`.
+
+    firm: a promise that no later segment of this text starts before that position; by default `start`. A target with
+    a recurrent state keeps what it needs to take back the positions from there on, but at most its `rollback`.
+    """
 
     slot: int
     start: int
     tokens: Sequence[int]
+    firm: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,3 +113,15 @@ class SavingTarget(Target, Protocol):
 
     def restore_rows(self, cache: Any, saved: Any, slot: int, count: int) -> None:
         """`copy_rows` from what `save_rows` gave, which stays as it is. count: at most as many as were saved."""
+
+
+class RecurrentTarget(Target, Protocol):
+    """A target whose description says `saves_states`. `copy_rows`, `save_rows` and `restore_rows` move only what it
+    keeps for each position, and a slot can go on behind those rows only after `restore_state`."""
+
+    def save_state(self, cache: Any, slot: int, position: int) -> Any:
+        """A copy in the host's memory, of at most `slot_bytes`, of the slot's state behind its first `position` tokens.
+        A segment must be allowed to start there. May raise MemoryError."""
+
+    def restore_state(self, cache: Any, state: Any, slot: int) -> None:
+        """The slot's next segment may start where the state was saved, which stays as it is."""

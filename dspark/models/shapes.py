@@ -7,7 +7,7 @@ from typing import Protocol
 
 import numpy as np
 
-from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError
 from dspark.models.drafters.drafter_config import DrafterConfig
 
 EMBED = "embed_tokens.weight"
@@ -50,18 +50,38 @@ def _weights(shapes: Mapping[str, tuple[int, ...]], biased: Iterable[str] = ()) 
 
 def _attention_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
     d, layer = c.hidden_size, c.layer(index)
+    if c.delta_net and c.is_recurrent(index):
+        return _delta_net_shapes(c.delta_net, d)
     q_rows, kv_rows, keeps = c.heads * layer.head_dim, layer.kv_heads * layer.head_dim, layer.kept_by == index
     optional = {
         "self_attn.k_proj": keeps and (kv_rows, d),
         "self_attn.v_proj": keeps and not layer.values_from_keys and (kv_rows, d),
         "self_attn.q_norm": c.qk_norm and (layer.head_dim,),
         "self_attn.k_norm": c.qk_norm and keeps and (layer.head_dim,),
+        "self_attn.gate_proj": c.attention_gate and (q_rows, d),
         "self_attn.sinks": c.sinks and (c.heads,),
         "attention_output_norm": c.output_norms and (d,),
     }
     shapes = {"input_layernorm": (d,), "self_attn.q_proj": (q_rows, d), "self_attn.o_proj": (d, q_rows)}
     biased = (f"self_attn.{part}_proj" for part in "qkv" * c.qkv_bias + "o" * c.output_bias)
     return _weights(shapes | {name: shape for name, shape in optional.items() if shape}, biased)
+
+
+def _delta_net_shapes(net: DeltaNet, d: int) -> dict[str, tuple[int, ...]]:
+    """A state is multiplied by exp(decay * softplus(a + dt)) at each row, so `decay` is -exp(A_log)."""
+    values = net.value_heads * net.value_dim
+    shapes: dict[str, tuple[int, ...]] = {
+        "in_proj_qkv": (net.channels, d),
+        "in_proj_z": (values, d),
+        "in_proj_b": (net.value_heads, d),
+        "in_proj_a": (net.value_heads, d),
+        "conv1d": (net.channels, net.convolution),
+        "decay": (net.value_heads,),
+        "dt": (net.value_heads,),
+        "norm": (net.value_dim,),
+        "out_proj": (d, values),
+    }
+    return _weights({"input_layernorm": (d,)} | {f"linear_attn.{name}": shape for name, shape in shapes.items()})
 
 
 def _mlp_shapes(c: DecoderConfig, index: int) -> dict[str, tuple[int, ...]]:
