@@ -1,0 +1,53 @@
+"""Where the recurrent state of each slot stands.
+
+A slot has one state, which has taken in its text up to the position `settled`. Of the rows behind that it keeps only
+the inputs. The next pass replays those that its segment leaves standing, so a rejected draft never reaches the state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dspark.models.config import REPLAYED_ROWS
+from dspark.models.segments import Segment
+
+
+class Advance(NamedTuple):
+    """The positions that a state stands at before and after a pass. At 0 it is all zeros, whatever its memory holds."""
+
+    settled: int
+    firm: int
+
+
+class Settling:
+    """The book-keeping alone: the numbers lie with the engine."""
+
+    def __init__(self, slots: int) -> None:
+        self._spans = [(0, 0)] * slots
+
+    def settled(self, slot: int, start: int) -> int:
+        """Where the state stands for a segment that starts there. Raises ValueError if none may."""
+        settled, end = self._spans[slot]
+        if start and not settled <= start <= end:
+            raise ValueError(f"slot {slot} has a recurrent state for positions {settled} to {end}, not for {start}")
+        return settled if start else 0
+
+    def plan(self, segments: Sequence[Segment]) -> list[Advance]:
+        """It changes nothing. Raises ValueError."""
+        if len({segment.slot for segment in segments}) < len(segments):
+            raise ValueError("a slot with a recurrent state takes one segment a pass")
+        advances = []
+        for segment in segments:
+            settled, end = self.settled(segment.slot, segment.start), segment.start + len(segment.tokens)
+            promised = segment.start if segment.firm is None else min(segment.firm, end)
+            advances.append(Advance(settled, max(settled, promised, end - REPLAYED_ROWS)))
+        return advances
+
+    def passed(self, segments: Sequence[Segment], advances: Sequence[Advance]) -> None:
+        for segment, advance in zip(segments, advances, strict=True):
+            self.place(segment.slot, advance.firm, segment.start + len(segment.tokens))
+
+    def place(self, slot: int, settled: int = 0, end: int = 0) -> None:
+        """The slot has a state at `settled`, and inputs up to `end`. By default it has nothing."""
+        self._spans[slot] = (settled, end)
