@@ -56,10 +56,11 @@ static void run(int code, const network *n, const key_values *c, int start, int 
     static int32_t counting[ROWS];
     for (int i = 0; i < ROWS; i++)
         counting[i] = i;
-    pass p = {counting + start,       &(segment){0, start, 0, rows},
-              .logit_rows = counting, .logits = logits + start * VOCABULARY,
-              .rows = rows,           .segment_count = 1,
-              .logit_count = rows};
+    pass p = {
+        counting + start,       &(segment){0, start, 0, rows, start - start % 2, start + rows - (start + rows) % 2},
+        .logit_rows = counting, .logits = logits + start * VOCABULARY,
+        .rows = rows,           .segment_count = 1,
+        .logit_count = rows};
     while ((p.scratch_bytes = dspark_step_pass(code, n, c, &p, NULL, 1 + (rows + 1) % 3)))
         p.scratch = aligned_alloc(64, p.scratch_bytes);
     free(p.scratch);
@@ -74,7 +75,7 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
         ones[i % WIDTH] = 1, cosine[i] = cosf(i / 2), sine[i] = sinf(i / 2) * (i % 2 ? 1 : -1);
     srand(1);
     layer at = {.input_norm = ones, .post_norm = ones, .cosine = cosine, .sine = sine};
-    at.kv_heads = 2, at.head_dim = HEAD, at.query_scale = at.scalar = 1;
+    at.kv_heads = 2, at.head_dim = at.rotated = HEAD, at.query_scale = at.scalar = 1;
     matrix *const all[] = {&at.k, &at.v, &at.q, &at.out, &at.gate, &at.up, &at.down};
     for (int i = 0; i < 7; i++)
         *all[i] = random_matrix(code, f, narrow, i < 2 ? 2 * HEAD : WIDTH);
@@ -99,7 +100,21 @@ static int same_in_pieces(int code, const format *f, int narrow, float *logits)
             *m = random_matrix(code, f, narrow, EXPERTS * WIDTH);
         n.expert_count = EXPERTS, n.active_experts = 2;
     }
-    const key_values c = {(char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH, number_bytes};
+    /* Those in BF16 and Q4_0 get a gate, and a second layer with the delta rule. */
+    layer both[2] = {at, at};
+    if (f->stored == 30 || f->stored == 2) {
+        static float convolution[4 * 2 * WIDTH], decay[] = {-0.1f, -0.5f, -1, -2};
+        for (int i = 0; i < 4 * 2 * WIDTH; i++)
+            convolution[i] = sinf(i);
+        both[0].attention_gate = at.q;
+        both[1].delta = (delta_layer){random_matrix(code, f, narrow, 2 * WIDTH), at.up, .convolution = convolution};
+        both[1].delta.a = both[1].delta.b = random_matrix(code, f, 0, 4);
+        both[1].delta.decay = decay, both[1].delta.dt = both[1].delta.norm = ones;
+        n.layers = both, n.layer_count = 2, n.delta = (delta_sizes){1, 2, 4, HEAD, HEAD, 4};
+    }
+    static float states[4 * HEAD * HEAD], inputs[5 * (2 * WIDTH + 8)];
+    const key_values c = {
+        (char *)keys, (char *)values, narrow ? scales : NULL, 1, LENGTH, number_bytes, states, inputs, 5};
     run(code, &n, &c, 0, ROWS, logits);
     for (int start = 0, rows = 1; start < ROWS; start += rows++)
         run(code, &n, &c, start, rows, pieces);

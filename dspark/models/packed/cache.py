@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import mmap
 from itertools import groupby
 
 import numpy as np
@@ -10,12 +9,14 @@ import numpy as np
 from dspark.models.config import DecoderConfig
 from dspark.models.host_memory import own_mapping
 from dspark.models.packed import step_library
+from dspark.models.packed.states import PackedStates
 from dspark.models.packed.step_library import padded
-from dspark.models.packed.weights import address_of, anonymous_memory
+from dspark.models.packed.weights import address_of, anonymous_memory, give_back
 
 
 class PackedCache:
-    """Keys and values of every slot, allocated once. Memory is taken as positions are written.
+    """Keys and values of every slot, and its recurrent `states` if it has any, allocated once. Memory is taken as
+    positions are written.
 
     number_bytes: 4 for floats, 2 for halves, 1 for codes with a scale for each position and head.
     """
@@ -29,6 +30,7 @@ class PackedCache:
         keys = address_of(self._memory)
         scales = keys + 2 * size if in_bytes else None
         self.description = step_library.KeyValues(keys, keys + size, scales, slots, self.length, number_bytes)
+        self.states = config.delta_net and PackedStates(config.delta_net, slots, self.description)
         self._item = f"u{number_bytes}"
         self._parts = [part.reshape(slots, -1) for part in np.split(np.frombuffer(self._memory, "B"), [size, 2 * size])]
         self._keys: list[np.ndarray] = []  # [slots, heads, length, head_dim] of neighbouring layers with one head_dim
@@ -57,6 +59,8 @@ class PackedCache:
     def restore_rows(self, saved: list[np.ndarray], slot: int, count: int, columns: int) -> None:
         for rows, source in zip(self._rows(slot, count, columns), saved, strict=True):
             rows[...] = source[:, : rows.shape[1]]
+        if self.states:
+            self.states.settling.place(slot)
 
     def _rows(self, slot: int, count: int, columns: int) -> list[np.ndarray]:
         """Views of all that belongs to the slot's first positions, which lie along their second axis."""
@@ -71,8 +75,7 @@ class PackedCache:
         """See `Target.free_slot`. A page that it shares with another slot stays."""
         offset = 0
         for part in self._parts:
-            start, end = offset + slot * part.shape[1], offset + (slot + 1) * part.shape[1]
-            start, end = start + -start % mmap.PAGESIZE, end - end % mmap.PAGESIZE
-            if start < end:
-                self._memory.madvise(mmap.MADV_DONTNEED, start, end - start)
+            give_back(self._memory, offset + slot * part.shape[1], part.shape[1])
             offset += part.size
+        if self.states:
+            self.states.free(slot)

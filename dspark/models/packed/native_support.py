@@ -48,6 +48,9 @@ _IMPLEMENTED = frozenset(
         "reusing_mlp_factor",
         "layer_input_size",
         "layer_scalars",
+        "delta_net",
+        "attention_gate",
+        "rotary_dim",
         "bos_id",
         "eos_ids",
     }

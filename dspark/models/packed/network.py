@@ -36,7 +36,9 @@ def is_supported(config: DecoderConfig) -> bool:
     head_dims = [config.layer(index).head_dim for index in range(config.layers)]
     widths = [config.hidden_size, config.intermediate_size, config.layer_input_size, *head_dims]
     widths += [config.experts.width] if config.experts else []
+    widths += [config.delta_net.key_dim, config.delta_net.value_dim] if config.delta_net else []
     fits = max(head_dims) <= step_library.LARGEST_HEAD and not any(width % BLOCK for width in widths)
+    fits &= config.position_numbers > 0
     return fits and step_library.library() is not None
 
 
@@ -94,11 +96,21 @@ class PackedNetwork:
         tap_layers: Sequence[int] = (),
         logit_rows: Sequence[int] | None = None,
         best: bool = False,
+        before: np.ndarray | None = None,
     ) -> PassResult:
-        """One pass over all segments; logits of `logit_rows`, or of every row. best: also find their argmaxes."""
+        """One pass over all segments; logits of `logit_rows`, or of every row. best: also find their argmaxes.
+
+        before: for an MTP head, the hidden state that goes with each token, fp32 [rows, d]. It may be the `hidden` of
+        the last pass.
+        """
         work, tokens = self._work, [token for segment in segments for token in segment.tokens]
         self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
         rows, hidden_size, vocabulary = len(tokens), self.config.hidden_size, self._network.vocabulary
+        if self._network.join.outputs:
+            if before is None or before.shape != (rows, hidden_size):
+                raise ValueError(f"an MTP head needs a hidden state of {hidden_size} for each of the {rows} rows")
+            before = np.ascontiguousarray(before, np.float32)
+            work.before = kernels.address_of(before)
         wanted = range(rows) if logit_rows is None else logit_rows
         if self._share is not None and (held := self._share.embedded) is not None:
             tokens = [token - held.start if token in held else -1 for token in tokens]
@@ -117,7 +129,12 @@ class PackedNetwork:
         work.tokens, work.logit_rows, work.tap_layers = first, first + 4 * rows, first + 4 * (rows + count)
         work.taps, work.logits, work.hidden = self._taps.address, self._logits.address, self._hidden.address
         work.tap_count, work.logit_count, work.best = len(tap_layers), count, first + 4 * given if best else None
+        if cache.states:
+            advances = cache.states.settling.plan(segments)
+            self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
         self._call(cache, None)
+        if cache.states:
+            cache.states.settling.passed(segments, advances)
         if self._share is not None:
             self._share.ranks.check()
         return PassResult(logits[:, :vocabulary], taps, hidden, best=room[given:].tolist() if best else None)
@@ -161,10 +178,10 @@ class PackedNetwork:
     def _of_a_row(self) -> Iterator[tuple[step_library.Matrix, int]]:
         """The matrices that a row is multiplied with, and how many outputs of each."""
         network = self._network
-        whole = [network.head, network.own_inputs_projection]
+        whole = [network.head, network.own_inputs_projection, network.join]
         for at in network.layers[: network.layer_count]:
             whole += [at.q, at.k, at.v, at.out, at.gate, at.up, at.down, at.own_input_gate, at.own_input_out]
-            whole.append(at.experts.router)
+            whole += [at.experts.router, at.attention_gate, at.delta.qkv, at.delta.z, at.delta.b, at.delta.a]
             for matrix in (at.experts.gate, at.experts.up, at.experts.down) if network.expert_count else ():
                 yield matrix, matrix.outputs // network.expert_count * network.active_experts
         yield from ((matrix, matrix.outputs) for matrix in whole)
@@ -176,7 +193,7 @@ class PackedNetwork:
         for slot, start, count in places:
             if not (0 <= slot < cache.slots and start >= 0 and count and start + count <= room):
                 raise ValueError(f"slot {slot}, positions {start} to {start + count} do not fit the cache")
-            fields += (slot, start, rows, count)
+            fields += (slot, start, rows, count, 0, 0)
             rows += count
         self._places.take(len(fields))[:] = fields
         self._work.segments, self._work.segment_count, self._work.rows = self._places.address, len(places), rows

@@ -20,8 +20,8 @@ NONE = "none"
 _LAYERS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
 _OUTSIDE_LAYERS = Kind.Q8_0
 """Of embedding and head, which lose the most by 4 bits."""
-_ROUTER = "mlp.router.weight"
-"""It is small, and a rounded one would choose other experts."""
+_KEPT = tuple(f"{name}.weight" for name in ("mlp.router", "conv1d", "in_proj_a", "in_proj_b"))
+"""They are small. A rounded router would choose other experts, and the errors of the others add up in a state."""
 _FLOATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
 _AT_ONCE = 1 << 22
 
@@ -32,7 +32,7 @@ def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> 
     Raises ModelConfigError for matrices that are quantised already: doing it twice would lose twice.
     """
     for name, tensor in stored:
-        if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_ROUTER):
+        if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_KEPT):
             yield name, tensor
             continue
         if not in_floats(tensor):

@@ -14,7 +14,7 @@ from functools import cache
 from dspark.native import kernels
 from dspark.native.loader import Library, Signatures
 
-INTERFACE = 11
+INTERFACE = 12
 """INTERFACE of step.c: a library that was built for other arguments is not called."""
 BLOCK = 32
 LARGEST_HEAD = 512
@@ -39,14 +39,30 @@ class Mixture(ctypes.Structure):
     ]
 
 
+class DeltaLayer(ctypes.Structure):
+    _fields_ = [
+        *((name, Matrix) for name in ("qkv", "z", "b", "a")),
+        *((name, _POINTER) for name in ("convolution", "decay", "dt", "norm")),
+        ("number", _LONG),
+    ]
+
+
+class DeltaSizes(ctypes.Structure):
+    _fields_ = [
+        (name, _LONG) for name in ("layers", "key_heads", "value_heads", "key_dim", "value_dim", "taps", "tiled")
+    ]
+
+
 class Layer(ctypes.Structure):
     _fields_ = [
         *((name, _POINTER) for name in ("input_norm", "post_norm", "q_norm", "k_norm", "v_norm")),
         *((name, _POINTER) for name in ("attention_output_norm", "mlp_output_norm", "cosine", "sine")),
         *((name, _POINTER) for name in ("sinks", "own_input_norm")),
         *((name, Matrix) for name in ("q", "k", "v", "out", "gate", "up", "down", "own_input_gate", "own_input_out")),
+        ("attention_gate", Matrix),
         ("experts", Mixture),
-        *((name, _LONG) for name in ("window", "kv_heads", "head_dim", "heads_before", "numbers_before")),
+        ("delta", DeltaLayer),
+        *((name, _LONG) for name in ("window", "kv_heads", "head_dim", "rotated", "heads_before", "numbers_before")),
         *((name, ctypes.c_double) for name in ("query_scale", "scalar")),
     ]
 
@@ -61,6 +77,9 @@ class Network(ctypes.Structure):
         *((name, _LONG) for name in ("expert_count", "active_experts", "softmax_of_all")),
         *((name, ctypes.c_double) for name in ("epsilon", "embedding_scale", "residual_scale", "logit_scale")),
         *((name, ctypes.c_double) for name in ("logit_cap", "expert_limit")),
+        ("delta", DeltaSizes),
+        ("join", Matrix),
+        *((name, _POINTER) for name in ("join_embedding_norm", "join_hidden_norm")),
     ]
 
 
@@ -68,6 +87,8 @@ class KeyValues(ctypes.Structure):
     _fields_ = [
         *((name, _POINTER) for name in ("keys", "values", "scales")),
         *((name, _LONG) for name in ("slots", "length", "number_bytes")),
+        *((name, _POINTER) for name in ("states", "inputs")),
+        ("kept_rows", _LONG),
     ]
 
 
@@ -84,6 +105,7 @@ class Pass(ctypes.Structure):
         *((name, _POINTER) for name in ("best", "scratch")),
         *((name, _LONG) for name in ("scratch_bytes", "rows", "segment_count", "tap_count", "logit_count")),
         ("group", ctypes.POINTER(RankGroup)),
+        ("before", _POINTER),
     ]
 
 

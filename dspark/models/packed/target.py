@@ -18,13 +18,14 @@ from dspark.models.packed.assembly import Names
 from dspark.models.packed.cache import PackedCache
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.network import PackedNetwork, PassResult
+from dspark.models.packed.states import SavedState
 from dspark.models.packed.step_library import PANEL_COLUMNS
 from dspark.models.packed.weights import packed_kind
 from dspark.models.segments import Segment
 from dspark.models.shapes import check_target
 from dspark.models.shares import Share
 
-_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down"})
+_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z"})
 
 
 def _narrow_products(head: StoredTensor) -> frozenset[str]:
@@ -90,6 +91,14 @@ class PackedTarget:
 
     def restore_rows(self, cache: PackedCache, saved: list[np.ndarray], slot: int, count: int) -> None:
         cache.restore_rows(saved, slot, count, self._columns)
+
+    def save_state(self, cache: PackedCache, slot: int, position: int) -> SavedState:
+        assert cache.states
+        return cache.states.save(slot, position)
+
+    def restore_state(self, cache: PackedCache, state: SavedState, slot: int) -> None:
+        assert cache.states
+        cache.states.restore(state, slot)
 
     def free_slot(self, cache: PackedCache, slot: int) -> None:
         cache.free_slot(slot)

@@ -29,9 +29,29 @@ _PIECE = 1 << 23
 """About so many bytes of a matrix are packed at a time. Only those are in memory twice."""
 
 
-def anonymous_memory(size: int) -> mmap.mmap:
-    """Zeros that take memory when they are written. Private: shared memory gets no huge pages."""
-    return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+def anonymous_memory(size: int, *, huge: bool = False) -> mmap.mmap:
+    """Zeros that take memory when they are written, in `huge` pages where the system has them: so they are private."""
+    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if huge:
+        with suppress(AttributeError, OSError):
+            memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
+
+
+def give_back(memory: mmap.mmap, start: int, size: int) -> None:
+    """The whole pages among these bytes return to the system."""
+    start, end = start + -start % mmap.PAGESIZE, start + size - (start + size) % mmap.PAGESIZE
+    if start < end:
+        memory.madvise(mmap.MADV_DONTNEED, start, end - start)
+
+
+def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
+    """Rotary heads along the first axis, with the numbers that are rotated together as neighbours. rotated: so many
+    first numbers of a head, by default all."""
+    order = np.arange(len(values)).reshape(-1, head_dim)
+    half = (rotated or head_dim) // 2
+    order[:, : 2 * half] = order[:, :1] + np.arange(2 * half).reshape(2, half).T.reshape(-1)
+    return values[order.reshape(-1)]
 
 
 def address_of(memory: mmap.mmap) -> int:
@@ -82,10 +102,7 @@ class Panels:
             self._offsets[name] = size
             size += matrix_bytes + -matrix_bytes % _LINE
         self.size = size
-        self.memory = anonymous_memory(size + _HUGE_PAGE)
-        if size >= _HUGE_PAGE and hasattr(mmap, "MADV_HUGEPAGE"):
-            with suppress(OSError):  # a kernel without them
-                self.memory.madvise(mmap.MADV_HUGEPAGE)
+        self.memory = anonymous_memory(size + _HUGE_PAGE, huge=size >= _HUGE_PAGE)
         self.base = address_of(self.memory)
         self.base += -self.base % _HUGE_PAGE
 
@@ -93,8 +110,8 @@ class Panels:
         """Every matrix is packed: the file's own bytes are not needed any more."""
         self._stored = {}
 
-    def matrix(self, name: str, heads: int = 0, narrow: bool = False) -> step_library.Matrix:
-        """Pack one matrix. heads: rotary heads, whose rows are put in pairs when they are not. narrow: see `step.h`."""
+    def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotated: int = 0) -> step_library.Matrix:
+        """Pack one matrix. heads: rotary ones, which are put `in_pairs` where they are not. narrow: see `step.h`."""
         tensor = self._stored[name]
         (rows, inputs), kind = tensor.shape, packed_kind(tensor)
         head = rows // heads if heads and not tensor.paired else 1
@@ -107,7 +124,7 @@ class Panels:
             with read_once(piece.data):
                 data = piece.data if kind == piece.kind else rows_in(piece, kind)
                 if head > 1:
-                    data = data.reshape(-1, 2, head // 2, data.shape[1]).transpose(0, 2, 1, 3).reshape(data.shape)
+                    data = in_pairs(data, head, rotated)
                 self._pack(matrix, kind, np.ascontiguousarray(data))
         matrix.panels, matrix.outputs = self.base + self._offsets[name], rows
         return matrix

@@ -5,6 +5,8 @@
 
 /* Activations that are kept close to the core while weights pass by. */
 #define CHUNK_BYTES (192 << 10)
+/* So many rows go through a panel of a recurrent state in one run. */
+#define DELTA_ROWS 8
 
 typedef struct {
     int64_t slot, position;
@@ -49,7 +51,7 @@ typedef void stage(const member *);
 typedef struct {
     const float *weight;
     int64_t count;
-    const matrix *readers[4];
+    const matrix *readers[5];
     const int32_t *chosen;
     float *plain;
 } norming;
@@ -72,6 +74,7 @@ struct member {
     float *unnormed;   /* [rows, hidden]: a product that waits for its `output_norm` */
     float *own_inputs; /* [rows, layers, their width] */
     float *query;      /* [kv_heads, rows, heads of a group, head_dim] */
+    float *projected;  /* [rows, outputs]: attention's gate, or see delta_net.h */
     float *parts;      /* [ranks, part_floats], each [rows, that rank's columns] */
     place *places;
     peak *peaks;   /* [members, logit_count] */
@@ -85,6 +88,8 @@ struct member {
     activations gathered; /* the normed rows of a batch */
     float *line;          /* room for a row of any embedding */
     float *weights;       /* of attention, a tile of rows */
+    float *delta_rows;    /* [DELTA_ROWS, query, key and value of one head] */
+    float *delta_state;   /* of one head, ahead of the slot's */
 };
 
 INLINE int64_t greater(int64_t a, int64_t b) { return a > b ? a : b; }
@@ -98,7 +103,14 @@ static size_t lay_out_own(member *me, void *base)
         me->gathered = take_rows(&a, chunk_rows(me->net->hidden), me->net->hidden);
     me->line = take(&a, greater(me->net->hidden, me->net->own_inputs_embedding.inputs) * 4);
     me->weights = take(&a, TILE * stride_of(up(me->net->positions, COLUMNS)) * 4);
+    me->delta_rows = take(&a, DELTA_ROWS * (2 * me->net->delta.key_dim + me->net->delta.value_dim) * 4);
+    me->delta_state = take(&a, me->net->delta.key_dim * me->net->delta.value_dim * 4);
     return a.used;
+}
+
+INLINE void copy_range(float *to, const float *from, range part)
+{
+    memcpy(to + part.begin, from + part.begin, (size_t)(part.end - part.begin) * 4);
 }
 
 INLINE range columns_of(const rank_group *g, int cut, int64_t rank)
@@ -147,6 +159,17 @@ static routing take_routes(arena *a, const network *net, int64_t rows)
     return r;
 }
 
+/* In a layer with the delta rule, a row of `projected` has the outputs of qkv, b, a and z, each in whole panels. */
+typedef struct {
+    int64_t b, a, z, width;
+} delta_columns;
+
+INLINE delta_columns columns_in(const delta_layer *d)
+{
+    const int64_t b = d->qkv.outputs, heads = up(d->b.outputs, BLOCK);
+    return (delta_columns){b, b + heads, b + 2 * heads, b + 2 * heads + d->z.outputs};
+}
+
 /* Returns the bytes that the team needs. */
 static size_t lay_out(member *me, int members)
 {
@@ -155,14 +178,16 @@ static size_t lay_out(member *me, int members)
     arena a = {.base = p->scratch};
     me->members = members;
     me->x = take(&a, p->rows * net->hidden * 4);
-    int64_t attended = 0, between = me->tapped ? me->tapped->taps_to_hidden.inputs : 0;
+    int64_t attended = 0, projected = 0, between = me->tapped ? me->tapped->taps_to_hidden.inputs : net->join.inputs;
     for (const layer *at = net->layers; at < net->layers + net->layer_count; at++) {
         attended = greater(attended, at->out.inputs);
+        projected = greater(projected, greater(at->attention_gate.outputs, columns_in(&at->delta).width));
         between = greater(between, greater(at->down.inputs, at->own_input_out.inputs));
     }
     me->unnormed = take(&a, p->rows * net->hidden * 4);
     me->own_inputs = take(&a, p->rows * net->own_inputs_projection.outputs * 4);
     me->query = take(&a, p->rows * attended * 4);
+    me->projected = take(&a, p->rows * projected * 4);
     me->places = take(&a, p->rows * (int64_t)sizeof(place));
     me->peaks = take(&a, members * p->logit_count * (int64_t)sizeof(peak));
     me->normed = take_rows(&a, p->rows > p->logit_count ? p->rows : p->logit_count, net->hidden);

@@ -6,7 +6,7 @@
  * Invariant: a row's bits depend on its token, its position and its request's earlier rows alone. Neither the other
  * rows nor the number of threads or ranks change the order of any sum.
  */
-#include "own_inputs.h"
+#include "delta_net.h"
 #include "experts.h"
 
 static void do_share(void *team, int number, int members)
@@ -141,14 +141,33 @@ static void keep_predicting_rows(member *team, pass *rest)
     team->pass = rest;
 }
 
+/* Returns as `run_layer` does. unread: nobody reads what the layer adds, so it only keeps keys and values. */
+static int run_attention(member *team, const layer *at, int unread)
+{
+    const int64_t rows = team->pass->rows;
+    run_normed(team, project, (norming){at->input_norm, rows, .readers = {&at->q, &at->k, &at->v}});
+    if (unread)
+        return 0;
+    if (at->attention_gate.outputs)
+        run_normed(team, project_gate, (norming){at->input_norm, rows, .readers = {&at->attention_gate}});
+    return run_cut(team, HEADS, attend_all, (norming){0}) && run_added(team, add_attended, at->attention_output_norm);
+}
+
+/* Ranks do not share such a layer. */
+static int run_delta_rule(member *team, const layer *at, int unread)
+{
+    const delta_layer *d = &at->delta;
+    const norming input = {at->input_norm, team->pass->rows, .readers = {&d->qkv, &d->z, &d->b, &d->a}};
+    run_normed(team, project_delta, input);
+    run(team, recur_all);
+    return run_added(team, keep_inputs_and_add, NULL) && !unread;
+}
+
 /* Returns 0 if the pass ends here: the other ranks are lost, or nobody reads the rest. */
 static int run_layer(member *team, const layer *at, pass *rest)
 {
     const int last = serves_head_alone(team);
-    run_normed(team, project, (norming){at->input_norm, team->pass->rows, .readers = {&at->q, &at->k, &at->v}});
-    if (last && !team->pass->logit_count)
-        return 0;
-    if (!(run_cut(team, HEADS, attend_all, (norming){0}) && run_added(team, add_attended, at->attention_output_norm)))
+    if (!(at->delta.qkv.outputs ? run_delta_rule : run_attention)(team, at, last && !team->pass->logit_count))
         return 0;
     if (last)
         keep_predicting_rows(team, rest);
@@ -175,6 +194,10 @@ static void run_layers(member *team)
     run(team, embed);
     if (p->group && p->group->split_embedding && !gather_embedded(team))
         return;
+    if (net->join.outputs) {
+        run_light(team, norm_for_join);
+        run(team, join);
+    }
     if (net->own_inputs_projection.outputs) {
         run_normed(team, project_own_inputs, (norming){NULL, p->rows, .readers = {&net->own_inputs_projection}});
         run(team, finish_own_inputs);
@@ -185,6 +208,8 @@ static void run_layers(member *team)
         for (; team->tap < p->tap_count && p->tap_layers[team->tap] == team->layer; team->tap++)
             run_light(team, tap);
     }
+    for (; team->tap < p->tap_count; team->tap++)
+        run_light(team, tap);
     if (p->logit_count)
         run_head(team);
 }

@@ -37,18 +37,18 @@ static activations normed_rows(const member *me, const char *weights)
     return out;
 }
 
-/* `count` numbers of a head times `scale`, rotated if the layer does that. `angle`: the first one's place in the
- * layer's tables. Pairs are neighbours. */
-static void rotate(const layer *at, int64_t angle, const float *x, int64_t count, float scale, float *out)
+/* `count` numbers of a head from dimension `first` on, times `scale`, and rotated as far as the layer does that. Pairs
+ * are neighbours. */
+static void rotate(const layer *at, int64_t position, int64_t first, const float *x, int64_t count, float scale,
+                   float *out)
 {
-    if (!at->cosine) {
-        for (int64_t i = 0; i < count; i += LANES)
-            store(out + i, load(x + i) * scale);
-        return;
+    int64_t i = 0;
+    for (const int64_t angle = position * at->rotated + first; i < least(count, at->rotated - first); i += LANES) {
+        const floats cosine = load(at->cosine + angle + i), sine = load(at->sine + angle + i);
+        store(out + i, fused(load(x + i), cosine, neighbours(load(x + i)) * sine) * scale);
     }
-    const float *cosine = at->cosine + angle, *sine = at->sine + angle;
-    for (int64_t i = 0; i < count; i += LANES)
-        store(out + i, fused(load(x + i), load(cosine + i), neighbours(load(x + i)) * load(sine + i)) * scale);
+    for (; i < count; i += LANES)
+        store(out + i, load(x + i) * scale);
 }
 
 /* Ask for the lines that get some dimensions of these rows' keys, or values. Keys of a request share theirs. */
@@ -118,25 +118,31 @@ static void project(const member *me)
         }
         for (int r = 0; r < rows; r++) {
             const place to = me->places[row + r];
-            const int64_t angle = to.position * hd + dim;
             if (which == &keys && !at->v.outputs)
                 keep_key_as_value(me, at, to, head, parts[r]);
             if (which->head_norm)
                 rms_norm(parts[r], which->head_norm, hd, (float)net->epsilon, parts[r]);
             if (which == &queries) {
                 float *query = me->query + (first_query + (row + r) * group) * hd;
-                rotate(at, angle, parts[r], unit, query_scale, query + dim);
+                rotate(at, to.position, dim, parts[r], unit, query_scale, query + dim);
                 continue;
             }
             const kept_head kept = head_at(net, me->cache, at, to.slot, head);
             if (which == &keys) {
-                rotate(at, angle, parts[r], unit, 1, parts[r]);
+                rotate(at, to.position, dim, parts[r], unit, 1, parts[r]);
                 keep_key(&kept, to.position, dim, parts[r], unit);
             } else {
                 keep_value(&kept, to.position, dim, parts[r], unit);
             }
         }
     }
+}
+
+static void project_gate(const member *me)
+{
+    const matrix *gate = &me->net->layers[me->layer].attention_gate;
+    const activations normed = normed_rows(me, first_panel(me, gate, COLUMNS));
+    multiply(me, gate, &normed, me->pass->rows, NULL, 1, me->projected);
 }
 
 /* Some query rows of a segment and a kv head, ordered by position, then by head within the group. */
@@ -161,8 +167,13 @@ static void attend(const member *me, const segment *s, int64_t kv, range queries
             sinks[r] = at->sinks ? at->sinks[kv * group + (q + r) % group] : -INFINITY;
         }
         attend_rows(&kept, first + q * hd, rows, seen, sinks, me->weights, out, meanwhile);
-        for (int r = 0; r < rows; r++)
-            hand_on(me, &attended, s->first_row + (q + r) / group, (kv * group + (q + r) % group) * hd, out[r], hd);
+        for (int r = 0; r < rows; r++) {
+            const int64_t row = s->first_row + (q + r) / group, column = (kv * group + (q + r) % group) * hd;
+            const float *gate = me->projected + row * at->attention_gate.outputs + column;
+            for (int64_t i = 0; at->attention_gate.outputs && i < hd; i += LANES)
+                store(out[r] + i, load(out[r] + i) / (exponential(-load(gate + i)) + 1.0f));
+            hand_on(me, &attended, row, column, out[r], hd);
+        }
     }
 }
 
@@ -228,18 +239,24 @@ static void expand(const member *me)
     fetch_share(me, &at->down, COLUMNS);
 }
 
-/* The residual stream behind a tapped layer, rounded to bf16. */
+/* The residual stream behind a tapped layer, or behind the last norm, rounded to bf16. */
 static void tap(const member *me)
 {
     const int64_t width = me->net->hidden;
     const range rows = share_of(me, me->pass->rows, 1);
-    for (int64_t row = rows.begin; row < rows.end; row++)
+    for (int64_t row = rows.begin; row < rows.end; row++) {
+        const float *x = me->x + row * width;
+        if (me->layer == me->net->layer_count) {
+            rms_norm(x, me->net->norm, width, (float)me->net->epsilon, me->line);
+            x = me->line;
+        }
         for (int64_t i = 0; i < width; i += LANES) {
-            const ints bits = (ints)load(me->x + row * width + i), nan = (bits & 0x7fffffff) > 0x7f800000;
+            const ints bits = (ints)load(x + i), nan = (bits & 0x7fffffff) > 0x7f800000;
             const ints rounded = (bits & ~nan) + 0x7fff + ((bits >> 16) & 1);
             to_shorts(me->pass->taps + (row * me->pass->tap_count + me->tap) * width + i,
                       (rounded | ((bits | 0x400000) & nan)) >> 16);
         }
+    }
 }
 
 /* x += a @ m^T, times the network's scale. In a group `take_parts` adds, and where the product is normed first,
@@ -355,6 +372,22 @@ static void embed(const member *me)
             store(x + i, load(x + i) * (float)me->net->embedding_scale);
     }
 }
+
+static void norm_for_join(const member *me)
+{
+    const network *net = me->net;
+    const activations both = WANTED(&me->between, &net->join);
+    const float *const from[] = {me->x, me->pass->before};
+    const float *const norms[] = {net->join_embedding_norm, net->join_hidden_norm};
+    const range rows = share_of(me, me->pass->rows, 1);
+    for (int64_t row = rows.begin; row < rows.end; row++)
+        BOTH {
+            rms_norm(from[h] + row * net->hidden, norms[h], net->hidden, (float)net->epsilon, me->line);
+            activate(&both, row, h * net->hidden, me->line, net->hidden);
+        }
+}
+
+static void join(const member *me) { multiply(me, &me->net->join, &me->between, me->pass->rows, NULL, 1, me->x); }
 
 static void read_taps(const member *me)
 {

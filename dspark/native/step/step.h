@@ -21,6 +21,7 @@
 /* Inputs that share a scale, of weights and of activations alike. No panel has more columns. */
 #define BLOCK 32
 #define LARGEST_HEAD 512
+#define LARGEST_CONVOLUTION 16
 
 INLINE int64_t up(int64_t n, int64_t to) { return (n + to - 1) / to * to; }
 INLINE int64_t least(int64_t a, int64_t b) { return a < b ? a : b; }
@@ -71,6 +72,18 @@ typedef struct {
     const float *scales, *output_norm, *shared_norm, *shared_gate;
 } mixture;
 
+/* What a layer with the gated delta rule has in place of q, k and v; shapes.py names the tensors. */
+typedef struct {
+    matrix qkv, z, b, a;
+    const float *convolution; /* [taps, outputs of qkv] */
+    const float *decay, *dt, *norm;
+    int64_t number; /* among such layers */
+} delta_layer;
+
+typedef struct {
+    int64_t layers, key_heads, value_heads, key_dim, value_dim, taps, tiled;
+} delta_sizes;
+
 /* A matrix that a layer lacks has no outputs. Without k it reads the keys and values of an earlier layer, and with k
  * but without v it takes its values from the keys. */
 typedef struct {
@@ -78,15 +91,18 @@ typedef struct {
     const float *q_norm, *k_norm, *v_norm; /* NULL without norms of the heads */
     /* NULL where the outputs of attention and MLP are added as they are */
     const float *attention_output_norm, *mlp_output_norm;
-    /* [positions, head_dim]; neighbours are a pair, the sine of the first is negative. NULL without rotation */
+    /* [positions, rotated]; neighbours are a pair, the sine of the first is negative */
     const float *cosine, *sine;
     const float *sinks; /* [heads], or NULL */
     const float *own_input_norm;
     matrix q, k, v, out, gate, up, down;
     matrix own_input_gate, own_input_out; /* around the layer's own input */
+    matrix attention_gate;
     mixture experts;
+    delta_layer delta;
     int64_t window; /* positions that a query sees, its own included; 0 for all */
     int64_t kv_heads, head_dim;
+    int64_t rotated;                      /* so many first numbers of a head, a multiple of BLOCK */
     int64_t heads_before, numbers_before; /* in a position's keys, before those that it reads */
     double query_scale;                   /* besides 1 / sqrt(head_dim) */
     double scalar;                        /* of the residual stream behind it */
@@ -104,6 +120,10 @@ typedef struct {
     int64_t expert_count, active_experts, softmax_of_all;
     double epsilon, embedding_scale, residual_scale, logit_scale;
     double logit_cap, expert_limit; /* 0 for none */
+    delta_sizes delta;
+    /* An MTP head begins with this product of a token's embedding and a hidden state, each normed, in that order. */
+    matrix join;
+    const float *join_embedding_norm, *join_hidden_norm;
 } network;
 
 /* Keys and values [slot, layer, kv_head, length * head_dim], see attention.h; length is a multiple of BLOCK. They are
@@ -112,11 +132,15 @@ typedef struct {
     char *keys, *values;
     float *scales;
     int64_t slots, length, number_bytes;
+    float *states; /* [slot, layer, value head, key_dim * value_dim] of the layers with the delta rule */
+    float *inputs; /* [slot, position % kept_rows, such a layer, its outputs of qkv, b and a] */
+    int64_t kept_rows;
 } key_values;
 
-/* New tokens of one request: `count` rows from `first_row` on, at positions start, start + 1 ... of `slot`. */
+/* New tokens of one request: `count` rows from `first_row` on, at positions start, start + 1 ... of `slot`.
+ * A recurrent state stands at the position `settled` before the pass, and at `firm` after it. */
 typedef struct {
-    int64_t slot, start, first_row, count;
+    int64_t slot, start, first_row, count, settled, firm;
 } segment;
 
 /* The ranks that share a network. Each has some outputs of every matrix, and they gather what the next one reads. */
@@ -133,7 +157,7 @@ typedef struct {
 typedef struct {
     const int32_t *tokens;
     const segment *segments;
-    const int32_t *tap_layers; /* ascending */
+    const int32_t *tap_layers; /* ascending; one beyond the layers is the tap behind the last norm */
     uint16_t *taps;            /* [rows, taps, hidden] in bf16 */
     const int32_t *logit_rows;
     float *logits; /* [logit_count, vocabulary rounded up to BLOCK] */
@@ -142,6 +166,7 @@ typedef struct {
     void *scratch;
     int64_t scratch_bytes, rows, segment_count, tap_count, logit_count;
     const rank_group *group; /* NULL where the network is whole */
+    const float *before;     /* [rows, hidden]: the hidden states that `join` reads */
 } pass;
 
 /* Positions that a drafter's layers read without computing them: their keys and values are made from the target's
