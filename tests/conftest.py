@@ -24,11 +24,21 @@ pytest_plugins = ["tests.required", "tests.shared_costs", "tests.ucx"]
 
 
 SYSTEM = (
+    # They start processes, train or prove.
     *("compatibility", "e2e", "lab", "launcher", "operating", "parallel", "training"),
-    *(f"app/test_{name}.py" for name in ("chat", "cli", "conformance_command", "wire_fuzz_command")),
-    "models/test_embedded.py",
+    *(f"app/test_{name}.py" for name in ("chat", "cli", "conformance_command", "cores", "wire_fuzz_command")),
+    *(f"proto/test_{name}.py" for name in ("codec_pipe", "example_peer", "wire_tcp", "wire_transports")),
+    # They compile, or stand in for a GPU or for vLLM.
+    *("deepseek_v4", "device", "native", "plugin", "workers/test_device_round.py"),
+    # They compare whole models with other implementations.
+    *(f"models/test_{name}.py" for name in ("embedded", "families", "outside_drafters", "packed_families")),
+    # They run many random cases, or many servers.
+    *("models/test_admission.py", "proto/test_wire_fuzz_oracle.py", "sampling/test_target_shards.py"),
+    *(f"spark/drafting/test_{name}.py" for name in ("draft_pool", "pool_members")),
+    *(f"spark/engine/test_{name}.py" for name in ("lanes", "overlap", "scheduling")),
+    "translation/test_drafts.py",
 )
-"""What starts processes, trains or proves: `make test` leaves it to `make test-all`, like marked tests."""
+"""`make test` leaves these to `make test-all`, like marked tests."""
 SERVED_ANSWER = "e2e/test_embedded.py"
 """The real model behind the real endpoint is part of every run."""
 TESTS = Path(__file__).parent
