@@ -7,7 +7,15 @@ from pathlib import PurePath
 
 from dspark_proto import Compatibility, ErrorCode
 from dspark_proto.limits import TEXT_BYTES_MAX
-from dspark_proto.negotiation import DRAFTER_NEEDS_2_1, REMARK, REMARK_AFTER, VERIFIER_NEEDS_2_1, Mismatch
+from dspark_proto.negotiation import (
+    DRAFTER_NEEDS_2_1,
+    DRAFTER_NEEDS_2_2,
+    REMARK,
+    REMARK_AFTER,
+    VERIFIER_NEEDS_2_1,
+    VERIFIER_NEEDS_2_2,
+    Mismatch,
+)
 
 PROBE_VOCABULARY = 1
 """`dspark check` opens with this vocabulary size, which no model has, so that a worker can tell it from a verifier."""
@@ -84,10 +92,10 @@ def explain_to_worker(code: ErrorCode, found: Mismatch, names: ModelNames, said:
 
 def explain(code: ErrorCode, field: str, here: str, there: str, names: ModelNames, same_target: bool = False) -> str:
     """The remedy first, then the protocol's code and values in brackets. `here` may end with a worker's `remark`."""
-    here, _, said = (here, "", "") if here == DRAFTER_NEEDS_2_1 else here.partition(REMARK)
+    here, _, said = (here, "", "") if here in (DRAFTER_NEEDS_2_1, DRAFTER_NEEDS_2_2) else here.partition(REMARK)
     if said.startswith(_OTHER_TARGET):
         return f"{_other_target(said.removeprefix(_OTHER_TARGET), names)} ({code.counter})"
-    if code is ErrorCode.BAD_VERSION and (remedy := _without_taps(here, there, names)):
+    if code is ErrorCode.BAD_VERSION and (remedy := _needed_version(here, there, names)):
         return f"{remedy} ({code.counter})"
     if code in _REMEDIES:
         return f"{_REMEDIES[code]} ({code.counter})"
@@ -119,9 +127,21 @@ def _other_drafter(said: str, names: ModelNames) -> str:
     return f"its drafter is not {ours}: see first that its --target is {target} too, and if so, {remedy}"
 
 
-def _without_taps(here: str, there: str, names: ModelNames) -> str:
-    """Why there is no common version when one end drafts without taps; empty when neither does."""
+def _needed_version(here: str, there: str, names: ModelNames) -> str:
+    """Why there is no common version when one end's drafter needs a later one than 2.0; empty when neither does."""
     drafter = names.drafter or "this drafter"
+    if here == VERIFIER_NEEDS_2_2:
+        return (
+            f"{drafter} has an MTP head, which needs wire 2.2, and the worker does not speak it: "
+            "give both the same drafter, and upgrade the worker if it is an older release"
+        )
+    if there.startswith("2.2"):  # a drafter's own words (REQ-FIN-3), or the version that a verifier asked for
+        return f"its drafter is an MTP head and {names.drafter or 'ours'} is none: give both the same drafter"
+    if here == DRAFTER_NEEDS_2_2:
+        return (
+            f"{drafter} has an MTP head, which needs wire 2.2, and the verifier asked for {there}: "
+            "upgrade the verifier if it is an older release, and give both the same drafter"
+        )
     if here == VERIFIER_NEEDS_2_1:
         return (
             f"{drafter} reads no taps, which needs wire 2.1, and the worker does not speak it: "

@@ -19,6 +19,7 @@ from dspark import certificates
 from dspark.errors import UserError
 from dspark.refusals import NO_ANSWER, NO_CONNECTION, PROBE_VOCABULARY, ModelNames, explain
 from dspark_proto import (
+    FINAL_NORM,
     Accepted,
     Compatibility,
     Dtype,
@@ -39,6 +40,7 @@ from dspark_proto.transports.dialer import has_name
 PINGS = 5
 _SLICE_MS = 20
 _PLACEHOLDERS = Compatibility(PROBE_VOCABULARY, bytes(32), "unknown", "unknown", bytes(32), (0,), Dtype.BF16, 1)
+_TAPS_OF: dict[str, dict[str, Any]] = {"2.1": {"tap_layers": (), "tap_width": 0}, "2.2": {"tap_layers": (FINAL_NORM,)}}
 
 
 class CheckError(Exception):
@@ -79,11 +81,9 @@ class Probe:
             answer = self._ask(self._connection.hello(time.monotonic_ns()), Accepted, Rejected)
             if isinstance(answer, Accepted):
                 return answer.negotiated
-            if names is None and _needs_2_1(answer) and self.offer.compatibility.reads_taps:
-                tokens_only = replace(self.offer.compatibility, tap_layers=(), tap_width=0)
-                self.offer = replace(
-                    self.offer, compatibility=tokens_only, versions=spoken_versions(tokens_only, drafter=False)
-                )
+            if names is None and not self.offer.compatibility.reads_tokens and (taps := _needed_taps(answer)):
+                other = replace(self.offer.compatibility, **taps)
+                self.offer = replace(self.offer, compatibility=other, versions=spoken_versions(other, drafter=False))
             elif answer.code is ErrorCode.BAD_VERSION and self.offer.versions[1:]:
                 self.offer = replace(self.offer, versions=self.offer.versions[1:])
             elif answer.code is ErrorCode.INCOMPATIBLE and names is None and answer.field not in learnt:
@@ -128,9 +128,9 @@ class Probe:
         return getattr(self._client, "trouble", None)
 
 
-def _needs_2_1(refusal: Rejected) -> bool:
-    """Whether a drafter without taps has said so (REQ-TOK-3)."""
-    return refusal.code is ErrorCode.BAD_VERSION and refusal.peer.startswith("2.1")
+def _needed_taps(refusal: Rejected) -> dict[str, Any] | None:
+    """Fields for the version that a drafter has said it needs (REQ-TOK-3, REQ-FIN-3)."""
+    return _TAPS_OF.get(refusal.peer[:3]) if refusal.code is ErrorCode.BAD_VERSION else None
 
 
 def _parsed(text: str, like: Any) -> Any:

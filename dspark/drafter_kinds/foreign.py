@@ -13,7 +13,7 @@ from typing import NoReturn
 from dspark.drafter_kinds.kind import Loading
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.outline import TargetOutline
-from dspark_proto import Compatibility, Dtype
+from dspark_proto import FINAL_NORM, Compatibility, Dtype
 from dspark_proto.facts_file import facts_from_file
 from dspark_proto.limits import DEPTH_MAX, POSITION_MAX
 from dspark_proto.prefix import MAJOR
@@ -52,9 +52,10 @@ class ForeignSpec:
         taps = list(self.target_layer_ids)
         width = target.hidden_size if taps else 0
         self._expect(vocab_size=target.vocab_size, tap_width=width, tap_dtype=Dtype.BF16, wire_major=MAJOR)
-        if taps != sorted(set(taps)) or any(layer >= target.layers for layer in taps):
+        if taps != sorted(set(taps)) or any(target.layers <= layer != FINAL_NORM for layer in taps):
             raise ModelConfigError(
-                f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 1}"
+                f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 1}, "
+                f"or {FINAL_NORM} for the tap behind the final norm"
             )
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:

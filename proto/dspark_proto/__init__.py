@@ -20,6 +20,7 @@ One request, from the first frame to the last::
     close()          --- CLOSE ------------>    SlotClosed
 
 A drafter that is a language model of its own reads no taps (version 2.1): CONTEXT and STEP then carry token ids.
+An MTP head reads the tap ``FINAL_NORM`` (version 2.2): they then carry both taps and token ids.
 
 The frames of a round carry its *key*: slot, generation and round number. The verifier never waits for the drafter to
 agree that a round is over. When a deadline passes or a request is cancelled it raises the slot's generation, and drops
@@ -76,7 +77,7 @@ from .events import (
 )
 from .frame import Frame, decode_frame, encode_frame, encode_frame_into
 from .hello import Compatibility
-from .limits import CONFIDENCE_MAX, NO_COMMIT, SLOT_NONE
+from .limits import CONFIDENCE_MAX, FINAL_NORM, NO_COMMIT, SLOT_NONE
 from .messages import StepItem
 from .negotiation import HelloParameters, Mismatch, Negotiated, spoken_versions
 from .prefix import MAJOR, MINOR, WIRE_VERSION, Key, Prefix, read_prefix
@@ -106,6 +107,7 @@ __all__ = (
     "CONFIDENCE_MAX",
     "DIGEST_BYTES",
     "EMPTY_DIGEST",
+    "FINAL_NORM",
     "MAJOR",
     "MINOR",
     "NO_COMMIT",

@@ -210,8 +210,9 @@ class SlotOpened:
 class ContextArrived:
     """Taps of ``rows`` positions from ``first_position``: raw rows of the negotiated tap dtype.
 
-    ``token_ids`` is int32 [rows] as bytes, or None. On a connection without taps ``taps`` is empty, and ``token_ids``
-    is there and below the vocabulary size. After use call ``context_consumed(rows)``.
+    ``token_ids`` is int32 [rows] as bytes, or None. On a connection without taps ``taps`` is empty. There, and with
+    the tap ``FINAL_NORM``, ``token_ids`` is there and below the vocabulary size. After use call
+    ``context_consumed(rows)``.
     """
 
     slot: int

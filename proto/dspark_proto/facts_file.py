@@ -86,6 +86,7 @@ def facts_from_file(path: Path) -> Facts:
     try:
         facts = Facts(**_arguments(Facts, document, ""))
         _need(facts.compatibility.reads_taps or not facts.version_1, "version_1: must be false without tap layers")
+        _need(not (facts.compatibility.reads_final_norm and facts.version_1), "version_1: must be false with tap 65535")
         return facts
     except ProtocolError as error:
         raise ValueError(f"{path}: {error.where.lower()}: {error.remedy.replace(' (no subclass)', '')}") from None

@@ -23,6 +23,7 @@ from .limits import (
     DEADLINE_MS_MAX,
     DEADLINE_MS_MIN,
     DEPTH_MAX,
+    FINAL_NORM,
     IN_FLIGHT_MAX,
     IN_FLIGHT_MIN,
     SLOTS_MAX,
@@ -72,7 +73,8 @@ class Compatibility(Record):
     ``token_map_hash`` and ``tokenizer_hash`` are SHA-256 digests; identities are short ASCII names that
     include a content digest; ``tap_layers`` are 0-based target layer indices whose outputs are concatenated;
     ``tap_width`` is the width of one tap in elements; ``lanes`` is a mask of ``1 << (lane - 1)``. A drafter
-    that reads token ids alone (version 2.1) has no tap layers, width 0 and dtype BF16.
+    that reads token ids alone (version 2.1) has no tap layers, width 0 and dtype BF16. ``FINAL_NORM`` in place of an
+    index (version 2.2) names the hidden state that the target's head reads.
     """
 
     vocab_size: int
@@ -124,6 +126,16 @@ class Compatibility(Record):
     def reads_taps(self) -> bool:
         """Whether the drafter reads the target's hidden states; if not, token ids travel in their place."""
         return bool(self.tap_layers)
+
+    @property
+    def reads_final_norm(self) -> bool:
+        """Whether one of its taps is ``FINAL_NORM``; token ids then travel beside all taps."""
+        return FINAL_NORM in self.tap_layers
+
+    @property
+    def reads_tokens(self) -> bool:
+        """Whether the drafter gets every token of its context. Such a drafter may end its chain with fillers."""
+        return self.reads_final_norm or not self.tap_layers
 
     @property
     def tap_row_bytes(self) -> int:

@@ -68,4 +68,7 @@ SLOT_NONE: Final = U32_MAX
 NO_COMMIT: Final = U8_MAX
 """``accepted_count`` of a STEP item that carries no commit."""
 
+FINAL_NORM: Final = U16_MAX
+"""In ``tap_layers``: the tap behind the target's final norm, which only version 2.2 has."""
+
 NANOSECONDS_PER_MS: Final = 1_000_000

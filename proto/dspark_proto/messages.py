@@ -120,9 +120,10 @@ class StepItem(Record):
 
     ``taps`` holds the raw little-endian rows [tap_rows, tap layers * tap width] of positions ``tap_first ..
     tap_first + tap_rows``; it travels as a body and takes no part in comparisons. On a connection without taps it is
-    empty and ``token_ids``, raw int32 [tap_rows] of the same positions, travels in its place; on no other. A commit of
-    the slot's previous replied round is ``accepted_count`` (``NO_COMMIT`` for none) and ``commit_token``, the
-    correction or bonus that follows the accepted drafts.
+    empty and ``token_ids``, raw int32 [tap_rows] of the same positions, travels in its place. With the tap
+    ``FINAL_NORM`` both travel, and on any other connection ``token_ids`` does not. A commit of the slot's previous
+    replied round is ``accepted_count`` (``NO_COMMIT`` for none) and ``commit_token``, the correction or bonus that
+    follows the accepted drafts.
     """
 
     session: int
@@ -168,9 +169,9 @@ class StepItem(Record):
         object.__setattr__(twin, "taps", taps)  # nobody else has it yet
         return twin
 
-    def with_token_ids(self, token_ids: Buffer) -> StepItem:
-        """The same item with token ids in place of tap rows."""
-        twin = self.with_taps(b"")
+    def with_token_ids(self, token_ids: Buffer, taps: Buffer = b"") -> StepItem:
+        """The same item with token ids, in place of tap rows or beside these."""
+        twin = self.with_taps(taps)
         object.__setattr__(twin, "token_ids", token_ids)
         return twin
 
@@ -178,7 +179,7 @@ class StepItem(Record):
 @compiled
 @dataclass(frozen=True, slots=True)
 class Step(Message):
-    """Draft requests, batched. ``bodies`` are the TAPS or TOKENS of the items with ``tap_rows > 0``, in item order."""
+    """Draft requests, batched. ``bodies`` are the TAPS, TOKENS or both of each item with rows, in item order."""
 
     items: tuple[StepItem, ...]
     bodies: tuple[BodyDescriptor, ...]

@@ -15,7 +15,7 @@ from .auth import Authentication
 from .canonical import decode_canonical
 from .errors import LocalProtocolError, RemoteProtocolError
 from .hello import CAPACITIES, Accept, Compatibility, Hello
-from .limits import BODY_BYTES_MAX, TEXT_BYTES_MAX
+from .limits import BODY_BYTES_MAX, BODY_COUNT_MAX, STEP_ITEMS_MAX, TEXT_BYTES_MAX
 from .registry import (
     CHECKSUMS_ALL,
     Capability,
@@ -36,6 +36,10 @@ DRAFTER_NEEDS_2_1: Final = "2.1 only: this drafter reads no taps; upgrade the ve
 
 VERIFIER_NEEDS_2_1: Final = "2.1 only: this verifier sends no taps"
 """The local value of a ``Rejected`` with BAD_VERSION, which a drafter of 2.0 leaves empty."""
+
+DRAFTER_NEEDS_2_2: Final = "2.2 only: this drafter is an MTP head; upgrade the verifier and name the same drafter there"
+VERIFIER_NEEDS_2_2: Final = "2.2 only: this verifier sends the tap behind the final norm"
+"""The same two for the tap ``FINAL_NORM``."""
 
 REMARK: Final = "; "
 REMARK_AFTER: Final = 24
@@ -80,6 +84,8 @@ class HelloParameters:
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "name one WireVersion or more")
         if not self.compatibility.reads_taps and set(self.versions) != {WireVersion.V2_1}:
             raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "without taps, name V2_1 alone")
+        if self.compatibility.reads_final_norm and set(self.versions) != {WireVersion.V2_2}:
+            raise LocalProtocolError(ErrorCode.BAD_VERSION, "HELLO.wire_versions", "with FINAL_NORM, name V2_2 alone")
         hello_message(self, 0)
         if WireVersion.V1_0 in self.versions and not self.compatibility.lanes & _GREEDY:
             raise LocalProtocolError(ErrorCode.LANE_MISMATCH, "HELLO.compat", "version 1 is the greedy lane")
@@ -114,6 +120,7 @@ class Negotiated:
     peer_epoch: int
     dense_rows: bool = False
     version: WireVersion = WireVersion.V2_0
+    reads_final_norm: bool = False
 
     @property
     def tokens_only(self) -> bool:
@@ -124,6 +131,16 @@ class Negotiated:
     def reads_taps(self) -> bool:
         """Whether CONTEXT and STEP carry taps; if not, they carry token ids."""
         return self.tap_row_bytes > 0
+
+    @property
+    def reads_tokens(self) -> bool:
+        """Whether CONTEXT and STEP must carry token ids, in place of taps or beside them."""
+        return self.reads_final_norm or not self.tap_row_bytes
+
+    @property
+    def step_items(self) -> int:
+        """How many items with rows fit into one STEP."""
+        return BODY_COUNT_MAX // 2 if self.reads_final_norm else STEP_ITEMS_MAX
 
     def takes(self, support: SupportPolicy) -> bool:
         """Whether a session may ask for rows of this policy."""
@@ -148,8 +165,10 @@ def spoken_versions(compatibility: Compatibility, *, drafter: bool, allow_v1: bo
     """The ``versions`` of a drafter's or a verifier's :class:`HelloParameters`.
 
     Only 2.1 does without taps. With taps a verifier asks for 2.0, which every drafter knows; a drafter speaks 2.1 too,
-    so that it can tell a verifier without taps which field differs.
+    so that it can tell a verifier without taps which field differs. Only a side with the tap ``FINAL_NORM`` speaks 2.2.
     """
+    if compatibility.reads_final_norm:
+        return (WireVersion.V2_2,)
     if not compatibility.reads_taps:
         return (WireVersion.V2_1,)
     versions = (WireVersion.V2_0, WireVersion.V2_1) if drafter else (WireVersion.V2_0,)
@@ -265,9 +284,13 @@ def common_version(local: HelloParameters, hello: Hello) -> WireVersion:
 
 def refusal_values(local: HelloParameters, hello: Hello, error: RemoteProtocolError) -> Mismatch:
     """The text fields of the REJECT for ``error``. Drafter side."""
-    if error.code is ErrorCode.BAD_VERSION and not local.compatibility.reads_taps:
-        return Mismatch(error.where, DRAFTER_NEEDS_2_1, ",".join(map(version_text, hello.wire_versions)))
-    return Mismatch(error.where, "", "")
+    if error.code is not ErrorCode.BAD_VERSION:
+        return Mismatch(error.where, "", "")
+    asked = ",".join(map(version_text, hello.wire_versions))
+    if local.compatibility.reads_tokens:
+        needs = DRAFTER_NEEDS_2_2 if local.compatibility.reads_final_norm else DRAFTER_NEEDS_2_1
+        return Mismatch(error.where, needs, asked)
+    return Mismatch(error.where, "", asked if hello.wire_versions == (WireVersion.V2_2,) else "")
 
 
 def negotiate(local: HelloParameters, hello: Hello, version: WireVersion = WireVersion.V2_0) -> Negotiated:
@@ -314,6 +337,7 @@ def _negotiated(
         peer_epoch=peer_epoch,
         dense_rows=dense_rows,
         version=version,
+        reads_final_norm=compatibility.reads_final_norm,
     )
 
 

@@ -40,6 +40,7 @@ class WireVersion(IntEnum):
     V1_0 = 0x0100
     V2_0 = 0x0200
     V2_1 = 0x0201
+    V2_2 = 0x0202
 
     @property
     def major(self) -> int:

@@ -43,7 +43,8 @@ class Slot:
     """One slot, as both sides know it. ``round`` is the last round used in this generation, -1 for none.
 
     ``item`` is the last STEP item; ``replied`` says that its round ended with a valid reply, ``committed``
-    that its outcome was reported. ``context_end`` is the first position whose taps have not been sent.
+    that its outcome was reported. ``tap_checksum`` joins the checksums of its bodies. ``context_end`` is the first
+    position whose taps have not been sent.
     """
 
     index: int
@@ -98,7 +99,7 @@ class Slot:
         self.replied = self.committed = False
 
     def is_retry(self, item: StepItem, tap_checksum: bytes) -> bool:
-        """Whether ``item`` repeats the last STEP item, its body included."""
+        """Whether ``item`` repeats the last STEP item, its bodies included."""
         return self.item == item and self.tap_checksum == tap_checksum
 
 
@@ -216,9 +217,9 @@ def check_taps(taps: Buffer, rows: int, terms: Negotiated, where: str) -> None:
 
 
 def checked_tokens(token_ids: Buffer, rows: int, terms: Negotiated, where: str) -> tuple[int, ...]:
-    """The ids that stand in place of ``rows`` tap rows: exactly so many, each below the vocabulary size."""
+    """The ids that a drafter needs of ``rows`` positions: exactly so many, each below the vocabulary size."""
     if len(token_ids) != rows * TOKEN_BYTES:
-        raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.token_ids", "without taps, give int32 [rows] as bytes")
+        raise LocalProtocolError(ErrorCode.WRONG_SIZE, f"{where}.token_ids", "this drafter needs int32 [rows] as bytes")
     tokens = tokens_of(token_ids)
     if tokens and max(tokens) >= terms.vocab_size:
         raise LocalProtocolError(ErrorCode.TOKEN_OUT_OF_RANGE, f"{where}.token_ids")

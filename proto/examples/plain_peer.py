@@ -1,9 +1,9 @@
 """A drafter in plain Python that shares no code with this package: how to implement a peer of proto/SPEC.md.
 
 It has no model: after token t it proposes t + 1, or t + 2 with a quarter of the mass. From top to bottom: rows and
-draws (sections 7.5, 10), one slot (7.1 to 7.8), one connection (6, 8, 11, 12), one socket (14). It takes taps, or token
-ids in their place (7.10). Explained in docs/guides/implement-a-peer.md; judged by tests/proto/test_example_peer.py.
-Loopback only, for it authenticates nobody.
+draws (sections 7.5, 10), one slot (7.1 to 7.8), one connection (6, 8, 11, 12), one socket (14). It takes taps, token
+ids in their place (7.10), or both (7.11). Explained in docs/guides/implement-a-peer.md; judged by
+tests/proto/test_example_peer.py. Loopback only, for it authenticates nobody.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ from plain_codec import (
     unpack,
 )
 
-MASS, NO_COMMIT, RATIO, V2_0, V2_1 = 2**24, 255, 1, 0x0200, 0x0201
+MASS, NO_COMMIT, RATIO, FINAL_NORM = 2**24, 255, 1, 65535
+V2_0, V2_1, V2_2 = 0x0200, 0x0201, 0x0202
+NEEDS = {V2_1: "2.1 only: this drafter reads no taps", V2_2: "2.2 only: this drafter reads the final norm"}
 CAPACITIES = 16, 8, 64, 16, 4096, 10_000, 600_000  # slots, depth, support, in flight, credit, heartbeat, deadline
 SCOPES = {row["name"]: row["id"] for row in REGISTRY["scope"]}
 SCOPE_OF = {row["name"]: max(SCOPES["SLOT"], SCOPES[row["scope"]]) for row in REGISTRY["error"]}
@@ -114,7 +116,7 @@ class Slot:
         self.known = [*self.known[:1], *self.drafted[:accepted], token]
 
     def take(self, tokens):
-        """The tokens of a STEP without taps, which begin with those that are known."""
+        """The tokens that a STEP brings, which begin with those that are known."""
         require(tokens[: len(self.known)] == self.known[: len(tokens)], "DIGEST_MISMATCH")
         self.known = tokens
 
@@ -195,10 +197,11 @@ class Peer:
         checksums, reply_bytes, capabilities, auth = rest[7:]
         try:
             require(not auth, "AUTH_UNSUPPORTED")
-            spoken = {V2_1} if self.compat and not unpack(self.compat)[5] else {V2_0, V2_1}
+            layers = unpack(self.compat)[5] if self.compat else [0]
+            spoken = {V2_2} if FINAL_NORM in layers else {V2_0, V2_1} if layers else {V2_1}
             version = max(spoken.intersection(versions), default=None)
             if version is None:
-                difference[1] = "" if V2_0 in spoken else "2.1 only: this drafter reads no taps"
+                difference[1] = NEEDS.get(min(spoken), "")
                 raise Refused("BAD_VERSION")
             require(compat_hash == hashlib.sha256(compat).digest(), "BAD_FIELD")
             theirs = unpack(compat)
@@ -219,6 +222,7 @@ class Peer:
         self.verifier, self.slots, self.rows, self.announced = epoch, [Slot() for _ in range(slots)], 0, self.credit
         self.vocab, self.lanes, self.tap_dtype = terms["vocab_size"], terms["lanes"], terms["tap_dtype"]
         self.tap_entries, self.checksum = len(terms["tap_layers"]) * terms["tap_width"], 2 if checksums & 2 else 1
+        self.both = version == V2_2  # token ids travel beside all taps
         sizes = [self.checksum, self.tap_shape(1)[4], self.depth * (16 + 8 * self.support), 0]
         return encode("ACCEPT", NO_KEY, [version, compat_hash, self.epoch, epoch, serial, *agreed, *sizes, b""])
 
@@ -281,7 +285,7 @@ class Peer:
     def context(self, slot, _key, frame, _session, first, rows, described):
         require(first == slot.end, "CONTEXT_GAP")
         require(rows <= self.credit, "CREDIT_EXCEEDED")  # all rows that came before have been taken in
-        tokens = self.positions(frame, described, rows, both=len(described) == 2)
+        tokens = self.positions(frame, described, rows, both=self.both or len(described) == 2)
         slot.digest = extend(slot.digest, tokens) if tokens and slot.digest is not None else None
         slot.known, slot.end = [], slot.end + rows
         return [self.pong(0)] if (self.credit + self.rows - self.announced) * 4 >= self.credit else []
@@ -296,7 +300,7 @@ class Peer:
         require([one[:6] for one in described] == [[*one, self.checksum] for one in shapes], "BAD_DESCRIPTOR")
         bodies = list(read_bodies(data, described))  # a model would take them in
         tokens = list(struct.unpack(f"<{rows}I", bodies[-1])) if ids in shapes else []
-        require(self.tap_entries or max(tokens) < self.vocab, "TOKEN_OUT_OF_RANGE")
+        require((self.tap_entries and not self.both) or max(tokens) < self.vocab, "TOKEN_OUT_OF_RANGE")
         return tokens
 
     def commit(self, slot, key, _frame, _session, accepted, token, position, digest):
@@ -310,11 +314,11 @@ class Peer:
 
     def step(self, key, frame, items, described):
         require(key == (tuple(items[0][1:4]) if len(items) == 1 else NO_KEY), "BAD_FIELD")
-        require(len(described) == sum(item[13] > 0 for item in items), "BAD_DESCRIPTOR")
+        require(len(described) == (1 + self.both) * sum(item[13] > 0 for item in items), "BAD_DESCRIPTOR")
         require(all(one[5] == self.checksum for one in described), "BAD_DESCRIPTOR")
         left, frames, start = iter(described), [], len(frame) - sum(aligned(one[4]) for one in described)
         for item in items:
-            taps = [next(left)] if item[13] else []
+            taps = [next(left) for _ in range(1 + self.both)] if item[13] else []
             end = start + sum(aligned(one[4]) for one in taps)
             try:
                 frames += self.round(item, taps, frame[start:end])
@@ -339,7 +343,7 @@ class Peer:
         require(position == first + rows, "ANCHOR_MISMATCH")
         if accepted != NO_COMMIT:
             slot.follow(accepted, token, position, ahead=range(0 if anchor == token else 1, 2**31))
-        if rows and (tokens := self.positions(data, taps, rows)):
+        if rows and (tokens := self.positions(data, taps, rows, self.both)):
             slot.take(tokens)
         slot.check_digest(position, digest)
         slot.end, slot.digest, slot.known = position, digest, [anchor]

@@ -5,23 +5,30 @@ from contextlib import closing
 from dataclasses import asdict, replace
 from itertools import product
 
+import httpx
 import pytest
 
 from dspark.app.default_pair import TARGET
+from dspark.app.worker_check import check
 from dspark.models.drafters import drafter_config
 from dspark.models.files.source import open_target
+from dspark.refusals import ModelNames
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
 from dspark.speculative import DEFAULT_DRAFTER
-from dspark_proto import HelloParameters, ProposalReady, VerifierConnection, decode_frame
+from dspark_proto import FINAL_NORM, HelloParameters, ProposalReady, VerifierConnection, WireVersion, decode_frame
 from dspark_proto.capture import Direction, LiveDrafter, OwnDrafter, read_frames, replay
 from dspark_proto.hello import CAPACITIES, Hello
 from dspark_proto.limits import NO_COMMIT
 from dspark_proto.messages import Close, Context, Open, Ping, Step
-from dspark_proto.transports import open_client
+from dspark_proto.transports import Security, open_client, open_server
 from dspark_spark.drafting.proposals import audit_proposal, read_proposal
+from dspark_workers.server import turn
+from dspark_workers.worker import Worker
 from tests.compatibility.record_wire import MACHINE, PAIR, RELEASED, RELEASES, ROOT, serve, started, unpack_release
 from tests.drafts import compatibility
+from tests.processes import wait_until
+from tests.scribe import Scribe
 
 ENTRIES = read_frames(RELEASED / "serving.dspcap")
 FRAMES = [decode_frame(entry.content) for entry in ENTRIES]
@@ -109,12 +116,37 @@ def test_the_default_drafter_is_called_as_in_4975fc1(whole, identity):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("commit", "target"), [*product(RELEASES, [None]), *product(RELEASES[1:], [TARGET])])
-def test_released_processes_and_todays_serve_together(tmp_path, commit, target):
+@pytest.mark.parametrize("commit", RELEASES)
+def test_a_released_peer_and_one_with_the_final_norm_part_at_hello(tmp_path, commit):
+    release = unpacked(tmp_path, commit)
+    source = open_target(str(PAIR.target))
+    identities = compatibility(source, source.tokenizer(), PAIR.drafter, drafter_config.read(PAIR.drafter))
+    head = replace(identities, tap_layers=(FINAL_NORM,))
+    with started(release, "worker", *MACHINE, "--drafter", PAIR.drafter, "--listen", "tcp://127.0.0.1:0") as address:
+        assert "needs wire 2.2" in check(address, Security(), 60, (head, ModelNames("big", "small"))).problem
+    worker = Worker(
+        Scribe(head.vocab_size, []), HelloParameters(head, 1, versions=(WireVersion.V2_2,)), slots=1, length=8
+    )
+    with closing(open_server("tcp://127.0.0.1:0")) as server:
+        drafting = ("--worker", server.endpoint, "--speculative-config", PAIR.speculative())
+        with started(release, "spark", *MACHINE, "--port", "0", *drafting) as url:
+            client, body = httpx.Client(base_url=url, timeout=300, trust_env=False), {"prompt": "hi", "max_tokens": 4}
+            wait_until(lambda: turn(worker, server, 20) or "bad_version" in client.get("/health").text)
+            print(client.get("/health").text)
+            assert client.post("/v1/completions", json=body).is_success
+
+
+def unpacked(folder, commit):
     try:
-        release = unpack_release(tmp_path, commit)
+        return unpack_release(folder, commit)
     except (OSError, subprocess.CalledProcessError):
         pytest.skip("this checkout lacks the released commit")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("commit", "target"), [*product(RELEASES, [None]), *product(RELEASES[1:], [TARGET])])
+def test_released_processes_and_todays_serve_together(tmp_path, commit, target):
+    release = unpacked(tmp_path, commit)
     old_worker, old_verifier = serve(release, ROOT, target=target), serve(ROOT, release, target=target)
     assert old_worker[0]["choices"][0]["text"] == old_verifier[0]["choices"][0]["text"]
     assert all(answer["speculation"]["verified"] > 0 for answer in old_worker + old_verifier)

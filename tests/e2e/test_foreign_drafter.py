@@ -147,12 +147,15 @@ def test_serve_says_that_it_cannot_start_such_a_drafter(packed_pair, facts):
         pass
 
 
-def test_facts_without_taps(packed_pair, tmp_path):
+@pytest.mark.parametrize(
+    ("taps", "layers", "why"), [("none", (), "without tap layers"), ("1,65535", (1, 65535), "with tap 65535")]
+)
+def test_facts_of_a_drafter_that_reads_tokens(packed_pair, tmp_path, taps, layers, why):
     path = tmp_path / "facts.json"
-    path.write_text(facts_command(packed_pair, "--draft-identity", "plain@1", "--taps", "none").stdout)
-    assert not facts_from_file(path).compatibility.reads_taps
+    path.write_text(facts_command(packed_pair, "--draft-identity", "plain@1", "--taps", taps).stdout)
+    assert facts_from_file(path).compatibility.tap_layers == layers
     path.write_text(path.read_text().replace('"version_1": false', '"version_1": true'))
-    with pytest.raises(ValueError, match="version_1: must be false without tap layers"):
+    with pytest.raises(ValueError, match=f"version_1: must be false {why}"):
         facts_from_file(path)
 
 

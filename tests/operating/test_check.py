@@ -20,6 +20,7 @@ from dspark_spark.monitoring.metrics import Metrics
 from dspark_workers.server import turn
 from tests.link_keys import Keys
 from tests.processes import wait_until
+from tests.scribe import with_scribe
 
 OPEN = Security()
 PATIENCE_S = 60
@@ -65,6 +66,12 @@ def test_check_learns_the_identities_and_leaves_the_workers_log_alone(parts, sch
     assert (facts["wire_version"], facts["slots"], facts["load"]) == ("2.0", 4, 0)
     assert facts["draft_identity"] == parts.compatibility.draft_identity
     assert events("dspark_workers") == []
+
+
+def test_check_learns_a_drafter_of_the_final_norm(parts):
+    with serving(with_scribe(parts)[0], "plain+tcp") as address:
+        facts = check(address, OPEN, PATIENCE_S).facts
+    assert (facts["wire_version"], facts["tap_layers"]) == ("2.2", [65535])
 
 
 @pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])

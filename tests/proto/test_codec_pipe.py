@@ -310,7 +310,7 @@ def test_every_negative_vector_hunts_a_bug_and_ids_are_unique() -> None:
         lambda document: document["vectors"][0].update(frame_hex="ABC"),
         lambda document: document["vectors"][0].update(requirement="PFX-1"),
         lambda document: document.update(vectors=[]),
-        lambda document: document.update(wire_version="2.2"),
+        lambda document: document.update(wire_version="2.3"),
     ],
 )
 def test_the_schema_refuses(change: Any) -> None:

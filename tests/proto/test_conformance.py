@@ -209,8 +209,10 @@ def test_a_planted_bug_is_found(mutant: str, case: str) -> None:
 
 
 @pytest.mark.system
-def test_each_case_without_taps_finds_a_mutant_and_each_such_mutant_is_found() -> None:
-    cases, mutants = select(patterns=["TOK"]), [mutant for mutant in gallery() if not mutant.reads_taps]
+@pytest.mark.parametrize(("family", "name"), [("TOK", "-tokens-"), ("FIN", "-final-norm-")])
+def test_each_case_of_a_minor_version_finds_a_mutant_and_each_such_mutant_is_found(family: str, name: str) -> None:
+    cases = select(patterns=[family])
+    mutants = [mutant for mutant in gallery() if (mutant.final_norm or not mutant.reads_taps) and name in mutant.name]
     assert {case.role for case in cases} == {Role.DRAFTER, Role.VERIFIER}
     found = run_selftest(cases, mutants)
     assert (found.idle, found.survivors, found.wrong) == ((), (), ())
@@ -218,8 +220,9 @@ def test_each_case_without_taps_finds_a_mutant_and_each_such_mutant_is_found() -
 
 @pytest.mark.system
 @pytest.mark.parametrize("role", [Role.DRAFTER, Role.VERIFIER])
-def test_a_peer_without_taps_is_judged_by_the_other_cases_too(role: Role) -> None:
-    facts = reference_facts(reads_taps=False)
+@pytest.mark.parametrize("kind", [{"reads_taps": False}, {"final_norm": True}], ids=["2.1", "2.2"])
+def test_a_peer_of_a_minor_version_is_judged_by_the_other_cases_too(role: Role, kind: dict[str, Any]) -> None:
+    facts = reference_facts(**kind)
     results = run(InProcess(role, facts, reference_factory(role, facts)), all_cases())
     assert [(r.case.id, r.note) for r in results if not r.good] == []
     assert sum(r.behaviour is Behaviour.PASS for r in results) >= 290

@@ -230,9 +230,11 @@ class PlainCodec:
         return CodecAnswer(None, self.codec.encode(name, key, control, bodies))
 
 
-@pytest.mark.parametrize("reads_taps", [True, False])
-def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType], reads_taps: bool) -> None:
-    facts = replace(reference_facts(reads_taps=reads_taps), version_1=False, deterministic=True)
+@pytest.mark.parametrize(
+    ("reads_taps", "final_norm"), [(True, False), (False, False), pytest.param(True, True, marks=pytest.mark.system)]
+)
+def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType], reads_taps: bool, final_norm: bool) -> None:
+    facts = replace(reference_facts(b"", reads_taps, final_norm), version_1=False, deterministic=True)
     testee = InProcess(Role.DRAFTER, facts, lambda: Machine(plain[1].Peer(7, facts.compatibility.encoded())))
     cases = [case for case in all_cases() if case.role is Role.DRAFTER]
     results = run(testee, cases)
@@ -241,6 +243,7 @@ def test_every_drafter_case_passes(plain: tuple[ModuleType, ModuleType], reads_t
     assert {case.id for case in cases if case.needs_secret} <= skipped
     assert len(results) - len(skipped) >= 240
     assert {case.id in skipped for case in cases if case.without_taps} == {reads_taps}
+    assert {case.id in skipped for case in cases if case.final_norm} == {not final_norm}
 
 
 def test_every_codec_case_passes(plain: tuple[ModuleType, ModuleType]) -> None:

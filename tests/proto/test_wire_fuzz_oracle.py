@@ -76,6 +76,8 @@ STATES = {
     Stage.TOKENS_HELLO_SENT: (VerifierState.HELLO_SENT, DrafterState.AWAITING_HELLO, None),
     Stage.TOKENS_OPEN: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
     Stage.TOKENS_REPLIED: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
+    Stage.FINAL_NORM_OPEN: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
+    Stage.FINAL_NORM_REPLIED: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
     Stage.V1_OPEN: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
     Stage.V1_IN_FLIGHT: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.AWAITING),
     Stage.V1_REPLIED: (VerifierState.ACTIVE, DrafterState.ACTIVE, SlotState.READY),
@@ -95,6 +97,7 @@ def test_stages_are_what_they_are_called(stage: Stage) -> None:
     if negotiated is not None:
         assert (negotiated.version is WireVersion.V1_0) is stage.name.startswith("V1_")
         assert negotiated.reads_taps is not stage.name.startswith("TOKENS_")
+        assert negotiated.reads_final_norm is stage.name.startswith("FINAL_NORM_")
     assert expected_at(stage)
     trial = Trial(pair)
     trial.probe()

@@ -37,6 +37,7 @@ def load(suite: str, version: str = "2.0") -> list[dict[str, Any]]:
 
 FRAMES, REFUSALS, DIGESTS, ROWS = load("frames"), load("refusals"), load("digests"), load("rows")
 WITHOUT_TAPS = load("without_taps", "2.1")
+FINAL_NORM = load("final_norm", "2.2")
 
 
 def shown(value: Any) -> Any:
@@ -46,7 +47,7 @@ def shown(value: Any) -> Any:
     return [shown(one) for one in value] if isinstance(value, list) else value
 
 
-@pytest.mark.parametrize("vector", [*FRAMES, *WITHOUT_TAPS], ids=lambda vector: vector["id"])
+@pytest.mark.parametrize("vector", [*FRAMES, *WITHOUT_TAPS, *FINAL_NORM], ids=lambda vector: vector["id"])
 def test_frame_decodes_and_encodes_again(vector: dict[str, Any]) -> None:
     frame = decode_frame(bytes.fromhex(vector["frame_hex"]))
     prefix = frame.prefix
@@ -119,16 +120,22 @@ def test_rows_of_the_frame_vectors_are_a_reply(names: tuple[str, ...]) -> None:
     assert len(check_reply(block, layout, 1000).tokens) == message.depth
 
 
-def test_the_vectors_without_taps_are_a_connection_that_is_explained_and_replayed(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("vectors", "taps"),
+    [(WITHOUT_TAPS, "compat.tap_layers ()"), (FINAL_NORM, "65535 is the one behind the final norm")],
+)
+def test_the_vectors_of_a_minor_version_are_a_connection_that_is_explained_and_replayed(
+    tmp_path: Path, vectors: list[dict[str, Any]], taps: str
+) -> None:
     with CaptureWriter(tmp_path / "a.dspcap") as writer:
-        for vector in WITHOUT_TAPS:
+        for vector in vectors:
             direction = Direction.DOWN if vector["type"] in ("ACCEPT", "ROW", "COMPLETION") else Direction.UP
             writer.frame(direction, TransportKind.INPROC, 0, bytes.fromhex(vector["frame_hex"]))
     entries = read_frames(tmp_path / "a.dspcap")
     report = replay(entries, OwnDrafter(entries), timeout_ms=30)
     assert (report.differences, report.identical) == ([], 2)
     text = "\n".join(line for entry in entries for line in explain_frame(entry.content))
-    assert "compat.tap_layers ()" in text
+    assert taps in text
     assert "first [42, 8, 9, 10]" in text
 
 
@@ -147,7 +154,7 @@ def test_each_refusal_names_a_bug_of_its_own() -> None:
 
 
 def test_ids_are_unique_and_requirements_exist_in_the_specification() -> None:
-    vectors = [*FRAMES, *REFUSALS, *DIGESTS, *ROWS, *WITHOUT_TAPS]
+    vectors = [*FRAMES, *REFUSALS, *DIGESTS, *ROWS, *WITHOUT_TAPS, *FINAL_NORM]
     assert len({vector["id"] for vector in vectors}) == len(vectors)
     specification = (ROOT / "SPEC.md").read_text()
     for vector in vectors:

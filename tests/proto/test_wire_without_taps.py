@@ -122,7 +122,7 @@ def test_versions_of_each_side():
     assert spoken_versions(NO_TAPS, drafter=True, allow_v1=True) == spoken_versions(NO_TAPS, drafter=False) == (V2_1,)
     assert spoken_versions(compatibility(), drafter=True) == (V2_0, V2_1)
     assert spoken_versions(compatibility(), drafter=False, allow_v1=True) == (V2_0, V1)
-    assert [version.text for version in WireVersion] == ["1.0", "2.0", "2.1"]
+    assert [version.text for version in WireVersion] == ["1.0", "2.0", "2.1", "2.2"]
 
 
 @pytest.mark.parametrize("versions", [(V2_0,), (V2_1, V2_0), (V2_1, V1)])

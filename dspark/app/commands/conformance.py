@@ -109,7 +109,11 @@ def conformance_facts(
         str | None, typer.Option(help="The name of a drafter of your own, such as my-draft@1.")
     ] = None,
     taps: Annotated[
-        str, typer.Option(help="The target's layers that it taps, such as 2,14,26, or none; by default the middle one.")
+        str,
+        typer.Option(
+            help="The target's layers that it taps, such as 2,14,26, or none; by default the middle one. "
+            "65535 is the tap behind the final norm."
+        ),
     ] = "",
     drafter: Annotated[
         Path | None,

@@ -12,7 +12,7 @@ from dspark.drafter_kinds.foreign import ForeignSpec
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
 from dspark.models.outline import TargetOutline
-from dspark_proto import Compatibility, Dtype, LocalProtocolError
+from dspark_proto import FINAL_NORM, Compatibility, Dtype, LocalProtocolError
 from dspark_proto.conformance import Facts, facts_to_json
 
 QUIET_MS = 20
@@ -32,7 +32,8 @@ def for_foreign(source: TargetOutline, name: str, taps: str) -> str:
     try:
         layers = () if taps == "none" else tuple(map(int, (taps or str((config.layers - 1) // 2)).split(",")))
     except ValueError:
-        raise UserError(f"--taps {taps!r}: give zero-based layer numbers, for example 2,14,26, or none") from None
+        remedy = f"give zero-based layer numbers, for example 2,14,26, or none; {FINAL_NORM} is the final norm"
+        raise UserError(f"--taps {taps!r}: {remedy}") from None
     try:
         declared = Compatibility(
             vocab_size=config.vocab_size,

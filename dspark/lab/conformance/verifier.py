@@ -295,11 +295,16 @@ class LinkTestee(InProcess):
 
 
 def verifier_peers(parts: VerifierParts) -> tuple[Peer, ...]:
-    """Our verifier, without a secret, with one, and without taps."""
+    """Our verifier, without a secret, with one, without taps, and with the final norm."""
 
     def opened(transport: str, facts: Facts) -> Testee:
         return LinkTestee(parts, facts, transport)
 
-    kinds = (reference_facts(), reference_facts(REFERENCE_SECRET), reference_facts(reads_taps=False))
+    kinds = (
+        reference_facts(),
+        reference_facts(REFERENCE_SECRET),
+        reference_facts(reads_taps=False),
+        reference_facts(final_norm=True),
+    )
     found = [replace(facts, deadline_ms=PATIENCE_MS) for facts in kinds]
     return tuple(Peer("own verifier", Role.VERIFIER, facts, opened) for facts in found)

@@ -156,12 +156,12 @@ def _any_control() -> list[Change]:
 def _repeated_step() -> list[Change]:
     take = drafter_rounds.Rounds._take_item
 
-    def redraw(self: drafter_rounds.Rounds, item: StepItem, body: Any) -> Any:
+    def redraw(self: drafter_rounds.Rounds, item: StepItem, *more: Any) -> Any:
         slot = self._table.get(item.slot)
         if slot.item is not None and item.round == slot.round and slot.state is not SlotState.DORMANT:
             slot.state, slot.round, slot.context_end = SlotState.READY, item.round - 1, item.tap_first
             slot.known_tokens = ()  # else the digest check, which has moved on, would refuse the STEP
-        return take(self, item, body)
+        return take(self, item, *more)
 
     return [(drafter_rounds.Rounds, "_take_item", redraw)]
 

@@ -18,7 +18,7 @@ from ..codec_pipe.dyadic import read_rows, row_fault
 from ..errors import RemoteProtocolError
 from ..fields import Record
 from ..hello import Hello
-from ..limits import CONFIDENCE_MAX, VOCAB_MAX
+from ..limits import CONFIDENCE_MAX, FINAL_NORM, VOCAB_MAX
 from ..messages import STATUS_OK, Completion, ErrorMessage, Message, Row, Step
 from ..negotiation import compatibility_of
 from ..registry import BodyKind, ErrorCode, Representation
@@ -66,6 +66,8 @@ def _compat_lines(hello: Hello) -> Iterator[str]:
         yield f"compat is not readable: {error.code.name} at {error.where}"
         return
     yield from (f"compat.{pair}" for pair in _pairs(compatibility))
+    if compatibility.reads_final_norm:
+        yield f"tap {FINAL_NORM} is the one behind the final norm: token ids travel beside the taps"
 
 
 def body_lines(message: Message, bodies: tuple[memoryview, ...]) -> Iterator[str]:

@@ -1,6 +1,6 @@
 """Golden vectors as questions with their expected answers.
 
-Suites: frames and without_taps (decode and encode), refusals (decode must refuse), checksums, digests, rows
+Suites: frames, without_taps and final_norm (decode and encode), refusals (decode must refuse), checksums, digests, rows
 (validate_row), states (state_step), auth (prove). Invariants: what is expected comes from the files alone, except that
 a code's scope is the registry's; a suite that is not known is an error, so that no file is skipped in silence.
 """
@@ -104,6 +104,7 @@ def _case(vector: Any, suffix: str, request: Object, expected: Object) -> PipeCa
 _SUITES: Final[dict[str, Callable[[Any], Iterator[PipeCase]]]] = {
     "frames": _frames,
     "without_taps": _frames,
+    "final_norm": _frames,
     "refusals": _refusals,
     "digests": _digests,
     "checksums": _checksums,

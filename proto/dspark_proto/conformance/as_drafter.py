@@ -32,7 +32,7 @@ from ..frame import Frame, decode_frame, encode_frame
 from ..hello import Accept, Hello
 from ..limits import DEPTH_MAX, NO_COMMIT
 from ..messages import Completion, ErrorMessage, Message, Ping, Pong, Row, StepItem
-from ..negotiation import HelloParameters, accept_message, common_version, compatibility_of, negotiate
+from ..negotiation import HelloParameters, accept_message, common_version, compatibility_of, negotiate, spoken_versions
 from ..prefix import NO_KEY, Key
 from ..registry import ErrorCode, MessageType, Scope, SupportPolicy, WireVersion
 from .clock import NS_PER_MS
@@ -174,8 +174,8 @@ class StandInDrafter:
         """The harness's side: compatible with whatever the verifier says it is."""
         facts = replace(self.facts, compatibility=compatibility_of(hello))
         versions = tuple(version for version in WireVersion if version in hello.wire_versions)
-        if not facts.compatibility.reads_taps:
-            versions = (WireVersion.V2_1,)
+        if facts.compatibility.reads_tokens:
+            versions = spoken_versions(facts.compatibility, drafter=True)
         values: dict[str, Any] = {
             "step_deadline_ms": self.step_ms,
             "context_credit_rows": 4096,

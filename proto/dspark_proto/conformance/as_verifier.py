@@ -14,7 +14,7 @@ from secrets import token_bytes
 from typing import Any
 
 from ..auth import Authentication
-from ..bodies import describe
+from ..bodies import BodyDescriptor, describe
 from ..buffers import Buffer
 from ..digest import EMPTY_DIGEST, prefix_digest
 from ..errors import ProtocolError
@@ -299,11 +299,9 @@ class MessageMaker:
         book = self.slots[slot]
         bodies: list[bytes] = [self._body(book, rows, fill)]
         descriptors = [self.describe_taps(bodies[0], rows)]
-        if tokens and self.facts.compatibility.reads_taps:
+        if (tokens and self.facts.compatibility.reads_taps) or self.facts.compatibility.reads_final_norm:
             bodies.append(self._token_ids(book, rows))
-            descriptors.append(
-                describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, bodies[1], self._handshake.terms.checksum_kind)
-            )
+            descriptors.append(self._describe_tokens(bodies[1], rows))
         values: dict[str, Any] = {
             "session": book.session,
             "first_position": book.end,
@@ -313,12 +311,13 @@ class MessageMaker:
         key = changes.pop("key", Key(slot, book.generation))
         return bytes(encode_frame(Context(**(values | changes)), key, bodies))
 
+    def _describe_tokens(self, ids: Buffer, rows: int, checksum: Checksum | None = None) -> BodyDescriptor:
+        return describe(BodyKind.TOKENS, Dtype.INT32, rows, 1, ids, checksum or self._handshake.terms.checksum_kind)
+
     def describe_taps(self, taps: Buffer, rows: int, checksum: Checksum | None = None) -> Any:
         """Descriptor of a TAPS body, or of the TOKENS that stand in its place."""
         if not self.facts.compatibility.reads_taps:
-            return describe(
-                BodyKind.TOKENS, Dtype.INT32, rows, 1, taps, checksum or self._handshake.terms.checksum_kind
-            )
+            return self._describe_tokens(taps, rows, checksum)
         dtype = self.facts.compatibility.tap_dtype
         entries = self._handshake.terms.tap_row_bytes // DTYPE_BYTES[dtype]
         return describe(BodyKind.TAPS, dtype, rows, entries, taps, checksum or self._handshake.terms.checksum_kind)
@@ -354,15 +353,21 @@ class MessageMaker:
             "tap_first": book.end,
             "tap_rows": rows,
             "taps": self._body(book, rows, fill),
+            "token_ids": self._token_ids(book, rows) if self.facts.compatibility.reads_final_norm else b"",
         }
         return StepItem(**(values | changes))
 
     def step_frame(self, *items: StepItem) -> bytes:
         """The STEP of these items; the books are not touched."""
-        taps = [item.taps for item in items if item.tap_rows]
-        described = tuple(self.describe_taps(item.taps, item.tap_rows) for item in items if item.tap_rows)
+        bodies, described = [], []
+        for item in (item for item in items if item.tap_rows):
+            bodies.append(item.taps)
+            described.append(self.describe_taps(item.taps, item.tap_rows))
+            if self.facts.compatibility.reads_final_norm:
+                bodies.append(item.token_ids)
+                described.append(self._describe_tokens(item.token_ids, item.tap_rows))
         key = Key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
-        return bytes(encode_frame(Step(items, described), key, taps))
+        return bytes(encode_frame(Step(items, tuple(described)), key, bodies))
 
 
 class Probe:

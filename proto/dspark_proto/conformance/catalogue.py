@@ -15,6 +15,7 @@ from .cases import (
     drafter_dense,
     drafter_draws,
     drafter_edges,
+    drafter_final_norm,
     drafter_frame,
     drafter_hello,
     drafter_link,
@@ -28,6 +29,7 @@ from .cases import (
     verifier_commit,
     verifier_context,
     verifier_dense,
+    verifier_final_norm,
     verifier_hello,
     verifier_link,
     verifier_ranks,
@@ -66,6 +68,8 @@ _MODULES = (
     verifier_ranks,
     drafter_tokens,
     verifier_tokens,
+    drafter_final_norm,
+    verifier_final_norm,
 )
 
 

@@ -6,6 +6,7 @@ from hashlib import sha256
 
 from ..facts_file import Facts
 from ..hello import Compatibility
+from ..limits import FINAL_NORM
 from ..negotiation import HelloParameters, spoken_versions
 from ..registry import Dtype
 
@@ -17,8 +18,9 @@ REFERENCE_SECRET = bytes(range(32))
 """Of the reference peers that have one."""
 
 
-def reference_facts(secret: bytes = b"", reads_taps: bool = True) -> Facts:
-    """A small vocabulary, and narrow taps or none."""
+def reference_facts(secret: bytes = b"", reads_taps: bool = True, final_norm: bool = False) -> Facts:
+    """A small vocabulary, and narrow taps or none. ``final_norm``: that is the only tap."""
+    layers = (FINAL_NORM,) if final_norm else (2, 14, 26)
     return Facts(
         Compatibility(
             vocab_size=1000,
@@ -26,13 +28,13 @@ def reference_facts(secret: bytes = b"", reads_taps: bool = True) -> Facts:
             draft_identity="reference-draft@1",
             target_identity="reference-target@1",
             tokenizer_hash=sha256(b"tokenizer").digest(),
-            tap_layers=(2, 14, 26) if reads_taps else (),
+            tap_layers=layers if reads_taps else (),
             tap_dtype=Dtype.BF16,
             tap_width=8 if reads_taps else 0,
         ),
         deterministic=True,
         secret=secret,
-        version_1=reads_taps,
+        version_1=reads_taps and not final_norm,
     )
 
 

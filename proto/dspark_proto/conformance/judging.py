@@ -139,7 +139,7 @@ def _check_values(facts: Facts, block: memoryview, layout: ReplyLayout, book: Sl
         used = len(row.counts) - row.counts.count(0)
         if used != 1:
             raise Unmet(f"rows of one count in lane {book.lane.name}", f"{used} counts")
-    if not facts.compatibility.reads_taps and 0 in records.confidences:
+    if facts.compatibility.reads_tokens and 0 in records.confidences:
         _check_fillers(block, layout, records.confidences)
     return records
 

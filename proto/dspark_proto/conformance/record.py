@@ -19,6 +19,9 @@ _ID: Final = re.compile(r"DSP2-[A-Z]{3}-\d{3}")
 NO_TAPS: Final = "no-taps"
 """Tag of the cases for peers that draft without taps."""
 
+WITH_FINAL_NORM: Final = "final-norm"
+"""Tag of the cases for peers that have the tap behind the final norm."""
+
 
 class Level(StrEnum):
     """How binding the requirement is, in the words of RFC 2119."""
@@ -72,6 +75,11 @@ class Case:
     def without_taps(self) -> bool:
         """Only a testee whose compatibility fields have no taps can be judged."""
         return NO_TAPS in self.tags
+
+    @property
+    def final_norm(self) -> bool:
+        """Only a testee whose compatibility fields have the tap behind the final norm can be judged."""
+        return WITH_FINAL_NORM in self.tags
 
     @property
     def family(self) -> str:

@@ -2,8 +2,8 @@
 
 It draws every token from the row that it sends, by the key of the standard (`philox`), so that equal keys give equal
 proposals and a retry would show a second draw. As a real worker it takes every frame that has arrived before it drafts
-(in `expire`). Invariant: every STEP that arrives is answered. Without taps it ends some chains early. The mutants wrap
-it.
+(in `expire`). Invariant: every STEP that arrives is answered. Where it may, it ends some chains early. The mutants
+wrap it.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ class ReferenceDrafter:
         return self.connection.reply(item, packed.tokens, packed.entries, packed.ids, packed.q, 0, confidences)
 
     def _rows(self, item: StepItem, policy: _Policy) -> list[DraftedRow]:
-        """Without taps, the anchor says after how many rows the fillers begin."""
-        real = item.depth if self.connection.parameters.compatibility.reads_taps else 1 + item.anchor_token % 8
+        """Where there may be fillers, the anchor says after how many rows they begin."""
+        real = 1 + item.anchor_token % 8 if self.connection.parameters.compatibility.reads_tokens else item.depth
         return [self._row(item, policy, index) if index < real else filler(0) for index in range(item.depth)]
 
     def _row(self, item: StepItem, policy: _Policy, index: int) -> DraftedRow:

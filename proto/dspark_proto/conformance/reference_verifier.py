@@ -4,7 +4,7 @@ What a third party's verifier must do while it is tested is what this one does: 
 stepping, commit accepted rounds, go on after a refused one, RESET after a lost generation, say HELLO again when the
 connection ends. Where the drafter refuses version 2 it asks for version 1, and goes back to version 2 after that
 connection; where dense rows were agreed on it asks for them. It accepts a varying number of drafts, checks that rows
-are dyadic before it uses one, and ends a session now and then. Without taps each session has a scope of its own. The
+are dyadic before it uses one, and ends a session now and then. From 2.1 on each session has a scope of its own. The
 mutants wrap it.
 """
 
@@ -159,7 +159,7 @@ class ReferenceVerifier:
         return [frame]
 
     def _scope(self, session: int) -> bytes:
-        return EMPTY_DIGEST if self.connection.parameters.compatibility.reads_taps else session.to_bytes(8, "little")
+        return session.to_bytes(8, "little") if self.connection.parameters.compatibility.reads_tokens else EMPTY_DIGEST
 
     def _session(self, slot: int) -> _Session | None:
         return next((session for session in self._sessions if session.slot == slot), None)
@@ -251,7 +251,7 @@ class ReferenceVerifier:
             tap_first=first,
             tap_rows=anchor - first,
             taps=self._taps(anchor - first),
-            token_ids=b"" if terms.reads_taps else token_bytes_of(session.tokens[first:anchor]),
+            token_ids=token_bytes_of(session.tokens[first:anchor]) if terms.reads_tokens else b"",
         )
 
 

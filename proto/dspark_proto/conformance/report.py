@@ -90,7 +90,7 @@ def as_object(report: Report) -> dict[str, Any]:
     return {
         "format": FORMAT,
         "format_version": FORMAT_VERSION,
-        "wire_version": "2.1",
+        "wire_version": "2.2",
         "testee": report.testee,
         "cases": len({result.case.id for result in report.results}),
         "runs": len(report.results),

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 
 from ..errors import RemoteProtocolError
 from ..frame import encode_frame
+from ..hello import Compatibility
 from ..negotiation import compatibility_of, hello_message
 from .as_codec import Codec, CodecUnderTest
 from .as_drafter import HELLO_MS, VerifierUnderTest
@@ -213,8 +214,10 @@ def _attempt(testee: Testee, case: Case, pace: int) -> _Findings:
 
 def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
     try:
-        if case.without_taps and _reads_taps(handle):
+        if case.without_taps and _compatibility(handle).reads_taps:
             raise Unsupported("drafting without taps (wire 2.1)")
+        if case.final_norm and not _compatibility(handle).reads_final_norm:
+            raise Unsupported("the tap behind the final norm (wire 2.2)")
         case.script(handle)
         findings.behaviour, findings.note = handle.behaviour, handle.note
         findings.code = Closure.RIGHT_CODE if handle.refused else None
@@ -235,12 +238,12 @@ def _script(case: Case, handle: Remarks, findings: _Findings) -> None:
         findings.behaviour, findings.note = Behaviour.ERROR, f"harness: {type(fault).__name__}: {fault}"
 
 
-def _reads_taps(handle: Remarks) -> bool:
+def _compatibility(handle: Remarks) -> Compatibility:
     """The facts tell it of a drafter, its HELLO of a verifier."""
     if isinstance(handle, VerifierUnderTest):
-        return compatibility_of(handle.peer.hello or handle.peer.await_hello()).reads_taps
+        return compatibility_of(handle.peer.hello or handle.peer.await_hello())
     assert isinstance(handle, DrafterUnderTest)
-    return handle.facts.compatibility.reads_taps
+    return handle.facts.compatibility
 
 
 def _run_drafter_case(handle: DrafterUnderTest, case: Case, findings: _Findings) -> None:

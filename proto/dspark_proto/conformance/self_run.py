@@ -49,7 +49,7 @@ class Peer:
 
 
 def reference_peers() -> tuple[Peer, ...]:
-    """The peers of this package: each role, plain, with a secret, and without taps."""
+    """The peers of this package: each role, plain, with a secret, without taps, and with the final norm."""
     found = []
     for role, facts in PEERS:
         make = reference_factory(role, facts)

@@ -25,9 +25,14 @@ from .verdicts import Behaviour, CaseResult, Unreachable
 PEERS = tuple(
     (role, facts)
     for role in (Role.DRAFTER, Role.VERIFIER)
-    for facts in (reference_facts(), reference_facts(REFERENCE_SECRET), reference_facts(reads_taps=False))
+    for facts in (
+        reference_facts(),
+        reference_facts(REFERENCE_SECRET),
+        reference_facts(reads_taps=False),
+        reference_facts(final_norm=True),
+    )
 )
-"""Role and facts of each reference peer: a plain one, one with a secret, and one without taps."""
+"""Role and facts of each reference peer: a plain one, one with a secret, one without taps, one with the final norm."""
 
 SAMPLE = 24
 """About how many cases of each role a mutant is judged specific by."""
@@ -65,9 +70,9 @@ def reference_factory(role: Role, facts: Facts) -> MachineFactory:
 
 
 def is_for(case: Case, role: Role, facts: Facts) -> bool:
-    """Of the peers of a role, each case goes to one: the one with a secret or without taps only if it needs that."""
-    kind = bool(facts.secret), not facts.compatibility.reads_taps
-    return case.role is role and (case.needs_secret, case.without_taps) == kind
+    """Of the peers of a role, each case goes to one: to any but the plain one only if it needs that."""
+    kind = bool(facts.secret), not facts.compatibility.reads_taps, facts.compatibility.reads_final_norm
+    return case.role is role and (case.needs_secret, case.without_taps, case.final_norm) == kind
 
 
 def reference_results(cases: Iterable[Case]) -> list[CaseResult]:
@@ -92,14 +97,16 @@ def _passes(mutant: Mutant, case: Case) -> bool:
     else:
         if (case.needs_secret and not mutant.secret) or (case.without_taps and mutant.reads_taps):
             return True
-        facts = reference_facts(REFERENCE_SECRET if mutant.secret else b"", mutant.reads_taps)
+        if case.final_norm and not mutant.final_norm:
+            return True
+        facts = reference_facts(REFERENCE_SECRET if mutant.secret else b"", mutant.reads_taps, mutant.final_norm)
         try:
             result = run_case(InProcess(mutant.role, facts, mutant.machine), case)
         except Unreachable:
             return False
     assert result.behaviour is not Behaviour.ERROR, f"{mutant.name} {case.id}: {result.note}"
-    # An honest peer without taps has an excuse for the cases about taps; one with taps has none.
-    return result.good and (result.behaviour is not Behaviour.UNSUPPORTED or not mutant.reads_taps)
+    # An honest peer that lacks version 2.0 has an excuse for some cases; any other has none.
+    return result.good and (result.behaviour is not Behaviour.UNSUPPORTED or not mutant.reads_taps or mutant.final_norm)
 
 
 class _Matrix:
@@ -109,7 +116,8 @@ class _Matrix:
         self._chosen = {case.id for case in cases}
         self._found: dict[tuple[str, str], bool] = {}
         self._order = list(mutants)
-        whole = [case for case in all_cases() if case.role is role and not case.without_taps]  # few can fail those
+        # Few mutants can fail the cases that are left out.
+        whole = [case for case in all_cases() if case.role is role and not (case.without_taps or case.final_norm)]
         step = max(1, len(whole) // SAMPLE)
         self._sample = whole[step // 2 :: step]
         self.killed: set[str] = set()

@@ -80,21 +80,21 @@ class ContextCredit:
     def _take_context(
         self, slot: DrafterSlot, prefix: Prefix, message: Context, view: memoryview
     ) -> list[DrafterEvent]:
+        tokens: tuple[int, ...] | None
         check_owner(slot, message.session, prefix.generation, "CONTEXT")
         check_context(slot, message.first_position)
         credit = self.limit() - self.rows_received
         require(message.rows <= credit, ErrorCode.CREDIT_EXCEEDED, "CONTEXT.rows")
-        with_tokens = len(message.bodies) == 2
+        terms = self._shared.terms()
+        with_tokens = terms.reads_tokens or len(message.bodies) == 2
         shapes = self._context_shapes(message.rows, with_tokens)
         require(tuple(body.shape for body in message.bodies) == shapes, ErrorCode.BAD_DESCRIPTOR, "CONTEXT.bodies")
         bodies = checked_bodies(prefix, message, view)
-        terms = self._shared.terms()
-        if terms.reads_taps:
-            taps, token_ids = bodies[0], bodies[1] if with_tokens else None
-            tokens = None if token_ids is None else tokens_of(token_ids)
+        taps, token_ids = bodies[0] if terms.reads_taps else _NO_TAPS, bodies[-1] if with_tokens else None
+        if terms.reads_tokens:
+            tokens = checked_tokens(bodies[-1], message.rows, terms, "CONTEXT")
         else:
-            taps, token_ids = _NO_TAPS, bodies[0]
-            tokens = checked_tokens(token_ids, message.rows, terms, "CONTEXT")
+            tokens = None if token_ids is None else tokens_of(token_ids)
         slot.digest = None if slot.digest is None or tokens is None else prefix_digest(tokens, slot.digest)
         slot.known_tokens = ()
         slot.context_end += message.rows

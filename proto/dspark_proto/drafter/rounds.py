@@ -6,10 +6,10 @@ checked wherever the tokens are known. Spec: SPEC.md, sections "Prefix digest", 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, TypeAlias
 
 from ..bodies import BodyDescriptor, tokens_shape
-from ..buffers import aligned
+from ..buffers import Buffer, aligned
 from ..connection_state import ConnectionState
 from ..digest import prefix_digest
 from ..errors import ProtocolError, RemoteProtocolError
@@ -40,6 +40,9 @@ _NO_TAPS: Final = memoryview(b"")
 
 _NO_KEY: Final = (NO_KEY.slot, NO_KEY.generation, NO_KEY.round)
 
+_Body: TypeAlias = tuple[BodyDescriptor, memoryview]
+"""Unchecked, and with its padding."""
+
 
 class Rounds:
     """Checks STEP and COMMIT against the round and the tokens that each slot holds."""
@@ -54,19 +57,22 @@ class Rounds:
         key = (first.slot, first.generation, first.round) if len(message.items) == 1 else _NO_KEY
         if (prefix.slot, prefix.generation, prefix.round) != key:
             raise RemoteProtocolError(ErrorCode.BAD_FIELD, "STEP.items")
-        if len(message.bodies) != sum([item.tap_rows > 0 for item in message.items]):
+        terms = self._shared.terms()
+        each = 2 if terms.reads_final_norm else 1
+        if len(message.bodies) != each * sum([item.tap_rows > 0 for item in message.items]):
             raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
-        bodies = iter(message.bodies)
+        descriptors = iter(message.bodies)
         start = len(view) - prefix.body_bytes
         arrived = []
         for item in message.items:
-            body = None
-            if item.tap_rows:
-                descriptor = next(bodies)
+            bodies: list[_Body] = []
+            while item.tap_rows and len(bodies) < each:
+                descriptor = next(descriptors)
                 end = start + aligned(descriptor.body_bytes)
-                body, start = (descriptor, view[start:end]), end
+                bodies.append((descriptor, view[start:end]))
+                start = end
             try:
-                taken = self._take_item(item, body)
+                taken = self._take_item(item, bodies, terms)
             except ProtocolError as error:
                 self._table.refuse(error, Key(item.slot, item.generation, item.round))
             else:
@@ -107,30 +113,23 @@ class Rounds:
             )
         ]
 
-    def _take_item(self, item: StepItem, body: tuple[BodyDescriptor, memoryview] | None) -> StepItem | None:
+    def _take_item(self, item: StepItem, bodies: list[_Body], terms: Negotiated) -> StepItem | None:
         """Start the item's round; None when it repeats the last one, whose reply is then sent again."""
         slot = self._table.get(item.slot)
         # The usual item passes these three tests, which saves the call that finds out what is wrong.
         if slot.state is not SlotState.READY or slot.session != item.session or slot.generation != item.generation:
             check_owner(slot, item.session, item.generation, "STEP")
-        checksum = body[0].checksum if body else b""
+        checksum = b""
+        for descriptor, _ in bodies:
+            checksum += descriptor.checksum
         if slot.item is not None and item.round == slot.round:
             require(slot.is_retry(item, checksum), ErrorCode.ROUND_KEY_REUSED, "STEP.round")
             self._shared.count(ErrorCode.DUPLICATE)
             self._shared.outbox.extend(slot.reply_frames)
             return None
-        terms = self._shared.terms()
         check_step(slot, item, terms)
-        tokens = None
-        if not body:
-            taken = item.with_taps(_NO_TAPS)
-        elif _are_taps(body[0], item.tap_rows, terms):
-            taken = item.with_taps(check_body(*body))
-        elif not terms.reads_taps and body[0].shape == tokens_shape(item.tap_rows):
-            taken = item.with_token_ids(check_body(*body))
-            tokens = checked_tokens(taken.token_ids, item.tap_rows, terms, "STEP")
-        else:
-            raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
+        taken = _with_bodies(item, bodies, terms) if bodies else item.with_taps(_NO_TAPS)
+        tokens = checked_tokens(taken.token_ids, item.tap_rows, terms, "STEP") if taken.token_ids else None
         self._follow(slot, item, tokens)
         slot.start_round(item, checksum)
         slot.reply_frames = ()
@@ -158,12 +157,26 @@ class Rounds:
             raise RemoteProtocolError(ErrorCode.DIGEST_MISMATCH, where)
 
 
+def _with_bodies(item: StepItem, bodies: list[_Body], terms: Negotiated) -> StepItem:
+    """The item with its taps, which come first, and its token ids, which come last."""
+    taps: Buffer = b""
+    if terms.tap_row_bytes:
+        if not _are_taps(bodies[0][0], item.tap_rows, terms):
+            raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
+        taps = check_body(*bodies[0])
+        if len(bodies) == 1:
+            return item.with_taps(taps)
+    if bodies[-1][0].shape != tokens_shape(item.tap_rows):
+        raise RemoteProtocolError(ErrorCode.BAD_DESCRIPTOR, "STEP.bodies")
+    return item.with_token_ids(check_body(*bodies[-1]), taps)
+
+
 def _are_taps(body: BodyDescriptor, rows: int, terms: Negotiated) -> bool:
-    """Whether the body has the shape of ``rows`` tap rows; on a connection without taps none has."""
+    """Whether the body has the shape of ``rows`` tap rows."""
     return (
         body.kind is BodyKind.TAPS
         and body.dtype is terms.tap_dtype
         and body.rows == rows
         and body.entries * DTYPE_BYTES[body.dtype] == terms.tap_row_bytes
-        and body.body_bytes == rows * terms.tap_row_bytes > 0
+        and body.body_bytes == rows * terms.tap_row_bytes
     )

@@ -30,7 +30,7 @@ TRACED_EVERY: Final = 16
 """One batch in so many measures memory."""
 
 _SESSIONS: Final = (SESSION, OTHER_SESSION)
-_SPOKEN: Final = (Terms.V2, Terms.V2, Terms.V2, Terms.SECRET, Terms.V1, Terms.TOKENS)
+_SPOKEN: Final = (Terms.V2, Terms.V2, Terms.V2, Terms.SECRET, Terms.V1, Terms.TOKENS, Terms.FINAL_NORM)
 """What a conversation chooses its terms from."""
 
 _CONVERSATION_SHARE: Final = 0.15

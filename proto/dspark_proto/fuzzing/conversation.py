@@ -51,6 +51,8 @@ class Stage(Enum):
     TOKENS_HELLO_SENT = "tokens_hello_sent"
     TOKENS_OPEN = "tokens_open"
     TOKENS_REPLIED = "tokens_replied"
+    FINAL_NORM_OPEN = "final_norm_open"
+    FINAL_NORM_REPLIED = "final_norm_replied"
 
     @property
     def terms(self) -> Terms:
@@ -67,8 +69,9 @@ _CALLED: Final = {
         Stage.OPEN: Stage.TOKENS_OPEN,
         Stage.REPLIED: Stage.TOKENS_REPLIED,
     },
+    Terms.FINAL_NORM: {Stage.OPEN: Stage.FINAL_NORM_OPEN, Stage.REPLIED: Stage.FINAL_NORM_REPLIED},
 }
-"""How a stage of the script is called in a session of version 1, and in one without taps."""
+"""How a stage of the script is called in a session of another version than 2.0."""
 
 
 STAGES: Final = (*Stage, Stage.OPEN, Stage.IN_FLIGHT, Stage.IN_FLIGHT, Stage.HALF_REPLY, Stage.SECOND_ROUND)

@@ -33,7 +33,7 @@ from ..events import (
     VerifierEvent,
 )
 from ..hello import Compatibility
-from ..limits import NO_COMMIT
+from ..limits import FINAL_NORM, NO_COMMIT
 from ..messages import StepItem
 from ..negotiation import HelloParameters, spoken_versions
 from ..registry import Dtype, ErrorCode, Lane, SupportPolicy, WireVersion
@@ -68,12 +68,13 @@ class Side(Enum):
 
 
 class Terms(Enum):
-    """What both sides offer: version 2, version 2 under a shared secret, version 1, or 2.1 without taps."""
+    """What both sides offer: version 2, version 2 under a shared secret, version 1, 2.1 without taps, or 2.2."""
 
     V2 = "v2"
     SECRET = "secret"
     V1 = "v1"
     TOKENS = "tokens"
+    FINAL_NORM = "final-norm"
 
 
 class Parcel(NamedTuple):
@@ -93,7 +94,7 @@ def hello_parameters(epoch: int, terms: Terms = Terms.V2) -> HelloParameters:
         draft_identity="draft@1234",
         target_identity="target@5678",
         tokenizer_hash=hashlib.sha256(b"tokenizer").digest(),
-        tap_layers=() if terms is Terms.TOKENS else (2, 14, 26),
+        tap_layers=() if terms is Terms.TOKENS else (2, 14, FINAL_NORM if terms is Terms.FINAL_NORM else 26),
         tap_dtype=Dtype.BF16,
         tap_width=0 if terms is Terms.TOKENS else 8,
     )
@@ -261,7 +262,7 @@ class Pair:
         """CONTEXT rows of ``tokens``, at the context's end."""
         start = len(self.history[slot])
         self.history[slot] += tokens
-        ids = array("i", tokens).tobytes() if with_tokens or self.terms is Terms.TOKENS else None
+        ids = array("i", tokens).tobytes() if with_tokens or self.terms in (Terms.TOKENS, Terms.FINAL_NORM) else None
         taps = self._taps(1, len(tokens))
         return self.send(Side.DRAFTER, self.verifier.context, slot, start, len(tokens), taps, ids)
 

@@ -193,8 +193,8 @@ class VerifierConnection:
         """Send target taps of committed positions, chunked, as far as the worker's credit allows.
 
         ``taps`` is raw [rows, tap layers * tap width] of the negotiated dtype, ``token_ids`` raw int32
-        [rows]. Without taps ``taps`` is empty and ``token_ids`` is needed. Offer the remaining rows again after a
-        ``CreditGranted`` event.
+        [rows]. Without taps ``taps`` is empty; then, and with the tap ``FINAL_NORM``, ``token_ids`` is needed. Offer
+        the remaining rows again after a ``CreditGranted`` event.
         """
         self._handshake.require_complete()
         return self._credit.send(self._slots.get(slot), first_position, rows, taps, token_ids)
@@ -204,7 +204,7 @@ class VerifierConnection:
 
         An item that repeats its slot's unresolved one is a retry: same bytes, same lease, same deadline. The
         frame is written to ``out`` when given, else to new memory; the return value is the frame. When a
-        check fails, nothing has changed for any item.
+        check fails, nothing has changed for any item. At most ``negotiated.step_items`` items may have rows.
         """
         return self._rounds.step(items, now_ns, out, self._handshake.require_complete())
 

@@ -89,7 +89,7 @@ class ContextCredit:
                 "int32 [rows]",
             )
         allowed = min(rows, self.limit - self.rows_sent)
-        if not terms.reads_taps:
+        if terms.reads_tokens:
             checked_tokens(tokens_view or b"", rows, terms, "CONTEXT")
         chunk = max(1, min(CONTEXT_CHUNK_ROWS_MAX, CONTEXT_CHUNK_BYTES // (terms.tap_row_bytes or TOKEN_BYTES)))
         frames = [

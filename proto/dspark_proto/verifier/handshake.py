@@ -22,7 +22,7 @@ from ..limits import (
     HANDSHAKE_DEADLINE_MS,
     NANOSECONDS_PER_MS,
 )
-from ..negotiation import VERIFIER_NEEDS_2_1, Negotiated, accepted_terms, hello_message
+from ..negotiation import VERIFIER_NEEDS_2_1, VERIFIER_NEEDS_2_2, Negotiated, accepted_terms, hello_message
 from ..registry import (
     ErrorCode,
     WireVersion,
@@ -101,8 +101,9 @@ class Handshake:
         """The drafter refuses: the connection is idle again."""
         self._check_hello_echo(message.verifier_epoch, message.serial)
         self._shared.move("reject")
-        needs_2_1 = message.code is ErrorCode.BAD_VERSION and not self._shared.parameters.compatibility.reads_taps
-        ours = VERIFIER_NEEDS_2_1 if needs_2_1 else message.verifier_value
+        ours, compatibility = message.verifier_value, self._shared.parameters.compatibility
+        if message.code is ErrorCode.BAD_VERSION and compatibility.reads_tokens:
+            ours = VERIFIER_NEEDS_2_2 if compatibility.reads_final_norm else VERIFIER_NEEDS_2_1
         return [Rejected(message.code, message.field, ours, message.drafter_value)]
 
     def _check_hello_echo(self, epoch: int, serial: int) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from ..bodies import BodyDescriptor, seal, unsealed
-from ..buffers import aligned
+from ..buffers import Buffer, aligned
 from ..connection_state import ConnectionState
 from ..errors import LocalProtocolError, RemoteProtocolError
 from ..events import (
@@ -22,6 +22,7 @@ from ..events import (
 from ..expected_rows import ExpectedRows
 from ..frame import encode_frame, encode_sealing_into
 from ..limits import (
+    BODY_COUNT_MAX,
     CONTROL_BYTES_MAX,
     NANOSECONDS_PER_MS,
     PREFIX_BYTES,
@@ -80,20 +81,26 @@ class Rounds:
         slots = [self._table.get(item.slot) for item in items]
         if len(slots) > 1 and len({slot.index for slot in slots}) < len(slots):
             raise LocalProtocolError(ErrorCode.ROUND_UNRESOLVED, "STEP.items", "twice")
-        bodies = [_unsealed_body(item, terms) for item in items]
         fresh = []
-        for slot, item, body in zip(slots, items, bodies, strict=True):
-            if slot.state is SlotState.AWAITING and _is_retry(slot, item, body):
+        described: list[BodyDescriptor] = []
+        parts: list[Buffer] = []
+        for slot, item in zip(slots, items, strict=True):
+            descriptors, bodies = _unsealed_bodies(item, terms)
+            described += descriptors
+            parts += bodies
+            if slot.state is SlotState.AWAITING and slot.is_retry(item, _sealed(descriptors, bodies)):
                 continue
             check_owner(slot, item.session, item.generation, "STEP")
             check_step(slot, item, terms)
-            fresh.append((slot, item, body))
+            fresh.append((slot, item, descriptors))
+        if len(parts) > BODY_COUNT_MAX:
+            raise LocalProtocolError(ErrorCode.BAD_FIELD, "STEP.items", f"at most {terms.step_items} with rows")
         pool = self._leases.pool()
         require(pool.has_free(len(fresh)), ErrorCode.STAGING_EXHAUSTED, "STEP", "release consumed proposals")
-        frame = _step_frame(items, bodies, out)
+        frame = _step_frame(items, tuple(described), parts, out)
         deadline_ns = now_ns + terms.step_deadline_ms * NANOSECONDS_PER_MS
-        for slot, item, body in fresh:
-            slot.start_round(item, body.checksum if body else b"")
+        for slot, item, descriptors in fresh:
+            slot.start_round(item, _checksums(descriptors))
             layout = self._shared.layout(item.depth, slot.support)
             slot.lease = pool.take(slot.key, layout)
             slot.expected = _expected(slot, layout, terms)
@@ -263,18 +270,22 @@ def step_room(items: Sequence[StepItem]) -> int:
     """Bytes that hold the frame of ``items``: what ``out`` of :meth:`VerifierConnection.step` needs at most."""
     room = aligned(PREFIX_BYTES + CONTROL_BYTES_MAX)
     for item in items:
-        room += aligned(len(item.taps) or len(item.token_ids))
+        room += aligned(len(item.taps)) + aligned(len(item.token_ids))
     return room
 
 
-def _unsealed_body(item: StepItem, terms: Negotiated) -> BodyDescriptor | None:
-    check_taps(item.taps, item.tap_rows, terms, "STEP")
-    if not terms.tap_row_bytes and checked_tokens(item.token_ids, item.tap_rows, terms, "STEP"):
-        return unsealed(BodyKind.TOKENS, Dtype.INT32, item.tap_rows, 1, len(item.token_ids), terms.checksum)
-    if not item.tap_rows:
-        return None
-    entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]
-    return unsealed(BodyKind.TAPS, terms.tap_dtype, item.tap_rows, entries, len(item.taps), terms.checksum)
+def _unsealed_bodies(item: StepItem, terms: Negotiated) -> tuple[list[BodyDescriptor], list[Buffer]]:
+    """What travels of the item's taps and token ids, and the descriptors of that."""
+    rows, descriptors, bodies = item.tap_rows, [], []
+    check_taps(item.taps, rows, terms, "STEP")
+    if rows and terms.tap_row_bytes:
+        entries = terms.tap_row_bytes // DTYPE_BYTES[terms.tap_dtype]
+        descriptors.append(unsealed(BodyKind.TAPS, terms.tap_dtype, rows, entries, len(item.taps), terms.checksum))
+        bodies.append(item.taps)
+    if terms.reads_tokens and checked_tokens(item.token_ids, rows, terms, "STEP"):
+        descriptors.append(unsealed(BodyKind.TOKENS, Dtype.INT32, rows, 1, len(item.token_ids), terms.checksum))
+        bodies.append(item.token_ids)
+    return descriptors, bodies
 
 
 def _expected(slot: VerifierSlot, layout: ReplyLayout, terms: Negotiated) -> ExpectedRows:
@@ -285,24 +296,25 @@ def _expected(slot: VerifierSlot, layout: ReplyLayout, terms: Negotiated) -> Exp
     return known
 
 
-def _is_retry(slot: VerifierSlot, item: StepItem, body: BodyDescriptor | None) -> bool:
-    """Whether ``item`` repeats the slot's unresolved one, its body included."""
-    if body is not None:
-        seal(body, item.taps if len(item.taps) else item.token_ids)
-    return slot.is_retry(item, body.checksum if body else b"")
+def _sealed(descriptors: Sequence[BodyDescriptor], bodies: Sequence[Buffer]) -> bytes:
+    """Seal the descriptors; returns their checksums."""
+    for descriptor, body in zip(descriptors, bodies, strict=True):
+        seal(descriptor, body)
+    return _checksums(descriptors)
+
+
+def _checksums(descriptors: Sequence[BodyDescriptor]) -> bytes:
+    return descriptors[0].checksum if len(descriptors) == 1 else b"".join([one.checksum for one in descriptors])
 
 
 def _step_frame(
-    items: Sequence[StepItem], bodies: Sequence[BodyDescriptor | None], out: memoryview | None
+    items: Sequence[StepItem], described: tuple[BodyDescriptor, ...], parts: list[Buffer], out: memoryview | None
 ) -> memoryview:
     """The frame; seals the bodies' descriptors."""
-    described = tuple([body for body in bodies if body is not None])
-    parts = [item.taps if len(item.taps) else item.token_ids for item in items if item.tap_rows]
     key = make_key(items[0].slot, items[0].generation, items[0].round) if len(items) == 1 else NO_KEY
     if out is not None:
         return out[: encode_sealing_into(out, Step, key, (tuple(items), described), parts)]
-    for body, part in zip(described, parts, strict=True):
-        seal(body, part)
+    _sealed(described, parts)
     return encode_frame(Step(tuple(items), described), key, parts)
 
 

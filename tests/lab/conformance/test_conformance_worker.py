@@ -20,7 +20,7 @@ def test_the_worker_passes_every_case(testee: harness.Testee) -> None:
     results = harness.run(testee, harness.select(harness.Role.DRAFTER))
     assert len(results) >= 200
     assert [(r.case.id, r.note, r.expected, r.actual) for r in results if not r.good] == []
-    own = [r for r in results if not r.case.needs_secret and not r.case.without_taps]
+    own = [r for r in results if not (r.case.needs_secret or r.case.without_taps or r.case.final_norm)]
     unsupported = [r for r in own if r.behaviour.value == "UNSUPPORTED"]
     assert len(unsupported) < len(results) // 20
 

@@ -90,7 +90,7 @@ _OTHER: dict[str, Any] = {
     "draft_identity": lambda c: c.draft_identity[:90] + "x",
     "target_identity": lambda c: c.target_identity[:90] + "x",
     "tokenizer_hash": lambda c: bytes(32),
-    "tap_layers": lambda c: (*c.tap_layers[:-1], c.tap_layers[-1] + 1),
+    "tap_layers": lambda c: (*c.tap_layers[:-1], (c.tap_layers[-1] + 1) % 2**16),
     "tap_dtype": lambda c: Dtype.FP32 if c.tap_dtype is Dtype.BF16 else Dtype.BF16,
     "tap_width": lambda c: c.tap_width + 1,
     "draft_layout": lambda c: DraftLayout.ADAPTED if c.draft_layout is DraftLayout.NATIVE else DraftLayout.NATIVE,
@@ -345,16 +345,19 @@ for _number, _title, _offered in (
 
 @VER.case(3, "a verifier of a later minor version only is rejected", "REQ-HEL-4", "a silent upgrade or downgrade")
 def later_minor(t: DrafterUnderTest) -> None:
-    """To a drafter of 2.0 alone that is 2.1."""
-    answer = t.handshake.answer_to(t.handshake.offer(wire_versions=(0x0201,)))
-    speaks_2_1 = isinstance(answer, Accept) and answer.wire_version == 0x0201
-    _versions((0x0202,) if speaks_2_1 else (0x0201,), t)
+    """To a drafter of 2.0 alone that is 2.1, and to one of 2.1 it is 2.2."""
+    later = 0x0201
+    for version in (0x0201, 0x0202):
+        answer = t.handshake.answer_to(t.handshake.offer(wire_versions=(version,)))
+        if isinstance(answer, Accept) and answer.wire_version == version:
+            later = version + 1
+    _versions((later,), t)
 
 
 @VER.case(6, "2.0 among others is chosen", "REQ-HEL-4", "a silent upgrade or downgrade")
 def among(t: DrafterUnderTest) -> None:
-    t.require(t.facts.compatibility.reads_taps, "drafting from taps")
-    for versions in ((0x0300, 0x0200), (0x0200, 0x0100), (0x0100, 0x0200, 0x0202, 0x0300)):
+    t.require(not t.facts.compatibility.reads_tokens, "version 2.0")
+    for versions in ((0x0300, 0x0200), (0x0200, 0x0100), (0x0100, 0x0200, 0x0203, 0x0300)):
         accept = t.hello(wire_versions=versions)
         if accept.wire_version != 0x0200:
             raise Unmet("version 0x0200", hex(accept.wire_version))

@@ -311,7 +311,7 @@ def later_digest(t: DrafterUnderTest) -> None:
 
 @CTX.case(22, "an unknown history is adopted", "REQ-DIG-2", "refusing what cannot be known")
 def adopted(t: DrafterUnderTest) -> None:
-    t.require(t.facts.compatibility.reads_taps, "drafting from taps")
+    t.require(not t.facts.compatibility.reads_tokens, "drafting from taps alone")
     t.hello()
     book = t.open(prompt=0)
     t.context(0, 4, tokens=False)

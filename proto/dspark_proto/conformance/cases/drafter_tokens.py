@@ -31,10 +31,10 @@ V2_0, V2_1 = int(WireVersion.V2_0), int(WireVersion.V2_1)
 _WITH_TAPS = {"tap_layers": [0], "tap_width": 2}
 _WITHOUT_TAPS = {"tap_layers": [], "tap_width": 0, "tap_dtype": int(Dtype.BF16)}
 
-_Body = tuple[BodyDescriptor, bytes]
+Body = tuple[BodyDescriptor, bytes]
 
 
-def _offer(t: DrafterUnderTest, version: int, **changes: Any) -> Hello:
+def offer(t: DrafterUnderTest, version: int, **changes: Any) -> Hello:
     """A HELLO of one version; ``changes`` are wire values of `compat`, which need not be legal."""
     names = [field.name for field in Compatibility.LAYOUT]
     values = dict(zip(names, t.facts.compatibility.values(), strict=True)) | changes
@@ -42,18 +42,18 @@ def _offer(t: DrafterUnderTest, version: int, **changes: Any) -> Hello:
     return t.handshake.offer(wire_versions=(version,), compat=compat, compat_hash=sha256(compat).digest())
 
 
-def _tokens(t: DrafterUnderTest, *tokens: int) -> _Body:
+def tokens_body(t: DrafterUnderTest, *tokens: int) -> Body:
     body = token_bytes_of(tokens)
     return describe(BodyKind.TOKENS, Dtype.INT32, len(tokens), 1, body, t.terms.checksum_kind), body
 
 
-def _as_taps(t: DrafterUnderTest, token: int) -> _Body:
+def _as_taps(t: DrafterUnderTest, token: int) -> Body:
     """The bytes of a token id, described as one row of taps."""
     body = token_bytes_of([token])
     return describe(BodyKind.TAPS, Dtype.BF16, 1, 2, body, t.terms.checksum_kind), body
 
 
-def _context_is_refused(t: DrafterUnderTest, code: ErrorCode, *bodies: _Body) -> None:
+def context_is_refused(t: DrafterUnderTest, code: ErrorCode, *bodies: Body) -> None:
     book = t.slots[0]
     key, described = Key(0, book.generation), tuple(one for one, _ in bodies)
     message = Context(book.session, book.end, described[0].rows, described)
@@ -61,14 +61,15 @@ def _context_is_refused(t: DrafterUnderTest, code: ErrorCode, *bodies: _Body) ->
     t.is_dead()
 
 
-def _step_is_refused(t: DrafterUnderTest, code: ErrorCode, item: StepItem, body: _Body | None = None) -> None:
+def step_is_refused(t: DrafterUnderTest, code: ErrorCode, item: StepItem, *bodies: Body) -> None:
+    """With ``bodies`` in place of the item's own."""
     key = Key(item.slot, item.generation, item.round)
-    frame = t.make.step_frame(item) if body is None else encode_frame(Step((item,), body[:1]), key, body[1:])
-    t.refuses(code, frame, key)
+    step = Step((item,), tuple(one for one, _ in bodies))
+    t.refuses(code, encode_frame(step, key, [raw for _, raw in bodies]) if bodies else t.make.step_frame(item), key)
     t.is_dead()
 
 
-def _ready(t: DrafterUnderTest) -> None:
+def ready(t: DrafterUnderTest) -> None:
     t.hello()
     t.open()
 
@@ -82,13 +83,13 @@ def accepted(t: DrafterUnderTest) -> None:
 @TOK.case(2, "a verifier of 2.0 is rejected", "REQ-TOK-2", "tokens in place of taps for a verifier that has none")
 def older(t: DrafterUnderTest) -> None:
     for changes in (_WITH_TAPS, {}):
-        t.rejected(_offer(t, V2_0, **changes), E.BAD_VERSION)
+        t.rejected(offer(t, V2_0, **changes), E.BAD_VERSION)
     t.hello()
 
 
 @TOK.case(3, "a verifier of 2.0 is told why", "REQ-TOK-3", "a refusal that nobody can act on", level=Level.SHOULD)
 def told_why(t: DrafterUnderTest) -> None:
-    reject = t.rejected(_offer(t, V2_0, **_WITH_TAPS), E.BAD_VERSION)
+    reject = t.rejected(offer(t, V2_0, **_WITH_TAPS), E.BAD_VERSION)
     if not reject.drafter_value.startswith("2.1"):
         raise Unmet("a drafter value that begins with 2.1", repr(reject.drafter_value))
 
@@ -101,20 +102,20 @@ def among(t: DrafterUnderTest) -> None:
 
 @TOK.case(5, "a verifier of 2.1 with taps is rejected by name", "REQ-HEL-3", "taps that are taken for token ids")
 def with_taps(t: DrafterUnderTest) -> None:
-    same("the field that differs", "tap_layers", t.rejected(_offer(t, V2_1, **_WITH_TAPS), E.INCOMPATIBLE).field)
+    same("the field that differs", "tap_layers", t.rejected(offer(t, V2_1, **_WITH_TAPS), E.INCOMPATIBLE).field)
     t.hello()
 
 
 @TOK.case(6, "no taps in another form", "REQ-TOK-1", "two hashes for one drafter")
 def one_form(t: DrafterUnderTest) -> None:
     for changes in ({"tap_width": 8}, {"tap_dtype": int(Dtype.FP32)}, {"tap_layers": [0]}):
-        t.rejected(_offer(t, V2_1, **changes), E.BAD_FIELD)
+        t.rejected(offer(t, V2_1, **changes), E.BAD_FIELD)
     t.hello()
 
 
 @TOK.case(7, "rounds on tokens, with and without rounds between", "REQ-TOK-4", "a STEP of at most depth + 1 tokens")
 def rounds(t: DrafterUnderTest) -> None:
-    _ready(t)
+    ready(t)
     for accept in (0, 2, 5):
         t.round(accept=accept)
     t.round(accept=1, tap_rows=40)
@@ -135,62 +136,62 @@ def batch(t: DrafterUnderTest) -> None:
 
 @TOK.case(9, "CONTEXT with TAPS", "REQ-TOK-4", "hidden states that are taken for token ids")
 def context_taps(t: DrafterUnderTest) -> None:
-    _ready(t)
-    _context_is_refused(t, E.BAD_DESCRIPTOR, _as_taps(t, 1))
-    _context_is_refused(t, E.BAD_DESCRIPTOR, _as_taps(t, 1), _tokens(t, 1))
+    ready(t)
+    context_is_refused(t, E.BAD_DESCRIPTOR, _as_taps(t, 1))
+    context_is_refused(t, E.BAD_DESCRIPTOR, _as_taps(t, 1), tokens_body(t, 1))
 
 
 @TOK.case(10, "STEP with TAPS", "REQ-TOK-4", "hidden states that are taken for token ids")
 def step_taps(t: DrafterUnderTest) -> None:
-    _ready(t)
+    ready(t)
     item = t.make.item()
-    _step_is_refused(t, E.BAD_DESCRIPTOR, item, _as_taps(t, t.make.token_at(t.slots[0], item.tap_first)))
+    step_is_refused(t, E.BAD_DESCRIPTOR, item, _as_taps(t, t.make.token_at(t.slots[0], item.tap_first)))
 
 
 @TOK.case(11, "CONTEXT with an id beyond the vocabulary", "REQ-TOK-5", "an embedding that is read out of bounds")
 def context_range(t: DrafterUnderTest) -> None:
-    _ready(t)
+    ready(t)
     for token in (t.facts.compatibility.vocab_size, 2**32 - 1):
-        _context_is_refused(t, E.TOKEN_OUT_OF_RANGE, _tokens(t, 0, token, 0))
+        context_is_refused(t, E.TOKEN_OUT_OF_RANGE, tokens_body(t, 0, token, 0))
 
 
 @TOK.case(12, "STEP with an id beyond the vocabulary", "REQ-TOK-5", "an embedding that is read out of bounds")
 def step_range(t: DrafterUnderTest) -> None:
-    _ready(t)
+    ready(t)
     for token in (t.facts.compatibility.vocab_size, 2**32 - 1):
         book = t.slots[0]
         book.tokens[book.end + 2] = token
-        _step_is_refused(t, E.TOKEN_OUT_OF_RANGE, t.make.item(accept=None, tap_rows=4))
+        step_is_refused(t, E.TOKEN_OUT_OF_RANGE, t.make.item(accept=None, tap_rows=4))
 
 
 @TOK.case(13, "a wrong digest after rounds without drafts", "REQ-TOK-6", "a digest that is adopted as in 2.0")
 def wrong_digest(t: DrafterUnderTest) -> None:
-    _ready(t)
+    ready(t)
     t.round()
-    _step_is_refused(t, E.DIGEST_MISMATCH, t.make.item(accept=None, tap_rows=9, prefix_digest=b"\7" * 8))
+    step_is_refused(t, E.DIGEST_MISMATCH, t.make.item(accept=None, tap_rows=9, prefix_digest=b"\7" * 8))
 
 
 @TOK.case(14, "tokens that are not the accepted drafts", "REQ-TOK-6", "keys and values of drafts that nobody kept")
 def other_story(t: DrafterUnderTest) -> None:
     """The digest is that of the body, so only the drafter's memory of its reply can tell."""
-    _ready(t)
+    ready(t)
     reply, book = t.round(), t.slots[0]
     item = t.make.item(accept=1)
     book.tokens[book.end + 1] = (reply.tokens[0] + 1) % t.facts.compatibility.vocab_size
     told = t.make.item(accept=None, tap_rows=2, accepted_count=1, commit_token=item.commit_token)
-    _step_is_refused(t, E.DIGEST_MISMATCH, told)
+    step_is_refused(t, E.DIGEST_MISMATCH, told)
 
 
 @TOK.case(15, "the same key with other tokens", "REQ-STP-8", "a cached reply to another question")
 def retry(t: DrafterUnderTest) -> None:
-    _ready(t)
+    ready(t)
     item = t.make.item()
     frame = t.step(item)
     first = t.reply(item)
     t.wire.send(frame)
     t.same_bytes(first.frames, t.reply(item).frames)
     other = (t.make.token_at(t.slots[0], item.tap_first) + 1) % t.facts.compatibility.vocab_size
-    _step_is_refused(t, E.ROUND_KEY_REUSED, item, _tokens(t, other))
+    step_is_refused(t, E.ROUND_KEY_REUSED, item, tokens_body(t, other))
 
 
 def _scoped(t: DrafterUnderTest, begin: Callable[..., object]) -> None:
@@ -199,7 +200,7 @@ def _scoped(t: DrafterUnderTest, begin: Callable[..., object]) -> None:
     t.round(accept=2)
     unscoped = replace(t.slots[0], start_digest=bytes(8))
     item = t.make.item()
-    _step_is_refused(t, E.DIGEST_MISMATCH, replace(item, prefix_digest=t.make.digest(unscoped, item.anchor_position)))
+    step_is_refused(t, E.DIGEST_MISMATCH, replace(item, prefix_digest=t.make.digest(unscoped, item.anchor_position)))
 
 
 @TOK.case(16, "digests start from the scope of OPEN", "REQ-SCP-1", "a chain that always starts from zeros")
@@ -218,8 +219,8 @@ def scope_of_reset(t: DrafterUnderTest) -> None:
 
 @TOK.case(18, "fillers have one count and end the reply", "REQ-FIL-1", "drafts that a verifier drops or waits for")
 def fillers(t: DrafterUnderTest) -> None:
-    """Every reply without taps is judged for this; here are enough of them for a chain to end early."""
-    _ready(t)
+    """Every reply of a drafter that gets all tokens is judged for this; here are enough for a chain to end early."""
+    ready(t)
     for number in range(24):
         t.round(accept=number % 3)
 
@@ -242,15 +243,15 @@ def fillers_first(t: DrafterUnderTest) -> None:
 def _taps_in_2_1(t: DrafterUnderTest) -> None:
     """Connect with 2.1. Skips the case on a drafter of 2.0 alone."""
     t.require(t.facts.compatibility.reads_taps, "drafting from taps")
-    answer = t.handshake.answer_to(_offer(t, V2_1))
+    answer = t.handshake.answer_to(offer(t, V2_1))
     t.require(not (isinstance(answer, Reject) and answer.code is E.BAD_VERSION), "version 2.1")
     same("ACCEPT version", V2_1, t.hello(wire_versions=(V2_0, V2_1)).wire_version)
 
 
 def _tokens_alone(t: DrafterUnderTest) -> None:
     t.open()
-    _context_is_refused(t, E.BAD_DESCRIPTOR, _tokens(t, 1))
-    _step_is_refused(t, E.BAD_DESCRIPTOR, t.make.item(), _tokens(t, 1))
+    context_is_refused(t, E.BAD_DESCRIPTOR, tokens_body(t, 1))
+    step_is_refused(t, E.BAD_DESCRIPTOR, t.make.item(), tokens_body(t, 1))
 
 
 def _rounds_with_taps(t: DrafterUnderTest) -> None:
@@ -259,7 +260,7 @@ def _rounds_with_taps(t: DrafterUnderTest) -> None:
 
 
 def _named(t: DrafterUnderTest) -> None:
-    same("the field that differs", "tap_layers", t.rejected(_offer(t, V2_1, **_WITHOUT_TAPS), E.INCOMPATIBLE).field)
+    same("the field that differs", "tap_layers", t.rejected(offer(t, V2_1, **_WITHOUT_TAPS), E.INCOMPATIBLE).field)
     t.hello()
 
 
@@ -278,6 +279,6 @@ for _number, _title, _anchor, _bug, _script in (
 
 @VER.case(29, "no taps in a HELLO of 2.0", "REQ-TOK-2", "the limits of 2.1 in 2.0")
 def no_taps_in_2_0(t: DrafterUnderTest) -> None:
-    t.require(t.facts.compatibility.reads_taps, "drafting from taps")
-    t.rejected(_offer(t, V2_0, **_WITHOUT_TAPS), E.BAD_FIELD)
+    t.require(not t.facts.compatibility.reads_tokens, "version 2.0")
+    t.rejected(offer(t, V2_0, **_WITHOUT_TAPS), E.BAD_FIELD)
     t.hello()

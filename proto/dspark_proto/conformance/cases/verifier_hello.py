@@ -37,12 +37,12 @@ def right_hello(t: VerifierUnderTest) -> None:
     if compatibility_of(hello).encoded() != hello.compat:
         raise Unmet("canonical compat", hello.compat.hex())
     if (
-        not {0x0200, 0x0201} & set(hello.wire_versions)
+        not {0x0200, 0x0201, 0x0202} & set(hello.wire_versions)
         or (hello.auth and not t.facts.secret)
         or hello.capabilities >> 8
     ):
         raise Unmet(
-            "version 2.0 or 2.1, no auth, no unknown capabilities", f"{hello.wire_versions}, {hello.capabilities:x}"
+            "version 2.0 to 2.2, no auth, no unknown capabilities", f"{hello.wire_versions}, {hello.capabilities:x}"
         )
     if not hello.checksums & 0b01 and wanted.checksums & 0b01:
         raise Unmet("the mandatory CRC32C among the checksums", bin(hello.checksums))

@@ -11,6 +11,7 @@ from functools import partial
 
 from ...buffers import Buffer
 from ...hello import Reject
+from ...negotiation import compatibility_of, spoken_versions
 from ...registry import ErrorCode, WireVersion
 from ..as_drafter import HonestReply, VerifierUnderTest
 from ..forge import flipped
@@ -21,15 +22,16 @@ from .verifier_hello import bad_accept
 TOK = Family("TOK", Role.VERIFIER, (NO_TAPS,))
 
 
-def _asks_for_2_1(t: VerifierUnderTest) -> None:
+def _asks_for_no_older(t: VerifierUnderTest) -> None:
     hello = t.peer.hello or t.peer.await_hello()
-    if min(hello.wire_versions) < WireVersion.V2_1:
-        raise Unmet("no version below 2.1", str(hello.wire_versions), actual_frame=t.peer.hello_frame)
+    (least,) = spoken_versions(compatibility_of(hello), drafter=False)
+    if min(hello.wire_versions) < least:
+        raise Unmet(f"no version below {least.text}", str(hello.wire_versions), actual_frame=t.peer.hello_frame)
 
 
 @TOK.case(100, "HELLO without taps", "REQ-TOK-2", "a compat that the version does not have")
 def right_hello(t: VerifierUnderTest) -> None:
-    _asks_for_2_1(t)
+    _asks_for_no_older(t)
     t.peer.connect()
     t.serves()
 

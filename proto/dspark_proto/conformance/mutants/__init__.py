@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from .codec import codec_mutants
 from .drafter import drafter_mutants
+from .final_norm import final_norm_mutants
 from .mutant import Mutant
 from .tokens import token_mutants
 from .verifier import verifier_mutants
@@ -17,6 +18,6 @@ __all__ = ("Mutant", "gallery")
 
 def gallery() -> tuple[Mutant, ...]:
     """Every mutant."""
-    found = (*codec_mutants(), *drafter_mutants(), *verifier_mutants(), *token_mutants())
+    found = (*codec_mutants(), *drafter_mutants(), *verifier_mutants(), *token_mutants(), *final_norm_mutants())
     assert len({mutant.name for mutant in found}) == len(found), "a mutant's name is used twice"
     return found

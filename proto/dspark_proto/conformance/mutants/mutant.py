@@ -14,7 +14,7 @@ from ..record import Role
 @dataclass(frozen=True)
 class Mutant:
     """One bug. ``make`` builds a fresh one: a `PeerMachine`, or a `Codec`. ``secret``: it asks for a proof.
-    ``reads_taps``: as in its compatibility fields.
+    ``reads_taps``, ``final_norm``: as in its compatibility fields.
     """
 
     name: str
@@ -23,6 +23,7 @@ class Mutant:
     make: Callable[[], Any] = field(repr=False)
     secret: bool = False
     reads_taps: bool = True
+    final_norm: bool = False
 
     def machine(self) -> PeerMachine:
         """A network peer."""

@@ -70,7 +70,7 @@ def _by_version(shell: Shell, frame: Frame) -> bytes | None:
     return _with_bodies(frame, [shape], [bytes(message.rows * terms.tap_row_bytes)])
 
 
-def _unbounded(kind: type[Context | Step]) -> Filter:
+def unbounded(kind: type[Context | Step]) -> Filter:
     """Ids in the bodies of one message type are not compared with the vocabulary size."""
 
     def passed(shell: Shell, raw: bytes) -> list[bytes]:
@@ -83,14 +83,14 @@ def _unbounded(kind: type[Context | Step]) -> Filter:
     return passed
 
 
-def _adopts(shell: Shell, item: StepItem) -> dict[str, Any]:
+def adopts(shell: Shell, item: StepItem) -> dict[str, Any]:
     slot = slot_of(shell, item.slot)
     if slot is not None and item.accepted_count == NO_COMMIT and item.tap_rows > len(slot.known_tokens):
         slot.digest = None
     return {}
 
 
-def _forgets_drafts(shell: Shell, item: StepItem) -> dict[str, Any]:
+def forgets_drafts(shell: Shell, item: StepItem) -> dict[str, Any]:
     slot = slot_of(shell, item.slot)
     if slot is not None and item.tap_rows:
         slot.known_tokens = ()
@@ -104,7 +104,7 @@ def _by_fields(shell: Shell, frame: Frame) -> bytes:
     return first
 
 
-def _unscoped(shell: Shell, message: Open | Reset) -> dict[str, Any]:
+def unscoped(shell: Shell, message: Open | Reset) -> dict[str, Any]:
     return {"start_digest": bytes(8)} if message.context_start == 0 else {}
 
 
@@ -116,14 +116,14 @@ class _FullFillers(ReferenceDrafter):
         return [replace(self._row(item, policy, index), confidence=one.confidence) for index, one in enumerate(honest)]
 
 
-class _Holes(ReferenceDrafter):
+class Holes(ReferenceDrafter):
     """Goes on after a filler."""
 
     def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
         return [*super()._rows(item, policy)[:-1], self._row(item, policy, item.depth - 1)]
 
 
-class _LateFillers(ReferenceDrafter):
+class LateFillers(ReferenceDrafter):
     """Ends the chain where it has drawn an unlikely token."""
 
     def _rows(self, item: StepItem, policy: Any) -> list[DraftedRow]:
@@ -146,31 +146,34 @@ class _Ahead(ReferenceDrafter):
         return super()._uniform(replace(key, round=key.round - 1) if self._idled and key.round else key)
 
 
-def _zeros(when: Callable[[Shell, StepItem], bool]) -> Filter:
+def zeros(when: Callable[[Shell, StepItem], bool]) -> Filter:
     """Some items of a STEP have zeros for token ids."""
 
     def edit(shell: Shell, frame: Frame) -> bytes | None:
         step = frame.message
         assert isinstance(step, Step)
-        with_body = zip([item for item in step.items if item.tap_rows], frame.bodies, strict=True)
-        bodies = [bytes(len(body) if when(shell, item) else body) for item, body in with_body]
+        with_rows = (item for item in step.items if item.tap_rows)
+        bodies = [
+            bytes(len(body) if one.kind is BodyKind.TOKENS and when(shell, next(with_rows)) else body)
+            for one, body in zip(step.bodies, frame.bodies, strict=True)
+        ]
         return _with_bodies(frame, [body.shape[:4] for body in step.bodies], bodies) if bodies else None
 
     return on(Step, edit)
 
 
-def _second_in_a_row(shell: Shell, item: StepItem) -> bool:
+def second_in_a_row(shell: Shell, item: StepItem) -> bool:
     """Whether this item and the one before it both follow a round whose reply was not used."""
     key, alone = (item.slot, item.generation), item.round > 1 and item.accepted_count == NO_COMMIT
     before, shell.memory[key] = shell.memory.get(key, False), alone
     return bool(alone and before)
 
 
-def _note_refusal(shell: Shell, frame: Frame) -> None:
+def note_refusal(shell: Shell, frame: Frame) -> None:
     shell.memory["refused"] = True
 
 
-def _falls_back(shell: Shell, hello: Hello) -> dict[str, Any]:
+def falls_back(shell: Shell, hello: Hello) -> dict[str, Any]:
     return {"wire_versions": (V2_0,)} if shell.memory.pop("refused", False) else {}
 
 
@@ -179,7 +182,7 @@ def _free_credit(shell: Shell, frame: Frame) -> list[bytes]:
     return [again(frame), bytes(encode_frame(Pong(frame.message.epoch, 0, 0, 2**40)))]
 
 
-def _refuses_fillers(shell: Shell, frame: Frame) -> list[bytes] | None:
+def refuses_fillers(shell: Shell, frame: Frame) -> list[bytes] | None:
     """Loses a ROW whose last record has confidence 0."""
     return [] if frame.bodies and not any(frame.bodies[0][-4:]) else None
 
@@ -192,23 +195,23 @@ def _verifier(incoming: Filter | None = None, outgoing: Filter | None = None) ->
     return Shell(ReferenceVerifier(verifier_parameters(_FACTS)), incoming, outgoing)
 
 
-def _long(step: Step) -> bool:
+def is_long(step: Step) -> bool:
     return any(item.tap_rows > 32 for item in step.items)
 
 
-def _versions(*versions: int) -> Filter:
-    return fields(Hello, lambda s, m: {"wire_versions": versions})
+def versions(*listed: int) -> Filter:
+    return fields(Hello, lambda s, m: {"wire_versions": listed})
 
 
-_Kinds = tuple[tuple[str, str, Callable[[], Any]], ...]
+Kinds = tuple[tuple[str, str, Callable[[], Any]], ...]
 
-_DRAFTERS: _Kinds = (
+_DRAFTERS: Kinds = (
     (
         "row-bytes",
         "counts a token id as taps",
         partial(_drafter, None, fields(Accept, lambda s, m: {"tap_row_bytes": 4})),
     ),
-    ("any-version", "drafts without taps in any version", partial(_drafter, _versions(V2_1))),
+    ("any-version", "drafts without taps in any version", partial(_drafter, versions(V2_1))),
     ("mute", "does not say what it needs", partial(_drafter, None, fields(Reject, lambda s, m: {"drafter_value": ""}))),
     (
         "first-version",
@@ -221,23 +224,23 @@ _DRAFTERS: _Kinds = (
         "takes any width without layers",
         partial(_drafter, _overlooks_taps(lambda taps: taps[2] and not taps[0])),
     ),
-    ("short-steps", "has room for one round's tokens", partial(_drafter, deaf_to(Step, _long))),
+    ("short-steps", "has room for one round's tokens", partial(_drafter, deaf_to(Step, is_long))),
     ("one-body", "takes one body in a STEP", partial(_drafter, deaf_to(Step, lambda step: len(step.bodies) > 1))),
     ("context-kind", "takes TAPS of CONTEXT for token ids", partial(_drafter, on(Context, _any_kind))),
     ("step-kind", "takes TAPS of STEP for token ids", partial(_drafter, on(Step, _any_kind))),
-    ("context-range", "takes any id in CONTEXT", partial(_drafter, _unbounded(Context))),
-    ("step-range", "takes any id in STEP", partial(_drafter, _unbounded(Step))),
-    ("adopts", "adopts the digest after rounds without drafts", partial(_drafter, items(_adopts))),
-    ("forgets-drafts", "does not compare tokens with its drafts", partial(_drafter, items(_forgets_drafts))),
+    ("context-range", "takes any id in CONTEXT", partial(_drafter, unbounded(Context))),
+    ("step-range", "takes any id in STEP", partial(_drafter, unbounded(Step))),
+    ("adopts", "adopts the digest after rounds without drafts", partial(_drafter, items(adopts))),
+    ("forgets-drafts", "does not compare tokens with its drafts", partial(_drafter, items(forgets_drafts))),
     ("retry-by-fields", "does not compare the tokens of a retry", partial(_drafter, on(Step, _by_fields))),
-    ("open-unscoped", "ignores the scope of OPEN", partial(_drafter, fields(Open, _unscoped))),
-    ("reset-unscoped", "ignores the scope of RESET", partial(_drafter, fields(Reset, _unscoped))),
+    ("open-unscoped", "ignores the scope of OPEN", partial(_drafter, fields(Open, unscoped))),
+    ("reset-unscoped", "ignores the scope of RESET", partial(_drafter, fields(Reset, unscoped))),
     ("full-fillers", "sends fillers of several entries", partial(_FullFillers, drafter_parameters(_FACTS))),
-    ("holes", "sends a draft after a filler", partial(_Holes, drafter_parameters(_FACTS))),
-    ("late-fillers", "chooses fillers by the draw", partial(_LateFillers, drafter_parameters(_FACTS))),
+    ("holes", "sends a draft after a filler", partial(Holes, drafter_parameters(_FACTS))),
+    ("late-fillers", "chooses fillers by the draw", partial(LateFillers, drafter_parameters(_FACTS))),
 )
 
-_DRAFTERS_WITH_TAPS: _Kinds = (
+_DRAFTERS_WITH_TAPS: Kinds = (
     (
         "lowest-version",
         "takes 2.0 where both list 2.1",
@@ -275,28 +278,28 @@ _DRAFTERS_WITH_TAPS: _Kinds = (
     ("stale-ahead", "works ahead under the wrong key", partial(_Ahead, drafter_parameters(reference_facts()))),
 )
 
-_VERIFIERS: _Kinds = (
-    ("lists-2-0", "lists 2.0 without taps", partial(_verifier, None, _versions(V2_0, V2_1))),
+_VERIFIERS: Kinds = (
+    ("lists-2-0", "lists 2.0 without taps", partial(_verifier, None, versions(V2_0, V2_1))),
     (
         "falls-back",
         "asks for 2.0 after a refusal",
-        partial(_verifier, on(Reject, _note_refusal), fields(Hello, _falls_back)),
+        partial(_verifier, on(Reject, note_refusal), fields(Hello, falls_back)),
     ),
     ("any-row-bytes", "ignores tap row bytes", partial(_verifier, fields(Accept, lambda s, m: {"tap_row_bytes": 0}))),
     ("any-version", "takes ACCEPT of 2.0", partial(_verifier, fields(Accept, lambda s, m: {"wire_version": V2_1}))),
     (
         "long-zeros",
         "loses the tokens of long rounds",
-        partial(_verifier, None, _zeros(lambda s, item: item.tap_rows > 5)),
+        partial(_verifier, None, zeros(lambda s, item: item.tap_rows > 5)),
     ),
     (
         "gap",
         "loses the tokens of a second round without drafts",
-        partial(_verifier, None, _zeros(_second_in_a_row)),
+        partial(_verifier, None, zeros(second_in_a_row)),
     ),
-    ("reset-unscoped", "names no scope in RESET", partial(_verifier, None, fields(Reset, _unscoped))),
+    ("reset-unscoped", "names no scope in RESET", partial(_verifier, None, fields(Reset, unscoped))),
     ("free-credit", "needs no credit for token ids", partial(_verifier, on(Accept, _free_credit))),
-    ("no-fillers", "refuses confidence 0", partial(_verifier, on(Row, _refuses_fillers))),
+    ("no-fillers", "refuses confidence 0", partial(_verifier, on(Row, refuses_fillers))),
 )
 
 

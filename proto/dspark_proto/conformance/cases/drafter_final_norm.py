@@ -1,0 +1,111 @@
+"""FIN for drafters that read the tap behind the final norm. Spec: SPEC.md 7.11.
+
+They know every token, as drafters without taps do, so several scripts of TOK serve here too.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ...prefix import Key
+from ...registry import ErrorCode, WireVersion
+from ..as_verifier import DrafterUnderTest
+from ..forge import flipped, token_bytes_of
+from ..judging import same
+from ..record import WITH_FINAL_NORM, Family, Level, Role
+from ..verdicts import Unmet
+from . import drafter_tokens as tok
+
+FIN = Family("FIN", Role.DRAFTER, (WITH_FINAL_NORM,))
+E = ErrorCode
+V2_0, V2_1, V2_2 = int(WireVersion.V2_0), int(WireVersion.V2_1), int(WireVersion.V2_2)
+
+
+def _taps(t: DrafterUnderTest, rows: int) -> tok.Body:
+    taps = t.make.taps(rows)
+    return t.make.describe_taps(taps, rows), taps
+
+
+@FIN.case(1, "ACCEPT with the final norm", "REQ-FIN-1", "token ids that count as taps")
+def accepted(t: DrafterUnderTest) -> None:
+    wanted = V2_2, t.facts.compatibility.tap_row_bytes
+    for versions in ((V2_2,), (V2_1, V2_2), (0x0300, V2_2, V2_0)):
+        accept = t.hello(wire_versions=versions)
+        same("ACCEPT version and tap row bytes", wanted, (accept.wire_version, accept.tap_row_bytes))
+
+
+@FIN.case(2, "a verifier of 2.0 or 2.1 is rejected", "REQ-FIN-2", "a verifier that sends taps without their tokens")
+def older(t: DrafterUnderTest) -> None:
+    for version in (V2_0, V2_1):
+        t.rejected(tok.offer(t, version), E.BAD_VERSION)
+        t.rejected(tok.offer(t, version, tap_layers=[0]), E.BAD_VERSION)
+    t.hello()
+
+
+@FIN.case(3, "an older verifier is told why", "REQ-FIN-3", "a refusal that nobody can act on", level=Level.SHOULD)
+def told_why(t: DrafterUnderTest) -> None:
+    reject = t.rejected(tok.offer(t, V2_0, tap_layers=[0]), E.BAD_VERSION)
+    if not reject.drafter_value.startswith("2.2"):
+        raise Unmet("a drafter value that begins with 2.2", repr(reject.drafter_value))
+
+
+@FIN.case(6, "CONTEXT without TAPS and TOKENS in this order", "REQ-FIN-4", "a row whose next token is unknown")
+def context_bodies(t: DrafterUnderTest) -> None:
+    tok.ready(t)
+    taps, tokens = _taps(t, 1), tok.tokens_body(t, 1)
+    for bodies in ((taps,), (tokens,), (tokens, taps)):
+        tok.context_is_refused(t, E.BAD_DESCRIPTOR, *bodies)
+
+
+@FIN.case(7, "STEP without TAPS and TOKENS in this order", "REQ-FIN-4", "a row whose next token is unknown")
+def step_bodies(t: DrafterUnderTest) -> None:
+    tok.ready(t)
+    taps, tokens = _taps(t, 1), tok.tokens_body(t, 1)
+    for bodies in ((taps,), (tokens,), (tokens, taps), (taps, taps), (taps, tok.tokens_body(t, 1, 1))):
+        tok.step_is_refused(t, E.BAD_DESCRIPTOR, t.make.item(accept=None), *bodies)
+
+
+@FIN.case(8, "CONTEXT with an id beyond the vocabulary", "REQ-FIN-5", "an embedding that is read out of bounds")
+def context_range(t: DrafterUnderTest) -> None:
+    tok.ready(t)
+    for token in (t.facts.compatibility.vocab_size, 2**32 - 1):
+        tok.context_is_refused(t, E.TOKEN_OUT_OF_RANGE, _taps(t, 3), tok.tokens_body(t, 0, token, 0))
+
+
+@FIN.case(12, "the same key with other tokens", "REQ-STP-8", "a retry that is known by its taps alone")
+def retry(t: DrafterUnderTest) -> None:
+    tok.ready(t)
+    item = t.make.item()
+    frame = t.step(item)
+    first = t.reply(item)
+    t.wire.send(frame)
+    t.same_bytes(first.frames, t.reply(item).frames)
+    other = (t.make.token_at(t.slots[0], item.tap_first) + 1) % t.facts.compatibility.vocab_size
+    tok.step_is_refused(t, E.ROUND_KEY_REUSED, replace(item, token_ids=token_bytes_of([other])))
+
+
+@FIN.case(13, "STEP with damaged TOKENS", "REQ-CRC-3", "a second body that is not checked")
+def damaged(t: DrafterUnderTest) -> None:
+    tok.ready(t)
+    item = t.make.item()
+    t.refuses(E.BAD_BODY_CHECKSUM, flipped(t.make.step_frame(item), -64), Key(0, item.generation, item.round))
+    t.is_dead()
+
+
+for _number, _title, _anchor, _bug, _script in (
+    (4, "rounds, with and without rounds between", "REQ-FIN-4", "a STEP of at most depth + 1 rows", tok.rounds),
+    (5, "items of one STEP have two bodies each", "REQ-FIN-4", "one TOKENS for a whole batch", tok.batch),
+    (
+        9,
+        "STEP with an id beyond the vocabulary",
+        "REQ-FIN-5",
+        "an embedding that is read out of bounds",
+        tok.step_range,
+    ),
+    (10, "a wrong digest after rounds without drafts", "REQ-FIN-5", "a digest that is adopted", tok.wrong_digest),
+    (11, "tokens that are not the accepted drafts", "REQ-FIN-5", "rows of drafts that nobody kept", tok.other_story),
+    (14, "digests start from the scope of OPEN", "REQ-SCP-1", "a chain that starts from zeros", tok.scope_of_open),
+    (15, "fillers have one count and end the reply", "REQ-FIN-6", "drafts that a verifier drops", tok.fillers),
+    (16, "a filler is chosen before its draw", "REQ-FIN-6", "a draw that is taken back", tok.fillers_first),
+):
+    FIN.add(_number, _title, _anchor, _bug, _script)
