@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from dspark.models.segments import Taps
+from dspark.models.segments import FINAL_NORM, Taps
 from dspark.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.kept_contexts import KeptContexts
@@ -49,7 +49,8 @@ class Pending:
 class DraftClient:
     """window: the most positions that a worker takes for a request. audit_rate: share of draws that are repeated.
 
-    store: None for a drafter without taps; so is `taps` then.
+    store: None for a drafter without taps; so is `taps` then. reads_tokens: the drafter gets every token, in place of
+    taps or beside them, and may end a chain early.
     """
 
     def __init__(
@@ -62,9 +63,10 @@ class DraftClient:
         audit_rate: float = 1.0,
     ) -> None:
         self.drafter, self.link = drafter, link
-        self.taps = None if store is None else KeptContexts(store, window, drafter.config.tail)
+        self.reads_tokens = store is None or FINAL_NORM in drafter.config.target_layer_ids
+        self.taps = None if store is None else KeptContexts(store, window, drafter.config.tail, self.reads_tokens)
         self.contexts = self.taps or TokenContexts(window)
-        self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=store is None)
+        self.reader = ReplyReader(link, drafter.config.vocab_size, audit_rate, fillers=self.reads_tokens)
         self.last_session = 0
         self._put_aside: dict[int, list[bytes]] = {}
         self._held_back: set[int] = set()
@@ -161,7 +163,7 @@ class DraftClient:
             if self.taps is None:
                 self.contexts.extend(lease)
             self._place(lease)
-            if self.taps is not None and accepted is None:
+            if not self.reads_tokens and accepted is None:
                 # A STEP's taps come without token ids: the worker knows those only if it has drafted them itself.
                 self.link.feed(lease)
             if refusal := self.link.refusal(lease, leases):

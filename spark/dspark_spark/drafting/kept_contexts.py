@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -16,6 +16,7 @@ import numpy as np
 from dspark.models.segments import Taps
 from dspark_proto import EMPTY_DIGEST, prefix_digest
 from dspark_spark.drafting.leases import DraftLease
+from dspark_spark.drafting.scopes import Scopes
 from dspark_spark.drafting.tap_store import BLOCK, PagedTaps, TapStore
 
 logger = logging.getLogger(__name__)
@@ -37,28 +38,33 @@ class KeptContexts:
 
     window: the most positions that a worker takes for a request, None for no limit.
     tail: how many of the last positions the drafter attends to, None for all. Earlier ones are neither held nor sent.
+    scoped: the digests start from a scope, which wire 2.0 does not have.
     positions: totals of cached positions whose taps were "restored" or "missed", and of those "dropped" for room.
     """
 
-    def __init__(self, store: TapStore, window: int | None = None, tail: int | None = None) -> None:
+    def __init__(
+        self, store: TapStore, window: int | None = None, tail: int | None = None, scoped: bool = False
+    ) -> None:
         self.store, self._window, self._tail = store, window, tail
+        self._scope: Callable[[Hashable], bytes] = Scopes() if scoped else lambda salt: EMPTY_DIGEST
         self.positions: Counter[str] = Counter()
         self._kept: dict[int, _Kept] = {}
 
     def cached(self, tokens: Sequence[int], salt: Hashable = None) -> int:
         """How many of the first tokens have their taps in the store: a multiple of `BLOCK`."""
-        ends = _block_digests(tokens)[1:]
+        ends = _block_digests(tokens, self._scope(salt))[1:]
         return BLOCK * next((i for i, end in enumerate(ends) if self.store.find((salt, end)) is None), len(ends))
 
     def discard(self, tokens: Sequence[int], start: int, salt: Hashable = None) -> None:
         """The engine's prefix cache has lost these tokens from `start` on, so nobody can use their taps."""
-        for end in reversed(_block_digests(tokens)[start // BLOCK + 1 :]):
+        for end in reversed(_block_digests(tokens, self._scope(salt))[start // BLOCK + 1 :]):
             self.store.discard((salt, end))
 
     def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
         """Start the context of a request whose first `computed` positions will bring no taps."""
         kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), salt)
         lease.taps = kept.taps
+        lease.start_digest = lease.digest = self._scope(salt)
         if self._tail is not None:
             kept.floor = max(0, len(lease.tokens) - 1 - self._tail) // BLOCK * BLOCK
         self._move_window(kept)
@@ -104,7 +110,7 @@ class KeptContexts:
         """Take cached blocks from `computed` backwards, up to the first that is missing."""
         lease, store = kept.lease, self.store
         last, rest = divmod(computed, BLOCK)
-        digests = _block_digests(lease.tokens[: computed + BLOCK - 1])
+        digests = _block_digests(lease.tokens[: computed + BLOCK - 1], lease.start_digest)
         partial = store.find((kept.salt, digests[last + 1])) if last + 1 < len(digests) else None
         if rest and partial is None:
             kept.taps.first_block = last
@@ -158,9 +164,9 @@ class KeptContexts:
             lease.start = start
 
 
-def _block_digests(tokens: Sequence[int]) -> list[bytes]:
+def _block_digests(tokens: Sequence[int], scope: bytes) -> list[bytes]:
     """The digests of the first 0, `BLOCK`, 2 `BLOCK`, ... tokens."""
-    digests = [EMPTY_DIGEST]
+    digests = [scope]
     for end in range(BLOCK, len(tokens) + 1, BLOCK):
         digests.append(prefix_digest(tokens[end - BLOCK : end], digests[-1]))
     return digests

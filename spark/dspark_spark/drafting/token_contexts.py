@@ -3,13 +3,12 @@ lost."""
 
 from __future__ import annotations
 
-import hashlib
-import secrets
 from collections.abc import Hashable
 
 from dspark.models.segments import Taps
 from dspark_proto import prefix_digest
 from dspark_spark.drafting.leases import DraftLease
+from dspark_spark.drafting.scopes import Scopes
 
 
 class TokenContexts:
@@ -17,14 +16,10 @@ class TokenContexts:
 
     def __init__(self, window: int | None = None) -> None:
         self._window = window
-        self._key = secrets.token_bytes(16)
+        self._scope = Scopes()
 
     def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
-        """The chain of digests starts from the salt, so a worker shares cached prefixes only as the engine does, and
-        never between two verifiers: else the time of a first draft would tell one client what another has asked.
-        """
-        scope = hashlib.blake2b(repr(salt).encode(), key=self._key, digest_size=len(lease.digest)).digest()
-        lease.start_digest = lease.digest = scope
+        lease.start_digest = lease.digest = self._scope(salt)
         self._move_window(lease)
         lease.restart = False  # no worker has it yet
 

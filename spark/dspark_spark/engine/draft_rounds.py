@@ -35,8 +35,8 @@ class DraftRounds:
         copies: CopySettings | None = None,
     ) -> None:
         self._copies = copies
-        # A drafter without taps may end a chain early, so its drafts are counted when they come.
-        self._counts_late = client is not None and client.taps is None
+        # A drafter that reads tokens may end a chain early, so its drafts are counted when they come.
+        self._counts_late = client is not None and client.reads_tokens
         self.under_way: list[GroupRound] = []
         self.rest = Rest(self._rows_are_dear)
         self._client, self._link = client, client.link if client else None

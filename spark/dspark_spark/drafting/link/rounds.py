@@ -12,7 +12,7 @@ from dspark_proto import (
     ProposalReady,
     StepItem,
 )
-from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT, STEP_ITEMS_MAX
+from dspark_proto.limits import NANOSECONDS_PER_MS, NO_COMMIT
 from dspark_proto.memory import aligned_memory
 from dspark_proto.native import maker
 from dspark_proto.verifier import step_room
@@ -32,7 +32,7 @@ class Rounds:
         self._slots = slots
         self._liveness = liveness
         self._deadline_ms = deadline_ms
-        self._reads_taps = channel.connection.parameters.compatibility.reads_taps
+        self._reads_tokens = channel.connection.parameters.compatibility.reads_tokens
         # By the engine's slot: the round that awaits it, and the reset count and worker process of its last STEP.
         self.awaited: dict[int, DraftRound] = {}
         self.resets: dict[int, int] = {}
@@ -47,10 +47,9 @@ class Rounds:
         round_.until_ns = max(round_.until_ns, now + self._deadline_ms * NANOSECONDS_PER_MS)
         self._liveness.probed_ns = now
         fresh = [r for r in requests if self._await(r, round_)]
-        for start in range(0, len(fresh), STEP_ITEMS_MAX):
-            if self._channel.up:
-                items = [self._item(r) for r in fresh[start : start + STEP_ITEMS_MAX]]
-                self._channel.tell(self._channel.connection.step, items, now, self._memory_for(items))
+        while fresh and self._channel.up and (terms := self._channel.connection.negotiated) is not None:
+            items, fresh = [self._item(r) for r in fresh[: terms.step_items]], fresh[terms.step_items :]
+            self._channel.tell(self._channel.connection.step, items, now, self._memory_for(items))
 
     def serves(self, round_: DraftRound) -> bool:
         """Whether the round waits for this worker."""
@@ -145,7 +144,7 @@ class Rounds:
             end,
             lease.known - end,
             lease.raw_taps(end),
-            b"" if self._reads_taps else lease.raw_tokens(end),
+            lease.raw_tokens(end) if self._reads_tokens else b"",
         )
         item.__post_init__()  # the checks of its fields, which a maker leaves out
         return item
