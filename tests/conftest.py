@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import json
+import os
 import shutil
 import sys
 import threading
@@ -20,7 +21,9 @@ import pytest
 if TYPE_CHECKING:
     from dspark.app.local_worker import LocalWorker
 
-pytest_plugins = ["tests.required", "tests.shared_costs", "tests.ucx"]
+pytest_plugins = ["tests.required", "tests.shared_costs", "tests.ucx", "tests.llama_cpp_models"]
+# Where llama.cpp is installed it would serve what tests expect to be refused. `with_llama_cpp` switches it on.
+os.environ["DSPARK_LLAMA_CPP"] = "0"
 
 
 SYSTEM = (

@@ -11,6 +11,8 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, naming
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.files.source import GgufSource
+from dspark.models.files.stored_tensor import check_format
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.zeroed import zeroed
 from dspark.models.segments import Target
@@ -26,6 +28,9 @@ class DecoderEngine(ModelEngine):
     def __init__(self, source: TargetSource, options: Options) -> None:
         super().__init__(source, options)
         check_ranks(source.config, options.ranks)
+        if isinstance(source, GgufSource):  # now, while another engine can still take the file
+            for name, tensor in source.file.container.tensors.items():
+                check_format(f"{source.path}: {name}", int(tensor.tensor_type))
 
     @staticmethod
     def check_options(options: Options) -> None:

@@ -23,11 +23,16 @@ AUTO = "auto"
 PACKED, PACKED16 = "packed", "packed16"
 
 
+class OutOfScopeError(ModelConfigError):
+    """A refusal that says nothing of the files or options at hand. It is shown only where no engine has another."""
+
+
 @dataclass(frozen=True, slots=True)
 class Options:
     """The options of these names, with `--dtype auto` decided. ranks: how many share the model.
 
     role: a verifier can judge `DeviceLogits`, and a draft model may be less exact, since it changes no text.
+    The fields behind it are llama.cpp's. n_gpu_layers: all of them if it is None or negative.
     """
 
     engine: str = AUTO
@@ -38,6 +43,12 @@ class Options:
     threads: int | None = None
     ranks: int = 1
     role: Literal["verifier", "draft model"] | None = None
+    n_gpu_layers: int | None = None
+    tensor_split: str = ""
+    n_cpu_moe: int = 0
+    cache_type_k: str = "f16"
+    cache_type_v: str = "f16"
+    flash_attn: str = "auto"
 
     @property
     def packed(self) -> bool:
@@ -80,7 +91,7 @@ class ModelEngine(ABC):
     @staticmethod
     def check_config(raw: Mapping[str, Any]) -> None:
         """Refuses a directory by its config.json, before the weights are downloaded."""
-        raise ModelConfigError("it reads only GGUF files")
+        raise OutOfScopeError("it reads only GGUF files")
 
     @staticmethod
     def tokenizer(source: TargetSource) -> ChatTokenizer:

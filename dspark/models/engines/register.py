@@ -10,7 +10,7 @@ from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import AUTO, ModelEngine, Options
+from dspark.models.engines.engine import AUTO, ModelEngine, Options, OutOfScopeError
 
 if TYPE_CHECKING:
     from dspark.models.files.target_source import TargetSource
@@ -19,15 +19,17 @@ if TYPE_CHECKING:
 ENGINES = {
     "packed": "dspark.models.engines.packed:PackedEngine",
     "torch": "dspark.models.engines.on_torch:TorchEngine",
+    "llama.cpp": "dspark.models.engines.llama_cpp:LlamaCppEngine",
 }
 """In the order in which they are asked."""
 
 Answer = TypeVar("Answer")
+Reasons = dict[str, ModelConfigError]
 
 
 def choose(source: TargetSource, options: Options) -> ModelEngine:
     """The first engine that serves these files with these options. Raises ModelConfigError with the reasons."""
-    reasons: dict[str, str] = {}
+    reasons: Reasons = {}
     name, engine = next(_answers(candidates(options), lambda kind: kind(source, options), reasons, options.engine))
     engine.name, engine.passed_over = name, _joined(reasons)
     return engine
@@ -40,7 +42,7 @@ def candidates(options: Options, *, here: bool = True) -> list[str]:
         if here:
             kind.check_machine()
         if options.ranks > 1 and not kind.shares:
-            raise ModelConfigError(f"--tensor-parallel-size {options.ranks}: the engine runs on one rank only: give 1")
+            raise OutOfScopeError(f"--tensor-parallel-size {options.ranks}: the engine runs on one rank only: give 1")
         kind.check_options(options)
 
     names = ENGINES if options.engine == AUTO else [options.engine]
@@ -58,14 +60,14 @@ def read_tokenizer(source: TargetSource) -> ChatTokenizer:
 
 
 def _answers(
-    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: dict[str, str], named: str = AUTO
+    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: Reasons, named: str = AUTO
 ) -> Iterator[tuple[str, Answer]]:
     """Of the engines that do not refuse; `reasons` gets those of the others. Raises if all refuse."""
     for name in names:
         try:
             answer = ask(resolve_name(ENGINES[name]))
         except ModelConfigError as error:
-            reasons[name] = str(error)
+            reasons[name] = error
         else:
             yield name, answer
     if all(name in reasons for name in names):
@@ -73,8 +75,10 @@ def _answers(
         raise ModelConfigError(text if named == AUTO or text.startswith("--") else f"--engine {named}: {text}")
 
 
-def _joined(reasons: Mapping[str, str]) -> str:
+def _joined(errors: Reasons) -> str:
     """A reason that all give needs no names."""
+    telling = {name: error for name, error in errors.items() if not isinstance(error, OutOfScopeError)}
+    reasons = {name: str(error) for name, error in (telling or errors).items()}
     givers = {text: [name for name in reasons if reasons[name] == text] for text in reasons.values()}
     if len(givers) == 1:
         return next(iter(givers))

@@ -5,6 +5,7 @@ The `gguf` library reads the header; nothing is executed from the file.
 
 from __future__ import annotations
 
+import math
 import re
 import struct
 from itertools import pairwise
@@ -116,7 +117,17 @@ class _Reader(gguf.GGUFReader):
         for (_, end, before), (begin, _, name) in pairwise(sorted(spans)):
             if begin < end:
                 raise ValueError(f"{name} shares bytes with {before}")
-        super()._build_tensors(start_offs, fields)
+        super()._build_tensors(start_offs, [field for field in fields if field.parts[-2][0] in gguf.GGML_QUANT_SIZES])
+        self.tensors += [
+            self._newer(start_offs, one) for one in fields if one.parts[-2][0] not in gguf.GGML_QUANT_SIZES
+        ]
+
+    def _newer(self, start: int, field: gguf.ReaderField) -> gguf.ReaderTensor:
+        """In a format that the library does not know."""
+        *_, dimensions, (kind,), (offset,) = field.parts
+        shape, place = tuple(dimensions[::-1].tolist()), int(start) + int(offset)
+        data = self._get(place, np.uint8, stored_bytes(int(kind), shape) or 0).reshape(*shape[:-1], -1)
+        return gguf.ReaderTensor(field.name, kind, dimensions, math.prod(shape), data.size, place, data, field)
 
     def _get(self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None) -> npt.NDArray[Any]:
         if int(offset) + int(count) * np.dtype(dtype).itemsize > self._end:
@@ -208,5 +219,5 @@ class GgufContainer:
         tensor = self.tensors[name]
         data = tensor.data.reshape(len(tensor.data), -1) if tensor.data.ndim > 1 else tensor.data
         found = StoredTensor(int(tensor.tensor_type), data.view(np.uint8), tuple(tensor.shape[::-1].tolist()))
-        check_format(f"{self.path}: {name}", found)
+        check_format(f"{self.path}: {name}", found.kind)
         return found

@@ -13,8 +13,8 @@ import numpy as np
 from dspark.models.config import ModelConfigError
 from dspark.models.files.mapped_pages import read_once
 
-_BLOCKS = {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
-"""The numbers and the bytes of a block, by format."""
+_BLOCKS = {42: (64, 18), 43: (1, 1)} | {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
+"""The numbers and the bytes of a block, by format. llama.cpp's Q2_0 and F8_E4M3 are newer than the `gguf` package."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,11 +86,11 @@ def stored_bytes(kind: int, shape: tuple[int, ...]) -> int | None:
     return math.prod(shape) // numbers * block_bytes
 
 
-def check_format(name: str, tensor: StoredTensor) -> None:
+def check_format(name: str, kind: int) -> None:
     """Raises ModelConfigError unless `as_floats` can read it."""
-    if not _has_floats(tensor.kind):
+    if not _has_floats(kind):
         raise ModelConfigError(
-            f"{name} is stored in GGUF format {tensor.kind}, which is not supported: use a Q8_0 or Q4_K_M file"
+            f"{name} is stored in GGUF format {kind}, which is not supported: use a Q8_0 or Q4_K_M file"
         )
 
 
@@ -98,7 +98,7 @@ def check_format(name: str, tensor: StoredTensor) -> None:
 def _has_floats(kind: int) -> bool:
     try:
         gguf.dequantize(np.zeros(_BLOCKS[kind][1], np.uint8), gguf.GGMLQuantizationType(kind))
-    except NotImplementedError:
+    except (NotImplementedError, ValueError):
         return False
     return True
 

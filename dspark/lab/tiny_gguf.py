@@ -1,0 +1,141 @@
+"""Tiny random GGUFs of architectures that only llama.cpp computes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import gguf
+import numpy as np
+from gguf import TokenType
+from tokenizers.pre_tokenizers import ByteLevel
+
+HIDDEN, HEADS, KV_HEADS, WIDTH, LAYERS, WINDOW = 64, 2, 1, 96, 4, 8
+ARCHITECTURES = ("gemma2", "lfm2", "mamba")
+"""A sliding window without taps; convolutions beside attention, with snapshots and taps; and a state alone."""
+CONTROL, USER_DEFINED = ("<|im_start|>", "<|im_end|>"), ("<think>", "</think>")
+MERGES = ("t h", "th e", "Ġ the", "i n", "in k")
+TEMPLATE = (
+    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content }}<|im_end|>\n{% endfor %}"
+    "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
+)
+VOCAB = 256 + len(MERGES) + len(CONTROL) + len(USER_DEFINED)
+Shapes = dict[str, tuple[int, ...]]
+
+
+def write_gguf(
+    path: Path,
+    architecture: str = "gemma2",
+    *,
+    seed: int = 0,
+    noise: float = 0.0,
+    pre: str = "falcon",
+    parts: int = 1,
+    change: Callable[[gguf.GGUFWriter, dict[str, Any]], object] | None = None,
+) -> str:
+    """Returns the name of the file, or of its first part. Only llama.cpp knows the split `falcon`; `gpt-2` is ours too.
+
+    noise: is added to the weights of that seed, which makes a draft model. change: gets the writer and the tensors.
+    """
+    shapes, numbers = _LAYOUTS[architecture]()
+    own, other = np.random.default_rng(seed), np.random.default_rng([seed, 1])
+    tensors = {}
+    for name, shape in shapes.items():
+        values = own.standard_normal(shape) + noise * other.standard_normal(shape)
+        if "norm" in name or name.endswith("ssm_d"):
+            values = 1 + values / 10
+        elif name.endswith("ssm_a"):
+            values = -np.abs(values) / 10
+        else:
+            values *= (3 if name == "output.weight" else 1) / shape[-1] ** 0.5
+        tensors[name] = values.astype(np.float32)
+    writer = gguf.GGUFWriter(path, architecture, split_max_tensors=-(-len(tensors) // parts) if parts > 1 else 0)
+    common = {"context_length": 4096, "embedding_length": HIDDEN, "block_count": LAYERS}
+    for key, value in (common | numbers).items():
+        if isinstance(value, list):
+            writer.add_array(f"{architecture}.{key}", value)
+        else:
+            writer.add_uint32(f"{architecture}.{key}", value)
+    writer.add_layer_norm_rms_eps(1e-5)
+    _add_vocabulary(writer, pre)
+    if change:
+        change(writer, tensors)
+    for name, values in tensors.items():
+        writer.add_tensor(name, values)
+    writer.write_header_to_file()
+    writer.write_kv_data_to_file()
+    writer.write_tensors_to_file()
+    writer.close()
+    return str(writer.format_shard_names(path)[0])
+
+
+def _add_vocabulary(writer: gguf.GGUFWriter, pre: str) -> None:
+    plain = [*sorted(ByteLevel.alphabet()), *(merge.replace(" ", "") for merge in MERGES)]
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre(pre)
+    writer.add_token_list([*plain, *CONTROL, *USER_DEFINED])
+    writer.add_token_types([TokenType.NORMAL] * len(plain) + [TokenType.CONTROL] * 2 + [TokenType.USER_DEFINED] * 2)
+    writer.add_token_merges(list(MERGES))
+    writer.add_bos_token_id(len(plain))
+    writer.add_eos_token_id(len(plain) + 1)
+    writer.add_chat_template(TEMPLATE)
+
+
+_HEAD = HIDDEN // HEADS
+_ATTENTION: Shapes = {
+    "attn_q.weight": (HIDDEN, HIDDEN),
+    "attn_k.weight": (KV_HEADS * _HEAD, HIDDEN),
+    "attn_v.weight": (KV_HEADS * _HEAD, HIDDEN),
+    "attn_output.weight": (HIDDEN, HIDDEN),
+}
+_MLP: Shapes = {
+    "ffn_norm.weight": (HIDDEN,),
+    "ffn_gate.weight": (WIDTH, HIDDEN),
+    "ffn_up.weight": (WIDTH, HIDDEN),
+    "ffn_down.weight": (HIDDEN, WIDTH),
+}
+
+
+def _model(layers: Sequence[Shapes], norm: str = "output_norm", head: bool = True) -> Shapes:
+    shapes: Shapes = {"token_embd.weight": (VOCAB, HIDDEN), f"{norm}.weight": (HIDDEN,)}
+    for index, layer in enumerate(layers):
+        shapes |= {f"blk.{index}.{name}": shape for name, shape in {"attn_norm.weight": (HIDDEN,), **layer}.items()}
+    return shapes | ({"output.weight": (VOCAB, HIDDEN)} if head else {})
+
+
+def _gemma2() -> tuple[Shapes, dict[str, Any]]:
+    norms: Shapes = dict.fromkeys(("post_attention_norm.weight", "post_ffw_norm.weight"), (HIDDEN,))
+    numbers = {"attention.head_count": HEADS, "attention.head_count_kv": KV_HEADS, "attention.sliding_window": WINDOW}
+    return _model([_ATTENTION | _MLP | norms] * LAYERS, head=False), numbers | {"feed_forward_length": WIDTH}
+
+
+def _lfm2() -> tuple[Shapes, dict[str, Any]]:
+    attention = _ATTENTION | _MLP | dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), (_HEAD,))
+    convolution = _MLP | {
+        "shortconv.conv.weight": (HIDDEN, 3),
+        "shortconv.in_proj.weight": (3 * HIDDEN, HIDDEN),
+        "shortconv.out_proj.weight": (HIDDEN, HIDDEN),
+    }
+    numbers = {"attention.head_count": HEADS, "attention.head_count_kv": [0, KV_HEADS] * 2, "shortconv.l_cache": 3}
+    return _model([convolution, attention] * 2, "token_embd_norm"), numbers | {"feed_forward_length": WIDTH}
+
+
+def _mamba() -> tuple[Shapes, dict[str, Any]]:
+    inner, state, rank = 2 * HIDDEN, 16, 8
+    layer: Shapes = {
+        "ssm_in.weight": (2 * inner, HIDDEN),
+        "ssm_conv1d.weight": (inner, 4),
+        "ssm_conv1d.bias": (inner,),
+        "ssm_x.weight": (rank + 2 * state, inner),
+        "ssm_dt.weight": (inner, rank),
+        "ssm_dt.bias": (inner,),
+        "ssm_a": (inner, state),
+        "ssm_d": (inner,),
+        "ssm_out.weight": (HIDDEN, inner),
+    }
+    numbers = {"ssm.conv_kernel": 4, "ssm.inner_size": inner, "ssm.state_size": state, "ssm.time_step_rank": rank}
+    return _model([layer] * LAYERS), numbers | {"feed_forward_length": 0, "attention.head_count": 0}
+
+
+_LAYOUTS = {"gemma2": _gemma2, "lfm2": _lfm2, "mamba": _mamba}

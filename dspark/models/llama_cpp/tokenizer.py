@@ -1,0 +1,98 @@
+"""A `ChatTokenizer` for a vocabulary that only llama.cpp knows.
+
+llama.cpp cuts the text between the marks. Which tokens count as marks is decided here, because the library would also
+find the user-defined ones in a user's text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from itertools import pairwise
+
+from dspark.models.llama_cpp import library
+from dspark.models.text.chat_template import ChatTemplate
+from dspark.models.text.control_text import ControlText
+from dspark.models.text.tokenizer import ChatTokenizer
+
+LONGEST_RUN = 2048
+"""Of characters with or without white space. The library's regular expressions take stack for each, until it ends."""
+_RUNS = re.compile(rf"(?<!\S)\S{{{LONGEST_RUN + 1},}}|(?<!\s)\s{{{LONGEST_RUN + 1},}}")
+_BRACKETED = re.compile(r"<.+>|\[.+\]")
+"""Other user-defined tokens are ordinary text, such as runs of spaces."""
+_NORMALIZED_BYTES = 4
+_WHITE = " \t\n\v\f\r"
+_LEADS = ("\n", "0", "|")
+
+
+class LlamaCppTokenizer(ChatTokenizer):
+    """Its pieces follow the rules of dspark's own tokenizer, so that HELLO stays the same if that learns the kind."""
+
+    def __init__(self, vocabulary: library.Vocabulary) -> None:
+        self._vocabulary, self.vocab_size, self.file_digest = vocabulary, vocabulary.size, None
+        self._attributes, self.pieces = vocabulary.attributes(), vocabulary.pieces()
+        self.max_token_bytes = _NORMALIZED_BYTES * max(map(len, self.pieces))
+        self.special_texts = self._spellings(library.CONTROL | library.UNKNOWN)
+        for token, text in self._spellings(library.UNUSED).items():
+            self.pieces[token] = text.encode()
+        for token in self.special_texts:
+            self.pieces[token] = b""
+        self.named_tokens = {name: vocabulary.spelling(token) for name, token in vocabulary.named.items()}
+        first = [vocabulary.named["eos_token"]] if "eos_token" in vocabulary.named else []
+        self.eos_ids = tuple(dict.fromkeys([*first, *(token for token, _ in vocabulary.ends())]))
+        self.template_source, self.has_chat_template = vocabulary.template, bool(vocabulary.template)
+        self._template = ChatTemplate(vocabulary.template, self.named_tokens) if vocabulary.template else None
+        visible = {t: text for t, text in self._spellings(library.USER_DEFINED).items() if _BRACKETED.fullmatch(text)}
+        self._control = ControlText(self.special_texts.values(), visible.values())
+        self._marks = {text: token for token, text in (self.special_texts | visible).items() if text}
+        self._any_mark = re.compile(f"({_any_of(self._marks)})")
+        self._visible_mark = re.compile(f"(?={_any_of(visible.values())})")
+        self._leads = {lead: vocabulary.cut(lead) for lead in _LEADS} if self._adds_space(vocabulary.cut("a")) else {}
+        # Some vocabularies put a space before the whole text only, and others behind each mark too.
+        behind_mark = vocabulary.cut(next(iter(self._marks), "") + "a", control_tokens=True)[1:]
+        self._begins_behind_marks = self._adds_space(behind_mark)
+
+    def encode(self, text: str, add_special: bool = False) -> list[int]:
+        ids = self._encode_covered(text)
+        return self._with_special(ids) if add_special else ids
+
+    def _encode_covered(self, text: str) -> list[int]:
+        parts, ids = self._any_mark.split(text), list[int]()
+        marks = [self._marks[mark] for mark in parts[1::2]]
+        for index, stretch in enumerate(parts[::2]):
+            after = marks[index : index + 1]
+            if index and self._attributes[marks[index - 1]] & library.STRIPS_RIGHT:
+                stretch = stretch.lstrip(_WHITE)
+            if after and self._attributes[after[0]] & library.STRIPS_LEFT:
+                stretch = stretch.rstrip(_WHITE)
+            ids += self._plain_ids(self._control.uncover(stretch), not index or self._begins_behind_marks) + after
+        return ids
+
+    def _with_special(self, ids: list[int]) -> list[int]:
+        return [*self._vocabulary.before, *ids, *self._vocabulary.after]
+
+    def _plain_ids(self, text: str, begins: bool) -> list[int]:
+        """Without any mark: one that the library would find is cut in two."""
+        cuts = {found.start() + 1 for found in self._visible_mark.finditer(text)}
+        cuts |= {cut for run in _RUNS.finditer(text) for cut in range(*run.span(), LONGEST_RUN)[1:]}
+        ids: list[int] = []
+        for start, end in pairwise(sorted({0, *cuts, len(text)})):
+            ids += self._vocabulary.cut(text[:end]) if begins and not start else self._continued(text[start:end])
+        return ids
+
+    def _continued(self, text: str) -> list[int]:
+        """Without the space that the vocabulary puts before a text: that goes to a character which is then dropped."""
+        for lead, own in self._leads.items():
+            if (ids := self._vocabulary.cut(lead + text))[: len(own)] == own:
+                return ids[len(own) :]
+        return self._vocabulary.cut(text)
+
+    def _adds_space(self, ids_of_a: list[int]) -> bool:
+        return self.decode_bytes(ids_of_a) == b" a"
+
+    def _spellings(self, attributes: int) -> dict[int, str]:
+        return {t: self._vocabulary.spelling(t) for t, own in enumerate(self._attributes) if own & attributes}
+
+
+def _any_of(texts: Iterable[str]) -> str:
+    return "|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)"
