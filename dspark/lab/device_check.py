@@ -64,6 +64,7 @@ def run(device: str) -> Iterator[tuple[str, bool, str]]:
             "rows and draws": rows,
             "attention": attention,
             "experts": experts,
+            "recurrent layers": recurrent_layers,
             "greedy text": partial(greedy_text, target),
             "rounds of a DSpark drafter": partial(rounds, target, write_drafter(folder / "dspark", target)),
             "rounds of a draft model": partial(rounds, target, write_sibling(folder / "sibling", target)),
@@ -131,20 +132,31 @@ def attention_apart(
 
 
 def experts(device: str) -> str:
+    return _like_the_cpu(device, tiny_experts.MODELS)
+
+
+def recurrent_layers(device: str) -> str:
+    return _like_the_cpu(device, {"Qwen3.5": tiny_experts.LIKE_QWEN_3_5})
+
+
+def _like_the_cpu(device: str, models: dict[str, DecoderConfig]) -> str:
     """In bf16 a row may choose other experts where two scores are close, so the median row is judged."""
-    for like, config in tiny_experts.MODELS.items():
+    for like, config in models.items():
         wanted = logits_of_random(config, "cpu", torch.float32)
         for dtype, close, judged in (torch.float32, CLOSE, torch.max), (torch.bfloat16, CLOSE_IN_BF16, torch.median):
             apart = judged((logits_of_random(config, device, dtype) - wanted).norm(dim=1) / wanted.norm(dim=1))
             if not apart < close:
                 raise MismatchError(f"logits of a model like {like} in {dtype} differ from the CPU's by {apart:.1%}")
-    return f"models like {', '.join(tiny_experts.MODELS)} give the CPU's logits"
+    return f"models like {', '.join(models)} give the CPU's logits"
 
 
 def logits_of_random(config: DecoderConfig, device: str, dtype: torch.dtype) -> torch.Tensor:
-    """Of two prompts, and then of one row alone, which chooses fewer experts than there are."""
+    """Of two prompts, and then of one row alone, which takes two back and chooses fewer experts than there are."""
     model = TargetModel(config, tiny_experts.random_weights(config), device=device, dtype=dtype)
-    cache, passes = model.new_cache(2, 16), ([Segment(1, 0, range(9)), Segment(0, 0, [50])], [Segment(1, 9, [70])])
+    cache, passes = (
+        model.new_cache(2, 16),
+        ([Segment(1, 0, range(9), firm=6), Segment(0, 0, [50])], [Segment(1, 7, [70])]),
+    )
     return torch.cat([model.forward(cache, segments).logits.float().cpu() for segments in passes])
 
 

@@ -1,4 +1,4 @@
-"""Tiny random decoders that together have all the arithmetic of the families with experts."""
+"""Tiny random decoders that together have all the arithmetic of the families with experts or recurrent layers."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from dspark.models.config import DecoderConfig, Experts
+from dspark.models.config import DecoderConfig, DeltaNet, Experts
 from dspark.models.shapes import target_shapes
 
 _PLAIN = DecoderConfig(96, 64, 2, 2, 1, 16, 32, 1e-5, 64, False)
@@ -39,6 +39,10 @@ LIKE_GEMMA_4 = replace(
     logit_cap=5.0,
 )
 MODELS = {"gpt-oss": LIKE_GPT_OSS, "Qwen": LIKE_QWEN, "Gemma 4": LIKE_GEMMA_4}
+"""Those with experts."""
+LIKE_QWEN_3_5 = replace(
+    _PLAIN, layers=3, delta_net=DeltaNet((0, 2), 2, 4, 16, 32, 4), attention_gate=True, rotary_dim=4, qk_norm=True
+)
 
 
 def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
@@ -49,6 +53,8 @@ def random_weights(config: DecoderConfig) -> dict[str, Tensor]:
             blocks = torch.randint(256, (shape[0], shape[1] // 32, 17), generator=random, dtype=torch.uint8)
             blocks[..., 0] = 122 + blocks[..., 0] % 2
             weights[name] = blocks
+        elif name.endswith("decay.weight"):
+            weights[name] = -torch.logspace(-3, 0, *shape)
         else:
             is_factor = len(shape) == 1 and name.endswith(("norm.weight", "scales.weight", "scalar.weight"))
             weights[name] = 0.15 * torch.randn(shape, generator=random) + is_factor

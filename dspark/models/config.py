@@ -214,6 +214,11 @@ class DecoderConfig:
     rotary_dim: int = 0
     """Where set, only so many first numbers of a head are rotated, as if they were a head of their own."""
 
+    @property
+    def rotated_numbers(self) -> int:
+        """Of each head."""
+        return self.rotary_dim or self.head_dim
+
     def is_recurrent(self, layer: int) -> bool:
         return self.delta_net is not None and layer in self.delta_net.layers
 

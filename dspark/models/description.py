@@ -7,6 +7,9 @@ from dataclasses import dataclass
 
 from dspark.models.config import REPLAYED_ROWS, DecoderConfig, TargetSizes
 
+FINAL_NORM = 0xFFFF
+"""In place of a layer's number: the tap behind the last norm, which is what the head reads."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Description(TargetSizes):
@@ -52,7 +55,7 @@ class Description(TargetSizes):
             slot_bytes=4 * recurrent.slot_numbers if recurrent else 0,
             cache_grows=compiled,
             eos_ids=config.eos_ids,
-            tap_layers=range(config.layers),
+            tap_layers=(*range(config.layers), FINAL_NORM),
             rollback=REPLAYED_ROWS if recurrent else None,
             copies_prefixes=True,
             saves_prefixes=True,

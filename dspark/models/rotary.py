@@ -26,8 +26,11 @@ def tables(head_dim: int, theta: float, positions: int, scaling: RopeScaling | N
     return np.cos(angle) * amplitude, np.sin(angle) * amplitude
 
 
-def configured(config: DecoderConfig, raw: Mapping[str, Any]) -> DecoderConfig:
-    """`config` with the rotary fields of a config.json. Raises ModelConfigError, and KeyError for a missing field."""
+def configured(config: DecoderConfig, raw: Mapping[str, Any], *, partial: bool = False) -> DecoderConfig:
+    """`config` with the rotary fields of a config.json. Raises ModelConfigError, and KeyError for a missing field.
+
+    partial: the family rotates only the share of a head that `partial_rotary_factor` states.
+    """
     stated = raw.get("rope_parameters") or {}
     own = {**stated.get("full_attention", stated), **(raw.get("rope_scaling") or {})}
     rope = {_ORIGINAL: config.max_context, **raw, **{name: value for name, value in own.items() if value is not None}}
@@ -37,7 +40,10 @@ def configured(config: DecoderConfig, raw: Mapping[str, Any]) -> DecoderConfig:
     # Older configs spell the field `type`.
     kind = next((own[field] for field in ("rope_type", "type") if own.get(field) not in (None, "default")), None)
     if kind != "proportional" and (rope.get("partial_rotary_factor") or 1.0) != 1.0:
-        raise ModelConfigError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
+        if not partial:
+            raise ModelConfigError("partial_rotary_factor is not supported: only rotary embedding of whole heads is")
+        # At least one, because 0 stands for a whole head.
+        config = replace(config, rotary_dim=max(1, int(config.head_dim * positive(rope, "partial_rotary_factor"))))
     if kind is None:
         return config
     if kind not in _SCALINGS:
@@ -47,8 +53,8 @@ def configured(config: DecoderConfig, raw: Mapping[str, Any]) -> DecoderConfig:
 
 def scaled(config: DecoderConfig, divisors: np.ndarray, amplitude: float = 1.0) -> DecoderConfig:
     """`config` with one more scaling: a divisor for each frequency, and a factor of cos and sin."""
-    if divisors.shape != (config.head_dim // 2,):
-        raise ModelConfigError(f"rope_scaling has {divisors.size} factors, head_dim needs {config.head_dim // 2}")
+    if divisors.shape != (pairs := config.rotated_numbers // 2,):
+        raise ModelConfigError(f"rope_scaling has {divisors.size} factors, head_dim needs {pairs}")
     divisors = np.where(divisors < _STILL, divisors, np.inf)
     if config.rope_scaling is not None:
         divisors, amplitude = divisors * config.rope_scaling.divisors, amplitude * config.rope_scaling.amplitude
@@ -66,7 +72,7 @@ def _blend(kept: np.ndarray, factor: float) -> np.ndarray:
 
 
 def _linear(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
-    return scaled(config, np.full(config.head_dim // 2, positive(rope, "factor")))
+    return scaled(config, np.full(config.rotated_numbers // 2, positive(rope, "factor")))
 
 
 def _proportional(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
@@ -77,7 +83,7 @@ def _proportional(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConf
 
 def _llama3(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     low, high = positive(rope, "low_freq_factor"), positive(rope, "high_freq_factor")
-    turns = positive(rope, _ORIGINAL) * _frequencies(config.head_dim, config.rope_theta) / math.tau
+    turns = positive(rope, _ORIGINAL) * _frequencies(config.rotated_numbers, config.rope_theta) / math.tau
     return scaled(config, _blend((turns - low) / max(high - low, 1e-9), positive(rope, "factor")))
 
 
@@ -89,7 +95,7 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
 
     def index(turns: float) -> float:
         """Of the frequency that turns so often within the original context."""
-        return config.head_dim * math.log(original / (turns * math.tau)) / (2 * math.log(config.rope_theta))
+        return config.rotated_numbers * math.log(original / (turns * math.tau)) / (2 * math.log(config.rope_theta))
 
     def gain(weight: float) -> float:
         return 1 + 0.1 * weight * math.log(max(factor, 1))
@@ -97,8 +103,8 @@ def _yarn(config: DecoderConfig, rope: Mapping[str, Any]) -> DecoderConfig:
     low, high = index(positive(rope, "beta_fast", 32)), index(positive(rope, "beta_slow", 1))
     if rope.get("truncate", True):
         low, high = math.floor(low), math.ceil(high)
-    low, high = max(low, 0), min(high, config.head_dim - 1)
-    kept = 1 - (np.arange(config.head_dim // 2) - low) / (high - low or 0.001)
+    low, high = max(low, 0), min(high, config.rotated_numbers - 1)
+    kept = 1 - (np.arange(config.rotated_numbers // 2) - low) / (high - low or 0.001)
     weighted = rope.get("mscale") and rope.get("mscale_all_dim")
     amplitude = gain(rope["mscale"]) / gain(rope["mscale_all_dim"]) if weighted else gain(1)
     longer = replace(config, max_context=max(config.max_context, int(original * factor)))

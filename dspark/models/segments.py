@@ -10,13 +10,12 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark.models.description import FINAL_NORM as FINAL_NORM
 from dspark.models.description import Description
 
 Logits: TypeAlias = NDArray[np.float32]
 Taps: TypeAlias = NDArray[np.uint16]
 """The bits of bf16 values, for which numpy has no type."""
-FINAL_NORM = 0xFFFF
-"""In place of a layer's number: the tap behind the last norm, which is what the head reads."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ LAYER_EMBEDDING = "model.embed_tokens_per_layer.weight"
 MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
 _COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
 """A drafter's tensors that begin so would be left out of the arithmetic without a sign."""
+_ENDS = ("model.embed_tokens.weight", HEAD)
 _REMEDY = "fetch config and weights again"
 
 
@@ -127,7 +128,26 @@ def check_target(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
     A tensor that is left over (a bias, a further layer) would be left out of the arithmetic without a sign. A head
     beside tied embeddings and stored rotary frequencies are copies.
     """
-    shapes = target_shapes(config)
+    _check(target_shapes(config), weights)
+
+
+def mtp_shapes(config: DecoderConfig) -> dict[str, tuple[int, ...]]:
+    """Of an MTP head with this one layer, without embedding and head, which are usually the target's."""
+    d, shapes = config.hidden_size, target_shapes(config)
+    join = _weights({"model.join": (d, 2 * d), "model.join_embedding_norm": (d,), "model.join_hidden_norm": (d,)})
+    return {name: shape for name, shape in shapes.items() if name not in _ENDS} | join
+
+
+def check_mtp(config: DecoderConfig, weights: Mapping[str, Shaped]) -> None:
+    """As `check_target`."""
+    ends = {name: (config.vocab_size, config.hidden_size) for name in _ENDS if name in weights}
+    try:
+        _check(mtp_shapes(config) | ends, weights)
+    except ModelConfigError as error:
+        raise ModelConfigError(f"the MTP head cannot be used, because {error}") from None
+
+
+def _check(shapes: Mapping[str, tuple[int, ...]], weights: Mapping[str, Shaped]) -> None:
     for name, shape in shapes.items():
         if name not in weights:
             raise ModelConfigError(f"the checkpoint lacks the tensor {name}: {_REMEDY}")

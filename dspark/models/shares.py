@@ -69,6 +69,8 @@ def check_ranks(config: Shareable, size: int) -> None:
 def _unshared(config: DecoderConfig) -> str:
     found = {
         "experts": config.experts,
+        "Gated DeltaNet layers": config.delta_net,
+        "gated attention": config.attention_gate,
         "attention sinks": config.sinks or config.output_bias,
         "heads that differ from layer to layer": config.window_heads or config.values_from_keys,
         "layers that share keys and values": config.reusing_layers,

@@ -143,6 +143,7 @@ class CorpusWriter:
         self._longest = settings.longest_prompt(model.config)
         room = (settings.rows, self._longest + settings.max_answer, settings.tap_layers)
         self._target = PackedWriting(model, *room) if isinstance(model, PackedTarget) else TorchWriting(model, *room)
+        self._recurrent = model.config.delta_net is not None
         self.progress = read_progress(directory)
         self._again = list(self.progress.under_way)
         self._rows: dict[int, _Row] = {}
@@ -257,9 +258,11 @@ class CorpusWriter:
         return None
 
     def _read(self, slot: int, prompt: list[int]) -> list[Tensor]:
-        """Taps of all but the prompt's last token. What it shares with the slot's last text is not read again."""
+        """Taps of all but the prompt's last token. What it shares with the slot's last text is not read again,
+        unless a recurrent state has gone beyond it.
+        """
         taps: list[Tensor] = []
-        if last := self._rows.get(slot):
+        if (last := self._rows.get(slot)) and not self._recurrent:
             for new, old, row in zip(prompt[:-1], last.tokens, last.taps, strict=False):
                 if new != old:
                     break

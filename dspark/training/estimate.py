@@ -94,6 +94,11 @@ def _count(shapes: Mapping[str, tuple[int, ...]]) -> int:
     return sum(map(math.prod, shapes.values()))
 
 
+def _state_bytes(target: DecoderConfig) -> int:
+    """Of one sequence's recurrent state."""
+    return 4 * target.delta_net.slot_numbers if target.delta_net else 0
+
+
 def _loaded(target: DecoderConfig, positions: int) -> int:
     """Bytes of a target in bf16, with the keys and values of so many positions."""
     return 2 * _count(target_shapes(target)) + 4 * positions * target.position_numbers
@@ -129,7 +134,8 @@ class Job:
     def gpu_writing_memory(self, *, surely: bool = False) -> int:
         passing = 0 if surely else max(self._prompt_bytes(self.target), 18 * self.rows * self.target.vocab_size)
         tables = 0 if surely else 8 * self.target.head_dim * min(self.target.max_context, 4096)  # of the rotation
-        return _loaded(self.target, self.rows * self.length) + passing + tables if self.tokens else 0
+        states = self.rows * _state_bytes(self.target)
+        return _loaded(self.target, self.rows * self.length) + states + passing + tables if self.tokens else 0
 
     def _trained(self) -> int:
         return _count({name: shape for name, shape in drafter_shapes(self.drafter).items() if name != HEAD})
@@ -169,7 +175,7 @@ class Job:
         """target_bytes: of the loaded target."""
         t, d = self.target, self.drafter
         position = 4 * t.position_numbers + 2 * d.tap_width
-        writing = target_bytes + self.rows * CONVERSATION * position if self.tokens else 0
+        writing = target_bytes + self.rows * (CONVERSATION * position + _state_bytes(t)) if self.tokens else 0
         # A row keeps tensors as wide as the head, and as each MLP.
         step = STEP_BLOCKS * d.block_size * (6 * d.draft_vocab_size + 10 * d.layers * d.intermediate_size)
         training = 4 * (5 * _count(drafter_shapes(d)) + t.vocab_size * t.hidden_size + step)

@@ -21,6 +21,11 @@ class Rows(NamedTuple):
     logits: Tensor
 
 
+def _steps(tokens: Sequence[int], positions: Sequence[int]) -> list[Segment]:
+    pairs = enumerate(zip(positions, tokens, strict=True))
+    return [Segment(slot, position, (token,), firm=position + 1) for slot, (position, token) in pairs]
+
+
 class PackedWriting:
     """In native passes."""
 
@@ -34,8 +39,7 @@ class PackedWriting:
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> Rows:
         """Feed every slot its token. The logits are valid until the next call."""
-        pairs = enumerate(zip(positions, tokens, strict=True))
-        return self._rows([Segment(slot, position, (token,)) for slot, (position, token) in pairs], None)
+        return self._rows(_steps(tokens, positions), None)
 
     def _rows(self, segments: Sequence[Segment], logit_rows: Sequence[int] | None) -> Rows:
         result = self._model.forward(self._cache, segments, tap_layers=self._tap_layers, logit_rows=logit_rows)
@@ -55,6 +59,10 @@ class TorchWriting:
         return taps.cpu()
 
     def step(self, tokens: Sequence[int], positions: Sequence[int]) -> Rows:
+        if self._cache.recurrent:  # the host keeps account of the states
+            result = self._model.forward(self._cache, _steps(tokens, positions), tap_layers=self._tap_layers)
+            assert result.taps is not None
+            return Rows(result.taps.cpu(), result.logits.float())
         ids, slots, places = torch.tensor([tokens, range(len(tokens)), positions], device=self._model.device)
         attention = even_attention(self._cache, slots, places[:, None], max(positions) + 1)
         x, taps = self._model.run_layers(ids, places, attention, self._tap_layers)

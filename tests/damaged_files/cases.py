@@ -11,7 +11,7 @@ import numpy as np
 from gguf import GGML_QUANT_SIZES, MODEL_ARCH, get_tensor_name_map
 from gguf import GGMLQuantizationType as Kind
 
-from dspark.models.config import DecoderConfig, Experts
+from dspark.models.config import DecoderConfig, DeltaNet, Experts
 from dspark.models.drafters.phrases import FEATURES, HIDDEN, OUTPUTS
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
 from dspark.models.shapes import EMBED, drafter_shapes, target_shapes
@@ -38,9 +38,11 @@ _FORMATS = (
     *("IQ4_NL", "IQ4_XS", "IQ3_S", "IQ3_XXS", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_M", "IQ1_S", "TQ2_0", "TQ1_0"),
 )
 _FAMILIES = {"llama": "Llama", "qwen2": "Qwen2", "qwen3": "Qwen3", "gemma3": "Gemma3", "smollm3": "SmolLM3"}
-_FAMILIES |= {"qwen3moe": "Qwen3Moe", "gpt-oss": "GptOss", "gemma4": "Gemma4"}
+_FAMILIES |= {"qwen3moe": "Qwen3Moe", "gpt-oss": "GptOss", "gemma4": "Gemma4", "qwen35": "Qwen3_5"}
 _MORE_SIZES = {"num_experts": 3, "num_experts_per_tok": 2, "moe_intermediate_size": 32}
 _MORE_SIZES |= {"global_head_dim": 64, "hidden_size_per_layer_input": 32, "num_kv_shared_layers": 1}
+_DELTA_NET = {"linear_num_key_heads": 1, "linear_num_value_heads": 2, "linear_key_head_dim": 32}
+_DELTA_NET |= {"linear_value_head_dim": 32, "linear_conv_kernel_dim": 4, "full_attention_interval": 2}
 _SCALINGS = (
     None,
     {"rope_type": "yarn", "factor": 2.0, "original_max_position_embeddings": 32, "mscale": 1, "mscale_all_dim": 1},
@@ -85,10 +87,12 @@ class Case:
     def _safetensors(self):
         family, kind = self.random.choice(list(_FAMILIES)), self.random.choice(_FLOATS)
         sizes, tensors = self._built(
-            SIZES | _MORE_SIZES, lambda sizes: _published(_target(sizes, family, lambda _: kind), family), self.damage
+            _sizes_of(family), lambda sizes: _published(_target(sizes, family, lambda _: kind), family), self.damage
         )
         config = _config(family, sizes) | {
-            "rope_scaling": self.random.choice(_SCALINGS[: 1 if family == "gemma4" else None])
+            "rope_scaling": self.random.choice(
+                _SCALINGS[: 1 if family == "gemma4" else 3 if family == "qwen35" else None]
+            )
         }
         if "tensors" in self.damage:
             further = [
@@ -110,10 +114,12 @@ class Case:
             named = _target(sizes, family, lambda shape: "F32" if len(shape) == 1 or shape[-1] % block else kind)
             return {_gguf_name(name, family): tensor for name, tensor in named.items()}
 
-        sizes, tensors = self._built(SIZES | _MORE_SIZES | {"intermediate_size": max(64, block)}, tensors_of, damage)
+        sizes, tensors = self._built(_sizes_of(family) | {"intermediate_size": max(64, block)}, tensors_of, damage)
         config = _config(family, sizes)
         metadata = {"general.architecture": family, "general.alignment": 32, **_vocabulary(random)}
-        metadata |= {f"{family}.{key}": config[field] for field, key in _GGUF_KEYS.items()}
+        metadata |= {f"{family}.{key}": config[field] for field, key in _GGUF_KEYS.items() if field in config}
+        if family == "qwen35":
+            metadata |= {f"qwen35.{key}": value for key, value in _qwen35_keys(config).items()}
         if family == "gemma4":
             metadata |= {f"gemma4.{key}": value for key, value in _gemma4_keys(config).items()}
         metadata |= {f"{family}.rope.scaling.{key}": 2.0 for key in ("factor", "attn_factor") if random.random() < 0.3}
@@ -196,6 +202,10 @@ def whole_target():
     return {"config.json": json.dumps(_config("llama", SIZES)).encode(), SINGLE: content}
 
 
+def _sizes_of(family):
+    return SIZES | (_DELTA_NET if family == "qwen35" else _MORE_SIZES)
+
+
 def _config(family, sizes):
     fields = {"architectures": [f"{_FAMILIES[family]}ForCausalLM"], "tie_word_embeddings": "gemma" in family}
     if family == "gemma4":
@@ -232,6 +242,20 @@ def _gemma4_keys(config):
     }
 
 
+def _qwen35_keys(config):
+    key_heads, value_heads, key_dim, value_dim, convolution, interval = map(config.get, _DELTA_NET)
+    return {
+        "ssm.group_count": key_heads,
+        "ssm.time_step_rank": value_heads,
+        "ssm.state_size": key_dim,
+        "ssm.inner_size": value_heads * value_dim,
+        "ssm.conv_kernel": convolution,
+        "full_attention_interval": interval,
+        "nextn_predict_layers": 0,
+        "rope.dimension_count": config["head_dim"] // 4,
+    }
+
+
 def _traits(sizes, family):
     is_gemma = "gemma" in family
     traits = {"qk_norm": is_gemma or "qwen3" in family, "qkv_bias": family in ("qwen2", "gpt-oss")}
@@ -239,6 +263,11 @@ def _traits(sizes, family):
     experts = {"count": sizes.get("num_experts"), "width": sizes.get("moe_intermediate_size")}
     if family == "qwen3moe":
         traits |= {"intermediate_size": 0, "experts": _without_checks(Experts, **experts)}
+    if family == "qwen35":
+        *stated, interval = map(sizes.get, _DELTA_NET)
+        layers = tuple(layer for layer in range(sizes["num_hidden_layers"]) if (layer + 1) % (interval or 1))
+        names = (field.name for field in dataclasses.fields(DeltaNet))
+        traits["delta_net"] = _without_checks(DeltaNet, **dict(zip(names, [layers, *stated], strict=False)))
     if family == "gpt-oss":
         experts |= {"width": sizes["intermediate_size"], "biases": True}
         traits |= {"intermediate_size": 0, "experts": _without_checks(Experts, **experts)}
@@ -257,6 +286,8 @@ def _target(sizes, family, kind_of):
     for name, shape in target_shapes(config).items():
         if ".experts." in name and (count := config.experts.count) > 0:
             shape = (count, shape[0] // count, *shape[1:])
+        if family == "qwen35" and "q_proj" in name:  # with its gate
+            shape = (2 * shape[0], shape[1])
         renamed = (name.replace(*pair) for pair in _GEMMA_NORMS.items() if "gemma" in family and pair[0] in name)
         tensors[next(renamed, name)] = filled(kind_of(shape), shape)
     return tensors

@@ -37,7 +37,7 @@ def test_a_machine_without_a_card_is_told_so(findings):
 @pytest.mark.system
 def test_arithmetic_in_fp32_fails_the_rows_and_the_other_checks_still_run(gpu, findings, monkeypatch):
     monkeypatch.setattr(device_rows, "_exponentials", lambda values: values.float().exp().double())
-    for check in "attention", "experts", "rounds":
+    for check in "attention", "experts", "recurrent_layers", "rounds":
         monkeypatch.setattr(device_check, check, lambda *_: 1 / 0)
     report = findings()
     assert not report.usable

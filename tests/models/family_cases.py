@@ -47,6 +47,13 @@ GEMMA4_GGUF = {
     "rope.freq_base_swa": 1e4,
     "rope_freqs.weight": [1.0] * 8 + [1e30] * 24,
 }
+HYBRID = {
+    "linear_num_key_heads": 2,
+    "linear_num_value_heads": 6,
+    "linear_key_head_dim": 32,
+    "linear_value_head_dim": 32,
+    "rope_scaling": {"rope_type": "default", "mrope_section": [2, 1, 1], "mrope_interleaved": True},
+}
 FROM_KEYS = {"attention_k_eq_v": True, "num_global_key_value_heads": 1, "use_bidirectional_attention": "vision"}
 
 
@@ -115,6 +122,21 @@ CASES = {
         NARROW_EXPERTS_GGUF | {"expert_shared_feed_forward_length": 64},
     ),
     "qwen3-experts": Case("Qwen3Moe", QWEN_EXPERTS | {"norm_topk_prob": True}, NARROW_EXPERTS_GGUF),
+    "qwen3.5": Case("Qwen3_5", HYBRID),
+    "qwen3.5-experts": Case("Qwen3_5Moe", HYBRID | QWEN_EXPERTS | {"shared_expert_intermediate_size": 64}),
+    "qwen3.5-yarn": Case(
+        "Qwen3_5",
+        HYBRID
+        | {
+            "rope_scaling": YARN | {"mrope_section": [3, 3, 2]},
+            "partial_rotary_factor": 0.5,
+            "layer_types": ["full_attention", "linear_attention", "full_attention", "linear_attention"],
+            "linear_num_value_heads": 2,
+            "linear_value_head_dim": 64,
+            "linear_conv_kernel_dim": 3,
+            "tie_word_embeddings": True,
+        },
+    ),
     "gpt-oss": Case(
         "GptOss",
         EXPERTS
@@ -151,6 +173,7 @@ CASES = {
     ),
 }
 WRAPPERS = {"gemma3": "Gemma3", "mistral": "Mistral3", "gemma4-small": "Gemma4", "gemma4-unified": "Gemma4Unified"}
+WRAPPERS |= {"qwen3.5": "Qwen3_5", "qwen3.5-experts": "Qwen3_5Moe"}
 _WITHOUT_TOWER = {"patch_size": 2, "mm_embed_dim": 16, "mm_posemb_size": 4, "output_proj_dims": 16}
 _VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 1}
 
@@ -174,6 +197,7 @@ def wrapped_model(name, case=None):
     del text["model_type"]
     text |= {"model_type": "mistral"} if name == "mistral" else {}
     tied, vision = text["tie_word_embeddings"], {**(_WITHOUT_TOWER if "unified" in name else _VISION)}
+    vision |= {"depth": 1, "num_heads": 1, "out_hidden_size": 64, "patch_size": 2} if "qwen" in name else {}
     config = kind.config_class(text_config=text, vision_config=vision, tie_word_embeddings=tied)
     return randomised(kind(config))
 
@@ -203,6 +227,10 @@ def randomised(model):
     for name, weight in (*model.train(False).requires_grad_(False).named_parameters(), *scalars):
         noise = (1 if name.endswith("sinks") else 0.12) * torch.randn(weight.shape, generator=generator)
         weight.copy_(weight + noise if "norm" in name or "scal" in name else noise)
+        if name.endswith("A_log"):  # some states forget within a few tokens, and some hardly at all
+            weight.add_(torch.linspace(-5, 0, len(weight)))
+        if name.endswith("conv1d.weight"):
+            weight.mul_(4)
         if name.endswith("k_norm.weight") and model.config.model_type.startswith("gemma4"):
             # Its attention does not scale the scores. Unless this norm does, the softmax is so sharp that rounding
             # alone moves transformers' own logits by 2e-5.

@@ -41,6 +41,7 @@ class DFlash:
         made = self.package.DFlash2DraftModel if self.second else self.package.DFlashDraftModel
         self.model, self.scale = randomised(made(config), scale), nested.get("input_embedding_scale", 1)
         weights = load_file(target / "model.safetensors")
+        weights = {name.replace(".language_model", ""): weight.float() for name, weight in weights.items()}
         self.embedding, self.head = weights["model.embed_tokens.weight"], weights["lm_head.weight"]
 
     def save(self, directory):

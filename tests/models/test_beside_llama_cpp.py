@@ -16,6 +16,7 @@ import tokenizers
 import transformers
 
 from dspark.app.local_worker import free_port
+from dspark.lab import tiny_hybrid
 from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
@@ -36,6 +37,10 @@ CONVERTED = {
     "granite-shared": {"hidden_size": 128},
     "qwen2-experts": {"hidden_size": 128},
     "qwen3-experts": {},
+    "qwen3.5": {},
+    "qwen3.5-experts": {},
+    "qwen3.5-head": {},
+    "qwen3.5-experts-head": {},
     "gpt-oss": GPT_OSS,
     "gpt-oss-mxfp4": GPT_OSS,
     "gemma3": {"num_hidden_layers": 7},
@@ -60,14 +65,20 @@ def converted(name, directory):
     tokenizer = gemma_tokenizer() if "gemma4" in name else transformers.AutoTokenizer.from_pretrained(KNOWN_TOKENIZER)
     sizes = {"vocab_size": len(tokenizer), "bos_token_id": 2, "eos_token_id": 1}
     sizes |= {"vocab_size_per_layer_input": len(tokenizer)} if name == "gemma4-small" else {}
-    case = CASES[name.removesuffix("-mxfp4")]
-    case = case._replace(fields=case.fields | CONVERTED[name] | sizes)
-    model = wrapped_model(name, case) if name in WRAPPERS else random_model(case)
-    in_mxfp4(model, directory) if "mxfp4" in name else model.save_pretrained(directory)
+    options = ["--no-mtp"] if "qwen3.5" in name else []
+    if name.endswith("-head"):  # transformers writes none
+        tiny_hybrid.write(directory, experts="experts" in name, linear_num_value_heads=6, **sizes)
+        (directory / "tokenizer_config.json").unlink()
+        options = ["--fuse-gate-up-exps", "--fuse-qkv"]
+    else:
+        case = CASES[name.removesuffix("-mxfp4")]
+        case = case._replace(fields=case.fields | CONVERTED[name] | sizes)
+        model = wrapped_model(name, case) if name in WRAPPERS else random_model(case)
+        in_mxfp4(model, directory) if "mxfp4" in name else model.save_pretrained(directory)
     tokenizer.save_pretrained(directory)
     file = directory / "converted.gguf"
     command = [sys.executable, Path(SOURCES, "convert_hf_to_gguf.py"), directory, "--outtype", "f32", "--outfile", file]
-    subprocess.run(command, check=True)
+    subprocess.run([*command, *options], check=True)
     return file
 
 
@@ -78,6 +89,11 @@ def ask(port, path, body=None):
             return json.load(response)
     except OSError:
         return None
+
+
+def logits_of(path):
+    model, _ = load_for_serving(open_target(str(path)), device="cpu", dtype="fp32", max_positions=32)
+    return model.forward(model.new_cache(1, 32), [Segment(0, 0, PROMPT)]).logits.astype(np.float64)
 
 
 @pytest.mark.parametrize("name", CONVERTED)
@@ -107,8 +123,9 @@ def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
     finally:
         server.kill()
         server.wait()
-    model, _ = load_for_serving(open_target(str(file)), device="cpu", dtype="fp32", max_positions=32)
-    logits = model.forward(model.new_cache(1, 32), [Segment(0, 0, PROMPT)]).logits.astype(np.float64)
+    logits = logits_of(file)
+    if "qwen3.5" in name:  # the converter reorders its value heads
+        np.testing.assert_allclose(logits, logits_of(tmp_path), atol=1e-4)
     ours = logits - np.log(np.exp(logits).sum(1, keepdims=True))
     errors = [
         max(abs(row[entry["id"]] - entry["logprob"]) for entry in answer["completion_probabilities"][0]["top_logprobs"])
@@ -119,3 +136,12 @@ def test_log_probabilities_are_those_of_llama_cpp(name, tmp_path):
     print(f"\n{name}: {len(errors)} positions, median {error:.1e}, largest {max(errors) / np.abs(logits).max():.1e}")
     assert len(errors) >= 8
     assert error < (2e-2 if "mxfp4" in name else 2e-3)  # beside MXFP4 it rounds activations to 8 bits
+
+
+def test_the_vocabulary_of_qwen_3_5_cuts_texts_as_published():
+    """llama.cpp keeps the vocabulary, some texts, and the ids that the published tokenizer gives them."""
+    file = Path(SOURCES, "models", "ggml-vocab-qwen35.gguf")
+    texts = Path(f"{file}.inp").read_bytes().decode().split("\n__ggml_vocab_test__\n")[:-1]
+    wanted = [list(map(int, line.split())) for line in Path(f"{file}.out").read_text().splitlines()]
+    assert len(wanted) > 40
+    assert list(map(open_target(str(file)).tokenizer().encode, texts)) == wanted

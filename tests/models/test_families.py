@@ -10,7 +10,6 @@ from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families import FAMILIES, from_hf
 from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats
-from dspark.models.on_torch.batched_attention import BatchedAttention
 from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
@@ -18,6 +17,7 @@ from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
+from dspark.training.writing_targets import TorchWriting
 from tests.models.family_cases import CASES, published_config, random_model
 from tests.models.gguf_files import convert
 
@@ -76,13 +76,10 @@ def test_logits_of_prefill_decode_and_verify(case, reference, sources, dtype, co
 def test_logits_in_lockstep(reference, sources):
     """As `dspark train` writes its corpus."""
     model = load_target(sources[0], device="cpu", dtype=torch.float32)
-    cache, rows = model.new_cache(1, 48), []
-    for position, token in enumerate(TOKENS):
-        at = torch.tensor([position])
-        rows.append(
-            model.run_layers(torch.tensor([token]), at, BatchedAttention(cache, 0 * at, at, position + 1), ())[0]
-        )
-    assert error(model.head(torch.cat(rows))[0], reference) < 2e-5
+    writing = TorchWriting(model, 1, 48, [0])
+    with torch.inference_mode():
+        rows = [writing.step([token], [position]).logits for position, token in enumerate(TOKENS)]
+    assert error(torch.cat(rows), reference) < 2e-5
 
 
 def test_the_published_and_the_newest_spelling_of_a_config_agree(case, sources):

@@ -5,9 +5,10 @@ import json
 
 import pytest
 
+from dspark.lab import tiny_hybrid
 from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
-from dspark.models.files import cache_digests, hub_api
+from dspark.models.files import cache_digests, hub_api, safetensors_file
 from dspark.models.files.generation_config import generation_config
 from dspark.models.files.hub import locate, locate_drafter
 from dspark.models.files.hub_cache import cached_snapshot
@@ -185,3 +186,20 @@ def test_mistrals_vocabulary_is_fetched_where_there_is_no_other(hub, has_both):
     assert (locate("org/Tiny") / "tekken.json").is_file() != has_both
     hub.asked.clear()
     assert (locate("org/Tiny").name, hub.asked) == (COMMIT, [])
+
+
+def test_a_shard_with_only_a_vision_tower_is_not_downloaded_and_still_counts_for_the_identity(hub, tmp_path):
+    whole = tiny_hybrid.write(tmp_path / "whole")
+    tensors = safetensors_file.raw(whole / SINGLE)
+    places = {name: "2.safetensors" if "visual" in name else "1.safetensors" for name in tensors}
+    for file in set(places.values()):
+        safetensors_file.write(whole / file, {name: tensors[name] for name in tensors if places[name] == file})
+    (whole / SINGLE).unlink()
+    (whole / INDEX).write_text(json.dumps({"weight_map": places}))
+    hub.files = {file.name: file.read_bytes() for file in whole.iterdir()}
+    snapshot = open_target("org/Tiny").path
+    assert [name for name in hub.downloads if name.endswith(".safetensors")] == ["1.safetensors"]
+    hub.asked.clear()
+    sources = [open_target(str(where)) for where in ("org/Tiny", snapshot, whole)]
+    assert len({(source.identity(), len(list(source.stored()))) for source in sources}) == 1
+    assert hub.asked == []

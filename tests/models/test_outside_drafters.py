@@ -13,23 +13,28 @@ from dspark.drafter_kinds import dflash, dspark_checkpoint
 from dspark.drafter_kinds.kind import DraftPolicy, Loading
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
+from dspark.lab import tiny_hybrid
 from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.drafters.drafter_config import from_json, read
 from dspark.models.drafters.stored_drafter import StoredDrafter
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
 from dspark.models.files.source import open_target
 from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
 from dspark.models.packed.drafter import PackedDrafter
 from dspark.models.serving import load_drafter
 from dspark.models.shares import Share, check_ranks
+from dspark.pair import find_pair
 from dspark.sampling.philox import Keys
 from dspark.speculative import SpeculativeConfig, resolve
 from dspark.training import portable
 from dspark_proto import Lane
 from tests.drafts import GivenBlocks
 from tests.models.drafter_rounds import TAPS, difference, rounds
+from tests.models.hybrid_files import write_gguf
 from tests.models.outside_drafters import MASK, SECOND, SIZES, VOCAB, DFlash, Gemma4, rewrite
 from tests.parallel.threads import groups_of, on_all
 
@@ -101,6 +106,22 @@ def test_logits_are_those_of_their_code(case, dtype, made, target):
     print(f"{case}, {type(ours).__name__}: {error:.1e}")
     assert isinstance(ours, PackedDrafter) == packed
     assert error < (0.08 if packed else 2e-5)
+
+
+@pytest.mark.parametrize("case", ["dflash", "dflash 2"])
+def test_a_drafter_for_qwen_3_5_borrows_embedding_and_head_from_inside_the_wrapper(case, tmp_path):
+    """Its taps are those of recurrent layers, which `test_hybrid_logits.py` compares."""
+    target = tiny_hybrid.write(tmp_path / "target")
+    theirs = CASES[case](target)
+    directory = theirs.save(tmp_path / "drafter")
+    engine = register.choose(open_target(str(target)), Options())
+    pair = find_pair(str(target), engine, SpeculativeConfig(model=str(directory)), print, has_workers=True)
+    assert pair.drafter.config.target_layer_ids == (0, 2)
+    for where in target, write_gguf(target, tmp_path / "target.gguf"):
+        ours = load_drafter(
+            StoredDrafter(directory), open_outline(str(where)), device="cpu", dtype="fp32", max_positions=24
+        )
+        assert worst_error(ours, theirs) < 2e-5
 
 
 @pytest.mark.parametrize(

@@ -43,7 +43,7 @@ def check_logits(directory, reference, dtype="fp32"):
 def test_the_text_model_inside_a_wrapper(name, tmp_path):
     reference = wrapped_model(name)
     reference.save_pretrained(tmp_path)
-    assert any("vision" in tensor for tensor in load_file(tmp_path / "model.safetensors"))
+    assert any("vision" in tensor or "visual" in tensor for tensor in load_file(tmp_path / "model.safetensors"))
     check_logits(tmp_path, reference)
 
 

@@ -16,6 +16,8 @@ _MODULES = (
     "qwen3",
     "qwen2_moe",
     "qwen3_moe",
+    "qwen3_5",
+    "qwen3_5_moe",
     "smollm3",
     "gemma3",
     "gemma4",

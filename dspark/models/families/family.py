@@ -57,6 +57,10 @@ class Family:
     """To be added to the weights of a directory's norms; in a GGUF the converter has done so."""
     inputs_first: bool = False
     """Whether a directory's experts in floats are [experts, inputs, outputs]."""
+    partial_rotation: bool = False
+    """Whether `partial_rotary_factor` may leave the end of each head unrotated."""
+    mtp: bool = False
+    """Whether its files may have an MTP head, in the layout that `mtp_tensors` reads."""
     gguf_architectures: tuple[str, ...] = ()
     """`general.architecture`; none where the converter writes that of another family."""
     gguf_paired: bool = False
@@ -78,7 +82,7 @@ class Family:
         if raw.get(name, computed) != computed:
             raise ModelConfigError(f"{name} {raw[name]!r} is not supported: only {computed} is")
         with fields_of("config.json"):
-            return self.configure(rotary.configured(_sizes(raw), raw), raw)
+            return self.configure(rotary.configured(_sizes(raw), raw, partial=self.partial_rotation), raw)
 
 
 def windows(config: DecoderConfig, raw: Fields, slides: Callable[[int], bool]) -> tuple[int, ...]:

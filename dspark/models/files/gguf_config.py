@@ -50,6 +50,8 @@ def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gg
     """metadata: the keys that begin with `prefix`, the architecture's name, without it. Raises ModelConfigError."""
     # Some converters give a list for all layers although they are alike.
     metadata = {key: value[0] if key in _BY_LAYER and _alike(value) else value for key, value in metadata.items()}
+    if "expert_feed_forward_length" in metadata:  # a model whose layers all have experts may state no other width
+        metadata = {"feed_forward_length": metadata["expert_feed_forward_length"], **metadata}
     for key in _REQUIRED:
         if key not in metadata:
             raise ModelConfigError(f"the GGUF metadata lacks {prefix}{key}")
@@ -62,7 +64,12 @@ def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gg
     raw: dict[str, Any] = {field: metadata.get(key) for key, field in (_REQUIRED | _OPTIONAL).items()}
     raw |= {field: metadata[key] for key, field in family.gguf_fields.items() if key in metadata}
     head_dim = metadata.get("attention.key_length") or raw["hidden_size"] // raw["num_attention_heads"]
-    if metadata.get("rope.dimension_count", head_dim) != head_dim:
+    if family.mtp:  # the head's layers count among the blocks
+        raw["num_hidden_layers"] -= metadata.get("nextn_predict_layers", 0)
+    rotated = metadata.get("rope.dimension_count", head_dim)
+    if family.partial_rotation:
+        raw["partial_rotary_factor"] = 1 if rotated == head_dim else (rotated + 0.5) / head_dim  # it is rounded down
+    elif rotated != head_dim:
         raise ModelConfigError(f"{prefix}rope.dimension_count is not {head_dim}: only whole heads are rotated")
     raw |= {
         "head_dim": head_dim,
@@ -77,7 +84,7 @@ def read(family: Family, prefix: str, metadata: Fields, tensors: Mapping[str, gg
     if _FREQUENCIES in tensors:
         config = rotary.scaled(config, tensors[_FREQUENCIES].data)
     amplitude = number(float, f"{prefix}rope.scaling.attn_factor", metadata.get("rope.scaling.attn_factor", 1))
-    return config if amplitude == 1 else rotary.scaled(config, np.ones(head_dim // 2), amplitude)
+    return config if amplitude == 1 else rotary.scaled(config, np.ones(config.rotated_numbers // 2), amplitude)
 
 
 def _alike(value: object) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -22,6 +23,7 @@ from dspark.models.shapes import target_shapes
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
 _SIZES = ("embedding_length", "block_count")
+_BLOCK = re.compile(r"blk\.(\d{1,9})\.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +74,7 @@ class GgufFile:
         self._architecture = str(self.container.required("general.architecture"))
 
     @cached_property
-    def _family(self) -> Family:
+    def family(self) -> Family:
         return families.of_gguf(self._architecture)
 
     def sizes(self) -> TargetSizes:
@@ -95,7 +97,7 @@ class GgufFile:
 
     def config(self) -> DecoderConfig:
         prefix = f"{self._architecture}."
-        config = gguf_config.read(self._family, prefix, self.container.under(prefix), self.container.tensors)
+        config = gguf_config.read(self.family, prefix, self.container.under(prefix), self.container.tensors)
         # Further tensors change the arithmetic: a model without them is another model.
         known = target_shapes(config)
         for name, tensor, _ in self._parts(config):
@@ -137,14 +139,17 @@ class GgufFile:
         )
 
     def _parts(self, config: DecoderConfig) -> Iterator[tuple[str, gguf.ReaderTensor, Part]]:
+        blocks = self.container.required(f"{self._architecture}.block_count")
         for tensor in self.container.tensors.values():
-            if tensor.name not in gguf_config.ROPE_TENSORS:
-                for name, part in gguf_parts(tensor.name, config, self._family.gguf_renamed).items():
+            block = _BLOCK.match(tensor.name)
+            of_mtp_head = block and config.layers <= int(block[1]) < blocks
+            if tensor.name not in gguf_config.ROPE_TENSORS and not of_mtp_head:
+                for name, part in gguf_parts(tensor.name, config, self.family.gguf_renamed).items():
                     yield name, tensor, part
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
         """(Hugging Face name, tensor as it lies in the file) pairs."""
         for name, tensor, part in self._parts(self.config()):
             if only is None or name in only:
-                whole = replace(self.container.stored(tensor.name), paired=self._family.gguf_paired)
+                whole = replace(self.container.stored(tensor.name), paired=self.family.gguf_paired)
                 yield name, part(whole)

@@ -22,7 +22,7 @@ from dspark.models.files import cache_digests, download, gguf_names, hub_api, hu
 from dspark.models.files.hollow_model import hollow_model
 from dspark.models.files.hub_api import HubError, Listing
 from dspark.models.files.hub_cache import absence, cached_snapshot
-from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE, gguf_files, listed_weights, shards
+from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE, for_text, gguf_files, listed_weights, shards
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
 DESCRIPTIONS = [
@@ -151,7 +151,7 @@ def _cached(repository: str, tag: str, role: _Role) -> Path | None:
     folder = None if tag else cached_snapshot(repository)
     # Weights are fetched last, so a download that was interrupted lacks some of them.
     if folder is not None:
-        groups = (*role.needed, *((name,) for name in listed_weights(folder)))
+        groups = (*role.needed, *((name,) for name in for_text(folder, listed_weights(folder))))
         if all(any((folder / name).is_file() for name in group) for group in groups):
             return folder
     return hub_cache.cached_gguf(repository, tag) if tag or role is _TARGET else None
@@ -179,7 +179,7 @@ def _download(repository: str, tag: str, role: _Role, admit: Admit | None) -> Pa
     descriptions = [name for name in DESCRIPTIONS if name in listed.files and name != spare]
     folder = download.fetch(listed, descriptions)
     role.check(read_json(folder / "config.json"))
-    weights = _weights_in(listed)
+    weights = for_text(folder, _weights_in(listed))
     if admit:
         _ask(admit, listed, weights, [folder / name for name in descriptions])
     _fetch_weights(listed, repository, weights)

@@ -34,6 +34,12 @@ def snapshot_of(repository: str, file: Path) -> Path:
     return snapshots / file.relative_to(snapshots).parts[0]
 
 
+def repository_of(snapshot: Path) -> str | None:
+    """None for a directory that is not the cache's."""
+    repository = snapshot.parent.parent.name.removeprefix("models--").replace("--", "/", 1)
+    return repository if repository.count("/") == 1 and snapshot.parent == folder_of(repository) / "snapshots" else None
+
+
 def absence(snapshot: Path, name: str) -> Path:
     """The client's mark that the hub has no such file."""
     return snapshot.parent.parent / ".no_exist" / snapshot.name / name

@@ -19,13 +19,12 @@ from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, na
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.families.family import Family, Fields
-from dspark.models.files import expert_tensors, hub, safetensors_file, tensor_names
+from dspark.models.files import checkpoint_tensors, hub, hub_cache, safetensors_file, tensor_names
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
-from dspark.models.files.safetensors_file import RawTensor
-from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
+from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, weight_files
+from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, TOWER_PREFIX, listed_weights, weight_files
 from dspark.models.shapes import HEAD
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
@@ -103,40 +102,33 @@ class DirectorySource:
     def _wrapped(self) -> bool:
         return families.architecture_of(self._stated) in self._family.wrappers
 
-    def _raw(self) -> dict[str, tuple[Path, RawTensor]]:
-        """The text model's tensors, each with its file."""
+    def _raw(self) -> checkpoint_tensors.Located:
+        """The text model's tensors. One that was taken out of its wrapper may have kept the names that it had there."""
         found, wrapped = {}, self._wrapped
         for file in weight_files(self.path):
             for name, tensor in safetensors_file.raw(file).items():
-                if (own := tensor_names.unwrapped(name) if wrapped else name) and not own.startswith(DRAFTER_PREFIX):
+                own = tensor_names.unwrapped(name) or (None if wrapped else name)
+                if own and not own.startswith((DRAFTER_PREFIX, f"model.{DRAFTER_PREFIX}", TOWER_PREFIX)):
                     found[own] = file, tensor
         return found
 
-    def _tensors(self) -> dict[str, StoredTensor]:
-        """Under the family's own names, with all experts of a layer in one."""
-        raw, tensors = self._raw(), {}
-        for stem in [name.removesuffix("_blocks") for name in raw if name.endswith("_blocks")]:
-            if f"{stem}_scales" in raw:
-                tensors[stem] = expert_tensors.from_mxfp4(
-                    stem, [raw.pop(stem + end)[1] for end in ("_blocks", "_scales")]
-                )
-        tensors |= dict(safetensors_file.as_stored(file, name, tensor) for name, (file, tensor) in raw.items())
-        if self._family.inputs_first:
-            tensors = {name: expert_tensors.outputs_first(tensor) for name, tensor in tensors.items()}
-        return expert_tensors.stacked(tensors)
-
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        for own, whole in self._tensors().items():
-            for name, part in tensor_names.parts(own, self.config, self._family.renamed).items():
-                if only is None or name in only:
-                    tensor, offset = part(whole), self._family.norm_offset if name.endswith("norm.weight") else 0
-                    yield name, from_floats(as_floats(tensor).reshape(tensor.shape) + offset) if offset else tensor
+        return checkpoint_tensors.converted(self._family, self.config, self._raw(), only)
 
     def close(self) -> None:
         """Nothing is kept."""
 
     def identity(self) -> str:
-        return file_digest(weight_files(self.path), self.digest_whole_files)
+        """Of all shards, also of one that was not downloaded: a peer may have it, and both must agree."""
+        if not self.lacks_tower:
+            return file_digest(weight_files(self.path), self.digest_whole_files)
+        from dspark.models.files.model_files import ModelFiles  # it imports this module
+
+        return ModelFiles(self.path, hub_cache.repository_of(self.path)).digest(self.digest_whole_files)
+
+    @property
+    def lacks_tower(self) -> bool:
+        return len(weight_files(self.path)) < len(listed_weights(self.path))
 
 
 def file_digest(paths: list[Path], whole: bool = False) -> str:
@@ -189,7 +181,11 @@ def open_target(where: str, digest_whole_files: bool = False, admit: Admit = ser
     if where == EMBEDDED:
         return GgufSource("smollm2-135m-instruct", embedded_gguf(), digest_whole_files)
 
+    downloaded = False
+
     def ask(hollow: Path) -> None:
+        nonlocal downloaded
+        downloaded = True
         admit(DirectorySource(where, hollow) if hollow.is_dir() else GgufSource(where, hollow))
 
     path = hub.locate(where, admit=ask)
@@ -197,7 +193,10 @@ def open_target(where: str, digest_whole_files: bool = False, admit: Admit = ser
     if path.suffix == ".gguf" and path.is_file():
         return GgufSource(hub_name or Path(GGUF_PART.sub("", path.name)).stem.lower(), path, digest_whole_files)
     if (path / "config.json").is_file():
-        return DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
+        source = DirectorySource(hub_name or path.resolve().name.lower(), path, digest_whole_files)
+        if downloaded and source.lacks_tower:
+            source.identity()  # it is remembered, so that no later start needs the network
+        return source
     raise ModelConfigError(
         f"--target {where!r}: neither 'embedded', nor a .gguf file, nor a directory with a config.json, "
         "nor the ORG/NAME of a model on the hub"

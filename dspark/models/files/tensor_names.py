@@ -7,9 +7,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 
-from dspark.models.config import DecoderConfig
+import numpy as np
+
+from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError
 from dspark.models.files import expert_tensors
-from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.stored_tensor import Stack, StoredTensor, as_floats, from_floats
 
 Part = Callable[[StoredTensor], StoredTensor]
 """Takes one of the network's tensors out of a file's."""
@@ -57,6 +59,8 @@ def parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> dict[
     layer, stem, kind = int(match[1]), renamed.get(match[2], match[2]), match[3] or "weight"
     if stem.endswith(".bias"):
         stem, kind = stem.rsplit(".", 1)
+    if stem == "linear_attn.dt":  # a GGUF calls it a bias
+        kind = "weight"
     if stem in _KEPT and config.layer(layer).kept_by != layer:  # published, and never read
         return {}
     return {f"model.layers.{layer}.{own}.{kind}": part for own, part in _split(stem, config, layer).items()}
@@ -69,10 +73,15 @@ def gguf_parts(name: str, config: DecoderConfig, renamed: Mapping[str, str]) -> 
 
 def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
     sizes = config.layer(layer)
+    if config.delta_net and config.is_recurrent(layer) and (found := _of_delta_net(stem, config.delta_net)):
+        return {f"linear_attn.{name}": part for name, part in found.items()}
     if stem == "self_attn.qkv_proj":
-        k, v = config.heads * sizes.head_dim, (config.heads + sizes.kv_heads) * sizes.head_dim
-        rows = {"q": slice(k), "k": slice(k, v), "v": slice(v, None)}
-        return {f"self_attn.{part}_proj": _rows(own) for part, own in rows.items()}
+        k = config.heads * sizes.head_dim * (1 + config.attention_gate)
+        v = k + sizes.kv_heads * sizes.head_dim
+        keys_and_values = {"self_attn.k_proj": _rows(slice(k, v)), "self_attn.v_proj": _rows(slice(v, None))}
+        return _of_queries(config, slice(k)) | keys_and_values
+    if stem == "self_attn.q_proj":
+        return _of_queries(config, _ALL)
     if stem == "mlp.gate_up_proj":
         width = sizes.intermediate_size
         return {"mlp.gate_proj": _rows(slice(width)), "mlp.up_proj": _rows(slice(width, None))}
@@ -88,6 +97,53 @@ def _split(stem: str, config: DecoderConfig, layer: int) -> dict[str, Part]:
         rows = {"mlp.experts.gate_proj": halves[0], "mlp.experts.up_proj": halves[1]} if halves else {stem: _ALL}
         return {name: partial(expert_tensors.joined, count=count, outputs=own) for name, own in rows.items()}
     return {stem: _rows(_ALL)}
+
+
+def _of_queries(config: DecoderConfig, rows: slice) -> dict[str, Part]:
+    """Where attention has a gate, each head has its rows behind those of the queries."""
+    if not config.attention_gate:
+        return {"self_attn.q_proj": _rows(rows)}
+    heads, size = config.heads, config.head_dim
+
+    def half(which: int, whole: StoredTensor) -> StoredTensor:
+        both = whole.rows(rows)
+        if len(both.shape) != 2 or both.shape[0] != 2 * heads * size:
+            # Rows for the queries alone would pass as queries and as gate.
+            raise ModelConfigError(
+                f"q_proj has shape {both.shape}, the config implies {2 * heads * size} rows for queries and gate: "
+                "fetch config and weights again"
+            )
+        by_head = both.data.reshape(heads, 2, size, -1)[:, which]
+        return replace(both, held=Stack(heads, size, by_head.__getitem__), shape=(heads * size, both.shape[1]))
+
+    return {"self_attn.q_proj": partial(half, 0), "self_attn.gate_proj": partial(half, 1)}
+
+
+def _of_delta_net(stem: str, net: DeltaNet) -> dict[str, Part]:
+    """Nothing for a tensor that needs no change."""
+    match stem.removeprefix("linear_attn."):
+        case "self_attn.qkv_proj":
+            return {"in_proj_qkv": _rows(_ALL)}
+        case "qkv_and_z":
+            return {"in_proj_qkv": _rows(slice(net.channels)), "in_proj_z": _rows(slice(net.channels, None))}
+        case "b_and_a":
+            return {"in_proj_b": _rows(slice(net.value_heads)), "in_proj_a": _rows(slice(net.value_heads, None))}
+        case "conv1d":
+            return {"conv1d": _kernel}
+        case "A_log":
+            return {"decay": _decay}
+    return {}
+
+
+def _kernel(tensor: StoredTensor) -> StoredTensor:
+    """In fp32, and without the dimension of 1 that torch's convolution has."""
+    shape = tensor.shape[::2] if tensor.shape[1:-1] == (1,) else tensor.shape
+    return from_floats(as_floats(tensor).reshape(shape))
+
+
+def _decay(logarithms: StoredTensor) -> StoredTensor:
+    with np.errstate(over="ignore"):
+        return from_floats(-np.exp(as_floats(logarithms).reshape(logarithms.shape)))
 
 
 def _rows(rows: slice) -> Part:

@@ -12,6 +12,8 @@ PHRASES = "phrases.safetensors.xz"
 """Beside a drafter's weights; see `drafters.phrases`."""
 DRAFTER_PREFIX = "mtp."
 """Of the tensors of a drafter that lies in its target's files."""
+TOWER_PREFIX = "model.visual."
+"""Of the tensors of Qwen's vision tower."""
 GGUF_PART = re.compile(r"-\d{5}-of-((?!00000)\d{5})(?=\.gguf$)")
 """In the name of each file of a split GGUF."""
 _LONGEST_NAME = 255
@@ -32,6 +34,14 @@ def shards(directory: Path) -> list[str]:
     return sorted(set(places.values()))
 
 
+def for_text(directory: Path, names: list[str]) -> list[str]:
+    """Of these weight files, those that hold more than a vision tower. Raises ModelConfigError."""
+    if len(names) < 2 or not (directory / INDEX).is_file() or names != shards(directory):
+        return names
+    places = read_json(directory / INDEX)["weight_map"]
+    return sorted({file for tensor, file in places.items() if not tensor.startswith(TOWER_PREFIX)}) or names
+
+
 def _is_name(name: object) -> bool:
     return isinstance(name, str) and name.isprintable() and len(name.encode()) <= _LONGEST_NAME
 
@@ -49,9 +59,14 @@ def is_single_in_cache(directory: Path) -> bool:
 
 
 def weight_files(directory: Path) -> list[Path]:
-    """Those of the index, for some models bring a second copy in another layout; without one, all that are there."""
+    """Those of the index, for some models bring a second copy in another layout; without one, all that are there.
+
+    A shard with nothing but a vision tower may be missing.
+    """
     if (directory / INDEX).is_file() or is_single_in_cache(directory):
-        files = [directory / name for name in listed_weights(directory)]
+        names = listed_weights(directory)
+        needed = for_text(directory, names)
+        files = [directory / name for name in names if name in needed or (directory / name).is_file()]
     else:
         files = sorted(directory.glob("*.safetensors"))
     if not files:

@@ -1,8 +1,8 @@
 """Activations that give a number the same bits wherever in a tensor it lies, in fp32 on a CPU.
 
-torch's `sigmoid`, `silu` and `gelu` do not. They compute what is left after the last pair of full vectors with the C
-library, and that rest moves with the number of rows and of threads. `exp`, `tanh` and plain arithmetic treat it like
-the other numbers. Other devices and dtypes promise no bits, and keep torch's single kernels.
+torch's `sigmoid`, `silu`, `softplus` and `gelu` do not. They compute what is left after the last pair of full vectors
+with the C library, and that rest moves with the number of rows and of threads. `exp`, `log1p`, `tanh` and plain
+arithmetic treat it like the other numbers. Other devices and dtypes promise no bits, and keep torch's single kernels.
 """
 
 from __future__ import annotations
@@ -24,6 +24,10 @@ def sigmoid(x: Tensor) -> Tensor:
 
 def silu(x: Tensor) -> Tensor:
     return sigmoid(x).mul_(x) if _keeps_bits(x) else F.silu(x)
+
+
+def softplus(x: Tensor) -> Tensor:
+    return x.abs().neg_().exp_().log1p_().add_(x.clamp(min=0)) if _keeps_bits(x) else F.softplus(x)
 
 
 def gelu(x: Tensor) -> Tensor:

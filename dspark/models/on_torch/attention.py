@@ -66,16 +66,26 @@ def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) 
 
 
 class LaidOut(NamedTuple):
-    """A pass whose rows come block by block. places, wanted: where the caller's rows are, and those with logits."""
+    """A pass whose rows come block by block. places, wanted: where the caller's rows are, and those with logits.
+
+    more: the caller's own tables, on the device.
+    """
 
     ids: Tensor
     positions: Tensor
     attention: Attention
     places: Tensor
     wanted: Tensor
+    more: Sequence[Tensor]
 
 
-def lay_out(cache: KVCache, segments: Sequence[Segment], logit_rows: Sequence[int] | None, staging: Staging) -> LaidOut:
+def lay_out(
+    cache: KVCache,
+    segments: Sequence[Segment],
+    logit_rows: Sequence[int] | None,
+    staging: Staging,
+    more: Sequence[np.ndarray] = (),
+) -> LaidOut:
     """With one upload."""
     for segment in (segment for segment in segments if segment.slot in cache.spoiled):
         cache.clear(segment.slot, slice(segment.start, None))
@@ -87,12 +97,12 @@ def lay_out(cache: KVCache, segments: Sequence[Segment], logit_rows: Sequence[in
     table = np.array([(t, s.slot, s.start + i, i) for s in segments for i, t in enumerate(s.tokens)])[order].T
     back = order.argsort()
     borders = [np.cumsum([0, *(len(segments[n].tokens) for n in block.segments)]) for block in blocks]
-    (ids, slots, positions, columns), places, wanted, *bounds = staging.upload(
-        table, back, back if logit_rows is None else back[list(logit_rows)], *borders
+    (ids, slots, positions, columns), places, wanted, *rest = staging.upload(
+        table, back, back if logit_rows is None else back[list(logit_rows)], *borders, *more
     )
     parts: list[tuple[slice, Attention]] = []
     rows = slice(0)
-    for block, on_host, on_device in zip(blocks, borders, bounds, strict=True):
+    for block, on_host, on_device in zip(blocks, borders, rest[: len(borders)], strict=True):
         rows = slice(rows.stop, rows.stop + int(on_host[-1]))
         own = slots[rows], positions[rows]
         if splits:
@@ -104,4 +114,4 @@ def lay_out(cache: KVCache, segments: Sequence[Segment], logit_rows: Sequence[in
                 cache, *own, block.span, columns=columns[rows], width=block.width, among=block.among
             )
             parts.append((rows, padded))
-    return LaidOut(ids, positions, _Blockwise(parts), places, wanted)
+    return LaidOut(ids, positions, _Blockwise(parts), places, wanted, rest[len(borders) :])

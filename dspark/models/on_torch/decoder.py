@@ -7,9 +7,11 @@ beyond the product's own blocking; on a GPU segments attend together (`attention
 layers, which the drafter conditions on) are captured in the same pass.
 
 KV rows past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
-before any query can see them (causal masks stop at the segment's own rows). That is the whole rollback.
+before any query can see them (causal masks stop at the segment's own rows). That is the whole rollback, but
+for recurrent layers (`recurrent_cache`).
 
 Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
+The tap `FINAL_NORM` comes behind all others.
 """
 
 from __future__ import annotations
@@ -28,9 +30,10 @@ from dspark.models.on_torch.layer_weights import LayerWeights
 from dspark.models.on_torch.linear import Linear
 from dspark.models.on_torch.placing import joined_weights
 from dspark.models.on_torch.ragged_attention import RaggedAttention
+from dspark.models.on_torch.recurrence import Recurrence
 from dspark.models.on_torch.rotation import RopeTable
 from dspark.models.on_torch.staging import Staging
-from dspark.models.segments import Segment
+from dspark.models.segments import FINAL_NORM, Segment
 from dspark.models.shares import Share
 
 
@@ -85,7 +88,9 @@ class TargetModel:
         ]
         self._lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
         length = min(config.max_context, max_positions or config.max_context)
-        self._rope = RopeTable(config.head_dim, config.rope_theta, length, self.device, dtype, config.rope_scaling)
+        self._rope = RopeTable(
+            config.rotated_numbers, config.rope_theta, length, self.device, dtype, config.rope_scaling
+        )
         theta, (_, size) = config.window_rope_theta, config.window_heads or (0, config.head_dim)
         self._window_rope = RopeTable(size, theta, length, self.device, dtype) if theta else None
 
@@ -104,17 +109,22 @@ class TargetModel:
         """Run all segments in one pass.
 
         logit_rows: indices into the concatenated rows whose logits are wanted, in that order; None is every row.
+        Raises ValueError where a segment starts at a position from which its slot's recurrent state cannot go on.
         """
-        finite = None
+        finite, recurrence = None, Recurrence(cache.recurrent, segments) if cache.recurrent else None
         if self.device.type == "cpu":
             ids = torch.tensor([t for s in segments for t in s.tokens])
             positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
-            x, taps = self.run_layers(ids, positions, RaggedAttention(cache, segments), tap_layers)
+            if recurrence:
+                recurrence.place([torch.from_numpy(table) for table in recurrence.tables])
+            x, taps = self.run_layers(ids, positions, RaggedAttention(cache, segments), tap_layers, recurrence)
             if logit_rows is not None and list(logit_rows) != list(range(len(ids))):
                 x = x[torch.tensor(list(logit_rows), dtype=torch.int64)]
         else:
-            x, taps, finite = self._run_in_blocks(cache, segments, tap_layers, logit_rows)
+            x, taps, finite = self._run_in_blocks(cache, segments, tap_layers, logit_rows, recurrence)
         logits, hidden = self.head(x)
+        if recurrence:
+            recurrence.finish()
         return NetworkResult(logits, taps, hidden, finite)
 
     def head(self, x: Tensor) -> tuple[Tensor, Tensor]:
@@ -126,15 +136,27 @@ class TargetModel:
         return logits.div_(cap).tanh_().mul_(cap) if cap else logits, hidden
 
     def _run_in_blocks(
-        self, cache: KVCache, segments: Sequence[Segment], tap_layers: Sequence[int], logit_rows: Sequence[int] | None
+        self,
+        cache: KVCache,
+        segments: Sequence[Segment],
+        tap_layers: Sequence[int],
+        logit_rows: Sequence[int] | None,
+        recurrence: Recurrence | None,
     ) -> tuple[Tensor, Tensor | None, Tensor]:
         """The rows run in the order of their blocks, and come back in the caller's."""
-        laid = lay_out(cache, segments, logit_rows, self.staging)
-        x, taps = self.run_layers(laid.ids, laid.positions, laid.attention, tap_layers)
+        laid = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
+        if recurrence:
+            recurrence.place(laid.more, laid.places)
+        x, taps = self.run_layers(laid.ids, laid.positions, laid.attention, tap_layers, recurrence)
         return x[laid.wanted], None if taps is None else taps[laid.places], x.isfinite().all()
 
     def run_layers(
-        self, ids: Tensor, positions: Tensor, attention: Attention, tap_layers: Sequence[int]
+        self,
+        ids: Tensor,
+        positions: Tensor,
+        attention: Attention,
+        tap_layers: Sequence[int],
+        recurrence: Recurrence | None = None,
     ) -> tuple[Tensor, Tensor | None]:
         """Embedding and every block: the residual stream [rows, d] before the final norm, and the taps."""
         angles = self._rope.at(positions)
@@ -145,9 +167,11 @@ class TargetModel:
         taps, inputs = [], self._layer_inputs(ids, x) if self._layer_inputs else None
         for index, layer in enumerate(self._layers):
             own = None if inputs is None else inputs[:, index]
-            x = layer(x, window_angles if self.config.window(index) else angles, attention, own)
+            x = layer(x, window_angles if self.config.window(index) else angles, attention, own, recurrence)
             if index in tap_layers:
                 taps.append(x.to(torch.bfloat16))
+        if FINAL_NORM in tap_layers:
+            taps.append(self._norm(x).to(torch.bfloat16))
         return x, torch.cat(taps, dim=-1) if taps else None
 
     def _embedded(self, ids: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""One block of torch's decoder: attention, then an MLP or experts, and what some families add after them."""
+"""One block of torch's decoder: attention or the delta rule, then an MLP or experts, and what some families add."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
+from dspark.models.on_torch.activations import sigmoid
 from dspark.models.on_torch.attention import Attention
+from dspark.models.on_torch.delta_layer import DeltaLayer
 from dspark.models.on_torch.feed_forward import Mixture, Mlp, activated
 from dspark.models.on_torch.layer_weights import LayerWeights, Norm
+from dspark.models.on_torch.recurrence import Recurrence
 from dspark.models.on_torch.rotation import rotate
 
 
@@ -25,10 +28,11 @@ class _SelfAttention:
         self._k_norm = weights.norm("self_attn.k_norm")
         self._v_norm = Norm(None, config.rms_eps) if config.value_norm else None
         self._sinks = weights.take("self_attn.sinks").float() if config.sinks else None
+        self._gate = weights.linear("self_attn.gate_proj") if config.attention_gate else None
 
     def __call__(self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention) -> Tensor:
-        sizes, heads = self._sizes, self._heads
-        qkv = torch.unflatten(self._qkv(self._input_norm(x)), 1, (-1, sizes.head_dim))
+        sizes, heads, normed = self._sizes, self._heads, self._input_norm(x)
+        qkv = torch.unflatten(self._qkv(normed), 1, (-1, sizes.head_dim))
         qk = qkv[:, : heads + sizes.kv_heads]
         if self._q_norm is not None:
             q = self._q_norm(qk[:, :heads])
@@ -41,7 +45,8 @@ class _SelfAttention:
         if self._keeps:
             v = qkv[:, -sizes.kv_heads :]  # the keys' product, where values have none
             new = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
-        return self._out(attention(self._index, qk[:, :heads], new, self._sinks))
+        attended = attention(self._index, qk[:, :heads], new, self._sinks)
+        return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)))
 
 
 class _OwnInput:
@@ -62,15 +67,28 @@ class DecoderLayer:
         self, config: DecoderConfig, index: int, weights: LayerWeights, summed: Callable[[Tensor], Tensor]
     ) -> None:
         self._summed, self._residual_scale = summed, config.residual_scale
-        self._attention = _SelfAttention(config, index, weights)
+        net = config.delta_net if config.is_recurrent(index) else None
+        self._mixer = DeltaLayer(net, index, weights) if net else _SelfAttention(config, index, weights)
         self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights)
         self._output_norms = weights.norm("attention_output_norm"), weights.norm("mlp_output_norm")
         self._own_input = _OwnInput(config, weights) if config.layer_input_size else None
         self._scalar = weights.take("layer_scalar") if config.layer_scalars else None
 
-    def __call__(self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention, own: Tensor | None) -> Tensor:
+    def __call__(
+        self,
+        x: Tensor,
+        angles: tuple[Tensor, Tensor],
+        attention: Attention,
+        own: Tensor | None,
+        recurrence: Recurrence | None = None,
+    ) -> Tensor:
         """The residual stream [rows, d] after this layer. own: its part of `LayerInputs`."""
-        x = self._added(x, self._attention(x, angles, attention), self._output_norms[0])
+        if isinstance(self._mixer, DeltaLayer):
+            assert recurrence is not None, "the host plans a pass over recurrent layers: call `TargetModel.forward`"
+            mixed = self._mixer(x, recurrence)
+        else:
+            mixed = self._mixer(x, angles, attention)
+        x = self._added(x, mixed, self._output_norms[0])
         x = self._added(x, self._feed_forward(x), self._output_norms[1])
         if self._own_input is not None and own is not None:
             x = x + self._own_input(x, own)

@@ -14,7 +14,10 @@ from dspark.models.shapes import check_target, target_shapes
 _JOINED = {
     "self_attn.qkv_proj": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
     "mlp.gate_up_proj": ("mlp.gate_proj", "mlp.up_proj"),
+    "linear_attn.in_proj": tuple(f"linear_attn.in_proj_{part}" for part in ("qkv", "b", "a", "z")),
 }
+_IN_FP32 = tuple(f"linear_attn.{name}" for name in ("conv1d", "decay", "dt", "norm"))
+"""They are small, and a rounded decay would add up over a text."""
 
 
 def prepare_device(device: torch.device | str) -> None:
@@ -28,8 +31,9 @@ def prepare_device(device: torch.device | str) -> None:
 def joined_weights(
     config: DecoderConfig, tensors: Iterable[tuple[str, Tensor]], device: torch.device, dtype: torch.dtype
 ) -> dict[str, Tensor]:
-    """A target's weights, with those of q, k and v that a layer has as one `qkv_proj`, and gate and up as one
-    `gate_up_proj`. A tensor of bytes [rows, blocks, 17] is MXFP4, and becomes codes and `.scales` for `Stack`.
+    """A target's weights, with those of q, k and v that a layer has as one `qkv_proj`, gate and up as one
+    `gate_up_proj`, and all inputs of a `DeltaNet` as one `in_proj`. A tensor of bytes [rows, blocks, 17] is MXFP4, and
+    becomes codes and `.scales` for `Stack`.
 
     Parts are copied into the joined tensor as they come, so the device never holds more than the weights.
     Raises ModelConfigError as `check_target` does.
@@ -48,7 +52,7 @@ def joined_weights(
         own = ".".join(name.split(".")[-3:-1])
         whole = next((whole for whole, joins in _JOINED.items() if own in joins), None)
         if whole is None:
-            placed[name] = tensor.to(device=device, dtype=dtype)
+            placed[name] = tensor.to(device=device, dtype=torch.float32 if own in _IN_FP32 else dtype)
             continue
         rows = [shapes.get(name.replace(own, part), (0,))[0] for part in _JOINED[whole]]
         if (joined := name.replace(own, whole)) not in placed:

@@ -1,4 +1,4 @@
-"""torch's network as a `segments.Target`, on any device. On a GPU a pass takes one upload and one wait."""
+"""torch's network as a `segments.RecurrentTarget`, on any device. On a GPU a pass takes one upload and one wait."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.device_logits import TorchLogits
 from dspark.models.on_torch.kv_cache import KVCache, SavedRows
 from dspark.models.on_torch.loading import DTYPES, load_target
+from dspark.models.on_torch.recurrent_cache import SavedState
 from dspark.models.on_torch.staging import Staging
 from dspark.models.segments import ForwardResult, Logits, Segment
 from dspark.models.shares import Share
@@ -66,8 +67,20 @@ class TorchTarget:
     def restore_rows(self, cache: KVCache, saved: SavedRows, slot: int, count: int) -> None:
         cache.restore(saved, slot, count)
 
+    @torch.inference_mode()
+    def save_state(self, cache: KVCache, slot: int, position: int) -> SavedState:
+        assert cache.recurrent is not None
+        return cache.recurrent.save(slot, position)
+
+    @torch.inference_mode()
+    def restore_state(self, cache: KVCache, state: SavedState, slot: int) -> None:
+        assert cache.recurrent is not None
+        cache.recurrent.restore(state, slot)
+
     def free_slot(self, cache: KVCache, slot: int) -> None:
         """torch's cache is allocated once, and stays."""
+        if cache.recurrent:
+            cache.recurrent.forget(slot)
 
     @torch.inference_mode()
     def forward(

@@ -5,6 +5,7 @@ The templates are not the published ones. They keep what the endpoint must cope 
 
 import json
 
+from dspark.lab import tiny_hybrid
 from dspark.models.text.tokenizer import ChatTokenizer
 from tests.models.conversations import tokenizer_with_control_tokens
 
@@ -31,6 +32,7 @@ TEMPLATES = {
         "{% for k, v in c.function.arguments | items %}<parameter={{ k }}>\n{{ v }}\n</parameter>\n{% endfor %}"
         "</function>\n</tool_call>{% endfor %}</s>{% endfor %}"
     ),
+    "qwen3.5": tiny_hybrid.TEMPLATE,
     "gemma4": (
         _TURNS + "{% if m.reasoning_content %}<|channel>thought\n{{ m.reasoning_content }}<channel|>{% endif %}"
         "{% for c in m.tool_calls %}<|tool_call>call:{{ c.function.name }}{{ c.function.arguments | tojson }}"
@@ -92,6 +94,8 @@ def written(family, thought="", words="", calls=()):
         before = f"<|channel>thought\n{thought}<channel|>" if thought else ""
         made = "".join(f"<|tool_call>call:{name}{_gemma(arguments)}<tool_call|>" for name, arguments in calls)
         return before + words + made + ("<|tool_response>" if calls else "</s>")
+    if family == "qwen3.5":  # its prompt has opened the thought
+        return f"{thought}</think>\n\n" + written("qwen3_coder", "", words, calls)
     listed = _json([{"name": name, "arguments": arguments} for name, arguments in calls])
     made = {
         "granite": f"<|tool_call|>{listed}" if calls else "",

@@ -1,4 +1,4 @@
-"""Thoughts and calls of Granite 3, Mistral Small, Qwen3-Coder, Gemma 4 and gpt-oss, through the endpoint."""
+"""Thoughts and calls of Granite 3, Mistral Small, Qwen3-Coder, Qwen3.5, Gemma 4 and gpt-oss, through the endpoint."""
 
 import json
 from contextlib import ExitStack
@@ -15,7 +15,7 @@ from tests.spark.http.answers import IGNORED, USER
 from tests.spark.http.conftest import running_endpoint
 from tests.spark.http.families import NEXT, QUOTE, TEMPLATES, tokenizer_of, written
 
-THINKERS = ("gemma4", "harmony")
+THINKERS = ("gemma4", "harmony", "qwen3.5")
 SCHEMA = {
     "type": "object",
     "properties": {
@@ -141,7 +141,8 @@ def from_messages(model, stream):
 @pytest.mark.parametrize("api", [from_chat, from_responses, from_messages])
 def test_thought_words_and_calls_come_apart_with_no_option(model_of, family, api):
     model, thought = model_of(family), THOUGHT if family in THINKERS else ""
-    assert model.endpoint.get("/version").json()["tool_calls"] == {"format": family, "from_template": True}
+    form = "qwen3_coder" if family == "qwen3.5" else family
+    assert model.endpoint.get("/version").json()["tool_calls"] == {"format": form, "from_template": True}
     several = [SAY] if family == "harmony" else [SAY_NO, SAY]
     for parts in ((thought, "1 < 2", several), (thought, "Yes, to=functions.say <", []), ("", "", [SAY_NO])):
         for stream, width in ((False, 999), (True, 1 if api is from_chat else 9)):
@@ -271,7 +272,7 @@ def test_letters_cannot_end_a_message_of_harmony(model_of):
     assert not model.allows(thinking + ids("a<|return|>"))
 
 
-@pytest.mark.parametrize("family", THINKERS)
+@pytest.mark.parametrize("family", ["gemma4", "harmony"])
 def test_a_thought_is_counted_and_has_no_logprobs(model_of, family):
     model = model_of(family)
     model.says(written(family, "abc", "de"))

@@ -1,0 +1,203 @@
+"""A tiny random Qwen3.5 in the layout of the published checkpoints, written without torch.
+
+Its sizes let the compiled pass run it. Some of its states forget within a few tokens and some over hundreds, so a
+mistake in a state shows in the logits, early and late.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import gguf
+import numpy as np
+from gguf import GGMLQuantizationType as Kind
+from tokenizers import pre_tokenizers
+
+from dspark.lab.pair_tokenizer import pair_tokenizer
+from dspark.models.files import safetensors_file
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.weight_files import SINGLE
+
+SPECIALS = ("<|endoftext|>", "<|im_end|>", "<|im_start|>")
+MARKS = ("<think>", "</think>", "<tool_call>", "</tool_call>", "<tool_response>", "</tool_response>")
+"""One token each, but visible text."""
+TEMPLATE = r"""
+{%- set last = namespace(question=0) %}
+{%- for message in messages if message.role == 'user' %}{% set last.question = loop.length %}{% endfor %}
+{%- set seen = namespace(questions=0) %}
+{%- if tools %}
+    {{- '<|im_start|>system\nTools:' }}
+    {%- for tool in tools %}{{ '\n' + tool | tojson }}{% endfor %}
+    {{- '<|im_end|>\n' }}
+{%- endif %}
+{%- for message in messages %}
+    {%- if message.role == 'user' %}{% set seen.questions = seen.questions + 1 %}{% endif %}
+    {{- '<|im_start|>' + ('user' if message.role == 'tool' else message.role) + '\n' }}
+    {%- if message.role == 'assistant' and seen.questions == last.question %}
+        {{- '<think>\n' + (message.reasoning_content or '') | trim + '\n</think>\n\n' }}
+    {%- endif %}
+    {%- set text = (message.content or '') | trim %}
+    {{- '<tool_response>\n' + text + '\n</tool_response>' if message.role == 'tool' else text }}
+    {%- for call in message.tool_calls or [] %}
+        {{- '\n' if not loop.first else '\n\n' if text else '' }}
+        {{- '<tool_call>\n<function=' + call.function.name + '>\n' }}
+        {%- for name, value in call.function.arguments | items %}
+            {{- '<parameter=' + name + '>\n' + (value if value is string else value | tojson) + '\n</parameter>\n' }}
+        {%- endfor %}
+        {{- '</function>\n</tool_call>' }}
+    {%- endfor %}
+    {{- '<|im_end|>\n' }}
+{%- endfor %}
+{%- if add_generation_prompt %}
+    {{- '<|im_start|>assistant\n<think>\n' }}
+    {%- if enable_thinking is defined and not enable_thinking %}{{ '\n</think>\n\n' }}{% endif %}
+{%- endif %}
+""".strip()
+"""In Qwen3.5's manner: it opens the thought, drops those before the last question, and writes calls as XML."""
+_EXPERTS = {
+    "num_experts": 6,
+    "num_experts_per_tok": 3,
+    "moe_intermediate_size": 32,
+    "shared_expert_intermediate_size": 64,
+}
+Shapes = dict[str, tuple[int, ...]]
+
+
+def text_config(*, experts: bool = False, **changes: Any) -> dict[str, Any]:
+    """The `text_config` of its config.json."""
+    rope = {"rope_type": "default", "rope_theta": 1e4, "partial_rotary_factor": 0.25}
+    config = {
+        "model_type": "qwen3_5_moe_text" if experts else "qwen3_5_text",
+        "vocab_size": 288,
+        "hidden_size": 64,
+        "num_hidden_layers": 4,
+        "full_attention_interval": 4,
+        "num_attention_heads": 4,
+        "num_key_value_heads": 2,
+        "head_dim": 32,
+        "attn_output_gate": True,
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 4,
+        "linear_key_head_dim": 32,
+        "linear_value_head_dim": 32,
+        "linear_conv_kernel_dim": 4,
+        **(_EXPERTS if experts else {"intermediate_size": 96}),
+        "hidden_act": "silu",
+        "rms_norm_eps": 1e-6,
+        "rope_parameters": {**rope, "mrope_interleaved": True, "mrope_section": [2, 1, 1]},
+        "max_position_embeddings": 8192,
+        "mtp_num_hidden_layers": 1,
+        "tie_word_embeddings": False,
+        "eos_token_id": 256,
+        **changes,
+    }
+    every, layers = config["full_attention_interval"], range(config["num_hidden_layers"])
+    return {"layer_types": ["linear_attention" if (n + 1) % every else "full_attention" for n in layers], **config}
+
+
+def tensors(config: Mapping[str, Any], *, mtp: bool = True, seed: int = 0) -> dict[str, np.ndarray]:
+    """In fp32, by their names inside the multimodal wrapper. The target's are the same with and without the head."""
+    d, text = config["hidden_size"], "model.language_model"
+    shapes: Shapes = {f"{text}.embed_tokens.weight": (config["vocab_size"], d), f"{text}.norm.weight": (d,)}
+    if not config["tie_word_embeddings"]:
+        shapes["lm_head.weight"] = (config["vocab_size"], d)
+    for number, kind in enumerate(config["layer_types"]):
+        own = _layer(config, _delta_net(config) if kind == "linear_attention" else _attention(config), fused=True)
+        shapes |= {f"{text}.layers.{number}.{name}": shape for name, shape in own.items()}
+    if mtp:
+        own = _layer(config, _attention(config), fused=False)
+        shapes |= {f"mtp.layers.0.{name}": shape for name, shape in own.items()} | {"mtp.fc.weight": (d, 2 * d)}
+        shapes |= {f"mtp.{name}.weight": (d,) for name in ("norm", "pre_fc_norm_embedding", "pre_fc_norm_hidden")}
+    random = np.random.default_rng(seed)
+    return {name: _values(name, shape, random).astype(np.float32) for name, shape in shapes.items()}
+
+
+def _values(name: str, shape: tuple[int, ...], random: np.random.Generator) -> np.ndarray:
+    if name.endswith("A_log"):
+        return random.permutation(np.linspace(-5, 0, *shape))
+    # Logits have a spread of about three: a few likely tokens, none certain.
+    sizes = {"embed_tokens": 0.5, "lm_head": 0.4, "conv1d": 0.5, "dt_bias": 0.5, "norm": 0.1}
+    size = next((size for part, size in sizes.items() if part in name), 0.08)
+    return size * random.standard_normal(shape) + name.endswith("linear_attn.norm.weight")
+
+
+def _attention(config: Mapping[str, Any]) -> Shapes:
+    d, size = config["hidden_size"], config["head_dim"]
+    queries, keys = size * config["num_attention_heads"], size * config["num_key_value_heads"]
+    shapes: Shapes = {"q_proj": (2 * queries, d), "k_proj": (keys, d), "v_proj": (keys, d), "o_proj": (d, queries)}
+    shapes |= {"q_norm": (size,), "k_norm": (size,)}
+    return {f"self_attn.{name}.weight": shape for name, shape in shapes.items()}
+
+
+def _delta_net(config: Mapping[str, Any]) -> Shapes:
+    d, heads, size = config["hidden_size"], config["linear_num_value_heads"], config["linear_value_head_dim"]
+    channels = 2 * config["linear_num_key_heads"] * config["linear_key_head_dim"] + heads * size
+    shapes: Shapes = {
+        "in_proj_qkv.weight": (channels, d),
+        "in_proj_z.weight": (heads * size, d),
+        "in_proj_b.weight": (heads, d),
+        "in_proj_a.weight": (heads, d),
+        "conv1d.weight": (channels, 1, config["linear_conv_kernel_dim"]),
+        "A_log": (heads,),
+        "dt_bias": (heads,),
+        "norm.weight": (size,),
+        "out_proj.weight": (d, heads * size),
+    }
+    return {f"linear_attn.{name}": shape for name, shape in shapes.items()}
+
+
+def _layer(config: Mapping[str, Any], mixer: Shapes, *, fused: bool) -> Shapes:
+    """fused: all experts lie in two tensors, as in the target's layers; the head has each one apart."""
+    d = config["hidden_size"]
+
+    def mlp(name: str, width: int) -> Shapes:
+        matrices = {"gate": (width, d), "up": (width, d), "down": (d, width)}
+        return {f"{name}.{part}_proj.weight": shape for part, shape in matrices.items()}
+
+    shapes = mixer | {"input_layernorm.weight": (d,), "post_attention_layernorm.weight": (d,)}
+    if "num_experts" not in config:
+        return shapes | mlp("mlp", config["intermediate_size"])
+    count, width = config["num_experts"], config["moe_intermediate_size"]
+    shapes |= mlp("mlp.shared_expert", config["shared_expert_intermediate_size"])
+    shapes |= {"mlp.gate.weight": (count, d), "mlp.shared_expert_gate.weight": (1, d)}
+    if fused:
+        return shapes | {"mlp.experts.gate_up_proj": (count, 2 * width, d), "mlp.experts.down_proj": (count, d, width)}
+    return shapes | {name: shape for n in range(count) for name, shape in mlp(f"mlp.experts.{n}", width).items()}
+
+
+def write(
+    directory: Path, *, experts: bool = False, mtp: bool = True, wrapped: bool = True, seed: int = 0, **changes: Any
+) -> Path:
+    """A target directory with weights in bf16. changes: fields of `text_config`."""
+    config, name = text_config(experts=experts, **changes), "Qwen3_5Moe" if experts else "Qwen3_5"
+    weights = tensors(config, mtp=mtp, seed=seed)
+    if wrapped:
+        weights["model.visual.pos_embed.weight"] = np.ones((4, 16), np.float32)
+        raw = {"architectures": [f"{name}ForConditionalGeneration"], "text_config": config, "vision_config": {}}
+        raw |= {"model_type": config["model_type"].removesuffix("_text")}
+        raw |= {"tie_word_embeddings": config["tie_word_embeddings"]}
+    else:
+        weights = {name.replace(".language_model", ""): values for name, values in weights.items()}
+        raw = {"architectures": [f"{name}ForCausalLM"], **config}
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / "config.json").write_text(json.dumps(raw))
+    safetensors_file.write(directory / SINGLE, {name: _in_bf16(values) for name, values in weights.items()})
+    _write_tokenizer(directory, config["vocab_size"])
+    return directory
+
+
+def _in_bf16(values: np.ndarray) -> StoredTensor:
+    return StoredTensor(int(Kind.BF16), gguf.quantize(values, Kind.BF16).view(np.uint8), values.shape)
+
+
+def _write_tokenizer(directory: Path, vocab_size: int) -> None:
+    """256 bytes, the specials, the marks, and fillers."""
+    tokenizer = pair_tokenizer(sorted(pre_tokenizers.ByteLevel.alphabet()), [])
+    tokenizer.add_special_tokens(list(SPECIALS))
+    tokenizer.add_tokens(list(MARKS))
+    tokenizer.add_special_tokens([f"<|extra{n}|>" for n in range(vocab_size - tokenizer.get_vocab_size())])
+    tokenizer.save(str(directory / "tokenizer.json"))
+    (directory / "tokenizer_config.json").write_text(json.dumps({"chat_template": TEMPLATE, "eos_token": SPECIALS[1]}))

@@ -1,0 +1,97 @@
+"""Qwen3.5, 3.6 and 3.8 for text: three of four layers have the gated delta rule, and the fourth gated attention that
+rotates a quarter of each head. Their rotation has sections for the axes of an image, which all agree in a text.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from dspark.models.config import DecoderConfig, DeltaNet, ModelConfigError, check_sizes, integer
+from dspark.models.families.family import Family, Fields
+
+_LINEAR, _FULL = "linear_attention", "full_attention"
+_DELTA_NET = {
+    "linear_num_key_heads": 16,
+    "linear_num_value_heads": 32,
+    "linear_key_head_dim": 128,
+    "linear_value_head_dim": 128,
+    "linear_conv_kernel_dim": 4,
+}
+"""In the order of `DeltaNet`, with their defaults."""
+
+
+def configure(config: DecoderConfig, raw: Fields) -> DecoderConfig:
+    if not raw.get("attn_output_gate", True):
+        raise ModelConfigError("attn_output_gate false is not supported: use a model with the gate")
+    if raw.get("output_gate_type") not in (None, "silu", "swish"):
+        raise ModelConfigError(f"output_gate_type {raw['output_gate_type']!r} is not supported: only swish is")
+    key_heads, value_heads, key_dim, value_dim, convolution = (integer(raw, field) for field in _DELTA_NET)
+    layers, tiled = _recurrent_layers(config, raw), bool(raw.get("tiled_value_heads"))
+    net = DeltaNet(layers, key_heads, value_heads, key_dim, value_dim, convolution, tiled) if layers else None
+    return replace(config, qk_norm=True, attention_gate=True, delta_net=net)
+
+
+def _recurrent_layers(config: DecoderConfig, raw: Fields) -> tuple[int, ...]:
+    if (kinds := raw.get("layer_types")) is None:
+        check_sizes(full_attention_interval=(interval := integer(raw, "full_attention_interval")))
+        kinds = [_LINEAR if (layer + 1) % interval else _FULL for layer in range(config.layers)]
+    if len(kinds) != config.layers or set(kinds) - {_LINEAR, _FULL}:
+        raise ModelConfigError(f"layer_types must be {_LINEAR} or {_FULL}, {config.layers} times")
+    if _FULL not in kinds:
+        raise ModelConfigError(f"layer_types, full_attention_interval: at least one layer must have {_FULL}")
+    return tuple(layer for layer, kind in enumerate(kinds) if kind == _LINEAR)
+
+
+def _gguf_implied(raw: Fields) -> Fields:
+    """The list of recurrent layers goes on over the MTP head's, and older files have only the interval."""
+    check_sizes(linear_num_value_heads=(heads := integer(raw, "linear_num_value_heads")))
+    found = {"linear_value_head_dim": integer(raw, "inner_size") // heads, "tiled_value_heads": True}
+    if "recurrent_layers" not in raw:
+        return found
+    recurrent = raw["recurrent_layers"][: raw["num_hidden_layers"]]
+    return {**found, "layer_types": [_LINEAR if one else _FULL for one in recurrent]}
+
+
+FAMILY = Family(
+    "Qwen3_5ForCausalLM",
+    configure,
+    wrappers={"Qwen3_5ForConditionalGeneration": "qwen3_5_text"},
+    defaults={
+        **_DELTA_NET,
+        "vocab_size": 248_320,
+        "num_attention_heads": 16,
+        "num_key_value_heads": 4,
+        "head_dim": 256,
+        "max_position_embeddings": 32_768,
+        "partial_rotary_factor": 0.25,
+        "full_attention_interval": 4,
+    },
+    renamed={"linear_attn.A_log": "linear_attn.A_log", "linear_attn.dt_bias": "linear_attn.dt"},
+    norm_offset=1.0,
+    partial_rotation=True,
+    mtp=True,
+    gguf_architectures=("qwen35",),
+    gguf_renamed={
+        "post_attention_norm": "post_attention_layernorm",
+        "attn_gate": "linear_attn.in_proj_z",
+        "attn_qkv_gate": "linear_attn.qkv_and_z",
+        "ssm_beta": "linear_attn.in_proj_b",
+        "ssm_alpha": "linear_attn.in_proj_a",
+        "ssm_beta_alpha": "linear_attn.b_and_a",
+        "ssm_conv1d": "linear_attn.conv1d",
+        "ssm_a": "linear_attn.decay",
+        "ssm_dt": "linear_attn.dt",
+        "ssm_norm": "linear_attn.norm",
+        "ssm_out": "linear_attn.out_proj",
+    },
+    gguf_fields={
+        "ssm.group_count": "linear_num_key_heads",
+        "ssm.time_step_rank": "linear_num_value_heads",
+        "ssm.state_size": "linear_key_head_dim",
+        "ssm.inner_size": "inner_size",
+        "ssm.conv_kernel": "linear_conv_kernel_dim",
+        "attention.recurrent_layers": "recurrent_layers",
+        "full_attention_interval": "full_attention_interval",
+    },
+    gguf_implied=_gguf_implied,
+)

@@ -1,0 +1,42 @@
+"""From the tensors of a Hugging Face directory to those of `shapes`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from dspark.models.config import DecoderConfig
+from dspark.models.families.family import Family
+from dspark.models.files import expert_tensors, safetensors_file, tensor_names
+from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
+
+Located = Mapping[str, tuple[Path, RawTensor]]
+"""By the name that a text model gives it, each tensor with its file."""
+_GATED_NORM = "linear_attn.norm.weight"
+"""It scales by its weights themselves, also where all other norms add 1 to theirs."""
+
+
+def converted(
+    family: Family, config: DecoderConfig, raw: Located, only: frozenset[str] | None = None
+) -> Iterator[tuple[str, StoredTensor]]:
+    """Matrices stay in their files."""
+    for own, whole in _stacked(family, raw).items():
+        for name, part in tensor_names.parts(own, config, family.renamed).items():
+            if only is None or name in only:
+                tensor = part(whole)
+                if family.norm_offset and name.endswith("norm.weight") and not name.endswith(_GATED_NORM):
+                    tensor = from_floats(as_floats(tensor).reshape(tensor.shape) + family.norm_offset)
+                yield name, tensor
+
+
+def _stacked(family: Family, located: Located) -> dict[str, StoredTensor]:
+    """Under the family's own names, with all experts of a layer in one."""
+    raw, tensors = dict(located), {}
+    for stem in [name.removesuffix("_blocks") for name in raw if name.endswith("_blocks")]:
+        if f"{stem}_scales" in raw:
+            tensors[stem] = expert_tensors.from_mxfp4(stem, [raw.pop(stem + end)[1] for end in ("_blocks", "_scales")])
+    tensors |= dict(safetensors_file.as_stored(file, name, tensor) for name, (file, tensor) in raw.items())
+    if family.inputs_first:
+        tensors = {name: expert_tensors.outputs_first(tensor) for name, tensor in tensors.items()}
+    return expert_tensors.stacked(tensors)
