@@ -19,13 +19,16 @@ from gguf import GGMLQuantizationType as Format
 from numpy.typing import NDArray
 
 from dspark.errors import UserError
+from dspark.lab import tiny_hybrid
 from dspark.lab.bench.random_blocks import RandomBlocks
 from dspark.lab.bench.random_models import MODELS, Model
 from dspark.lab.chaos.processes import left_on_signals
 from dspark.models.files.gguf_source import GgufFile, GgufTokenizer, embedded_gguf
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
-_INTO_THE_STREAM = ("attn_output", "ffn_down")
+_INTO_THE_STREAM = ("attn_output", "ssm_out", "ffn_down")
+_IN_FLOATS = ("ffn_gate_inp", "ssm_conv1d")
+_BEFORE_THE_HEAD = ("output_norm.weight", "shared_head_norm.weight")
 _RARE = 0.25
 """The size of the rows of tokens that are no plain text, so that no greedy answer has one: servers differ on them."""
 _REPORT_EVERY = 1e9
@@ -37,7 +40,10 @@ def named(name: str, layers: int | None) -> Model:
         raise UserError(f"the sizes of {name!r} are not known: name one of {', '.join(MODELS)}")
     if layers is not None and layers > model.layers:
         raise UserError(f"--layers {layers}: {name} has {model.layers}: give that many or fewer")
-    return replace(model, metadata={**model.metadata, "block_count": layers or model.layers})
+    if layers is not None and layers < (least := model.metadata.get("full_attention_interval", 1)):
+        raise UserError(f"--layers {layers}: {name} needs {least} to have one with attention: give that many or more")
+    blocks = model.metadata["block_count"] - model.layers + (layers or model.layers)
+    return replace(model, metadata={**model.metadata, "block_count": blocks})
 
 
 def formats(model: Model, mix: str) -> dict[str, Format]:
@@ -45,13 +51,17 @@ def formats(model: Model, mix: str) -> dict[str, Format]:
     if mix not in MIXES:
         raise UserError(f"--mix {mix}: use {' or '.join(MIXES)}")
     shapes = model.shapes()
-    matrices = [name for name, shape in shapes.items() if len(shape) > 1 and "ffn_gate_inp" not in name]
+    matrices = [name for name, shape in shapes.items() if len(shape) > 1 and not _has(name, _IN_FLOATS)]
     found = dict.fromkeys(shapes, Format.F32) | dict.fromkeys(matrices, Format.Q8_0 if mix == "Q8_0" else Format.Q4_K)
     if mix == "Q4_K_M":
         found["token_embd.weight" if model.tied else "output.weight"] = Format.Q6_K
-        for kind in ("attn_v", "ffn_down"):
-            found |= dict.fromkeys(_finer([name for name in matrices if kind in name]), Format.Q6_K)
+        for kind in (("attn_v", "attn_qkv"), ("ffn_down",)):
+            found |= dict.fromkeys(_finer([name for name in matrices if _has(name, kind)]), Format.Q6_K)
     return found
+
+
+def _has(name: str, parts: tuple[str, ...]) -> bool:
+    return any(part in name for part in parts)
 
 
 def _finer(names: list[str]) -> list[str]:
@@ -70,14 +80,14 @@ def write(file: Path, model: Model, mix: str, log: Callable[[str], None]) -> Non
     try:
         if (free := shutil.disk_usage(file.parent).free) < total:
             raise UserError(f"the model takes {total / 1e9:.1f} GB, and {file.parent} has {free / 1e9:.1f} free")
-        tokenizer, blocks, done = _tokenizer(model.vocab), RandomBlocks(), 0
+        tokenizer, blocks, done = _tokenizer(model), RandomBlocks(), 0
         with left_on_signals():
             try:
                 _write_header(part, model, mix, tokenizer, sizes)
                 with part.open("ab") as out:
                     for name, shape in shapes.items():
                         out.write(bytes(-out.tell() % gguf.GGUF_DEFAULT_ALIGNMENT))
-                        for piece in _tensor(blocks, name, kinds[name], shape, model.layers, tokenizer):
+                        for piece in _tensor(blocks, name, kinds[name], shape, model, tokenizer):
                             out.write(piece.data)
                         done += sizes[name]
                         if done // _REPORT_EVERY > (done - sizes[name]) // _REPORT_EVERY:
@@ -97,14 +107,14 @@ def _bytes(kind: Format, shape: tuple[int, ...]) -> int:
 
 
 def _tensor(
-    blocks: RandomBlocks, name: str, kind: Format, shape: tuple[int, ...], layers: int, tokenizer: GgufTokenizer
+    blocks: RandomBlocks, name: str, kind: Format, shape: tuple[int, ...], model: Model, tokenizer: GgufTokenizer
 ) -> Iterator[NDArray[np.generic]]:
     """A matrix keeps the size of what it multiplies, but all layers together add only as much as the embedding."""
     if len(shape) == 1:
-        return iter([np.ones(shape, np.float32)])
+        return iter([_vector(name, shape[0], model).astype(np.float32)])
     size = 1.0 if name == "token_embd.weight" else 1 / math.sqrt(shape[-1])
-    if any(part in name for part in _INTO_THE_STREAM):
-        size /= math.sqrt(2 * layers)
+    if _has(name, _INTO_THE_STREAM):
+        size /= math.sqrt(2 * model.layers)
     sizes = np.full(math.prod(shape[:-1]), size, np.float32)
     if name in ("token_embd.weight", "output.weight"):
         texts = zip(tokenizer.tokens, tokenizer.token_types, strict=True)
@@ -112,10 +122,22 @@ def _tensor(
     return blocks.matrix(kind, sizes, shape[-1])
 
 
-def _tokenizer(vocab: int) -> GgufTokenizer:
+def _vector(name: str, size: int, model: Model) -> NDArray[np.float64]:
+    if name.endswith("ssm_a"):  # states that forget within a token, and others that last for a thousand
+        return -np.geomspace(1e-3, 1, size)
+    if model.tied and name.endswith(_BEFORE_THE_HEAD):  # without the signs, each token would predict itself
+        return np.random.default_rng(0).choice([-1.0, 1.0], size) / math.sqrt(size)
+    return np.ones(size)
+
+
+def _tokenizer(model: Model) -> GgufTokenizer:
     """The embedded target's, which cuts a text into a usual number of tokens, and made-up words behind its own."""
     own = GgufFile(embedded_gguf()).tokenizer()
-    words = [f"\u0120w{token}" for token in range(len(own.tokens), vocab)]
+    if model.thinks:
+        marks = list(tiny_hybrid.MARKS)
+        roles = own.token_types + [gguf.TokenType.USER_DEFINED] * len(marks)
+        own = replace(own, tokens=own.tokens + marks, token_types=roles, chat_template=tiny_hybrid.TEMPLATE)
+    words = [f"\u0120w{token}" for token in range(len(own.tokens), model.vocab)]
     return replace(own, tokens=own.tokens + words, token_types=own.token_types + [gguf.TokenType.NORMAL] * len(words))
 
 

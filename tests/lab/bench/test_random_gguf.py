@@ -15,7 +15,11 @@ from gguf import GGMLQuantizationType as Format
 from dspark.errors import UserError
 from dspark.lab.bench import random_gguf
 from dspark.lab.bench.random_blocks import RandomBlocks
+from dspark.models.files import mtp_tensors
 from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.source import open_target
+from dspark.models.segments import Segment
+from dspark.models.serving import load_for_serving
 from dspark.models.text.tokenizer import from_gguf
 
 REAL = random_gguf.named("Qwen3-30B-A3B", None)
@@ -30,6 +34,32 @@ def test_the_model_has_the_published_number_of_weights_and_mix_of_formats():
     assert finer == [*range(6), *range(8, 42, 3), *range(42, 48)]
     assert (kinds["token_embd.weight"], kinds["output.weight"]) == (Format.Q4_K, Format.Q6_K)
     assert set(random_gguf.formats(REAL, "Q8_0").values()) == {Format.F32, Format.Q8_0}
+
+
+def test_qwen_3_5_has_the_published_number_of_weights_and_its_head():
+    model = random_gguf.named("Qwen3.5-4B", None)
+    target = {name: shape for name, shape in model.shapes().items() if not name.startswith("blk.32.")}
+    assert sum(map(math.prod, target.values())) == pytest.approx(4.206e9, rel=0.001)
+    kinds = random_gguf.formats(model, "Q4_K_M")
+    names = "token_embd", "blk.0.attn_qkv", "blk.4.attn_qkv", "blk.0.ssm_conv1d", "blk.32.nextn.eh_proj"
+    assert [kinds[f"{name}.weight"].name for name in names] == ["Q6_K", "Q6_K", "Q4_K", "F32", "Q4_K"]
+    with pytest.raises(UserError, match="needs 4"):
+        random_gguf.named("qwen3.5-4b", 3)
+
+
+def test_a_random_qwen_3_5_gives_logits_of_a_sound_size(tmp_path):
+    model = random_gguf.named("qwen3.5-4b", 4)
+    sizes = {"embedding_length": 256, "feed_forward_length": 256, "attention.head_count": 4, "ssm.group_count": 1}
+    sizes |= {"ssm.time_step_rank": 2, "ssm.inner_size": 256}
+    random_gguf.write(
+        tmp_path / "a.gguf", replace(model, vocab=50_000, metadata=model.metadata | sizes), "Q4_K_M", print
+    )
+    source = open_target(str(tmp_path / "a.gguf"))
+    assert mtp_tensors.in_gguf(source.file)
+    target, _ = load_for_serving(source, device="cpu", dtype="packed", max_positions=16)
+    logits = target.forward(target.new_cache(1, 16), [Segment(0, 0, range(500, 516))]).logits
+    assert 0.5 < logits.std() < 2
+    assert np.abs(logits).max() < 8
 
 
 @pytest.mark.parametrize("kind", [Format.F32, Format.Q8_0, Format.Q4_K, Format.Q6_K])
