@@ -66,10 +66,10 @@ class BatchDrafter:
             if (request := new_request(data, self._rows, self._client.drafter.draft_temperature)) is None:
                 return
             self._requests[slot] = request
-            if self._client.taps is not None:
-                return
-            request.salt = self._owners.of(data)
-            if not self._rest.resting:  # the worker takes the prompt in while the target does
+            if self._client.reads_tokens:  # such a drafter may keep what it has computed for a prefix
+                owner = self._owners.of(data)
+                request.salt = owner if self._client.taps is None else (owner, request.salt)
+            if self._client.taps is None and not self._rest.resting:  # the worker takes the prompt in meanwhile
                 self._remove_preempted()
                 self._client.link.pump()
                 self._client.context(self._lease(slot, request), send=True)

@@ -22,6 +22,8 @@ for _root in ("dspark", "dspark_proto", "dspark_spark", "dspark_vllm"):
 class RemoteConfig(SpeculatorConfig):
     speculator_class = "dspark_vllm.speculator.RemoteSpeculator"
     supported_options = frozenset({"speculator_options"})
+    # `uses_target_hidden_states` stays false for an MTP head too. With it, vLLM would put the embedding on the last
+    # pipeline stage for a drafter that is not there, and some models would hand over their streams before the norm.
 
     @classmethod
     def configure(cls, spec: Any) -> None:
@@ -32,7 +34,7 @@ class RemoteConfig(SpeculatorConfig):
             spec.method = METHOD  # vLLM clears a plugin's, and then asserts that there is one to pass taps on
         pair = find_pair(spec, logger.info)
         drafter = pair.drafter
-        spec.num_speculative_tokens = drafter.depth
+        spec.num_speculative_tokens = drafter.depth  # for so many drafts, a recurrent layer reserves states too
         if spec.num_speculative_tokens_per_batch_size is None:
             plan = load.schedule(pair.options.slots, load.batches_at_once(spec.target_parallel_config), drafter.depth)
             spec.num_speculative_tokens_per_batch_size = plan
@@ -41,10 +43,10 @@ class RemoteConfig(SpeculatorConfig):
                 '--slots and "worker_slots"',
                 load.largest_drafted(plan),
             )
-        # vLLM reads the layers to tap from the draft model's configuration, and counts the embedding as layer 0.
+        # vLLM reads the layers to tap from the draft model's configuration.
         draft = spec.draft_model_config = copy.copy(spec.target_model_config)
         draft.hf_config = copy.deepcopy(draft.hf_config)
-        draft.hf_config.eagle_aux_hidden_state_layer_ids = [layer + 1 for layer in drafter.config.target_layer_ids]
+        draft.hf_config.eagle_aux_hidden_state_layer_ids = pair.aux_layers
         metrics_relay.collect_here()
 
     @property

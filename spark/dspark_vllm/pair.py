@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
+
+from torch import Tensor
 
 from dspark.drafter_choice import usual_drafter
 from dspark.errors import UserError
 from dspark.models.outline import TargetOutline, open_outline
+from dspark.models.segments import FINAL_NORM
 from dspark.speculative import COPY_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
 from dspark_vllm.options import Options, field_names, parse
 
@@ -20,6 +23,15 @@ class Pair:
     options: Options
     target: TargetOutline
     drafter: ResolvedDrafter
+
+    @property
+    def aux_layers(self) -> list[int]:
+        """The layers that vLLM must give out, counted as it does: the embedding is layer 0."""
+        return [layer + 1 for layer in self.drafter.config.target_layer_ids if layer != FINAL_NORM]
+
+    def taps(self, aux: Sequence[Tensor] | None, normed: Tensor) -> Sequence[Tensor]:
+        """The drafter's taps among a step's outputs. normed: what the head reads, which every speculator gets."""
+        return (*(aux or ()), normed) if FINAL_NORM in self.drafter.config.target_layer_ids else aux or ()
 
 
 def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair:

@@ -74,10 +74,11 @@ def new_request(data: Any, rows: bool, draft_temperature: float | None) -> Reque
 
 
 class PrefixOwners:
-    """Tells which requests may share a prefix in a draft model's cache: those that share one in vLLM's.
+    """Tells which requests may share a prefix in a drafter's cache: those that share one in vLLM's.
 
     vLLM does not show a speculator `cache_salt`, but a request that hits its cache begins with another's first block.
-    There is at most one entry for each of vLLM's blocks.
+    There is at most one entry for each of vLLM's blocks. A request has a list of blocks for each kind of layer, and
+    those of recurrent layers and of sliding windows may begin with block 0, which stands for none.
     """
 
     def __init__(self) -> None:
@@ -86,12 +87,11 @@ class PrefixOwners:
     def of(self, data: Any) -> str:
         """The id of the request that has computed this one's first block. data: vLLM's `NewRequestData`."""
         own: str = data.req_id
-        block = next((blocks[0] for blocks in data.block_ids if blocks), None)
-        if block is None:
-            return own
+        firsts = [blocks[0] for blocks in data.block_ids if blocks and blocks[0]]
         if not data.num_computed_tokens:
-            self._by_block[block] = own
-        return self._by_block.get(block, own)
+            self._by_block |= dict.fromkeys(firsts, own)
+        owners = {self._by_block.get(block, own) for block in firsts}
+        return owners.pop() if len(owners) == 1 else own
 
 
 def _draft_seed(seed: int | None) -> int:

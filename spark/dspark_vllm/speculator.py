@@ -33,9 +33,6 @@ class RemoteSpeculator(BaseSpeculator):
         )
         spec, group = vllm_config.speculative_config, get_tp_group()
         self._slots, depth = vllm_config.scheduler_config.max_num_seqs, spec.num_speculative_tokens
-        versions.check_taps(
-            spec.speculator_config.uses_aux_hidden_states, vllm_config.cache_config.kv_sharing_fast_prefill
-        )
         self._largest = load.largest_drafted(spec.num_speculative_tokens_per_batch_size)
         self._batches = load.batches_at_once(vllm_config.parallel_config)
         self._engine = vllm_config.parallel_config.data_parallel_index
@@ -45,6 +42,7 @@ class RemoteSpeculator(BaseSpeculator):
         if self._pair is not None:
             self._pair.options.check_files()
             if self._pair.drafter.config.tap_width:
+                versions.check_taps(vllm_config.cache_config.kv_sharing_fast_prefill)
                 with field_names():
                     tap_positions(self._pair.options.tap_memory_gib, self._pair.drafter, self._slots)
         logits = None
@@ -117,7 +115,7 @@ class RemoteSpeculator(BaseSpeculator):
         num_speculative_tokens: int | None = None,
         **_named: Any,
     ) -> torch.Tensor:
-        taps = aux_hidden_states or ()
+        taps = self._pair.taps(aux_hidden_states, last_hidden_states) if self._pair else ()
         if dummy_run:
             if self._pair is not None:
                 self._proposer.rehearse(taps)

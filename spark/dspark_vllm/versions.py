@@ -30,9 +30,9 @@ def check(version: str) -> None:
         )
 
 
-def check_taps(tapped: bool, fast_prefill: bool) -> None:
+def check_taps(fast_prefill: bool) -> None:
     """vLLM refuses this pair for its own drafters only."""
-    if tapped and fast_prefill:
+    if fast_prefill:
         raise UserError(
             "dspark_remote cannot take taps with --kv-sharing-fast-prefill, which skips the late layers for a prompt: "
             "leave that option out, or use a draft model"

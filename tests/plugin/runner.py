@@ -14,6 +14,7 @@ from dspark_spark.drafting.tap_store import TapStore
 from dspark_spark.monitoring.metrics import Metrics
 from dspark_vllm import metrics_relay
 from dspark_vllm.batch_drafter import BatchDrafter
+from dspark_vllm.pair import Pair
 from dspark_vllm.proposer import Proposer
 from tests.rig import Wire, check_link_idle
 
@@ -37,7 +38,8 @@ class Runner:
         self.link = DraftLink("memory", parts.parameters(step_deadline_ms=50), 50, self.wire, self.clock)
         while not self.link.up:
             self.link.pump()
-        self.client = DraftClient(parts.drafter, self.link, None if parts.load else TapStore(1024, 128, 1024))
+        config, self.pair = parts.drafter.config, Pair(None, None, parts.drafter)
+        self.client = DraftClient(parts.drafter, self.link, TapStore(1024, 128, 1024) if config.tap_width else None)
         self.running, self.texts, self.computed, self.drafts, self.messages = {}, {}, {}, {}, []
         self.temperature, self.last = torch.zeros(SLOTS), torch.zeros(SLOTS, 1, dtype=torch.int64)
         self.q = [torch.full((SLOTS, DEPTH, VOCAB), -math.inf, device=device) if rows else None for _ in range(2)]
@@ -61,7 +63,10 @@ class Runner:
         self.drafts.pop(name, None)
         self.temperature[slot] = params.get("temperature", 0)
         data = request_data(name, tokens, **params)
-        data.num_computed_tokens, data.block_ids = computed, ([block],)
+        data.num_computed_tokens, data.block_ids = (
+            computed,
+            ([0, 99], [block]),
+        )  # as of recurrent layers and of attention
         data.lora_request = adapter and SimpleNamespace(lora_name=adapter)
         self.ranks[0].add(slot, data)
 
@@ -83,7 +88,8 @@ class Runner:
                 text += [*(drafts or [])[:number], 100 + self.computed[name]]
                 self.last[self.running[name]] = text[-1]
         batch = input_batch(scheduled)
-        taps = taps_of(batch.input_ids, batch.positions).to(self.dtype).chunk(2, dim=1) if self.client.taps else ()
+        whole = taps_of(batch.input_ids, batch.positions).to(self.dtype)
+        taps = self.pair.taps(whole.chunk(2, dim=1) if self.pair.aux_layers else None, whole)
         numbers = [*torch.tensor(counts, dtype=torch.int32).T, self.last, self.temperature]
         taps, numbers = ([one.contiguous().to(self.device) for one in some] for some in (taps, numbers))
         arguments = (input_batch(scheduled, self.device), taps, *numbers, depth)

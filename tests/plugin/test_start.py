@@ -113,10 +113,9 @@ def test_only_a_pipeline_needs_asynchronous_scheduling():
 
 
 def test_taps_are_refused_where_vllm_skips_layers_of_a_prompt():
-    versions.check_taps(tapped=False, fast_prefill=True)
-    versions.check_taps(tapped=True, fast_prefill=False)
+    versions.check_taps(fast_prefill=False)
     with pytest.raises(UserError, match=r"--kv-sharing-fast-prefill.* leave that option out"):
-        versions.check_taps(tapped=True, fast_prefill=True)
+        versions.check_taps(fast_prefill=True)
 
 
 def test_the_entry_point_imports_nothing_heavy_and_survives_a_vllm_without_the_hook():

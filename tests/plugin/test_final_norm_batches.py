@@ -1,0 +1,75 @@
+"""The plugin between made-up vLLM batches and a worker that reads the tap behind the final norm."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from dspark.models.segments import FINAL_NORM
+from dspark_vllm.pair import Pair
+from dspark_vllm.requests import PrefixOwners
+from tests.plugin.runner import Runner, taps_of
+from tests.scribe import DRAFTS, with_scribe
+
+
+@pytest.fixture
+def scribed(parts):
+    return with_scribe(parts, width=128)
+
+
+def check(runner, rounds, name, start=0):
+    """The last round had the request's text from `start` on, and the taps of all but its anchor. Returns its scope."""
+    text, ((first, scope), tokens, rows) = runner.texts[name], rounds[-1]
+    taps = taps_of(torch.tensor(text), torch.arange(len(text))).bfloat16().view(torch.uint16).tolist()
+    assert (first, tokens, rows) == (start, text[start:], taps[start:-1])
+    return scope
+
+
+def test_the_worker_has_every_token_through_chunks_rejections_fillers_and_a_step_without_drafts(scribed, device):
+    parts, rounds = scribed
+    runner = Runner(parts, device=device)
+    runner.add("a", 2)
+    runner.step(a=25)
+    for number in (15, 0, 2, DRAFTS + 1):  # the last accepts a filler too
+        (drafts,) = runner.step(a=number)
+        check(runner, rounds, "a")
+        assert drafts == [runner.texts["a"][-1] + step for step in (1, 2, 3)] + [0]
+    runner.step(depth=0, a=1)
+    runner.step(a=0)
+    check(runner, rounds, "a")
+    assert runner.count("spec_decode_num_verified_tokens_total") == 4 * DRAFTS
+    runner.check()
+
+
+def test_a_hit_has_the_taps_and_the_scope_of_its_owner_or_begins_late(scribed):
+    parts, rounds = scribed
+    runner, scopes = Runner(parts), []
+    requests = {"first": (0, 7, None), "hit": (32, 7, None), "salted": (0, 8, None), "late": (32, 7, "adapter")}
+    for slot, (name, (computed, block, adapter)) in enumerate(requests.items()):
+        runner.add(name, slot, computed=computed, block=block, adapter=adapter)
+        runner.step(**{name: 40 - computed})
+        scopes.append(check(runner, rounds, name, 32 if name == "late" else 0))
+    assert scopes[0] == scopes[1] != scopes[2]
+    runner.step(late=2)
+    check(runner, rounds, "late", 32)
+    runner.check()
+
+
+def test_a_hit_has_an_owner_only_where_all_kinds_of_layers_agree():
+    owners = PrefixOwners()
+
+    def owner(name, computed, *blocks):
+        return owners.of(SimpleNamespace(req_id=name, num_computed_tokens=computed, block_ids=blocks))
+
+    assert [owner("a", 0, [3], [4]), owner("b", 0, [0, 5], [6])] == ["a", "b"]
+    assert [owner("c", 64, [0, 9], [4]), owner("d", 32, [3], [6]), owner("e", 64, [0, 9], [])] == ["a", "d", "e"]
+
+
+@pytest.mark.parametrize(
+    ("layers", "asked", "taps"),
+    [((FINAL_NORM,), [], "n"), ((2, FINAL_NORM), [3], "an"), ((0, 2), [1, 3], "aa"), ((), [], "")],
+)
+def test_vllm_is_asked_for_layers_only(parts, layers, asked, taps):
+    pair = Pair(None, None, replace(parts.drafter, config=SimpleNamespace(target_layer_ids=layers)))
+    assert (pair.aux_layers, "".join(pair.taps(["a"] * len(asked) or None, "n"))) == (asked, taps)
