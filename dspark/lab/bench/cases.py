@@ -17,7 +17,7 @@ WARM_UP_TOKENS = 16
 """Of a warm-up's prompt, and of its answer."""
 MOST_STREAMS, HOTTEST = 256, 2.0
 _ANSWERS = re.compile(rf"(?:({'|'.join(PROMPT_SETS)})_)?(?:([1-9][0-9]{{0,2}})_)?t([0-9](?:\.[0-9]+)?)")
-_PREFILL = re.compile(r"prefill_([1-9][0-9]{0,5})")
+_PREFILL = re.compile(r"(prefill|after)_([1-9][0-9]{0,5})")
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +26,7 @@ class Case:
 
     prefill: tokens of a prompt whose reading is what counts; 0 for answers. prompt_set: None is the run's own.
     requests: of a turn, where each stream sends several. seeded: they have the number of their turn as a seed.
+    answered: such a prompt gets a whole answer, whose speed shows what a long context costs.
     """
 
     name: str
@@ -36,6 +37,7 @@ class Case:
     prompt_set: str | None = None
     requests: int | None = None
     seeded: bool = False
+    answered: bool = False
 
     @property
     def one_by_one(self) -> bool:
@@ -44,15 +46,15 @@ class Case:
 
 
 def named_case(name: str) -> Case:
-    """`[SET_][REQUESTS_]tTEMPERATURE` or `prefill_TOKENS`. Raises UserError."""
+    """`[SET_][REQUESTS_]tTEMPERATURE`, `prefill_TOKENS` or `after_TOKENS`. Raises UserError."""
     if found := _PREFILL.fullmatch(name):
-        return Case(name, 1, prefill=int(found[1]))
+        return Case(name, 1, prefill=int(found[2]), alone=found[1] == "after", answered=found[1] == "after")
     found = _ANSWERS.fullmatch(name)
     if not found or int(found[2] or 1) > MOST_STREAMS or float(found[3]) > HOTTEST:
         raise UserError(
             f"--case {name}: write [SET_][REQUESTS_]tTEMPERATURE, such as t0, code_t0.7 or people_16_t0, or "
-            f"prefill_TOKENS; the sets are {', '.join(PROMPT_SETS)}, with at most {MOST_STREAMS} requests and a "
-            f"temperature of at most {HOTTEST:g}"
+            f"prefill_TOKENS or after_TOKENS; the sets are {', '.join(PROMPT_SETS)}, with at most {MOST_STREAMS} "
+            f"requests and a temperature of at most {HOTTEST:g}"
         )
     return Case(name, int(found[2] or 1), float(found[3]), prompt_set=found[1])
 
@@ -115,7 +117,8 @@ class Prompts:
         if case.prefill:
             whole = [token for text in texts for token in self._tokens(text)]
             excerpt = [whole[at % len(whole)] for at in range(61 * turn, 61 * turn + case.prefill)]
-            return [Request(excerpt, self._after_prefill, case.temperature, ignore_eos=True)]
+            length = self._max_tokens if case.answered else self._after_prefill
+            return [Request(excerpt, length, case.temperature, ignore_eos=True)]
         count, seed = case.requests or case.streams, turn if case.seeded else None
         chosen = [texts[number % len(texts)] for number in range(turn * count, (turn + 1) * count)]
         return [Request(self._tokens(t), self._max_tokens, case.temperature, self._ignore_eos, t, seed) for t in chosen]

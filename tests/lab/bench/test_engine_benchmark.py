@@ -148,6 +148,12 @@ def test_the_names_of_cases() -> None:
             named_case(name)
 
 
+def test_a_long_prompt_gets_a_whole_answer_only_where_that_is_measured() -> None:
+    prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["people"], 8, ignore_eos=False)
+    requests = [prompts.requests(named_case(name), 0)[0] for name in ("prefill_500", "after_500")]
+    assert [(len(request.tokens), request.max_tokens) for request in requests] == [(500, 1), (500, 8)]
+
+
 def test_only_edits_have_a_prediction_and_it_is_their_file() -> None:
     prompts = Prompts(lambda text: list(text.encode()), PROMPT_SETS["edit"], 8, ignore_eos=False)
     names = ("t0", "edit_t0", "code_t0", "prefill_9")
