@@ -73,6 +73,11 @@ def _ask_engines(report: Report, path: Path, options: Options) -> None:
             report.usable = False
         return
     report.choices["engine"] = engine.name
+    if state := engine.description.slot_bytes:  # with many slots it can outweigh the keys and values
+        token = engine.description.position_bytes
+        report.choices["cache"] = (
+            f"{token / 1024:,.1f} KiB a token, and {state / 1024**2:,.1f} MiB a slot for its state"
+        )
     if isinstance(engine, DecoderEngine) and path.parent.name != "snapshots":  # a worker's has only some shards
         try:
             with naming(path):

@@ -217,6 +217,7 @@ def test_a_choice_that_was_made_reads_nothing(config):
 def test_a_sibling_is_found_by_sizes_and_only_where_it_pays():
     assert siblings.sibling_of(TargetSizes(2048, 49152, 24, True)).name == "HuggingFaceTB/SmolLM2-135M-Instruct"
     assert siblings.sibling_of(TargetSizes(960, 49152, 32, True)) is None
+    assert siblings.sibling_of(TargetSizes(5120, 248320, 64, False)).name == "Qwen/Qwen3.5-0.8B"
     three_billion, one_billion = TargetSizes(2048, 128256, 36, True), TargetSizes(2048, 128256, 16, True)
     assert (siblings.small_models(three_billion), siblings.small_models(one_billion)) == ([siblings.STRANGER], [])
     sizes = [sizes for sibling in siblings.SIBLINGS for sizes in sibling.targets]

@@ -6,6 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from dspark.app import model_doctor
 from dspark.lab import tiny_hybrid
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
@@ -126,6 +127,11 @@ def test_queries_without_a_gate_are_refused(tmp_path):
     (tmp_path / "config.json").write_text(json.dumps(bare(num_attention_heads=8)))
     with pytest.raises(ModelConfigError, match="512 rows for queries and gate"):
         dict(open_target(str(tmp_path)).stored())
+
+
+def test_the_doctor_finds_the_files_sound_and_says_what_a_slot_takes(directory):
+    report = model_doctor.examine(str(directory), engine="torch")
+    assert (report.findings, report.choices["cache"]) == ([], "0.5 KiB a token, and 0.1 MiB a slot for its state")
 
 
 def test_ranks_are_refused_by_name():

@@ -178,7 +178,7 @@ def bench_step(
 
 
 def bench_random_model(
-    name: Annotated[str, typer.Argument(help="The published model whose sizes it gets: qwen3-30b-a3b.")],
+    name: Annotated[str, typer.Argument(help="The published model whose sizes it gets: qwen3-30b-a3b or qwen3.5-4b.")],
     output: Annotated[Path, typer.Option(help="The new .gguf file.")],
     mix: Annotated[str, typer.Option(help="The formats of its tensors, as in llama.cpp: Q4_K_M or Q8_0.")] = "Q4_K_M",
     layers: Annotated[int | None, typer.Option(min=1, help="Write only so many layers, for a quick trial.")] = None,
