@@ -31,6 +31,8 @@ class Description(TargetSizes):
     rollback: int | None = 0
     """How many of a slot's last positions a segment may replace, if they are not `Segment.firm`; None for any number,
     firm or not. It may always start at 0."""
+    replays: bool = False
+    """Taking drafts back costs a further pass, over the tokens of the round that stay."""
     copies_prefixes: bool = False
     """A new text can start from any prefix of what a slot holds, in that slot or after `copy_rows` in another."""
     saves_prefixes: bool = False

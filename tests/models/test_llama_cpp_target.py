@@ -70,15 +70,15 @@ def test_descriptions(files):
     layer_bytes = 2 * KV_HEADS * HIDDEN // 2 * 4
     assert [one.position_bytes for one in (gemma, lfm, mamba)] == [LAYERS * layer_bytes, 2 * layer_bytes, 0]
     assert [tuple(one.tap_layers) for one in (gemma, lfm, mamba)] == [(), (0, 1, 2), ()]
-    assert [(one.rollback, one.saves_states) for one in (gemma, lfm, mamba)] == [
-        (None, False),
-        (16, True),
-        (24, True),
+    assert [(one.rollback, one.replays, one.saves_states) for one in (gemma, lfm, mamba)] == [
+        (None, False, False),
+        (16, False, True),
+        (24, True, True),
     ]
     assert (gemma.slot_bytes, gemma.cut_invariant, gemma.max_context, gemma.eos_ids) == (0, False, 4096, (VOCAB - 3,))
     state = 4 * LAYERS * 2 * HIDDEN * (3 + 16)
     assert 2 * state <= mamba.slot_bytes < 2.1 * state
-    assert load(files["lfm2"], role="draft model").description.rollback == 24
+    assert load(files["lfm2"], role="draft model").description.replays
 
 
 @pytest.mark.parametrize(("name", "role"), [*((name, None) for name in ARCHITECTURES), ("lfm2", "draft model")])

@@ -60,6 +60,7 @@ class LlamaCppEngine(ModelEngine):
             eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
             tap_layers=(*range(facts.tapped), *[FINAL_NORM] * (architecture in NORMED)),
             rollback=self._snapshots or REPLAYED_ROWS if facts.recurrent else None,
+            replays=facts.recurrent and not self._snapshots,
             copies_prefixes=facts.moves_rows,
             saves_prefixes=facts.moves_rows,
             saves_states=facts.recurrent and facts.moves_rows,

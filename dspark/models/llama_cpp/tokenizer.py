@@ -26,7 +26,7 @@ _LEADS = ("\n", "0", "|")
 
 
 class LlamaCppTokenizer(ChatTokenizer):
-    """Its pieces follow the rules of dspark's own tokenizer, so that HELLO stays the same if that learns the kind."""
+    """As in dspark's own tokenizer, a control token has no bytes, and one that only pads has its spelling."""
 
     def __init__(self, vocabulary: library.Vocabulary) -> None:
         self._vocabulary, self.vocab_size, self.file_digest = vocabulary, vocabulary.size, None

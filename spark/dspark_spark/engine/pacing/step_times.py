@@ -168,7 +168,7 @@ def forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
     """Measures one forward pass over at most PROFILED_ROWS rows, in a cache of its own. text: `PROFILED_TEXT`, encoded.
 
     A size has the same tokens each time, so that its times can be compared. The next size has others, so that it does
-    not find its experts in the processor's cache.
+    not find its experts in the processor's cache. Where a target `replays`, drafts also cost a pass over half the rows.
     """
     cache, vocab = model.new_cache(1, PROFILED_ROWS), model.description.vocab_size
 
@@ -177,6 +177,8 @@ def forward_timer(model: Target, text: Sequence[int]) -> Callable[[int], float]:
         segment = Segment(0, 0, [text[at % len(text)] % vocab for at in range(first, first + rows)])
         started = time.perf_counter()
         model.forward(cache, [segment], logit_rows=list(range(rows)))
+        if rows > 1 and model.description.replays:
+            model.forward(cache, [Segment(0, 0, segment.tokens[: rows // 2], rows)], logit_rows=[])
         return time.perf_counter() - started
 
     return seconds

@@ -1,0 +1,130 @@
+"""The engine llama.cpp as a user serves with it."""
+
+import json
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from dspark.lab.proof.chi_square import chi_square, merged_cells
+from dspark.lab.proof.target_law import Sampling, target_law
+from dspark.lab.tiny_gguf import write_gguf
+from dspark.sampling.processors import SamplingPolicy
+from tests.compatibility.record_wire import ROOT, started
+from tests.e2e.granite_gguf import write_granite
+
+pytestmark = pytest.mark.usefixtures("with_llama_cpp")
+SMALL = ("--threads", "1", "--max-context", "600", "--slots", "4")
+PATIENT = ("--port", "0", "--fixed-depth", "--draft-deadline-ms", "60000")
+UNROUNDED = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
+"""No two logits of a tiny model are as near as the rounding that is left."""
+FRANCE = [{"role": "user", "content": "What is the capital of France? Answer in a full sentence."}]
+
+
+@contextmanager
+def served(*words, role="serve"):
+    with (
+        started(ROOT, role, *map(str, words), *SMALL, *PATIENT) as url,
+        httpx.Client(base_url=url, timeout=300, trust_env=False) as client,
+    ):
+        yield client
+
+
+def post(client, route="completions", **body):
+    answer = client.post(f"/v1/{route}", json={"temperature": 0, "dspark_token_origins": True, **body})
+    assert answer.status_code == 200, answer.text
+    return answer.json()
+
+
+def ids(answer):
+    return [choice["dspark"]["token_ids"] for choice in answer["choices"]]
+
+
+def engine_of(client):
+    return client.get("/version").json()["engine"]["engine"]
+
+
+def check_greedy_text(client):
+    """Four at once, with a common beginning. Returns their answers with drafts."""
+    bodies = [{"prompt": [*range(200), *range(90), n], "max_tokens": 30, "ignore_eos": True} for n in range(4)]
+    alone = [post(client, **body, dspark_speculate=False) for body in bodies]
+    with ThreadPoolExecutor(4) as clients:
+        drafted = list(clients.map(lambda body: post(client, **body), bodies))
+    assert list(map(ids, drafted)) == list(map(ids, alone))
+    accepted, all_ = (sum(one["speculation"][count] for one in drafted) for count in ("accepted", "drafted"))
+    assert 20 < accepted < all_
+    return drafted
+
+
+def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path):
+    target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.1))
+    prompt, sampling = [3, 14, 15, 92], Sampling(SamplingPolicy(1.0, top_k=3))
+    law = target_law(Path(target), prompt, sampling, 3)
+    with served(target, "--drafter", small, *UNROUNDED) as client:
+        assert engine_of(client) == "llama.cpp"
+        answers = check_greedy_text(client)
+        assert min(one["usage"]["prompt_tokens_details"]["cached_tokens"] for one in answers) >= 256
+        for speculate in (False, True):
+            body = {"prompt": prompt, "max_tokens": 4, "n": 16, "ignore_eos": True, **sampling.body()}
+            answers = [post(client, **body, dspark_speculate=speculate) for _ in range(25)]
+            counts = Counter(tuple(text[:3]) for answer in answers for text in ids(answer))
+            outcome = chi_square([merged_cells(counts, law)])
+            assert (outcome.df > 8, outcome.p > 1e-6) == (True, True)
+            assert (sum(answer["speculation"]["accepted"] for answer in answers) > 100) == speculate
+
+
+def test_grammar_thought_and_translated_drafts_with_its_tokenizer(tmp_path):
+    def other_tokens(writer, _):
+        tokens = writer.kv_data[0]["tokenizer.ggml.tokens"].value
+        tokens[260], writer.kv_data[0]["tokenizer.ggml.merges"].value[4] = "ing", "in g"
+
+    def thinks(writer, _):
+        template = writer.kv_data[0]["tokenizer.chat_template"]
+        template.value = template.value.replace("assistant\n", "assistant\n<think>\n") + "{# </think> #}"
+
+    target = write_gguf(tmp_path / "target.gguf", "lfm2", change=thinks)
+    small = write_gguf(tmp_path / "small.gguf", "lfm2", noise=0.05, change=other_tokens)
+    schema = {"type": "object", "properties": {"a": {"enum": ["the ink", "é"]}}, "required": ["a"]}
+    shape = {"type": "json_schema", "json_schema": {"name": "it", "schema": schema | {"additionalProperties": False}}}
+    with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
+        body = {"messages": FRANCE, "max_tokens": 80, "response_format": shape, "thinking_token_budget": 8}
+        said = post(client, "chat/completions", **body)["choices"][0]["message"]
+        letters = {"prompt": "abc", "max_tokens": 60, "logit_bias": dict.fromkeys(map(str, range(64, 90)), 1)}
+        alone, drafted = (post(client, **letters, dspark_speculate=on, ignore_eos=True) for on in (False, True))
+    assert said["reasoning_content"]
+    assert json.loads(said["content"])["a"] in ("the ink", "é")
+    assert ids(drafted) == ids(alone)
+    assert drafted["speculation"]["accepted"] > 0
+
+
+@pytest.mark.parametrize(("verifier", "worker"), [("llama.cpp", "packed"), ("packed", "llama.cpp")])
+def test_a_worker_on_one_engine_drafts_for_a_verifier_on_the_other(verifier, worker):
+    pair = ("embedded", "--drafter", "embedded")
+    with (
+        started(ROOT, "worker", *pair, *SMALL, "--engine", worker, "--listen", "tcp://127.0.0.1:0") as address,
+        served(*pair, "--engine", verifier, "--worker", address, role="spark") as client,
+    ):
+        answer = post(client, "chat/completions", messages=FRANCE, max_tokens=12)
+        assert engine_of(client) == verifier
+    assert "Paris" in answer["choices"][0]["message"]["content"]
+    assert answer["speculation"]["accepted"] >= 4
+
+
+def test_the_shipped_drafter_reads_its_taps():
+    question = [{"role": "user", "content": "Explain why the sky is blue."}]
+    with served("embedded", "--engine", "llama.cpp") as client:
+        counts = post(client, "chat/completions", messages=question, max_tokens=40)["speculation"]
+    assert counts["accepted"] >= 12
+
+
+def test_granite_with_copies(tmp_path):
+    file, line = write_granite(tmp_path / "granite.gguf"), "The quick brown fox jumps over the lazy dog."
+    question = [{"role": "user", "content": f"Repeat this sentence exactly: {line}"}]
+    with served(file, "--engine", "llama.cpp", "--speculative-config", '{"method": "suffix"}') as client:
+        answer = post(client, "chat/completions", messages=question, max_tokens=16)
+    file.unlink()
+    assert line in answer["choices"][0]["message"]["content"]
+    assert answer["speculation"]["accepted"] >= 3
