@@ -1,0 +1,71 @@
+"""Prints the path of a wheel of the extra `llama` for the tests, and builds it first if the cache has none.
+
+The cache is $XDG_CACHE_HOME/dspark/wheels, by default below ~/.cache. This build is for CPUs and little optimised, so
+it is not one to serve or to measure with. CMAKE_BUILD_PARALLEL_LEVEL limits its jobs.
+"""
+
+import hashlib
+import os
+import platform
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+TUNING = HERE / "llama.cmake"
+X86_FEATURES = {"SSE42": "sse4_2", "AVX": "avx", "AVX2": "avx2", "BMI2": "bmi2", "FMA": "fma", "F16C": "f16c"}
+SETTINGS = {
+    "LLAVA_BUILD": "OFF",
+    "GGML_NATIVE": "OFF",
+    "GGML_CCACHE": "OFF",
+    "LLAMA_ALL_WARNINGS": "OFF",
+    "CMAKE_C_FLAGS_RELEASE": "-DNDEBUG",
+    "CMAKE_CXX_FLAGS_RELEASE": "-DNDEBUG",
+}
+
+
+def settings(cpu_flags: list[str]) -> dict[str, str]:
+    """The instructions are named one by one, so that the key says all that the wheel needs of a processor."""
+    return SETTINGS | {f"GGML_{name}": "ON" if flag in cpu_flags else "OFF" for name, flag in X86_FEATURES.items()}
+
+
+def key(requirement: str, chosen: dict[str, str]) -> str:
+    facts = (requirement, sys.version_info[:2], sys.platform, platform.machine(), platform.libc_ver(), chosen)
+    return hashlib.sha256(repr(facts).encode() + TUNING.read_bytes()).hexdigest()[:16]
+
+
+def build(requirement: str, chosen: dict[str, str], folder: Path) -> None:
+    """The folder appears whole or not at all. pip's own cache is passed by, since it knows nothing of the flags."""
+    print(f"building {requirement} for {folder}, which takes some minutes without output", file=sys.stderr)
+    defined = chosen | {"CMAKE_PROJECT_llama.cpp_INCLUDE": str(TUNING)}
+    environment = {
+        name: value for name, value in os.environ.items() if name not in ("CMAKE_ARGS", "CFLAGS", "CXXFLAGS")
+    }
+    environment["SKBUILD_CMAKE_ARGS"] = ";".join(f"-D{name}={value}" for name, value in defined.items())
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder.parent) as place:
+        made = Path(place, "made")
+        command = [sys.executable, "-m", "pip", "--disable-pip-version-check", "wheel", "--no-deps", "--no-cache-dir"]
+        command += ["--no-binary", requirement.partition("=")[0], "--wheel-dir", str(made), requirement]
+        if subprocess.run(command, env=environment, stdout=sys.stderr).returncode:
+            sys.exit(f"the build of {requirement} failed")
+        if not any(folder.glob("*.whl")):  # else another run was faster
+            made.replace(folder)
+
+
+def main() -> None:
+    project = tomllib.loads((HERE.parent / "pyproject.toml").read_text())["project"]
+    (requirement,) = project["optional-dependencies"]["llama"]
+    cpu = Path("/proc/cpuinfo")
+    chosen = settings(cpu.read_text().split() if cpu.exists() else [])
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    folder = cache / "dspark" / "wheels" / key(requirement, chosen)
+    if not any(folder.glob("*.whl")):
+        build(requirement, chosen, folder)
+    print(*folder.glob("*.whl"))
+
+
+if __name__ == "__main__":
+    main()
