@@ -1,5 +1,6 @@
 # Two commands do all the set-up on a fresh machine: `make serve` and `make test`.
 #   make serve [PORT=8000] [SPARK_TP=2] [DTYPE=auto|fp32|bf16] [SPEC=5 | SPEC='{"method":"dspark",...}'] [TARGET=ORG/NAME]
+#   It installs llama.cpp for a GGUF that needs it, or that it can run on this machine's GPU, unless DSPARK_LLAMA_CPP=0.
 # Without it, deploy/setup.sh chooses.
 PYTHON ?=
 VENV ?= .venv
@@ -37,6 +38,7 @@ optional: setup
 	$(PIP) --no-deps 'dflash==0.1.0'
 
 serve: $(SERVABLE)
+	@$(if $(TARGET),$(BIN)/python -P -m dspark.app.llama_setup $(TARGET))
 	@$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) $(if $(TARGET),--target $(TARGET)) --speculative-config '$(SPECULATIVE)'
 
 chat: $(SERVABLE)

@@ -9,8 +9,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from dspark.context_length import free_memory
 from dspark.models.config import ModelConfigError
-from dspark.models.engines import register
+from dspark.models.engines import offload, register
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.files.hub import TooLargeError
 from dspark.models.files.source import Admit, servable
@@ -25,8 +26,11 @@ def for_verifier(options: Options, memory: Callable[[], float]) -> Admit:
 
     def admit(source: TargetSource) -> None:
         engine, room = servable(source, options), memory()
+        if engine.gpus:  # what does not fit there stays with the host
+            own = 0 if offload.shares_memory(engine) else sum(gpu.total for gpu in engine.gpus)
+            room = free_memory("cpu", steady=True) + own
         if (needed := engine.weight_bytes()) > room:
-            device = "memory" if options.device == "cpu" else f"--device {options.device}"
+            device = "memory" if options.device == "cpu" or engine.gpus else f"--device {options.device}"
             ranks = f" on {options.ranks} ranks" if options.ranks > 1 else ""
             raise TooLargeError(
                 f"--target {source.name} was not downloaded: its weights would take {needed / 1e9:,.1f} GB on the "

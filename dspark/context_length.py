@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -18,6 +18,7 @@ from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.engines import offload
 from dspark.models.engines.decoders import parameters
 from dspark.models.engines.engine import ModelEngine
 
@@ -67,9 +68,7 @@ def of_target(
     spare: further slots, which no request gets.
     """
     own, models = target.description, (target, *beside)
-    context = Context(own.max_context, own.max_context)
-    if kv_cache_tokens and kv_cache_tokens < context.tokens:
-        context = Context(kv_cache_tokens, context.own, "which is what --kv-cache-tokens holds")
+    context = _longest(own, kv_cache_tokens)
     token_bytes = sum(model.description.position_bytes for model in models)
     if host_memory is None:
         token_bytes += tap_bytes
@@ -78,6 +77,46 @@ def of_target(
     budget = (memory - sum(model.weight_bytes() for model in models)) * _share(target.options.device, own.cache_grows)
     states = slots * sum(model.description.slot_bytes for model in models)
     return _within(context, budget * slots / (slots + spare) - states, slots, token_bytes)
+
+
+def of_offloaded(
+    target: ModelEngine,
+    host_memory: float,
+    *,
+    slots: int,
+    wanted: int = 0,
+    kv_cache_tokens: int | None = None,
+    beside: Sequence[ModelEngine] = (),
+    tap_bytes: int = 0,
+) -> Context:
+    """As `of_target`, where llama.cpp puts layers on GPUs. wanted: the context, if it is given.
+
+    It also settles how many layers `auto` means, in the options of each engine: the draft models get their room first,
+    and layers count for more than a context beyond the least.
+    """
+    own, models = target.description, (*beside, target)
+    context = Context(wanted, own.max_context) if wanted else _longest(own, kv_cache_tokens)
+    taken, least = 0.0, wanted or min(LEAST, context.tokens)
+    for model in models:
+        offload.fit(model, slots, least, taken)
+        taken += offload.part(model).bytes_with(model, slots, least)
+    if wanted:
+        return context
+    parts, first = [(model, offload.part(model)) for model in models], next(one for one in models if one.gpus)
+    fixed, with_a_token = (sum(part.bytes_with(model, slots, n) for model, part in parts) for n in (0, 1))
+    gpu_token_bytes = round((with_a_token - fixed) / slots)
+    context = _within(context, offload.room(first) - fixed, slots, gpu_token_bytes)
+    host_memory -= sum(model.weight_bytes() + slots * model.description.slot_bytes for model in models)
+    token_bytes = tap_bytes + sum(model.description.position_bytes for model in models)
+    if not offload.shares_memory(first):
+        host_memory, token_bytes = host_memory + fixed, max(token_bytes - gpu_token_bytes, 0)
+    return _within(context, host_memory * _share("cpu", own.cache_grows), slots, token_bytes)
+
+
+def _longest(own: Description, kv_cache_tokens: int | None) -> Context:
+    if kv_cache_tokens and kv_cache_tokens < own.max_context:
+        return Context(kv_cache_tokens, own.max_context, "which is what --kv-cache-tokens holds")
+    return Context(own.max_context, own.max_context)
 
 
 def check_saved(gib: float, memory: float) -> None:
@@ -112,6 +151,14 @@ def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -
     budget = (memory - width * parameters(sizes)) * _share(loading.device, loading.options.packed)
     token_bytes = 2 * sizes.layers * sizes.kv_heads * sizes.head_dim * width
     return _within(context, budget * slots / (slots + spare), slots, token_bytes)
+
+
+def with_layers(spec: DrafterSpec, loading: Loading) -> tuple[Context, Loading] | None:
+    """For a worker whose draft model goes to llama.cpp's GPUs: its context, and its loading with the layers settled."""
+    if not isinstance(spec, ModelSpec) or not (engine := spec.engine(loading.options)).gpus:
+        return None
+    context = of_offloaded(engine, free_memory("cpu"), slots=loading.slots, wanted=loading.length)
+    return context, replace(loading, engine_options=engine.options)
 
 
 def free_memory(device: str, *, steady: bool = False) -> int:

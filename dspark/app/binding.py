@@ -130,7 +130,7 @@ def _parameters(group: Any, defaults: Mapping[str, object], without: Collection[
         if field.name not in without:
             kind, shared = get_args(hints[field.name])
             option = copy.copy(shared)
-            option.rich_help_panel = group.TITLE
+            option.rich_help_panel = shared.rich_help_panel or group.TITLE
             yield _keyword(field.name, Annotated[kind, option], defaults.get(field.name, field.default))
 
 

@@ -19,6 +19,18 @@ OTHER_NAMES = {
     "--served-model-name": ("--alias", "-a"),
     "--quantization": ("-q",),
     "--threads": ("-t",),
+    "--n-gpu-layers": ("-ngl", "--gpu-layers"),
+    "--tensor-split": ("-ts",),
+    "--n-cpu-moe": ("-ncmoe",),
+    "--cpu-moe": ("-cmoe",),
+    "--cache-type-k": ("-ctk",),
+    "--cache-type-v": ("-ctv",),
+    "--flash-attn": ("-fa",),
+    "--n-gpu-layers-draft": ("-ngld", "--gpu-layers-draft", "--spec-draft-ngl"),
+    "--n-cpu-moe-draft": ("-ncmoed", "--spec-draft-n-cpu-moe", "--spec-draft-ncmoe"),
+    "--cpu-moe-draft": ("-cmoed", "--spec-draft-cpu-moe"),
+    "--cache-type-k-draft": ("-ctkd", "--spec-draft-type-k"),
+    "--cache-type-v-draft": ("-ctvd", "--spec-draft-type-v"),
     "--temperature": ("--temp",),
     "--url": ("--base-url",),
 }
@@ -29,18 +41,19 @@ _INSTEAD = {
         "dspark takes no share of the memory: --slots times --max-context sizes the cache, and by default the context "
         "is as long as memory allows"
     ),
-    "-ngl --n-gpu-layers --gpu-layers -ngld --gpu-layers-draft --cpu-offload-gb --swap-space -ot --override-tensor": (
-        "a model runs on one kind of device as a whole: --device cuda puts all its layers on the GPU"
+    "--cpu-offload-gb --swap-space -ot --override-tensor": (
+        "--n-gpu-layers and --n-cpu-moe keep parts of a GGUF in the host's memory"
     ),
-    "-mg --main-gpu": "--device cuda:1 chooses a GPU",
-    "-pp --pipeline-parallel-size -sm --split-mode -ts --tensor-split -ep --enable-expert-parallel": (
-        "dspark splits a model by --tensor-parallel-size only, across machines with --nnodes"
+    "-mg --main-gpu": "--device cuda:1 chooses a GPU, and so does --tensor-split 0,1 for llama.cpp",
+    "-pp --pipeline-parallel-size -sm --split-mode -ep --enable-expert-parallel": (
+        "--tensor-parallel-size splits every layer, across machines with --nnodes; --tensor-split deals out whole "
+        "layers of a GGUF"
     ),
     "-dp --data-parallel-size --dp-size": "start several servers, or give a group `replicas` in a cluster file",
     "--distributed-executor-backend": "dspark starts its ranks itself, and `dspark launch` runs them on Ray or Slurm",
     "--trust-remote-code": "dspark never runs code from a model's repository: leave it out",
     "--enforce-eager --compilation-config -O -cc": "dspark does not compile the target: leave it out",
-    "-fa --flash-attn --attention-backend": "dspark chooses its attention kernel itself: leave it out",
+    "--attention-backend": "dspark chooses its attention kernel itself: leave it out",
     "--enable-auto-tool-choice --tool-call-parser": (
         "tool calls are always on, and their format is read from the chat template: leave it out"
     ),
@@ -58,7 +71,6 @@ _INSTEAD = {
     "-cb --cont-batching": "requests are always batched and prompts computed in chunks; --slots bounds the batch",
     "--block-size": "the cache has a slot for each request and no blocks; --kv-cache-tokens bounds all slots together",
     "-cram --cache-ram --kv-offloading-size": "--prefix-cache-gib sets the memory for prefixes beyond the slots",
-    "-ctk --cache-type-k -ctv --cache-type-v": "--kv-cache-dtype int8 keeps keys and values in 8 bits",
     "--mlock --no-mmap": "dspark chooses itself how weights are read: leave it out",
     "--seed -s": "a seed belongs to a request: send it as the field `seed`",
     "--temp --temperature --top-p --top-k --min-p -n --n-predict": (

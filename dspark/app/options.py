@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from dspark.models.engines.engine import AUTO
+from dspark.errors import UserError
+from dspark.models.engines.engine import ALL_LAYERS, AUTO, AUTO_LAYERS, Options
 from dspark.models.engines.register import ENGINES
+from dspark.models.llama_cpp.setup import CACHE_TYPES, Setup
 
 DEFAULT_SPECULATIVE = "{}"
 DEFAULT_URL = "http://127.0.0.1:8000"
 LONGEST_CONTEXT = 1 << 24
 _UNITS = {"": 1, "k": 1000, "K": 1024, "m": 1000**2, "M": 1024**2}
 _OTHER_DTYPES = {"bfloat16": "bf16", "float32": "fp32", "float": "fp32", "f32": "fp32"}
+_MOST_LAYERS = 1 << 20
 
 
 def known_device(value: str) -> str:
@@ -64,6 +67,51 @@ def _context(value: str) -> int:
     return tokens
 
 
+def _gpu_layers(value: str) -> int:
+    """llama.cpp's words, and its numbers for them."""
+    text = str(value).strip()
+    if text in ("auto", "all"):
+        return AUTO_LAYERS if text == "auto" else ALL_LAYERS
+    if not re.fullmatch(r"-?[0-9]{1,18}", text):
+        raise typer.BadParameter("give a number of layers, 'all' or 'auto'")
+    return max(ALL_LAYERS, min(int(text), _MOST_LAYERS))
+
+
+def _tensor_split(value: str) -> str:
+    try:
+        Setup.of(Options(tensor_split=value))
+    except UserError as error:
+        raise typer.BadParameter(str(error).rpartition(": ")[2]) from None
+    return value
+
+
+def _cache_type(value: str | None) -> str | None:
+    if value is not None and value not in CACHE_TYPES:
+        raise typer.BadParameter(f"use one of {', '.join(CACHE_TYPES)}")
+    return value
+
+
+def of_llama(text: str, *flags: str, **settings: Any) -> Any:
+    """An option that means what it means in llama.cpp."""
+    return typer.Option(*flags, help=text, rich_help_panel="The engine llama.cpp", **settings)
+
+
+def gpu_layers(text: str) -> Any:
+    return of_llama(text, parser=_gpu_layers, metavar="N|all|auto", show_default="auto")
+
+
+def cache_type(text: str) -> Any:
+    return of_llama(text, callback=_cache_type, metavar="TYPE")
+
+
+TensorSplit = Annotated[
+    str,
+    of_llama(
+        "The share of the layers that each GPU gets, such as 3,1.",
+        callback=_tensor_split,
+        show_default="by their free memory",
+    ),
+]
 Target = Annotated[
     str,
     typer.Option(
@@ -72,14 +120,19 @@ Target = Annotated[
     ),
 ]
 Device = Annotated[
-    str, typer.Option(callback=known_device, help="Where to compute: 'cpu', 'cuda', or one GPU such as 'cuda:1'.")
+    str,
+    typer.Option(
+        callback=known_device,
+        help="Where to compute: 'cpu', 'cuda', or one GPU such as 'cuda:1'. A server that is given none may run a GGUF "
+        "on llama.cpp's GPUs.",
+    ),
 ]
 Engine = Annotated[
     str,
     typer.Option(
         callback=_engine,
         help=f"What computes the target and a draft model: {' or '.join(map(repr, ENGINES))}. 'auto' takes the first "
-        "of them that can.",
+        "of them that can, or llama.cpp where only that can use the GPU.",
     ),
 ]
 Dtype = Annotated[

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 
 from dspark import __version__, certificates, device_health, garbage, logs
 from dspark.api_keys import check_api_key, read_api_keys
-from dspark.app import binding, cores, interrupts, local_worker, ports
+from dspark.app import binding, cores, interrupts, llama_options, local_worker, ports
 from dspark.app.options import DEFAULT_URL
 from dspark.app.settings import Decoding, Drafting, Http, Link, Machine, WorkerHttp
 from dspark.errors import UserError
@@ -115,7 +115,8 @@ def check_device(device: str) -> None:
         torch.empty(0, device=device)
     except (RuntimeError, AssertionError) as error:
         reason = str(error).splitlines()[0]
-        raise UserError(f"--device {device}: {reason}: use --device cpu, or a torch build that has it") from None
+        remedy = "use --device cpu, or a torch build that has it; llama.cpp finds its GPUs without --device"
+        raise UserError(f"--device {device}: {reason}: {remedy}") from None
 
 
 def admission(machine: Machine, place: Place | None = None) -> Admit:
@@ -168,8 +169,12 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
     """
     from dspark import context_length
 
-    own, on_cpu = pair.engine.description, machine.device == "cpu"
+    own = pair.engine.description
     context_length.check(machine.max_context, own)
+    model = _draft_model(machine, pair.drafter) if workers else None
+    if pair.engine.gpus or (model and model.gpus and machine.device == "cpu"):
+        return _with_offloaded_context(machine, pair, model, workers)
+    on_cpu = machine.device == "cpu"
     context = context_length.Context(machine.max_context, own.max_context)
     caches = machine.enable_prefix_caching and own.copies_prefixes
     saved = machine.prefix_cache_gib if caches and own.saves_prefixes else 0.0
@@ -178,7 +183,6 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
     if not machine.max_context or saved != 0:
         check_device(machine.device)
         memories = place.memories(machine.device) if place else 1
-        model = _draft_model(machine, pair.drafter) if workers else None
         # Workers and taps are not split: the one rank beside them must have room for all of them.
         beside = [model] * workers * memories if model else []
         tap_bytes = 2 * pair.drafter.config.tap_width * (memories if on_cpu else 1) if pair.drafter else 0
@@ -205,17 +209,41 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
     return replace(machine, max_context=context.tokens, prefix_cache_gib=saved)
 
 
+def _with_offloaded_context(machine: Machine, pair: Pair, model: ModelEngine | None, workers: int) -> Machine:
+    """`with_context` where llama.cpp uses GPUs. The layers that `auto` means are settled here, for the workers too."""
+    from dspark import context_length
+
+    host, saved = context_length.free_memory("cpu"), machine.prefix_cache_gib or 0.0
+    context_length.check_saved(saved, host)
+    context = context_length.of_offloaded(
+        pair.engine,
+        host - saved * context_length.GIB,
+        slots=machine.slots,
+        wanted=machine.max_context,
+        kv_cache_tokens=machine.kv_cache_tokens,
+        beside=[model] * workers if model else [],
+        tap_bytes=4 * pair.drafter.config.tap_width if pair.drafter else 0,
+    )
+    say(str(context))
+    if model and model.gpus:
+        machine = replace(machine, n_gpu_layers_draft=model.options.n_gpu_layers)
+    return replace(machine, max_context=context.tokens, prefix_cache_gib=saved)
+
+
 def _draft_model(machine: Machine, drafter: ResolvedDrafter | None) -> ModelEngine | None:
     """The engine that a worker of this machine takes for a draft model; None for other drafters. Raises UserError."""
     from dspark.drafter_kinds.draft_model import ModelSpec
 
     spec = drafter and drafter.config
-    return spec.engine(binding.fill(Options, machine)) if isinstance(spec, ModelSpec) else None
+    options = binding.fill(Options, llama_options.of_local_worker(machine))
+    return spec.engine(options) if isinstance(spec, ModelSpec) else None
 
 
 def announce_loading(machine: Machine, engine: ModelEngine) -> None:
     """Say what will compute the target, and how."""
-    how = f"--engine {engine.name}, {engine.dtype}, {machine.device}, {machine.threads} threads"
+    from dspark.models.engines.offload import whereabouts
+
+    how = f"--engine {engine.name}, {engine.dtype}, {whereabouts(engine)}, {machine.threads} threads"
     how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"
     say(f"loading the target {machine.target!r} ({how})")
     if machine.enable_prefix_caching and not engine.description.copies_prefixes:
@@ -224,18 +252,12 @@ def announce_loading(machine: Machine, engine: ModelEngine) -> None:
         say(f"prefixes are cached in the slots only, since the engine {engine.name} cannot save one of this target")
 
 
-def mention_gpu(machine: Machine) -> None:
-    """Say so if a role computes on the CPU beside a GPU that it may use. Importing torch to ask would take seconds."""
-    from importlib import metadata
+def mention_gpu(machine: Machine, engine: ModelEngine | None = None) -> None:
+    """Say so if a role computes on the CPU beside a GPU. engine: the target's; a worker has none yet."""
+    from dspark.app.unused_gpu import remark
 
-    from dspark.app.launcher import gpus
-
-    if machine.device != "cpu" or gpus.visible() in ([], ["-1"]) or not gpus.cards():
-        return
-    remedy = "--device cuda runs on it"
-    if metadata.version("torch").endswith("+cpu"):
-        remedy = "install a build of torch for CUDA in place of this one for CPUs, then give --device cuda"
-    say(f"this machine's GPU is not used: {remedy}")
+    if line := remark(machine, engine):
+        say(line)
 
 
 def typed_defaults(override: str) -> dict[str, object]:
@@ -322,7 +344,8 @@ def local_workers(
     drafting = drafting or Drafting()
     if resolved.config.tap_width and resolved.depth > resolved.config.usual_depth:
         drafting = replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
-    arguments = binding.arguments(machine, drafting, without=Machine.TARGET_ONLY)
+    own = llama_options.of_local_worker(machine)
+    arguments = binding.arguments(own, drafting, without=Machine.TARGET_ONLY + Machine.DRAFT_ONLY)
     arguments += ["--drafter", str(resolved.directory), *logs.child_arguments()]
     names = ["worker"] if count == 1 else [f"worker {number}" for number in range(1, count + 1)]
     workers = [
@@ -424,6 +447,7 @@ def worker_settings(
         length=machine.max_context,
         security=security,
         parent_pid=parent_pid,
+        engine_options=binding.fill(Options, machine),
     )
 
 

@@ -19,6 +19,7 @@ from dspark import logs
 from dspark.app import options
 from dspark.capacity import VERIFIER_SLOTS
 from dspark.errors import UserError
+from dspark.models.llama_cpp.setup import CACHE_TYPES
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,13 @@ class Machine:
         "enable_prefix_caching",
         "kv_cache_tokens",
         "prefix_cache_gib",
+    )
+    DRAFT_ONLY: ClassVar[tuple[str, ...]] = (
+        "n_gpu_layers_draft",
+        "n_cpu_moe_draft",
+        "cpu_moe_draft",
+        "cache_type_k_draft",
+        "cache_type_v_draft",
     )
 
     target: options.Target = "embedded"
@@ -75,6 +83,30 @@ class Machine:
             "--kv-cache-tokens.",
         ),
     ] = None
+    n_gpu_layers: Annotated[
+        int | None,
+        options.gpu_layers(
+            "How many layers go to the GPUs, counting the output head. 'auto' takes as many as fit, or none with "
+            "--device cpu."
+        ),
+    ] = None
+    tensor_split: options.TensorSplit = ""
+    n_cpu_moe: Annotated[
+        int, options.of_llama("Keep the experts of the first N layers in the host's memory.", min=0, metavar="N")
+    ] = 0
+    cpu_moe: Annotated[bool, options.of_llama("Keep all experts in the host's memory.", "--cpu-moe")] = False
+    cache_type_k: Annotated[str, options.cache_type(f"The type of the cached keys: {', '.join(CACHE_TYPES)}.")] = "f16"
+    cache_type_v: Annotated[str, options.cache_type("The same for the cached values.")] = "f16"
+    flash_attn: Annotated[
+        Literal["auto", "on", "off"], options.of_llama("Whether to use flash attention. Other engines ignore it.")
+    ] = "auto"
+    n_gpu_layers_draft: Annotated[int | None, options.gpu_layers("--n-gpu-layers for a draft model.")] = None
+    n_cpu_moe_draft: Annotated[int | None, options.of_llama("--n-cpu-moe for a draft model.", min=0, metavar="N")] = (
+        None
+    )
+    cpu_moe_draft: Annotated[bool, options.of_llama("--cpu-moe for a draft model.", "--cpu-moe-draft")] = False
+    cache_type_k_draft: Annotated[str | None, options.cache_type("--cache-type-k for a draft model.")] = None
+    cache_type_v_draft: Annotated[str | None, options.cache_type("--cache-type-v for a draft model.")] = None
 
 
 class LogLevel(StrEnum):

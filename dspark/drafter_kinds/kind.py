@@ -7,7 +7,7 @@ wire and the audit are the same for all kinds, so no kind can make the output in
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
@@ -254,12 +254,17 @@ class Loading:
     block_size: int | None = None
     work_ahead: bool = False
     engine: str = AUTO
+    engine_options: Options = field(default_factory=Options)
+    """Those that have no field above."""
 
     @property
     def options(self) -> Options:
         """For the engine of a draft model."""
         ranks = self.group.size if self.group else 1
-        return Options(self.engine, self.device, self.dtype, threads=self.threads, ranks=ranks)
+        rest = self.engine_options
+        return replace(
+            rest, engine=self.engine, device=self.device, dtype=self.dtype, threads=self.threads, ranks=ranks
+        )
 
 
 class Kind(Protocol):

@@ -63,9 +63,9 @@ def test_the_words_for_the_models_own_context(word):
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        ("serve -ngl 99", "-ngl: .*--device cuda"),
+        ("serve -ot exps=CPU", "-ot: .*--n-cpu-moe"),
         ("serve -mg 1", "-mg: --device cuda:1"),
-        ("worker -ctk q8_0", "--kv-cache-dtype int8"),
+        ("spark -ngld 9", "belongs to `dspark serve` and `dspark worker`"),
         ("spark --gpu_memory_utilization=0.9", "--slots times --max-context"),
         ("serve --no-enable-chunked-prefill", "always batched"),
         ("serve --hf-token=hush", "HF_TOKEN"),

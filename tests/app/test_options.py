@@ -124,7 +124,7 @@ def test_a_bare_model_is_the_target(config, monkeypatch):
     monkeypatch.setattr(roles, "prepare", lambda machine: machine)
     monkeypatch.setattr("dspark.app.groups.draft", lambda _place, machine, *_: seen.append(machine))
     CliRunner().invoke(cli.app, ["worker", "org/name", config("target: other")], catch_exceptions=False)
-    assert seen == [Machine("org/name", slots=16)]
+    assert seen == [Machine("org/name", slots=16, n_gpu_layers=-1)]
     assert CliRunner().invoke(cli.app, ["worker", "org/name", "--target", "other"]).exit_code == 2
 
 

@@ -10,6 +10,7 @@ from dspark.app.cli import app
 from dspark.app.launcher import vllm_role
 from dspark.app.launcher.preflight import choose_address
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
+from dspark.app.launcher.start_checks import Demands
 from dspark.errors import UserError
 from tests.launcher.conftest import EXAMPLES, read
 
@@ -78,7 +79,7 @@ def parsed(command):
         (ONE + "api_key: hush", "line 3: api_key: .*api_key_file"),
         ("groups: {g: {api-key: hush}}", "groups.g.api-key: .*api_key_file"),
         (ONE + "gpu_memory_utilization: 0.9", "line 3: gpu_memory_utilization: .*--slots times --max-context"),
-        ("groups: {g: {ngl: 99}}", "--device cuda"),
+        ("groups: {g: {ot: exps=CPU}}", "--n-cpu-moe"),
         ("groups: {g: {engine: vllm, enforce_eager: true}}", "go into `args`"),
         (ONE + "zzz: 1", "use version, .* target, .* max_context, .* drafter"),
         ("workers: {p: {zzz: 1}}", "use ranks_per_worker, .* drafter, .* max_context"),
@@ -223,3 +224,15 @@ def test_engine_names_vllm_or_what_computes_in_dspark(cluster):
 def test_a_plugin_counts_on_the_slots_that_a_worker_has_by_default(cluster):
     made = commands(cluster("groups: {g: {engine: vllm}}\nworkers: {p: {}}"))
     assert speculative(made["g"])["speculator_options"]["worker_slots"] == parsed(made["p-0"])["slots"]
+
+
+def test_options_of_llama_cpp_reach_their_roles_and_the_checks(cluster):
+    text = "ngld: 3\ngroups: {g: {ngl: all, ts: '3,1', cpu_moe: true, ctk: q8_0}}\nworkers: {p: {ctv: q4_0}}"
+    found = cluster(text)
+    group, worker = (parsed(command) for _, command in sorted(commands(found).items()))
+    assert [group[name] for name in ("n_gpu_layers", "tensor_split", "cpu_moe")] == [-2, "3,1", True]
+    assert (worker["n_gpu_layers_draft"], worker["cache_type_v"]) == (3, "q4_0")
+    group, worker = (Demands.of(found.services[name]).engine_options() for name in "gp")
+    assert (group.n_gpu_layers, group.n_cpu_moe > 0, group.cache_type_k, worker.n_gpu_layers) == (-2, True, "q8_0", 3)
+    with pytest.raises(UserError, match=r"line 2: groups\.g\.ranks: .*--n-gpu-layers 9 needs, runs on one rank"):
+        cluster("groups: {g: {ngl: 9, ranks: 2}}")

@@ -18,10 +18,12 @@ from pathlib import Path
 
 from dspark import certificates, context_length, device_health, garbage, logs
 from dspark.drafter_choice import usual_drafter
+from dspark.drafter_kinds.draft_model import ModelSpec
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
+from dspark.models.engines.engine import Options
 from dspark.models.outline import TargetOutline, open_outline
 from dspark.parallel.group import RankGroup
 from dspark.refusals import ModelNames
@@ -74,6 +76,7 @@ class WorkerSettings:
     http_host: str = "127.0.0.1"
     http_port: int | None = None
     group: RankGroup | None = None
+    engine_options: Options = field(default_factory=Options)
 
 
 def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
@@ -95,6 +98,7 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
         _block_size(spec, settings.draft_block_size),
         work_ahead=settings.work_ahead == "on",
         engine=settings.engine,
+        engine_options=settings.engine_options,
     )
     return target, kind, spec, loading
 
@@ -128,8 +132,13 @@ def build(settings: WorkerSettings) -> Worker:
     """Load the drafter. Raises ModelConfigError before anything listens."""
     target, kind, spec, loading = find_drafter(settings)
     compatibility = spec.compatibility(target, tokenizer_hash(target.tokenizer()))
-    memory = 0 if loading.length else context_length.free_memory(loading.device)
-    context = context_length.of_drafter(kind, spec, loading, memory)
+    if not isinstance(spec, ModelSpec) and (option := replace(loading.options, role="draft model").needs_llama):
+        logger.warning("%s has no effect: llama.cpp computes draft models only, and %s is none", option, spec.location)
+    if offloaded := context_length.with_layers(spec, loading):
+        context, loading = offloaded
+    else:
+        memory = 0 if loading.length else context_length.free_memory(loading.device)
+        context = context_length.of_drafter(kind, spec, loading, memory)
     loading = replace(loading, length=context.tokens)
     if settings.parent_pid is None:  # `serve` has said it
         logger.info("drafting for the target %s; %s", target.name, str(context).replace("the model", "the drafter"))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app import binding, cores, default_pair, groups, options, placement, roles
+from dspark.app import binding, cores, default_pair, groups, llama_options, options, placement, roles
 from dspark.app.local_worker import QUICKEST_SCHEME
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, Shorthands, WorkerHttp
 from dspark.capacity import WORKER_SLOTS
@@ -23,7 +23,7 @@ Model = Annotated[str | None, typer.Argument(help="The target, as --target takes
 def register(app: typer.Typer) -> None:
     """Add the commands."""
     app.command()(binding.command(serve, defaults={"target": default_pair.TARGET}))
-    app.command()(binding.command(spark, without=["curve_clients"]))
+    app.command()(binding.command(spark, without=["curve_clients", *Machine.DRAFT_ONLY]))
     verifier_only = ["curve_server_key", "access_log", *Machine.TARGET_ONLY, *Ranks.SPARK_ONLY]
     app.command()(binding.command(worker, defaults={"slots": WORKER_SLOTS}, without=verifier_only))
 
@@ -33,8 +33,9 @@ def _is_given(context: typer.Context, parameter: str) -> bool:
     return source is not None and source.name != "DEFAULT"
 
 
-def _with_model(context: typer.Context, machine: Machine, model: str | None) -> Machine:
+def _as_given(context: typer.Context, machine: Machine, model: str | None) -> Machine:
     """The bare name of a model wins over a file's `target`, as every word on the command line does."""
+    machine = llama_options.of_server(machine, _is_given(context, "device"), is_worker=context.info_name == "worker")
     if model is None:
         return machine
     source = context.get_parameter_source("target")
@@ -68,7 +69,7 @@ def serve(
     """
     decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
     with_defaults = partial(default_pair.choose, speculative=decoding.speculative, is_given=partial(_is_given, context))
-    place, machine = placement.place(ranks), _with_model(context, machine, model)
+    place, machine = placement.place(ranks), _as_given(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
         groups.follow_spark(place, with_defaults(machine, http)[0], secret_file)
@@ -78,9 +79,9 @@ def serve(
     endpoint = replace(endpoint, http=http)
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
     machine = roles.prepare(place.share_of(machine))
-    roles.mention_gpu(machine)
     roles.check_sampling_options(http.generation_config, http.override_generation_config)
     pair = roles.open_pair(machine, decoding.speculative, place=place)
+    roles.mention_gpu(machine, pair.engine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     machine = roles.with_context(machine, pair, place, workers)
     whole = replace(machine, threads=all_threads)
@@ -131,7 +132,7 @@ def spark(
     When a worker dies, its requests go on with another one, or without drafts until there is one.
     """
     decoding = replace(decoding, speculative=shorthands.added_to(decoding.speculative))
-    place, machine = placement.place(ranks), _with_model(context, machine, model)
+    place, machine = placement.place(ranks), _as_given(context, machine, model)
     logs.start(place.name("spark"))
     if place.rank:
         groups.follow_spark(place, machine, link.secret_file)
@@ -140,10 +141,10 @@ def spark(
     _check_workers(machine, place, decoding, bool(worker) + bool(workers_file))
     security = roles.link_security(link)
     endpoint = roles.open_endpoint(http)
-    roles.mention_gpu(machine)
     roles.check_sampling_options(http.generation_config, http.override_generation_config)
     has_workers = bool(worker or workers_file)
     pair = roles.open_pair(machine, decoding.speculative, place=place, has_workers=has_workers)
+    roles.mention_gpu(machine, pair.engine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     if has_workers and pair.speculative.copies_only:
         roles.say("warning: copies need no drafter, so the workers are not asked")
@@ -197,7 +198,7 @@ def worker(
     """
     place = placement.place(ranks)
     logs.start(place.name("worker"))
-    machine = roles.prepare(place.share_of(_with_model(context, machine, model)))
+    machine = roles.prepare(place.share_of(_as_given(context, machine, model)))
     if parent_pid is None and not place.rank:
         roles.mention_gpu(machine)
     wire = Link() if place.rank else link  # a peer's host need not have the leader's keys

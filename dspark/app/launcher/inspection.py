@@ -36,6 +36,7 @@ from dspark.identity import tokenizer_hash
 from dspark.models.config import read_json
 from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.drafters import drafter_config
+from dspark.models.engines import llama_install
 from dspark.models.files import hub
 from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.source import GgufSource, file_digest, open_target, servable
@@ -149,7 +150,9 @@ def _weights(source: TargetSource, ranks: int, key: str) -> Facts:
     """Their size, and an error if so many ranks cannot share them. key: what the file calls that number."""
     path = source.path
     facts: Facts = {"bytes": sum(file.stat().st_size for file in (weight_files(path) if path.is_dir() else [path]))}
-    if isinstance(source, GgufSource):  # its blocks become numbers of 16 bits
+    if isinstance(source, GgufSource) and ranks == 1 and llama_install.built_for_gpus():
+        facts["bytes"] = facts["gpu_bytes"] = 0  # llama.cpp may divide it between host and GPUs in any way
+    elif isinstance(source, GgufSource):  # its blocks become numbers of 16 bits
         facts["gpu_bytes"] = sum(2 * int(one.n_elements) for one in source.file.container.tensors.values())
     else:
         facts["gpu_bytes"] = _bytes_on_gpu(path)

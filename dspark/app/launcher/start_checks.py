@@ -6,20 +6,21 @@ Every error begins with the flag at fault, by which the cluster file's reader fi
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
 from dspark.api_keys import read_api_keys
-from dspark.app import roles
+from dspark.app import binding, llama_options, roles
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
-from dspark.app.settings import Link
+from dspark.app.settings import Link, Machine
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, Options
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """Without the name: somebody may have written the secret itself in its place."""
+_FOR_ENGINES = {*(one.name for one in fields(Options)), "cpu_moe", *Machine.DRAFT_ONLY} - {"threads"}
 
 
 def check_options(service: Service) -> None:
@@ -41,12 +42,16 @@ def check_options(service: Service) -> None:
 
 def _engine_options(service: Service) -> Options:
     """Raises UserError for options that exclude each other."""
-    names = ("engine", "device", "dtype", "quantization", "kv_cache_dtype")
-    given: dict[str, Any] = {name: value for name in names if (value := service.option(f"--{name.replace('_', '-')}"))}
-    if given.get("dtype", "auto") == "auto":
-        given["dtype"] = "bf16" if service.on_gpu else "fp32" if given.get("engine") == "torch" else PACKED
-    options = Options(**given, ranks=len(service.placements[0]))
-    if any(service.option(f"--{name.replace('_', '-')}") for name in names if name != "device"):
+    given: dict[str, Any] = {}
+    for one in fields(Machine):
+        if one.name in _FOR_ENGINES and (flag := f"--{one.name.replace('_', '-')}") in service.options:
+            text = service.option(flag)
+            given[one.name] = True if one.default is False else int(text or 0) if one.name[:2] == "n_" else text
+    machine = llama_options.of_server(Machine(**given), "device" in given, is_worker=service.kind == WORKER)
+    if machine.dtype == "auto":
+        machine = replace(machine, dtype="bf16" if service.on_gpu else "fp32" if machine.engine == "torch" else PACKED)
+    options = binding.fill(Options, machine, ranks=len(service.placements[0]))
+    if given.keys() - {"device"}:
         register.candidates(options, here=False)  # it brings numpy, which a launcher does without otherwise
     return options
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -13,13 +13,16 @@ from dspark.models.config import ModelConfigError
 if TYPE_CHECKING:
     from dspark.models.description import Description
     from dspark.models.files.target_source import TargetSource
+    from dspark.models.llama_cpp.library import Device
     from dspark.models.segments import Target
     from dspark.models.shares import Share
     from dspark.models.text.tokenizer import ChatTokenizer
 
 logger = logging.getLogger(__name__)
 
-AUTO = "auto"
+AUTO, LLAMA = "auto", "llama.cpp"
+AUTO_LAYERS, ALL_LAYERS = -1, -2
+"""llama.cpp's numbers for `--n-gpu-layers auto` and `all`."""
 PACKED, PACKED16 = "packed", "packed16"
 
 
@@ -32,7 +35,8 @@ class Options:
     """The options of these names, with `--dtype auto` decided. ranks: how many share the model.
 
     role: a verifier can judge `DeviceLogits`, and a draft model may be less exact, since it changes no text.
-    The fields behind it are llama.cpp's. n_gpu_layers: all of them if it is None or negative.
+    The fields behind it are llama.cpp's. n_gpu_layers: all of them if it is None or negative, unless `offload.fit`
+    finds too little room; with AUTO_LAYERS, a GPU that only llama.cpp can use is also a reason to choose it.
     """
 
     engine: str = AUTO
@@ -62,6 +66,16 @@ class Options:
             return f"--quantization {self.quantization}"
         return "--kv-cache-dtype int8" if self.kv_cache_dtype == "int8" else None
 
+    @property
+    def needs_llama(self) -> str | None:
+        """The option that no other engine could honour, if any. A draft model gets its target's split unasked."""
+        usual, layers = Options(), self.n_gpu_layers
+        if layers not in (None, 0, AUTO_LAYERS):
+            return f"--n-gpu-layers {'all' if layers == ALL_LAYERS else layers}"
+        names = ["n_cpu_moe", "cache_type_k", "cache_type_v", *["tensor_split"] * (self.role != "draft model")]
+        given = [name for name in names if getattr(self, name) != getattr(usual, name)]
+        return f"--{given[0].replace('_', '-')} {getattr(self, given[0])}" if given else None
+
 
 class ModelEngine(ABC):
     """An engine that has agreed to serve these files with these options. Its constructor refuses, and loads nothing."""
@@ -73,6 +87,8 @@ class ModelEngine(ABC):
     """What it will compute in."""
     kernels: str
     """All else that decides the last bits of its logits, such as the instructions or a library's version."""
+    gpus: Sequence[Device] = ()
+    """Those of llama.cpp that may take layers."""
     name = passed_over = ""
     """The register fills these in: its name there, and why the engines before it refused the files."""
 

@@ -34,8 +34,6 @@ NEAR_TIES = (
 
 
 class LlamaCppEngine(ModelEngine):
-    """gpus: those that may take layers."""
-
     dtype = PACKED
 
     def __init__(self, source: TargetSource, options: Options) -> None:

@@ -6,11 +6,13 @@ An engine's module is imported when it is asked, so it imports its library only 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dspark.models.config import ModelConfigError
-from dspark.models.engines.engine import AUTO, ModelEngine, Options, OutOfScopeError
+from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, Options, OutOfScopeError
 
 if TYPE_CHECKING:
     from dspark.models.files.target_source import TargetSource
@@ -19,7 +21,7 @@ if TYPE_CHECKING:
 ENGINES = {
     "packed": "dspark.models.engines.packed:PackedEngine",
     "torch": "dspark.models.engines.on_torch:TorchEngine",
-    "llama.cpp": "dspark.models.engines.llama_cpp:LlamaCppEngine",
+    LLAMA: "dspark.models.engines.llama_cpp:LlamaCppEngine",
 }
 """In the order in which they are asked."""
 
@@ -29,9 +31,17 @@ Reasons = dict[str, ModelConfigError]
 
 def choose(source: TargetSource, options: Options) -> ModelEngine:
     """The first engine that serves these files with these options. Raises ModelConfigError with the reasons."""
-    reasons: Reasons = {}
-    name, engine = next(_answers(candidates(options), lambda kind: kind(source, options), reasons, options.engine))
-    engine.name, engine.passed_over = name, _joined(reasons)
+    from dspark.models.engines.offload import gpu_reason  # it reads sources, which ask this module
+
+    if options.engine == LLAMA and options.role == "draft model" and source.path.is_dir():
+        options = replace(options, engine=AUTO)  # such as the sibling that dspark has chosen
+    names, reasons, why = candidates(options), Reasons(), None
+    if options.engine == AUTO and LLAMA in names:
+        why = f"{options.needs_llama} needs it" if options.needs_llama else gpu_reason(source, options)
+        names.sort(key=lambda name: not (why and name == LLAMA))
+    with _offering_llama(source, options):
+        name, engine = next(_answers(names, lambda kind: kind(source, options), reasons, _asked_by(options)))
+    engine.name, engine.passed_over = name, why if why and name == LLAMA else _joined(reasons)
     return engine
 
 
@@ -42,11 +52,43 @@ def candidates(options: Options, *, here: bool = True) -> list[str]:
         if here:
             kind.check_machine()
         if options.ranks > 1 and not kind.shares:
-            raise OutOfScopeError(f"--tensor-parallel-size {options.ranks}: the engine runs on one rank only: give 1")
+            engine = f"the engine {LLAMA}, which {options.needs_llama} needs," if options.needs_llama else "the engine"
+            raise OutOfScopeError(f"--tensor-parallel-size {options.ranks}: {engine} runs on one rank only: give 1")
         kind.check_options(options)
 
-    names = ENGINES if options.engine == AUTO else [options.engine]
-    return [name for name, _ in _answers(names, check, {}, options.engine)]
+    if options.needs_llama and options.engine not in (AUTO, LLAMA):
+        raise ModelConfigError(
+            f"{options.needs_llama} does not go with --engine {options.engine}, because only {LLAMA} has it: "
+            "leave one of them out"
+        )
+    names = [LLAMA] if options.needs_llama else list(ENGINES) if options.engine == AUTO else [options.engine]
+    if here and names == [LLAMA]:
+        from dspark.models.engines import llama_install
+
+        if reason := llama_install.obstacle():
+            raise ModelConfigError(f"{_asked_by(options)}: {reason}")
+    return [name for name, _ in _answers(names, check, {}, _asked_by(options))]
+
+
+def _asked_by(options: Options) -> str:
+    """The option that leaves only one engine, if any."""
+    if options.engine != AUTO:
+        return f"--engine {options.engine}"
+    return f"{options.needs_llama} needs the engine {LLAMA}" if options.needs_llama else ""
+
+
+@contextmanager
+def _offering_llama(source: TargetSource, options: Options) -> Iterator[None]:
+    """The refusal of a GGUF says how to install the engine that was not asked."""
+    try:
+        yield
+    except ModelConfigError as error:
+        from dspark.models.engines import llama_install
+
+        is_open = options.engine == AUTO and options.ranks == 1 and not options.needs_packed
+        if is_open and source.path.suffix == ".gguf" and llama_install.is_missing():
+            error.args = (f"{error}; the engine {LLAMA} may serve it, but {llama_install.obstacle()}",)
+        raise
 
 
 def check_config(raw: Mapping[str, Any]) -> None:
@@ -56,11 +98,12 @@ def check_config(raw: Mapping[str, Any]) -> None:
 
 def read_tokenizer(source: TargetSource) -> ChatTokenizer:
     """dspark's own, or else that of an engine. Raises ModelConfigError."""
-    return next(_answers(ENGINES, lambda kind: kind.tokenizer(source), {}))[1]
+    with _offering_llama(source, Options()):
+        return next(_answers(ENGINES, lambda kind: kind.tokenizer(source), {}))[1]
 
 
 def _answers(
-    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: Reasons, named: str = AUTO
+    names: Iterable[str], ask: Callable[[type[ModelEngine]], Answer], reasons: Reasons, asked_by: str = ""
 ) -> Iterator[tuple[str, Answer]]:
     """Of the engines that do not refuse; `reasons` gets those of the others. Raises if all refuse."""
     for name in names:
@@ -72,7 +115,7 @@ def _answers(
             yield name, answer
     if all(name in reasons for name in names):
         text = _joined(reasons)
-        raise ModelConfigError(text if named == AUTO or text.startswith("--") else f"--engine {named}: {text}")
+        raise ModelConfigError(f"{asked_by}: {text}" if asked_by and not text.startswith("--") else text)
 
 
 def _joined(errors: Reasons) -> str:

@@ -1,0 +1,76 @@
+"""What `make serve` runs first: installs llama.cpp if the target needs it, or could use this machine's GPU with it.
+
+python -m dspark.app.llama_setup TARGET
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from dspark.errors import UserError
+from dspark.models.engines import llama_install
+from dspark.models.engines.llama_install import CPU, GUIDE, Backend
+from dspark.models.files.source import GgufSource, open_target, servable
+from dspark.models.files.target_source import TargetSource
+from dspark.models.llama_cpp.library import SWITCH
+
+
+class _Judged(Exception):
+    """Ends a download after the headers."""
+
+    def __init__(self, needs: bool | None) -> None:
+        self.needs = needs
+
+
+def _needs(source: TargetSource) -> bool | None:
+    if not isinstance(source, GgufSource):
+        return None
+    try:
+        servable(source)
+    except UserError:
+        return True
+    return False
+
+
+def needs_llama(target: str) -> bool | None:
+    """Whether dspark's own engines refuse it. None where it is no GGUF, or cannot be opened, which `serve` explains."""
+
+    def judge(source: TargetSource) -> None:
+        raise _Judged(_needs(source))
+
+    try:
+        return _needs(open_target(target, admit=judge))
+    except _Judged as judged:
+        return judged.needs
+    except UserError:
+        return None
+
+
+def main(target: str) -> int:
+    """The exit status. A build that fails ends `make serve` only if the target cannot be served without it."""
+    if not llama_install.is_missing() or (is_needed := needs_llama(target)) is None:
+        return 0
+    backend = llama_install.backend_here()
+    if not backend.can_build():
+        print(f"setup: llama.cpp needs {backend.toolkit} for this machine's GPU: see {GUIDE}", flush=True)
+        backend = CPU
+    why = f"no other engine serves {target}" if is_needed else "it runs a GGUF on this machine's GPU"
+    if backend is not CPU and _install(backend, why):
+        return 0
+    return int(is_needed and not _install(CPU, why))
+
+
+def _install(backend: Backend, why: str) -> bool:
+    """A CMAKE_ARGS of the user's own wins."""
+    print(f"setup: compiling llama.cpp for {backend.name}, which takes 5 to 30 minutes, because {why}")
+    print(f"setup: {llama_install.command(backend)}", flush=True)
+    variables, words = llama_install.recipe(backend)
+    if failed := subprocess.run(words, env=variables | dict(os.environ)).returncode:
+        print(f"setup: the build has failed: {GUIDE} says what it needs, and {SWITCH}=0 leaves it out", file=sys.stderr)
+    return not failed
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1]))

@@ -1,0 +1,53 @@
+"""`dspark doctor`: one of llama.cpp's GPUs against its CPU, with a tiny random model of experts in K-quants."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+
+from dspark.lab.bench import random_gguf
+from dspark.models.engines import register
+from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
+from dspark.models.files.source import open_target
+from dspark.models.segments import Logits, Segment
+
+CLOSE = 0.1
+"""Of a row's norm. The CPU rounds activations to 8 bits, and GPUs to 8 or 16."""
+SIZES = {
+    "block_count": 2,
+    "embedding_length": 256,
+    "attention.head_count": 4,
+    "attention.head_count_kv": 2,
+    "expert_count": 2,
+    "expert_used_count": 2,  # all, since a near-tie between two of them would look like an error
+    "expert_feed_forward_length": 256,
+}
+PASSES = {
+    "two prompts": ([Segment(0, 0, range(300, 340)), Segment(1, 0, range(500, 503))], [39, 42]),
+    "drafts of two requests": ([Segment(0, 40, range(700, 706)), Segment(1, 3, [800, 801])], list(range(8))),
+    "a token after rejected drafts": ([Segment(0, 42, [900])], [0]),
+}
+"""Segments, and the rows whose logits are compared. Back ends have other kernels for many, few and single rows."""
+
+
+def run(gpu: int) -> Iterator[tuple[str, bool, str]]:
+    """Each check's name, whether it passed, and what it saw. gpu: its place among llama.cpp's. Raises UserError."""
+    with tempfile.TemporaryDirectory(prefix="dspark-doctor-") as folder:
+        file, like = Path(folder, "tiny.gguf"), random_gguf.named("qwen3-30b-a3b", None)
+        tiny = replace(like, vocab=49_152, tied=True, metadata={**like.metadata, **SIZES})
+        random_gguf.write(file, tiny, "Q4_K_M", lambda line: None)
+        on_cpu = _logits(file, Options(LLAMA, n_gpu_layers=0))
+        on_gpu = _logits(file, Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
+    for name, wanted, found in zip(PASSES, on_cpu, on_gpu, strict=True):
+        error = float(np.max(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
+        yield name, error <= CLOSE, f"the logits differ by {error:.1%} of their norm"
+
+
+def _logits(file: Path, options: Options) -> list[Logits]:
+    model = register.choose(open_target(str(file)), options).load(64)
+    cache = model.new_cache(2, 64)
+    return [model.forward(cache, segments, logit_rows=rows).logits.copy() for segments, rows in PASSES.values()]

@@ -1,0 +1,102 @@
+"""Which build of llama.cpp suits this machine, how to install it, and which one is there. Nothing here loads it."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import platform
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.models.llama_cpp import library
+
+GUIDE = "docs/guides/mac-or-pc.md"
+DRM = Path("/sys/class/drm")
+_AMD, _INTEL, _NVIDIA = "0x1002", "0x8086", "0x10de"
+_GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "cann")
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """switch: CMake's. compiler: of its kernels, which `toolkit` brings; `home` is its usual place off the PATH."""
+
+    name: str
+    switch: str = ""
+    compiler: str = ""
+    toolkit: str = ""
+    home: str = ""
+
+    def can_build(self) -> bool:
+        return not self.compiler or bool(shutil.which(self.compiler) or shutil.which(self.compiler, path=self.home))
+
+
+CPU = Backend("the CPU")
+METAL = Backend("Metal", "GGML_METAL")
+CUDA = Backend("CUDA", "GGML_CUDA", "nvcc", "the CUDA toolkit", "/usr/local/cuda/bin")
+ROCM = Backend("ROCm", "GGML_HIP", "hipconfig", "ROCm", "/opt/rocm/bin")
+VULKAN = Backend("Vulkan", "GGML_VULKAN", "glslc", "the Vulkan SDK")
+
+
+def backend_here() -> Backend:
+    """The maker's own where its toolkit is installed, else Vulkan, which drives every card."""
+    if platform.system() == "Darwin":
+        return METAL if platform.machine() == "arm64" else CPU
+    if _has_nvidia():
+        return VULKAN if VULKAN.can_build() and not CUDA.can_build() else CUDA
+    makers = set()
+    for vendor in DRM.glob("renderD*/device/vendor"):
+        with suppress(OSError):
+            makers.add(vendor.read_text().strip())
+    if _AMD in makers and ROCM.can_build():
+        return ROCM
+    return VULKAN if makers & {_AMD, _INTEL, _NVIDIA} else CPU
+
+
+def _has_nvidia() -> bool:
+    program = shutil.which("nvidia-smi")
+    return program is not None and subprocess.run([program, "-L"], capture_output=True).returncode == 0
+
+
+def is_missing() -> bool:
+    """Whether an installation would help: it is neither there in its release, nor switched off."""
+    return library.obstacle() is not None and os.environ.get(library.SWITCH) != "0"
+
+
+def obstacle() -> str | None:
+    """Why it cannot be used, with the remedy."""
+    return f"{library.obstacle()}: {advice()}" if is_missing() else library.obstacle()
+
+
+def built_for_gpus() -> bool:
+    """Told from the names of its libraries: to load them would cost every start on a CPU a second."""
+    if library.obstacle() or (spec := importlib.util.find_spec("llama_cpp")) is None or spec.origin is None:
+        return False
+    folder = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(spec.origin).with_name("lib"))
+    return any(any(folder.glob(f"*ggml-{name}.*")) for name in _GPU_LIBRARIES)
+
+
+def recipe(backend: Backend) -> tuple[dict[str, str], list[str]]:
+    """Variables and command. pip's cache would hand out a build for another back end; images are not served."""
+    arguments = [f"-D{backend.switch}=ON"] * bool(backend.switch) + ["-DLLAVA_BUILD=OFF"]
+    variables = {"CMAKE_ARGS": " ".join(arguments)}
+    if backend is CUDA and not shutil.which(CUDA.compiler) and CUDA.can_build():
+        variables["CUDACXX"] = f"{CUDA.home}/{CUDA.compiler}"
+    again = ["--force-reinstall", "--no-deps"] * bool(importlib.util.find_spec("llama_cpp"))
+    pip = [sys.executable, "-P", "-m", "pip", "install", "--no-cache-dir"]
+    return variables, [*pip, *again, f"llama-cpp-python=={library.PINNED}"]
+
+
+def command(backend: Backend) -> str:
+    variables, words = recipe(backend)
+    return " ".join([*(f"{name}={shlex.quote(value)}" for name, value in variables.items()), shlex.join(words)])
+
+
+def advice() -> str:
+    backend = backend_here()
+    first = "" if backend.can_build() else f"install {backend.toolkit} ({GUIDE}), then "
+    return f"{first}build it for {backend.name} with `{command(backend)}`"

@@ -1,0 +1,99 @@
+"""When llama.cpp is preferred for its GPUs, and how much of a model it puts on them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+
+from dspark.models.engines import llama_install
+from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
+from dspark.models.files.source import GgufSource
+from dspark.models.files.target_source import TargetSource
+from dspark.models.llama_cpp import library
+from dspark.models.llama_cpp.setup import Setup
+
+MARGIN = 1 << 30
+"""Of a GPU's free memory, for the buffers of a pass and for the desktop. llama.cpp's own programs leave as much."""
+_LAYER = re.compile(r"blk\.(\d+)\.")
+_EXPERTS = re.compile(r"\.ffn_(up|down|gate|gate_up)_(ch|)exps")
+_FLOATS = ("F32", "F16", "BF16")
+
+
+def gpu_reason(source: TargetSource, options: Options) -> str | None:
+    """Why llama.cpp is asked before dspark's own engines, if it is."""
+    if options.n_gpu_layers != AUTO_LAYERS or not isinstance(source, GgufSource):
+        return None
+    if not llama_install.built_for_gpus() or not (gpus := library.gpus()):
+        return None
+    named = f"{gpus[0].name} ({gpus[0].description})"
+    if gpus[0].backend != "CUDA" and options.device == "cpu":
+        return f"no other engine can use the GPU {named}"
+    if any(one.tensor_type.name not in _FLOATS for one in source.file.container.tensors.values()):
+        return f"no other engine keeps a GGUF quantised on the GPU {named}"
+    return None
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """What GPUs hold of a model. layers: as llama.cpp counts them, with the head. cache: the share of it."""
+
+    layers: int = 0
+    weight_bytes: float = 0
+    cache: float = 0
+
+    def bytes_with(self, engine: ModelEngine, slots: int, tokens: int) -> float:
+        own = engine.description
+        return self.weight_bytes + self.cache * slots * (tokens * own.position_bytes + own.slot_bytes)
+
+
+def parts(engine: ModelEngine) -> list[Part]:
+    """For each value of --n-gpu-layers. llama.cpp begins with the head and goes down; the embedding stays."""
+    assert isinstance(engine.source, GgufSource)
+    tensors, count = engine.source.file.container.tensors, engine.description.layers
+    sizes = [0] * (count + 1)
+    for name, tensor in tensors.items():
+        if found := _LAYER.match(name):
+            layer = int(found[1])
+            if layer < count and not (layer < engine.options.n_cpu_moe and _EXPERTS.search(name)):
+                sizes[layer] += int(tensor.n_bytes)
+        elif name.startswith("output") or (name == "token_embd.weight" and "output.weight" not in tensors):
+            sizes[count] += int(tensor.n_bytes)
+    return [Part(n, sum(sizes[count + 1 - n :]), max(n - 1, 0) / count) for n in range(count + 2)]
+
+
+def part(engine: ModelEngine) -> Part:
+    """By its options. An engine of dspark's own has all of a model on its device."""
+    if not engine.gpus:
+        return Part() if engine.options.device == "cpu" else Part(0, engine.weight_bytes(), 1)
+    layers, every = engine.options.n_gpu_layers, parts(engine)
+    return every[-1 if layers is None or layers < 0 else min(layers, len(every) - 1)]
+
+
+def room(engine: ModelEngine) -> float:
+    """Bytes for weights and cache on its GPUs. Under --tensor-split, the one that is full first ends it."""
+    free = [max(gpu.free - MARGIN, 0) for gpu in engine.gpus]
+    shares = Setup.of(engine.options).tensor_split[: len(free)]
+    return min(
+        (one * sum(shares) / share for one, share in zip(free, shares, strict=False) if share), default=sum(free)
+    )
+
+
+def shares_memory(engine: ModelEngine) -> bool:
+    """Whether its GPUs have no memory but the host's."""
+    return any(gpu.kind == "igpu" or gpu.backend in ("MTL", "Metal") for gpu in engine.gpus)
+
+
+def fit(engine: ModelEngine, slots: int, tokens: int, taken: float = 0) -> None:
+    """Replace `auto` by the most layers that fit with their cache. taken: bytes that other models will hold there."""
+    if engine.gpus and engine.options.n_gpu_layers in (None, AUTO_LAYERS):
+        left = room(engine) - taken
+        layers = max((one.layers for one in parts(engine) if one.bytes_with(engine, slots, tokens) <= left), default=0)
+        engine.options = replace(engine.options, n_gpu_layers=layers)
+
+
+def whereabouts(engine: ModelEngine) -> str:
+    """For the line that announces the loading."""
+    if not engine.gpus:
+        return engine.options.device
+    names = " and ".join(gpu.name for gpu in engine.gpus)
+    return f"{part(engine).layers} of {engine.description.layers + 1} layers on {names}"

@@ -1,0 +1,142 @@
+"""The choice of llama.cpp for a GPU, and the plan of its memory. The library is real, and the GPUs are made up."""
+
+from dataclasses import replace
+
+import pytest
+
+from dspark import context_length
+from dspark.app import doctor, roles
+from dspark.app.settings import Machine
+from dspark.errors import UserError
+from dspark.lab.tiny_gguf import LAYERS, write_gguf
+from dspark.models.engines import llama_install, offload, register
+from dspark.models.engines.engine import AUTO_LAYERS, Options
+from dspark.models.files.source import open_target
+from dspark.models.llama_cpp import library
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
+GIB = 1 << 30
+
+
+@pytest.fixture
+def plug_in(monkeypatch):
+    """Passes stay on the CPU."""
+
+    def plug(backend, *free, kind="gpu"):
+        gpus = [library.Device(f"{backend}{n}", "a card", kind, one, one, backend) for n, one in enumerate(free)]
+        monkeypatch.setattr(library, "gpus", lambda: gpus)
+        monkeypatch.setattr(llama_install, "built_for_gpus", lambda: True)
+
+    load = library.Model.__init__
+    monkeypatch.setattr(library.Model, "__init__", lambda self, path, setup, on=(), **k: load(self, path, setup, **k))
+    return plug
+
+
+@pytest.fixture(scope="module")
+def tiny(tmp_path_factory):
+    return write_gguf(tmp_path_factory.mktemp("gpus") / "tiny.gguf")
+
+
+@pytest.fixture(scope="module")
+def embedded():
+    return open_target("embedded")
+
+
+@pytest.mark.parametrize(
+    ("backend", "options", "chosen", "why"),
+    [
+        (None, {}, "packed", ""),
+        ("Vulkan", {}, "llama.cpp", "no other engine can use the GPU Vulkan0 (a card)"),
+        ("CUDA", {}, "llama.cpp", "no other engine keeps a GGUF quantised on the GPU CUDA0 (a card)"),
+        ("MTL", {"n_gpu_layers": 0}, "packed", ""),
+        ("MTL", {"engine": "packed"}, "packed", ""),
+        ("MTL", {"quantization": "int8"}, "packed", ""),
+        (None, {"cache_type_k": "q8_0"}, "llama.cpp", "--cache-type-k q8_0 needs it"),
+    ],
+)
+def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, options, chosen, why):
+    plug_in(backend, *[8 * GIB] * bool(backend))
+    engine = register.choose(embedded, Options(**{"n_gpu_layers": AUTO_LAYERS} | options))
+    assert (engine.name, engine.passed_over) == (chosen, why)
+
+
+def test_floats_beside_cuda_are_left_to_torch(plug_in, tiny):
+    plug_in("CUDA", 8 * GIB)
+    assert offload.gpu_reason(open_target(tiny), Options(n_gpu_layers=AUTO_LAYERS)) is None
+
+
+def test_a_directory_drafts_beside_it_and_is_no_target_for_its_options(sibling_pair):
+    source = open_target(str(sibling_pair.drafter))
+    assert register.choose(source, Options("llama.cpp", tensor_split="1,1", role="draft model")).name != "llama.cpp"
+    with pytest.raises(UserError, match=r"^--n-gpu-layers 9 needs the engine llama\.cpp: it reads only GGUF"):
+        register.choose(source, Options(n_gpu_layers=9))
+
+
+def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded, monkeypatch):
+    plug_in("Vulkan", 8 * GIB)
+    engine = register.choose(embedded, Options("llama.cpp"))
+    tensors = embedded.file.container.tensors
+    size = {part: sum(int(t.n_bytes) for name, t in tensors.items() if part in name) for part in (".29.", ".0.ffn_up")}
+    none, head, one, *_, whole = offload.parts(engine)
+    assert (none.weight_bytes, head.cache, whole.cache) == (0, 0, 1)
+    assert (one.weight_bytes - head.weight_bytes, one.cache) == (size[".29."], 1 / 30)
+    assert whole.weight_bytes == sum(int(tensor.n_bytes) for tensor in tensors.values())  # its embedding is its head
+    monkeypatch.setattr(
+        embedded.file.container, "tensors", {n.replace("_up.", "_up_exps."): t for n, t in tensors.items()}
+    )
+    engine.options = replace(engine.options, n_cpu_moe=1)
+    assert offload.parts(engine)[-1].weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
+
+
+def planned(tiny, capsys, **options):
+    """The context, the layers of target and draft model, and the line before loading."""
+    machine = Machine(tiny, dtype="packed", slots=2, n_gpu_layers_draft=AUTO_LAYERS, **options)
+    pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
+    machine = roles.with_context(machine, pair, workers=1)
+    roles.announce_loading(machine, pair.engine)
+    return machine.max_context, pair.engine.options.n_gpu_layers, machine.n_gpu_layers_draft, capsys.readouterr().out
+
+
+def test_auto_takes_the_layers_that_fit_and_the_context_takes_the_rest(plug_in, tiny, capsys):
+    plug_in("Vulkan", GIB)
+    engine = register.choose(open_target(tiny), Options())
+    need = [part.bytes_with(engine, 2, context_length.LEAST) for part in offload.parts(engine)]
+    every = LAYERS + 1
+    for free, wanted in [
+        (need[-1] + need[3], (2048, 3, every)),
+        (need[-1] + need[3] - 1, (2048, 2, every)),
+        (2 * need[-1], (2048, every, every)),
+        (4 * need[-1], (4096, every, every)),
+        (-1, (4096, 0, 0)),
+    ]:
+        plug_in("Vulkan", int(offload.MARGIN + free))
+        *found, said = planned(tiny, capsys, n_gpu_layers=AUTO_LAYERS)
+        assert tuple(found) == wanted
+        assert f"{wanted[1]} of {every} layers on Vulkan0" in said
+    assert planned(tiny, capsys, n_gpu_layers=99, max_context=100)[:3] == (100, 99, 0)
+
+
+def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
+    plug_in("CUDA", offload.MARGIN + 300, offload.MARGIN + 600)
+    rooms = [offload.room(register.choose(open_target(tiny), Options(tensor_split=s))) for s in ("", "3,1", "0,1", "1")]
+    assert rooms == [900, 400, 600, 300]
+
+
+@pytest.mark.parametrize(("kind", "tokens"), [("gpu", 4096), ("igpu", 2048)])
+def test_the_cache_of_an_integrated_gpu_takes_the_hosts_memory(plug_in, tiny, kind, tokens):
+    plug_in("Vulkan", 8 * GIB, kind=kind)
+    assert context_length.of_offloaded(register.choose(open_target(tiny), Options()), 1 << 20, slots=2).tokens == tokens
+
+
+@pytest.mark.parametrize("fault", [1, pytest.param(1.3, marks=pytest.mark.slow)])
+def test_doctor_lists_the_devices_and_checks_one_against_the_cpu(plug_in, monkeypatch, fault):
+    plug_in("Vulkan", 8 * GIB)
+    right = library.Context.logits
+    monkeypatch.setattr(
+        library.Context, "logits", lambda self, n: right(self, n) * (fault if self._model.setup.gpu_layers else 1)
+    )
+    doctor._check_llama(report := doctor.Report(), 0)
+    assert library.PINNED in report.llama_cpp["release"]
+    assert "GiB free" in report.llama_cpp["CPU"]
+    assert ["FAILED" in seen for name, seen in report.llama_cpp.items() if "Vulkan0" in name] == [fault != 1] * 3
+    assert report.usable == (fault == 1)

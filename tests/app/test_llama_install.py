@@ -1,0 +1,147 @@
+"""The build of llama.cpp that each machine is told to make. Its programs are scripts here, and nothing is compiled."""
+
+import re
+import runpy
+import subprocess
+import tomllib
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from dspark.app import doctor, llama_setup, unused_gpu
+from dspark.app.settings import Machine
+from dspark.errors import UserError
+from dspark.lab.tiny_gguf import write_gguf
+from dspark.models.engines import llama_install, register
+from dspark.models.engines.engine import AUTO_LAYERS, Options
+from dspark.models.files.source import open_target
+from dspark.models.llama_cpp import library
+from tests.processes import ROOT
+
+AMD, INTEL, VIRTUAL = "0x1002", "0x8086", "0x1af4"
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    """Makes one with these programs and cards, and without llama.cpp."""
+
+    def make(*things, system="Linux", processor="x86_64"):
+        for number, thing in enumerate(things):
+            is_card = thing.startswith("0x")
+            file = tmp_path / (f"renderD{number}/device/vendor" if is_card else thing)
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(f"{thing}\n" if is_card else "#!/bin/sh\n")
+            file.chmod(0o755)
+        monkeypatch.setattr("platform.system", lambda: system)
+        monkeypatch.setattr("platform.machine", lambda: processor)
+
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.delenv(library.SWITCH)
+    monkeypatch.delenv("CMAKE_ARGS", raising=False)
+    monkeypatch.setattr(llama_install, "DRM", tmp_path)
+    monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
+    for name in ("CUDA", "ROCM"):
+        monkeypatch.setattr(llama_install, name, replace(getattr(llama_install, name), home=str(tmp_path / "home")))
+    return make
+
+
+@pytest.fixture(scope="module")
+def foreign(tmp_path_factory):
+    return write_gguf(tmp_path_factory.mktemp("foreign") / "tiny.gguf")
+
+
+@pytest.mark.parametrize(
+    ("things", "system", "said"),
+    [
+        ([], ("Darwin", "arm64"), "^build it for Metal .*-DGGML_METAL=ON"),
+        ([], ("Darwin", "x86_64"), "^build it for the CPU with `CMAKE_ARGS=-DLLAVA"),
+        (["nvidia-smi", "nvcc", "glslc"], (), "^build it for CUDA .*-DGGML_CUDA=ON"),
+        (["nvidia-smi", "home/nvcc"], (), r"^build it for CUDA .* CUDACXX=\S+/home/nvcc "),
+        (["nvidia-smi", "glslc"], (), "^build it for Vulkan .*-DGGML_VULKAN=ON"),
+        (["nvidia-smi"], (), "^install the CUDA toolkit .*-DGGML_CUDA=ON"),
+        ([INTEL, AMD, "hipconfig"], (), "^build it for ROCm .*-DGGML_HIP=ON"),
+        ([AMD], (), "^install the Vulkan SDK .*-DGGML_VULKAN=ON"),
+        ([VIRTUAL, "glslc", "nvcc"], (), "^build it for the CPU"),
+    ],
+)
+def test_the_command_fits_the_machine(machine, things, system, said):
+    machine(*things, **dict(zip(("system", "processor"), system, strict=False)))
+    assert re.search(said, llama_install.advice())
+
+
+def test_one_release_is_named_everywhere():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    text = (ROOT / llama_install.GUIDE).read_text() + llama_install.advice()
+    assert [*set(re.findall(r"llama-cpp-python==[\d.]+", text))] == extras["llama"]
+
+
+def test_only_the_refusal_of_a_gguf_says_how_to_install_it(machine, foreign, tiny_pair, monkeypatch):
+    machine("nvidia-smi", "nvcc")
+    for ask in (lambda source: register.choose(source, Options()), register.read_tokenizer):
+        with pytest.raises(UserError, match=r"(gemma2|falcon).*llama\.cpp may .*not installed: .*-DGGML_CUDA=ON"):
+            ask(open_target(foreign))
+    with pytest.raises(UserError, match=r"^(?!.*llama\.cpp).*multiples of 32"):
+        register.choose(open_target(str(tiny_pair.target)), Options(quantization="int8"))
+
+
+def test_a_gpu_that_only_llama_cpp_could_use_is_mentioned(machine, foreign):
+    packed, automatic = (
+        SimpleNamespace(gpus=(), name="packed", source=open_target(foreign)),
+        Machine(n_gpu_layers=AUTO_LAYERS),
+    )
+    assert unused_gpu.remark(automatic, packed) is None
+    machine(system="Darwin", processor="arm64")
+    assert re.search("GPU is not used: .*-DGGML_METAL=ON", unused_gpu.remark(automatic, packed))
+    assert unused_gpu.remark(Machine(n_gpu_layers=0), packed) is None
+    doctor._check_llama(report := doctor.Report(), 0)
+    assert report.usable
+    assert "-DGGML_METAL=ON" in report.findings[0]
+
+
+@pytest.mark.parametrize(
+    ("target", "things", "pip_status", "built", "status"),
+    [
+        ("foreign", [AMD], 0, ["CPU"], 0),
+        ("foreign", [AMD, "glslc"], 0, ["Vulkan"], 0),
+        ("foreign", [AMD, "glslc"], 1, ["Vulkan", "CPU"], 1),
+        ("ours", [AMD], 0, [], 0),
+        ("ours", [AMD, "glslc"], 1, ["Vulkan"], 0),
+        ("directory", [AMD, "glslc"], 0, [], 0),
+        ("/no/such.gguf", [AMD, "glslc"], 0, [], 0),
+    ],
+)
+def test_make_serve_installs_it_where_it_is_needed_or_brings_a_gpu(
+    machine, foreign, tiny_pair, monkeypatch, target, things, pip_status, built, status
+):
+    def pip(words, env):
+        asked.append("Vulkan" if "-DGGML_VULKAN=ON" in env["CMAKE_ARGS"] else "CPU")
+        return subprocess.CompletedProcess(words, pip_status)
+
+    asked = []
+    machine(*things)
+    monkeypatch.setattr(subprocess, "run", pip)
+    if target == "ours":
+        monkeypatch.setattr(llama_setup, "servable", lambda source: None)
+    where = {"foreign": foreign, "ours": foreign, "directory": str(tiny_pair.target)}.get(target, target)
+    assert (llama_setup.main(where), asked) == (status, built)
+    monkeypatch.setenv(library.SWITCH, "0")
+    assert (llama_setup.main(where), asked) == (0, built)
+
+
+def test_the_wheel_of_the_tests_is_built_once_for_each_processor_and_a_failure_leaves_none(tmp_path, monkeypatch):
+    def pip(words, env, stdout):
+        builds.append(env["SKBUILD_CMAKE_ARGS"])
+        (made := tmp_path / words[words.index("--wheel-dir") + 1]).mkdir()
+        (made / "a.whl").touch()
+        return subprocess.CompletedProcess(words, len(builds) == 1)
+
+    builds, script = [], runpy.run_path(str(ROOT / ".ci" / "llama_wheel.py"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(subprocess, "run", pip)
+    with pytest.raises(SystemExit, match="failed"):
+        script["main"]()
+    script["main"]()
+    script["main"]()
+    assert (len(builds), len(list(tmp_path.rglob("*.whl")))) == (2, 1)
+    assert len({script["key"]("a==1", script["settings"](flags)) for flags in ([], ["avx2"], ["avx2", "sha_ni"])}) == 2

@@ -1,0 +1,116 @@
+"""llama.cpp's options, from where they are written to the engine that gets them. It need not be installed."""
+
+import pytest
+import typer
+from typer.testing import CliRunner
+
+from dspark.app import binding, cli, cores, groups, llama_options, roles
+from dspark.app.settings import Machine
+from dspark.errors import UserError
+from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS, Options
+from dspark.models.llama_cpp import library
+from dspark.models.llama_cpp.setup import Setup
+from dspark_workers.server import find_drafter
+
+EVERYTHING = "-ngl 20 -ts 3/1 -ncmoe 4 -ctk q8_0 -ctv q4_0 -fa on"
+FOR_DRAFTS = "-ngld all -cmoed -ctkd bf16 -ctvd q5_1"
+
+
+@pytest.fixture(scope="module")
+def commands():
+    return typer.main.get_command(cli.app).commands
+
+
+@pytest.fixture
+def machine_of(commands, monkeypatch):
+    """What a role would go on with."""
+
+    def stop(machine):
+        raise StopIteration(machine)
+
+    def run(role, *words):
+        with pytest.raises(StopIteration) as stopped:
+            commands[role].main(["m", *words], role, standalone_mode=False)
+        return stopped.value.value
+
+    monkeypatch.setattr(roles, "prepare", stop)
+    monkeypatch.setattr(roles, "open_endpoint", lambda http: roles.Endpoint(http, []))
+    monkeypatch.setattr("dspark.logs.configure", lambda *_: None)
+    return run
+
+
+def setup_of(machine):
+    return Setup.of(binding.fill(Options, machine))
+
+
+@pytest.mark.parametrize("role", ["serve", "spark", "worker"])
+def test_each_role_takes_them_on_its_command_line_and_in_a_file(machine_of, role, tmp_path):
+    (tmp_path / "c").write_text("ngl: 20\ntensor-split: 3/1\nn_cpu_moe: 4\nctk: q8_0\ncache-type-v: q4_0\nfa: on")
+    assert setup_of(machine_of(role, *EVERYTHING.split())) == Setup(20, (3, 1), 4, "q8_0", "q4_0", "on")
+    assert machine_of(role, "--config", str(tmp_path / "c")) == machine_of(role, *EVERYTHING.split())
+
+
+@pytest.mark.parametrize(
+    ("words", "target", "draft"),
+    [
+        ("", AUTO_LAYERS, AUTO_LAYERS),
+        ("--device cuda", AUTO_LAYERS, AUTO_LAYERS),
+        ("--device cpu", 0, 0),
+        ("--dtype bf16", None, None),
+        ("-ngl 0", 0, AUTO_LAYERS),
+        ("--gpu-layers all -ngld 3", ALL_LAYERS, 3),
+        ("--device cpu -ngl -1", AUTO_LAYERS, 0),
+    ],
+)
+def test_the_gpu_is_taken_unless_something_else_was_asked_for(machine_of, words, target, draft):
+    machine = machine_of("serve", *words.split())
+    assert (machine.n_gpu_layers, llama_options.of_local_worker(machine).n_gpu_layers) == (target, draft)
+
+
+@pytest.mark.parametrize(
+    ("words", "wanted"),
+    [
+        (EVERYTHING, Setup(-1, (3, 1), 0, "f16", "f16", "on")),
+        (f"{EVERYTHING} -cmoe {FOR_DRAFTS}", Setup(-1, (3, 1), llama_options.EVERY_LAYER, "bf16", "q5_1", "on")),
+    ],
+)
+def test_a_local_worker_gets_the_draft_models_values_and_not_the_targets(machine_of, words, wanted):
+    own = llama_options.of_local_worker(machine_of("serve", *words.split()))
+    arguments = binding.arguments(own, without=(*Machine.TARGET_ONLY, *Machine.DRAFT_ONLY, "target"))
+    assert setup_of(machine_of("worker", *arguments)) == wanted
+
+
+def test_a_worker_hands_them_to_the_engine_of_its_draft_model(sibling_pair, monkeypatch):
+    seen = []
+    monkeypatch.setattr(roles, "prepare", lambda machine: machine)
+    monkeypatch.setattr(groups, "draft", lambda *given: seen.append(find_drafter(given[-1])[-1].options))
+    words = ["worker", str(sibling_pair.target), "-md", str(sibling_pair.drafter), "-ngl", "2", "-ngld", "7", "-cmoe"]
+    CliRunner().invoke(cli.app, words, catch_exceptions=False)
+    assert [(one.n_gpu_layers, one.n_cpu_moe) for one in seen] == [(7, llama_options.EVERY_LAYER)]
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [("-ngl many", "'all' or 'auto'"), ("-ts 3,x", "such as 3,1"), ("-ts 0,0", "3,1"), ("-ctkd q3", "q8_0, q4_0")],
+)
+def test_a_wrong_value_is_told_the_right_ones(commands, words, said):
+    with pytest.raises(typer.BadParameter, match=said):
+        commands["serve"].make_context("serve", words.split())
+
+
+@pytest.mark.parametrize(
+    ("options", "said"),
+    [
+        ({"n_gpu_layers": 99}, "--n-gpu-layers 99 needs the engine llama.cpp: .* not installed: .*CMAKE_ARGS="),
+        ({"engine": "llama.cpp"}, "--engine llama.cpp: .* not installed: .*CMAKE_ARGS="),
+        ({"engine": "packed", "cache_type_k": "q8_0"}, "--cache-type-k q8_0 does not go with --engine packed"),
+        ({"engine": "torch", "n_cpu_moe": 2}, "--n-cpu-moe 2 does not go with --engine torch"),
+    ],
+)
+def test_no_other_engine_ignores_them(monkeypatch, options, said):
+    monkeypatch.delenv(library.SWITCH)
+    monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
+    monkeypatch.setattr(cores, "prepare", lambda chosen: None)
+    with pytest.raises(UserError, match=f"^{said}"):
+        roles.prepare(Machine("no such target", **options))
+    roles.prepare(Machine("no such target", n_gpu_layers=0, flash_attn="on"))
