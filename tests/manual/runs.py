@@ -9,6 +9,7 @@ import re
 
 import httpx
 
+from dspark.lab.tiny_gguf import write_gguf
 from tests.manual.blocks import printed
 from tests.manual.terminal import end, value_of
 from tests.processes import ROOT
@@ -19,12 +20,13 @@ NOT_RUN = {
     r"vllm |for topic |\S*vllm-cpu-rig|DSPARK_VLLM_RIG=": "it needs vLLM, a download of 1.3 GB",
     r"dspark plan --target deepseek-ai/": "it needs a download",
     r"st run |python tests/proto/atheris_frames": "it needs a program that the tests do not install",
-    r"pip install|make setup|deploy/setup.sh": "it installs into the environment of the running tests",
+    r"(CMAKE_ARGS=.* )?pip install|make setup|deploy/setup.sh": "it installs into the environment of the running tests",
     r"cp tests/|mv requirements|python -m dspark_proto.(standard|conformance.case_list)": "it rewrites the checkout",
     r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
     r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/workers/test_new_kind.py serves with it",
     r"\(umask 077; .*~/link.secret|dspark (check|worker|spark) .*HuggingFaceTB/SmolLM2-360M.*10\.0\.0\.7"
     r"|dspark check .*SmolLM2-360M": "tests/e2e/test_two_machines.py runs it in the order of its guide",
+    r"dspark worker .*-GGUF": "the check of the verifier that joins it runs it first",
     r"dspark prove": "it takes minutes; tests/lab/proof/test_prove.py runs its tiers",
     r"dspark chaos --judge": "it needs the record of a run of hours",
     r"dspark chaos": "it takes minutes to hours; tests/lab/chaos/test_run.py has a short run",
@@ -123,6 +125,40 @@ def serves(terminal, command):
 
 def make_serves(terminal, command):
     assert engine_of(terminal.start(f"{command} {INSTALLED}", "PORT=0 TARGET=embedded"))["worker"] == "up"
+
+
+def a_gguf_for_llama_cpp(terminal):
+    """dspark's own engines refuse it. It drafts for itself."""
+    write_gguf(terminal.folder / "tiny.gguf")
+    terminal.switch_on_llama_cpp()
+
+
+def accepts_drafts_on_llama_cpp(server):
+    url = server.wait_for(r"^ready: (\S+)")
+    assert httpx.get(f"{url}/version", timeout=120, trust_env=False).json()["engine"]["engine"] == "llama.cpp"
+    body = {"model": "tiny", "prompt": "abcabc", "temperature": 0, "max_tokens": 200, "ignore_eos": True}
+    answer = httpx.post(f"{url}/v1/completions", json=body, timeout=120, trust_env=False).json()
+    assert answer["speculation"]["accepted"] > 0
+
+
+def make_serves_a_gguf(terminal, command):
+    a_gguf_for_llama_cpp(terminal)
+    accepts_drafts_on_llama_cpp(terminal.start(f"{command} {INSTALLED}", "PORT=0 TARGET=$HOME/tiny.gguf"))
+
+
+def serves_a_gguf(terminal, command):
+    a_gguf_for_llama_cpp(terminal)
+    accepts_drafts_on_llama_cpp(terminal.start(command, "--threads 1 --port 0"))
+
+
+def joins_with_a_gguf(terminal, command):
+    a_gguf_for_llama_cpp(terminal)
+    terminal.write("link.secret", "a secret of sixteen bytes or more")
+    (worker,) = (one for one in printed() if re.match(r"dspark worker .*-GGUF", one))
+    terminal.start(worker, "--threads 1 --drafter tiny.gguf").wait_for("(worker ready)")
+    verifier = terminal.start(command, "--threads 1 --drafter tiny.gguf --port 0")
+    assert verifier.wait_for(r"worker (\S+) joined") == terminal.here("tcp://127.0.0.1:7777")
+    accepts_drafts_on_llama_cpp(verifier)
 
 
 def listens(terminal, command):
@@ -256,6 +292,9 @@ def make_tests(terminal, command):
 
 
 SERVING = {
+    r"make serve .*-GGUF": make_serves_a_gguf,
+    r"dspark serve .*-GGUF": serves_a_gguf,
+    r"dspark spark .*-GGUF": joins_with_a_gguf,
     r"make serve": make_serves,
     r"make test$": make_tests,
     r"dspark doctor": says("threads per role"),

@@ -1,5 +1,6 @@
 """A shell in an empty folder, which runs a printed command as it is but for what the two tables here allow."""
 
+import importlib.util
 import os
 import re
 import shlex
@@ -11,11 +12,14 @@ import threading
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+import pytest
+
 from dspark.app.local_worker import free_port
 from tests.processes import ROOT, Child
 from tests.stand_in_peer import stand_in
 
 REPLACED = {
+    r"HuggingFaceTB/[\w.-]+-GGUF": ("tiny.gguf", "it is a download of a GB"),
     r"HuggingFaceTB/[\w.-]+": ("tiny/target", "it is a download of hundreds of MB"),
     r"(?<=target )embedded": ("tiny/target", "training and measuring it take minutes to hours"),
     r"2,14,26": ("0,2", "the tiny target has four layers"),
@@ -73,6 +77,11 @@ class Terminal(ExitStack):
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         own = {"HOME": str(folder), "PATH": path, "HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1", "no_proxy": "*"}
         self.environment = inherited | own
+
+    def switch_on_llama_cpp(self):
+        if importlib.util.find_spec("llama_cpp") is None:
+            pytest.skip("llama_cpp is not installed")
+        del self.environment["DSPARK_LLAMA_CPP"]
 
     def copy(self, source, name):
         shutil.copytree(self.folder / source, self.folder / name)
