@@ -1,5 +1,5 @@
-"""What drafts for a target when nobody says: the DSpark drafter that it brings or that ships for it, else a small
-sibling, else a small model with other tokens, else copies from the text.
+"""What drafts for a target when nobody says: the DSpark drafter that it brings or that ships for it, else its MTP head,
+else a small sibling, else a small model with other tokens, else copies from the text.
 
 `serve`, `spark`, `worker` and the vLLM plugin all ask here, so that they agree.
 """
@@ -9,13 +9,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from dspark.drafter_kinds import deepseek_v4, draft_model
+from dspark.drafter_kinds import deepseek_v4, draft_model, mtp
 from dspark.drafter_kinds.kind import DrafterSpec
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
+from dspark.models.description import Description
+from dspark.models.drafters.mtp.stored import NoHeadError
 from dspark.models.files import hub
 from dspark.models.files.source import Admit, servable
 from dspark.models.outline import TargetOutline, open_outline
+from dspark.models.segments import FINAL_NORM
 from dspark.siblings import Sibling, sibling_of, small_models
 from dspark.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark
 
@@ -58,6 +61,9 @@ def _usual(
     if (shipped := SHIPPED.get(model_mark(target))) is not None:
         say(f"drafts come from the DSpark drafter that ships for this target; choose otherwise with {option}")
         return str(shipped), None
+    if (head := _own_head(target_name, target, say, revision, is_needed=is_needed)) is not None:
+        say(f"drafts come from the MTP head in the target's {head.place}; choose otherwise with {option}")
+        return str(head.location), head
     models = [model for model in small_models(target.config) if model == sibling_of(target.config) or not only_sibling]
     if not models:
         reason = "a draft model needs a --worker" if small_models(target.config) else "a draft model would not pay"
@@ -68,6 +74,23 @@ def _usual(
         except NoSiblingError as error:
             say(f"warning: another draft model is tried, because {error}")
     return _small_model(models[-1], target, option, say, is_needed)
+
+
+def _own_head(
+    target_name: str, target: TargetOutline, say: Callable[[str], None], revision: str | None, *, is_needed: bool
+) -> mtp.MtpSpec | None:
+    """is_needed: workers choose too, and know nothing of the verifier's engine."""
+    try:
+        head = mtp.inside(target_name, target, revision)
+    except NoHeadError:
+        return None
+    except ModelConfigError as error:
+        say(f"warning: the target's MTP head is not used, because {error}")
+        return None
+    if not is_needed and isinstance(target.config, Description) and FINAL_NORM not in target.config.tap_layers:
+        say("the target's MTP head is not used, because its engine does not give the hidden state that the head reads")
+        return None
+    return head
 
 
 def _small_model(
@@ -107,14 +130,19 @@ def _on_offer(sibling: Sibling, what: str, ask_again: bool) -> str:
 
 def needs_worker(wanted: SpeculativeConfig, target_name: str, admit: Admit = servable) -> bool:
     """Whether the choice would be a drafter in a worker, even where there is none. Downloads no drafter, but a target
-    that is a GGUF.
+    that is a GGUF, with its companion file.
     """
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted.enabled and not wanted.copies_only
     if deepseek_v4.inside(target_name):
         return True
     target = open_outline(target_name, admit=admit)
-    return sibling_of(target.config) is not None or model_mark(target) in SHIPPED
+    return sibling_of(target.config) is not None or model_mark(target) in SHIPPED or brings_head(target_name, target)
+
+
+def brings_head(target_name: str, target: TargetOutline) -> bool:
+    """Whether the target has an MTP head that can be used."""
+    return _own_head(target_name, target, lambda line: None, None, is_needed=True) is not None
 
 
 def choose(
@@ -132,6 +160,10 @@ def choose(
     has_workers: the user has started a drafter somewhere, so not knowing which is an error: NoDrafterError. None: the
     caller starts the workers that it needs.
     """
+    if wanted.method == mtp.METHOD and wanted.enabled and not wanted.model:
+        head = mtp.inside(target_name, outline or open_outline(target_name))
+        say(f"drafts come from the MTP head in the target's {head.place}")
+        return wanted, head
     if wanted.method or wanted.model or not wanted.enabled:
         return wanted, None
     try:

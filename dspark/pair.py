@@ -9,6 +9,7 @@ from dspark import drafter_choice
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.outline import SourceOutline
+from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.speculative import (
     SUFFIX,
@@ -71,7 +72,8 @@ def find_pair(
     missing = [layer for layer in drafter.config.target_layer_ids if layer not in engine.description.tap_layers]
     if not missing:
         return Pair(engine, outline, chosen, replace(drafter, depth=min(drafter.depth, deepest)))
-    reason = f"the drafter {drafter.directory} reads layers {missing}, of which the engine {engine.name} gives no taps"
+    read = "the hidden state behind the last norm" if FINAL_NORM in missing else f"layers {missing}"
+    reason = f"the drafter {drafter.directory} reads {read}, of which the engine {engine.name} gives no taps"
     if has_workers or chosen == wanted:
         raise ModelConfigError(f'{reason}: name a draft model instead, or use {{"method": "{SUFFIX}"}}')
     say(f"warning: drafts are copied from each request's own text instead, because {reason}")

@@ -17,8 +17,8 @@ from typing import Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from dspark.drafter_kinds import deepseek_v4, dspark_checkpoint
-from dspark.drafter_kinds.kind import DrafterSpec
+from dspark.drafter_kinds import deepseek_v4, dspark_checkpoint, mtp
+from dspark.drafter_kinds.kind import DrafterSpec, drafts_in_passes
 from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.files.stored_tensor import as_floats
@@ -39,6 +39,7 @@ USUAL_SUPPORT, WIDE_SUPPORT, WIDE_TEMPERATURE = 32, 256, 0.85
 DENSE = int(SupportPolicy.DENSE)
 
 NGRAM, SUFFIX = COPY_METHODS = ("ngram", "suffix")
+_WITHOUT_MODEL = (*COPY_METHODS, mtp.METHOD)
 _FIELDS_OF = {"prompt_lookup_": NGRAM, "suffix_decoding_": SUFFIX}
 
 RejectionMethod = Literal["standard", "block"]
@@ -46,7 +47,9 @@ RejectionMethod = Literal["standard", "block"]
 
 def _instead_of(method: str | None) -> str:
     use = f"use {', '.join((*METHODS, *COPY_METHODS))}"
-    if any(name in (method or "").lower() for name in ("eagle", "medusa", "mlp_speculator", "mtp")):
+    if "mtp" in (method or "").lower():
+        return mtp.OTHER_LAYOUT
+    if any(name in (method or "").lower() for name in ("eagle", "medusa", "mlp_speculator")):
         return f"dspark runs no such heads; its like is a DSpark drafter, published or made by `dspark train`: {use}"
     return use
 
@@ -79,9 +82,11 @@ class SpeculativeConfig(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _method_as_model(cls, raw: object) -> object:
-        """vLLM also takes {"model": "ngram"}."""
+        """vLLM also takes {"model": "ngram"}, and has further names for `mtp`."""
+        if isinstance(raw, dict) and raw.get("method") in mtp.SPELLINGS:
+            raw = {**raw, "method": mtp.METHOD}
         match raw:
-            case {"model": name, **others} if name in COPY_METHODS and others.get("method") in (None, name):
+            case {"model": name, **others} if name in _WITHOUT_MODEL and others.get("method") in (None, name):
                 return {**others, "method": name}
         return raw
 
@@ -128,6 +133,11 @@ class ResolvedDrafter:
     @property
     def directory(self) -> Path:
         return self.config.location
+
+    @property
+    def in_passes(self) -> bool:
+        """See `drafts_in_passes`."""
+        return drafts_in_passes(self.config)
 
     @property
     def max_support(self) -> int:
@@ -224,11 +234,14 @@ def resolve(
 ) -> ResolvedDrafter | None:
     """Find the drafter and check it against the target; None where no worker is needed (nothing is read then).
 
-    Without a `model` it is the DSpark drafter that the target brings, or that ships; `drafter_choice` looks further.
+    Without a `model` it is the DSpark drafter that the target brings, or that ships, or with the method `mtp` its own
+    head; `drafter_choice` looks further.
     outline, spec: of the target and of the `model`, where the caller has read them.
     """
     if not speculative.enabled or speculative.copies_only:
         return None
+    if speculative.model is None and speculative.method == mtp.METHOD:
+        speculative = speculative.model_copy(update={"model": mtp.name_of(target_name)})
     if speculative.model is None and speculative.method not in (None, dspark_checkpoint.METHOD):
         raise ModelConfigError(f'--speculative-config: the method {speculative.method} needs a "model": "ORG/NAME"')
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""

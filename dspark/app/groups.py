@@ -71,6 +71,7 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         roles.run_worker(settings)
         return
     from dspark import context_length
+    from dspark.drafter_kinds import mtp
     from dspark.drafter_kinds.draft_model import ModelSpec
     from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
     from dspark.identity import tokenizer_hash
@@ -78,6 +79,8 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     from dspark_workers.server import find_drafter, follow
 
     source, kind, spec, loading = find_drafter(settings)
+    if kind is mtp:
+        raise UserError(mtp.ONE_RANK)
     if isinstance(spec, ModelSpec):
         spec.engine(replace(loading.options, ranks=place.size))  # raises where no engine lets ranks share it
     sizes, identity = kind.sizes(spec.location), spec.compatibility(source, tokenizer_hash(source.tokenizer()))

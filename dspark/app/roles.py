@@ -342,7 +342,7 @@ def local_workers(
     if _draft_model(machine, resolved) is None:
         kind_of(str(resolved.directory)).sizes(resolved.directory)
     drafting = drafting or Drafting()
-    if resolved.config.tap_width and resolved.depth > resolved.config.usual_depth:
+    if not resolved.in_passes and resolved.depth > resolved.config.usual_depth:
         drafting = replace(drafting, draft_block_size=drafting.draft_block_size or resolved.depth)
     own = llama_options.of_local_worker(machine)
     arguments = binding.arguments(own, drafting, without=Machine.TARGET_ONLY + Machine.DRAFT_ONLY)

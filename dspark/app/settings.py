@@ -209,7 +209,10 @@ class Shorthands:
 
     drafter: Annotated[
         str | None,
-        Option(help="A DSpark checkpoint or a small draft model. It is short for `model` in --speculative-config."),
+        Option(
+            help="A DSpark checkpoint, a small draft model, or mtp:MODEL for a model's MTP head. It is short for "
+            "`model` in --speculative-config."
+        ),
     ] = None
     num_speculative_tokens: Annotated[
         int | None,
@@ -260,8 +263,9 @@ class Drafting:
         Option(
             min=0,
             max=1,
-            show_default="0.4, or 0.55 with another tokenizer; 0 with --fixed-depth",
-            help="A draft model stops drafting once the chance that all its drafts are accepted is below this.",
+            show_default="0.4; 0.55 with another tokenizer, 0.3 for an MTP head, 0 with --fixed-depth",
+            help="A draft model or an MTP head stops drafting once the chance that all its drafts are accepted is "
+            "below this.",
         ),
     ] = None
     draft_block_size: Annotated[
@@ -270,6 +274,15 @@ class Drafting:
             min=1,
             show_default="the drafter's own",
             help="The draft tokens of one block. DeepSeek-V4's drafter takes 5 to 7.",
+        ),
+    ] = None
+    draft_shortlist: Annotated[
+        int | None,
+        Option(
+            min=0,
+            show_default="32768 in a vocabulary of more than 65536",
+            help="An MTP head drafts from so many of the first token ids, the last ones, and those near the tokens of "
+            "the request's recent text. 0 takes the whole vocabulary.",
         ),
     ] = None
 

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from dspark.models.config import DecoderConfig, TargetSizes
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.outline import TargetOutline
-from dspark.models.segments import Logits, Taps
+from dspark.models.segments import FINAL_NORM, Logits, Taps
 from dspark.models.shares import Shareable
 from dspark_proto import Compatibility, Lane
 
@@ -70,6 +70,11 @@ class DrafterSpec(Protocol):
 
     def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
         """Its identity: what both sides say in HELLO. Raises ModelConfigError."""
+
+
+def drafts_in_passes(spec: DrafterSpec) -> bool:
+    """Whether each draft takes a pass of its own, as with a draft model or an MTP head; else a pass gives a block."""
+    return not spec.tap_width or FINAL_NORM in spec.target_layer_ids
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,12 +132,14 @@ class Outlook(NamedTuple):
     """What may follow a chain.
 
     logits: by draft id, before the temperature; None drafts `token` outright. belief: logit of the chance that the
-    draft is accepted if those before it are; None is no opinion.
+    draft is accepted if those before it are; None is no opinion. ids: the target's id of each logit, ascending, where
+    those are only some of the `draft_ids`.
     """
 
     logits: Logits | None
     belief: float | None
     token: int = -1
+    ids: NDArray[np.int32] | None = None
 
 
 class DrafterSlots(Protocol):
@@ -240,7 +247,8 @@ class Loading:
     """How a worker wants its drafter. length: of a context. copy: favour what a text has said before.
 
     stop_below: see `DrafterSlots`; None for the kind's own. block_size: drafts of a block, from the spec's
-    `usual_depth` to its `max_depth`; None for the usual. work_ahead: the operator insists on it.
+    `usual_depth` to its `max_depth`; None for the usual. work_ahead: the operator insists on it. shortlist: how many of
+    the first ids an MTP head always has; 0 for all, None for the usual.
     """
 
     device: str
@@ -256,6 +264,7 @@ class Loading:
     engine: str = AUTO
     engine_options: Options = field(default_factory=Options)
     """Those that have no field above."""
+    shortlist: int | None = None
 
     @property
     def options(self) -> Options:

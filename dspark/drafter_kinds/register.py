@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dspark.drafter_kinds import deepseek_v4, dflash, draft_model, dspark_checkpoint, foreign
+from dspark.drafter_kinds import deepseek_v4, dflash, draft_model, dspark_checkpoint, foreign, mtp
 from dspark.drafter_kinds.kind import Kind
 
 KINDS: tuple[Kind, ...] = (
     foreign,
+    mtp,
     deepseek_v4,
     draft_model,
     dflash,

@@ -20,12 +20,16 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
 from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.engines.register import read_tokenizer
-from dspark.models.files import safetensors_file
+from dspark.models.files import partial_model, safetensors_file
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
+from dspark.models.files.partial_model import PartialModel
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.source import EMBEDDED, Admit, GgufSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
+from dspark.models.files.tensor_names import OUTSIDE_LAYERS
 from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer
@@ -66,20 +70,33 @@ class TargetOutline(Protocol):
 
 
 class SourceOutline:
-    """Of a target whose files are open already. Its tokenizer is read once, and may be an engine's."""
+    """Of a target whose files are open already. Its tokenizer is read once, and may be an engine's.
 
-    def __init__(self, source: TargetSource, config: TargetSizes) -> None:
+    parts: where the source is such a model's GGUF.
+    """
+
+    def __init__(self, source: TargetSource, config: TargetSizes, parts: PartialModel | None = None) -> None:
         self.name, self.digest_whole_files, self.config = source.name, source.digest_whole_files, config
-        self._source = source
+        self.path, self._source, self._parts = source.path, source, parts
         self._tokenizer: ChatTokenizer | None = None
+
+    @property
+    def gguf(self) -> GgufFile | None:
+        return self._source.file if isinstance(self._source, GgufSource) else None
+
+    def fetch(self, prefixes: tuple[str, ...]) -> None:
+        """Before a GGUF's tensors are read whose names begin so."""
+        if self._parts is not None:
+            self._parts.fetch(gguf_paths(self.path), lambda name: name.startswith(prefixes))
 
     def tokenizer(self) -> ChatTokenizer:
         self._tokenizer = self._tokenizer or read_tokenizer(self._source)
         return self._tokenizer
 
     def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        if isinstance(self._source, GgufSource):
-            return self._source.file.outside_layers(only)
+        if self.gguf is not None:
+            self.fetch(tuple(own for own, name in OUTSIDE_LAYERS.items() if only is None or name in only))
+            return self.gguf.outside_layers(only)
         return DirectoryOutline(self.name, ModelFiles(self._source.path)).stored(only)
 
     def identity(self) -> str:
@@ -126,7 +143,8 @@ class DirectoryOutline:
             if found is None and name == _HEAD and not any("lm_head" in other for other in places):
                 found = _find(_EMBEDDING, places)
             if found is not None:
-                yield name, dict(safetensors_file.stored(self.files.path(places[found]), frozenset({found})))[found]
+                (file,) = self.files.holding([found]) if self.files.parts else [self.files.path(places[found])]
+                yield name, dict(safetensors_file.stored(file, frozenset({found})))[found]
 
     def identity(self) -> str:
         return weights_identity(self.files, self.digest_whole_files)
@@ -138,7 +156,9 @@ class DirectoryOutline:
         if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
             raise ModelConfigError(f"{directory} exists already: name a new or empty directory")
         descriptions = [self.files.first_of(CONFIGS), self.files.first_of(VOCABULARIES)]
-        drafter = self.files.drafter_weights() if has_drafter(read_json(descriptions[0])) else []
+        stated = read_json(descriptions[0])
+        may_draft = has_drafter(stated) or families.has_mtp(families.architecture_of(stated))
+        drafter = self.files.drafter_weights() if may_draft else []
         identities = {
             _record_key(whole, of_drafter): weights_identity(self.files, whole, of_drafter=of_drafter)
             for whole in sorted({False, self.digest_whole_files})
@@ -185,15 +205,35 @@ def _find(name: str, places: Mapping[str, str]) -> str | None:
 
 
 def open_outline(
-    where: str, digest_whole_files: bool = False, revision: str | None = None, admit: Admit = read_tokenizer
+    where: str,
+    digest_whole_files: bool = False,
+    revision: str | None = None,
+    admit: Admit = read_tokenizer,
+    *,
+    in_parts: bool = False,
 ) -> TargetOutline:
     """Takes the names that `open_target` takes. Raises ModelConfigError.
 
-    revision: of a model on the hub. admit: is asked about a GGUF, which is downloaded whole.
+    revision: of a model on the hub. admit: is asked about a GGUF, which is downloaded whole. in_parts: of a model
+    on the hub that may have an MTP head, only the tensors that are read are downloaded, unless all must be digested.
     """
     files = None if where == EMBEDDED else find_files(where, revision)
+    if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:
+        return partial
     if files is None:
         source = open_target(where, digest_whole_files, admit)
         assert isinstance(source, GgufSource)
         return SourceOutline(source, source.file.sizes())
     return DirectoryOutline(files.repository or files.directory.resolve().name.lower(), files, digest_whole_files)
+
+
+def _in_parts(where: str, files: ModelFiles | None) -> TargetOutline | None:
+    if files is None:
+        if (found := partial_model.of_gguf(where)) is None:
+            return None
+        source = GgufSource(where, found[1])
+        return SourceOutline(source, source.file.sizes(), found[0])
+    if not files.repository or not families.has_mtp(families.architecture_of(read_json(files.first_of(CONFIGS)))):
+        return None
+    parts = partial_model.of_checkpoint(files.repository, files.directory, files.weights)
+    return parts and DirectoryOutline(files.repository, ModelFiles(parts.folder, parts=parts))

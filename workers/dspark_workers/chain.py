@@ -23,7 +23,7 @@ from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDra
 from dspark.models.packed import step_library
 from dspark.models.segments import Logits
 from dspark.sampling.dense import dense_row
-from dspark.sampling.dyadic import MASS, CertainRows, Row, draw, greedy_row, sparse_row
+from dspark.sampling.dyadic import MASS, CertainRows, Int32s, Row, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import CONFIDENCE_MAX, SupportPolicy
 
@@ -134,13 +134,13 @@ class ChainSampler:
         if outlook is None:
             draft.fill()
             return
-        policy, row = draft.chain.policy, None
+        policy, row, ids = draft.chain.policy, None, self._ids if outlook.ids is None else outlook.ids
         if outlook.logits is None:
             token = outlook.token
         elif policy.temperature == 0:
-            token = self._ids.item(outlook.logits.argmax())
+            token = ids.item(outlook.logits.argmax())
         else:
-            row = self._row(outlook.logits, policy)
+            row = self._row(outlook.logits, ids, policy)
             if policy.ids_only or draft.chain.settled or self._settle(draft, row, outlook.belief):
                 token = draw(row, draft.word(len(draft.proposal.tokens)))
             else:
@@ -160,13 +160,13 @@ class ChainSampler:
         draft.most, draft.chain.settled = length, True
         return True
 
-    def _row(self, logits: Logits, policy: DraftPolicy) -> Row:
+    def _row(self, logits: Logits, ids: Int32s, policy: DraftPolicy) -> Row:
         """The row to draw from."""
         if policy.ids_only:
-            return sparse_row(logits, self._ids, policy.temperature, MATCH_SUPPORT)
+            return sparse_row(logits, ids, policy.temperature, MATCH_SUPPORT)
         if policy.support == SupportPolicy.DENSE:
-            return dense_row(logits, self._ids, policy.temperature, self._vocab_size)
-        return sparse_row(logits, self._ids, policy.temperature, policy.support)
+            return dense_row(logits, ids, policy.temperature, self._vocab_size)
+        return sparse_row(logits, ids, policy.temperature, policy.support)
 
 
 def _confidence(belief: float | None) -> int:

@@ -18,8 +18,9 @@ from pathlib import Path
 
 from dspark import certificates, context_length, device_health, garbage, logs
 from dspark.drafter_choice import usual_drafter
+from dspark.drafter_kinds import mtp
 from dspark.drafter_kinds.draft_model import ModelSpec
-from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
+from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading, drafts_in_passes
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
@@ -71,6 +72,7 @@ class WorkerSettings:
     work_ahead: WorkAhead = "auto"
     stop_below: float | None = None
     draft_block_size: int | None = None
+    draft_shortlist: int | None = None
     allow_v1: bool = False
     digest_whole_files: bool = False
     http_host: str = "127.0.0.1"
@@ -81,10 +83,13 @@ class WorkerSettings:
 
 def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, DrafterSpec, Loading]:
     """Target and drafter, and how to load it. Raises ModelConfigError unless they fit."""
-    target = open_outline(settings.target, settings.digest_whole_files)
+    target = open_outline(settings.target, settings.digest_whole_files, in_parts=True)
     where = str(settings.drafter or usual_drafter(settings.target, "--drafter ORG/NAME", logger.info, outline=target))
+    where = mtp.name_of(settings.target) if where == mtp.METHOD else where
     kind = kind_of(where)
     spec = kind.read(where, target.config)
+    if settings.draft_shortlist is not None and kind is not mtp:
+        raise UserError(f"--draft-shortlist: {spec.location} is no MTP head, and only those have one: leave it out")
     length = min(settings.length, spec.max_context)
     loading = Loading(
         settings.device,
@@ -99,18 +104,18 @@ def find_drafter(settings: WorkerSettings) -> tuple[TargetOutline, Kind, Drafter
         work_ahead=settings.work_ahead == "on",
         engine=settings.engine,
         engine_options=settings.engine_options,
+        shortlist=settings.draft_shortlist,
     )
     return target, kind, spec, loading
 
 
 def _block_size(spec: DrafterSpec, wanted: int | None) -> int | None:
-    """None for a drafter without taps, which drafts token by token."""
+    """None for a drafter that drafts token by token."""
     if wanted is None:
-        return spec.usual_depth if spec.tap_width else None
-    if not spec.tap_width:
-        raise UserError(
-            f"--draft-block-size {wanted}: {spec.location} is a draft model, which has no block: leave it out"
-        )
+        return None if drafts_in_passes(spec) else spec.usual_depth
+    if drafts_in_passes(spec):
+        what = "an MTP head" if spec.tap_width else "a draft model"
+        raise UserError(f"--draft-block-size {wanted}: {spec.location} is {what}, which has no block: leave it out")
     if not spec.usual_depth <= wanted <= spec.max_depth:
         sizes = " to ".join(map(str, sorted({spec.usual_depth, spec.max_depth})))
         raise UserError(

@@ -155,16 +155,25 @@ def bench_step(
     threads: Threads = None,
     context: Annotated[int, typer.Option(min=1, help="How many tokens are in the KV cache before each pass.")] = 64,
     turns: Annotated[int, typer.Option(min=1, help="How often to measure; the result is the median.")] = 40,
+    mtp: Annotated[
+        bool,
+        typer.Option("--mtp", help="Time a round with three drafts of the target's MTP head beside one row instead."),
+    ] = False,
+    draft_shortlist: Annotated[
+        int | None, typer.Option(min=0, help="With --mtp: as for `dspark worker`.", show_default=False)
+    ] = None,
     as_json: Json = False,
 ) -> None:
     """Time the target's passes from packed weights by batch size, beside a plain read of the weights."""
     machine = roles.prepare_machine(target, "cpu", dtype, threads, 1, 16, quantization)
-    from dspark.lab.bench import step
+    from dspark.drafter_kinds.kind import Loading
+    from dspark.lab.bench import mtp_round, step
     from dspark.lab.bench.perplexity import OWN_TEXT
     from dspark.models.files.source import open_target
+    from dspark.models.outline import SourceOutline
     from dspark.models.serving import load_for_serving
 
-    source = open_target(target)
+    source, room = open_target(target), mtp_round.positions(context, turns) if mtp else context + max(step.ROWS)
     text = source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))
     model, _ = load_for_serving(
         source,
@@ -172,9 +181,14 @@ def bench_step(
         dtype=machine.dtype,
         quantization=quantization,
         kv_cache_dtype=kv_cache_dtype,
-        max_positions=context + max(step.ROWS),
+        max_positions=room,
     )
-    typer.echo(step.shown(step.run(model, context, turns, text), as_json=as_json))
+    if mtp:
+        loading = Loading("cpu", machine.dtype, 1, room, stop_below=0.0, shortlist=draft_shortlist)
+        result = mtp_round.run(model, target, SourceOutline(source, model.description), loading, context, turns, text)
+    else:
+        result = step.run(model, context, turns, text)
+    typer.echo(step.shown(result, as_json=as_json))
 
 
 def bench_random_model(

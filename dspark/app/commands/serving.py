@@ -180,7 +180,8 @@ def worker(
     drafter: Annotated[
         Path | None,
         typer.Option(
-            help="A DSpark or DFlash checkpoint, or a small model with any tokenizer. By default dspark chooses."
+            help="A DSpark or DFlash checkpoint, a small model with any tokenizer, or mtp:MODEL for a model's MTP "
+            "head. By default dspark chooses."
         ),
     ] = None,
     listen: Annotated[

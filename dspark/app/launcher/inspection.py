@@ -29,7 +29,7 @@ from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
 from dspark.context_length import free_memory, memory_limits
 from dspark.drafter_choice import usual_drafter
-from dspark.drafter_kinds import deepseek_v4, draft_model
+from dspark.drafter_kinds import deepseek_v4, draft_model, mtp
 from dspark.drafter_kinds.register import METHODS, kind_of
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
@@ -37,6 +37,7 @@ from dspark.models.config import read_json
 from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.drafters import drafter_config
 from dspark.models.engines import llama_install
+from dspark.models.engines.decoders import parameters
 from dspark.models.files import hub
 from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.source import GgufSource, file_digest, open_target, servable
@@ -182,16 +183,16 @@ def _drafters(wanted: Facts) -> dict[str, Facts]:
     except Exception as error:  # as in `_tried`
         return {"drafter": {"error": str(error)}}
     # Where a shipped one lies differs from host to host, and so may the target's place.
-    return {
-        "drafter" if name == wanted["target"] or Path(name) in SHIPPED.values() else name: _tried(
-            _drafter, name, wanted
-        )
-    }
+    is_own = name.removeprefix(mtp.PREFIX) == wanted["target"] or Path(name) in SHIPPED.values()
+    return {"drafter" if is_own else name: _tried(_drafter, name, wanted)}
 
 
 def _drafter(name: str, wanted: Facts) -> Facts:
+    name = mtp.name_of(wanted["target"]) if name == mtp.METHOD else name
     kind, method = kind_of(name), wanted.get("method")
-    if kind is deepseek_v4:
+    if kind is mtp:
+        facts = _mtp_head(name, wanted)
+    elif kind is deepseek_v4:
         facts = _inside_a_model(name, wanted)
     else:
         facts = _draft_model(name, wanted) if kind is draft_model else _checkpoint(name, wanted["whole"])
@@ -207,6 +208,19 @@ def _draft_model(name: str, wanted: Facts) -> Facts:
     facts = _weights(spec.source, wanted["ranks"] if wanted["kind"] == WORKER else 1, "ranks_per_worker")
     facts["bytes"] //= 4  # at least: a worker on a CPU packs floats into bytes
     return facts | {"digest": digest, "directory": str(spec.source.path.absolute())}
+
+
+def _mtp_head(name: str, wanted: Facts) -> Facts:
+    """Only a worker needs the weights, of which each takes half a byte at least."""
+    target = open_outline(wanted["target"], wanted["whole"], in_parts=wanted["kind"] == WORKER)
+    spec = mtp.read(name, target.config)
+    facts: Facts = {"digest": spec.compatibility(target, tokenizer_hash(target.tokenizer())).draft_identity}
+    if wanted["kind"] == WORKER:
+        if wanted["ranks"] > 1:
+            raise UserError(mtp.ONE_RANK)
+        numbers = parameters(mtp.sizes(spec.location))
+        facts |= {"bytes": numbers // 2, "gpu_bytes": 2 * numbers}
+    return facts
 
 
 def _inside_a_model(name: str, wanted: Facts) -> Facts:

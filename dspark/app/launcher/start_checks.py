@@ -120,6 +120,7 @@ class Demands:
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raises UserError."""
+        from dspark.drafter_kinds import mtp
         from dspark.drafter_kinds.draft_model import ModelSpec
         from dspark.drafter_kinds.register import METHODS, kind_of
         from dspark.identity import tokenizer_hash
@@ -136,8 +137,10 @@ class Demands:
                 found.config.compatibility(outline, tokenizer_hash(outline.tokenizer()))
             if self.kind == WORKER and isinstance(found.config, ModelSpec):
                 found.config.engine(self.engine_options())
+            elif self.kind == WORKER and isinstance(found.config, mtp.MtpSpec) and self.ranks > 1:
+                raise UserError(mtp.ONE_RANK)
             elif self.kind == WORKER:
-                check_ranks(kind_of(drafter).sizes(found.directory), self.ranks)
+                check_ranks(kind_of(str(found.directory)).sizes(found.directory), self.ranks)
 
 
 def check_here(cluster: Cluster, service: Service) -> list[str]:
@@ -145,7 +148,7 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
     Nothing is downloaded. Raises UserError.
     """
-    from dspark.drafter_choice import cached_name, usual_drafter
+    from dspark.drafter_choice import brings_head, cached_name, usual_drafter
     from dspark.models.outline import open_outline
     from dspark.siblings import small_models
     from dspark.speculative import SHIPPED, model_mark
@@ -159,7 +162,9 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
     demands.check_target(target)
     names = cluster.drafters(service)
     if cluster.chooses_drafter(service):
-        models = [] if model_mark(target) in SHIPPED else small_models(open_outline(target).config)
+        outline = open_outline(target)
+        is_at_hand = model_mark(outline) in SHIPPED or brings_head(target, outline)
+        models = [] if is_at_hand else small_models(outline.config)
         if not models:
             demands.check_drafters(target, [usual_drafter(target, "a pool's `drafter`")])
         names = [cached_name(model) or model.name for model in models[:1]]
@@ -184,10 +189,16 @@ def _check_files(cluster: Cluster, service: Service, target: str | None) -> list
 
 def _here(cluster: Cluster, host: str, name: str) -> str | None:
     """What this machine calls a model of that host; None where it cannot know, or would have to download."""
+    from dspark.drafter_kinds import mtp
     from dspark.models.files import hub
     from dspark.models.files.gguf_source import embedded_gguf
     from dspark.models.files.source import EMBEDDED
 
+    if name == mtp.METHOD:
+        return name
+    if name.startswith(mtp.PREFIX):
+        model = _here(cluster, host, name.removeprefix(mtp.PREFIX))
+        return model and mtp.name_of(model)
     is_local = cluster.backend == "local"
     if name == EMBEDDED:
         try:

@@ -119,7 +119,7 @@ class ModelDrafter(ModelSlots[Outlook]):
         computed = {chain.slot: row[: len(self.draft_ids)] for chain, row in zip(new, rows, strict=True)}
         for chain, outlook in zip(chains, known, strict=True):
             if (logits := computed.get(chain.slot)) is not None:
-                outlook = Outlook(logits, self._belief(logits, chain.policy))
+                outlook = Outlook(logits, belief(logits, chain.policy, self._scratch))
                 if chain.remember:  # a copy, since the next pass writes over the model's rows
                     self._remembered[chain.slot].outlooks[tuple(chain.tokens)] = outlook._replace(logits=logits.copy())
             yield outlook
@@ -136,8 +136,10 @@ class ModelDrafter(ModelSlots[Outlook]):
         """Ids that only pad the target's vocabulary have no embedding here."""
         return [token if token < self._vocab_size else 0 for token in tokens]
 
-    def _belief(self, logits: Logits, policy: DraftPolicy) -> float:
-        np.exp(np.subtract(logits, logits.max(), out=self._scratch), out=self._scratch)
-        others = float(self._scratch.sum()) - 1
-        offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF
-        return offset + slope * max(min(-log(max(others, 1e-9)), SUREST), -SUREST)
+
+def belief(logits: Logits, policy: DraftPolicy, scratch: Logits) -> float:
+    """That of an `Outlook`, by how sure the logits are. scratch: as long as they."""
+    np.exp(np.subtract(logits, logits.max(), out=scratch), out=scratch)
+    others = float(scratch.sum()) - 1
+    offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF
+    return offset + slope * max(min(-log(max(others, 1e-9)), SUREST), -SUREST)

@@ -53,7 +53,7 @@ def measured(build: Callable[[str], Spark], worker: str, drafter: ResolvedDrafte
     """build: makes a Spark rank, not started, whose worker is at the address that it is given."""
     depth = drafter.depth
     cases = [(1, 0.0, 0), (1, 0.0, depth), (SEVERAL, 0.0, depth), *((n, ms, depth) for n, ms in PREDICTED)]
-    if depth > 1 and not drafter.config.tap_width:  # it takes a pass for each draft
+    if depth > 1 and drafter.in_passes:
         cases.append((1, 0.0, 1))
     runs: list[list[Rounds]] = [[] for _ in cases]
     with DelayedLink(worker) as link:

@@ -108,7 +108,14 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
     """The real path; the only place of this module that starts something."""
     from dspark.lab.proof import served_sources, tier2, tier3
     from dspark.lab.proof.observer import Observer
-    from dspark.lab.proof.served_pair import serve, tiny_pair, with_draft_model, with_other_tokens, worker_process
+    from dspark.lab.proof.served_pair import (
+        serve,
+        tiny_pair,
+        with_draft_model,
+        with_mtp_head,
+        with_other_tokens,
+        worker_process,
+    )
 
     sizes = tier2.Sizes(700, 80, 48) if options.quick else tier2.Sizes(3000, 250, 64)
     faulty = tier2.Sizes(300, 32, 48) if options.quick else tier2.Sizes(1000, 80, 64)
@@ -133,6 +140,8 @@ def _served(options: ProveOptions, subject: Subject, proof: Proof, log: Log) -> 
         sources.draft_model(siblings, sibling)
         with worker_process(strangers := with_other_tokens(pair)) as stranger:
             sources.other_tokens(strangers, stranger)
+        with worker_process(hybrid := with_mtp_head(pair)) as head:
+            sources.mtp_head(hybrid, head)
         sources.without_a_worker(pair)
         between = time.monotonic()
         with serve(pair, worker, observer, deadline_ms=tier3.DEADLINE_MS, **drafts) as served:

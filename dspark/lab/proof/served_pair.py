@@ -79,6 +79,14 @@ def with_other_tokens(pair: Pair) -> Pair:
     return Pair(pair.target, write_stranger(pair.target.with_name("stranger"), pair.target), "draft_model")
 
 
+def with_mtp_head(pair: Pair) -> Pair:
+    """Another target beside this one, with a recurrent state, for which its own head drafts."""
+    from dspark.lab.proof.tiny_pair import write_target_with_head
+
+    target = write_target_with_head(pair.target.with_name("hybrid"))
+    return Pair(target, Path(f"mtp:{target}"), "mtp")
+
+
 @dataclass(frozen=True)
 class Worker:
     """A worker's process, and its metrics."""
@@ -97,10 +105,12 @@ class Drafts(NamedTuple):
 
 @contextmanager
 def worker_process(pair: Pair) -> Iterator[Worker]:
-    """A drafter worker that is started again when it dies. A draft model works ahead."""
+    """A drafter worker that is started again when it dies. A draft model works ahead, and a head has a shortlist."""
     port = local_worker.ReservedPort()
     options = {"target": pair.target, "drafter": pair.drafter, "dtype": checked_dtype(), "threads": 1, "slots": SLOTS}
-    options |= {"work-ahead": "on", "http-port": port.number}
+    options |= {"work-ahead": "on", "http-port": port.number} | (
+        {"draft-shortlist": 64} if pair.method == "mtp" else {}
+    )
     arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
     worker = local_worker.LocalWorker(arguments, restart=True, log=lambda line: None)
     worker.start()

@@ -1,4 +1,4 @@
-"""Tiers 2 and 3 for the sources of drafts without taps: a draft model, copies and a prediction.
+"""Tiers 2 and 3 for the other sources of drafts than DSpark: a draft model, an MTP head, copies and a prediction.
 
 Invariants: as in ``tier2``. Every series has the same tests, and fails unless its own source was accepted and rejected
 in it. Part of the composition root, as ``served_pair``.
@@ -46,7 +46,8 @@ ALONE = Series("copies alone", copied=True)
 PREDICTED = Series("a prediction alone", copied=True, predicted=True)
 RESTING = Series("draft model between rests", copied=False)
 TRANSLATED = Series("draft model with another tokenizer", copied=False)
-SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, RESTING, TRANSLATED)
+MTP = Series("MTP head of a recurrent target", copied=False)
+SERIES = (BESIDE, IN_TURN, AHEAD, BESIDE_MODEL, ALONE, PREDICTED, RESTING, TRANSLATED, MTP)
 _LONG_TESTS = {
     "places in the target rows, chi2": place_test,
     "places of consecutive tokens, chi2": neighbour_test,
@@ -84,6 +85,10 @@ class Run:
         """With so few clients that the worker works ahead too."""
         with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
             self.series(replace(served, clients=2), TRANSLATED)
+
+    def mtp_head(self, pair: Pair, worker: Worker) -> None:
+        with self._serve(pair, worker, draft_temperature=tier2.DRAFT_TEMPERATURE) as served:
+            self.series(served, MTP)
 
     def without_a_worker(self, pair: Pair) -> None:
         """No match is as long as the second server wants it, so all that it drafts is from the prediction."""

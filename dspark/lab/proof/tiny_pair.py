@@ -16,6 +16,7 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
+from dspark.lab import tiny_hybrid
 from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.config import DecoderConfig
 from dspark.models.drafters.drafter_config import DrafterConfig
@@ -153,6 +154,17 @@ def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
     tokenizer = pair_tokenizer(letters[::-1], [(letters[first], letters[last]) for first, last in pairs])
     tokenizer.add_special_tokens(list(SPECIALS))
     tokenizer.save(str(directory / "tokenizer.json"))
+    return directory
+
+
+def write_target_with_head(directory: Path, *, experts: bool = False) -> Path:
+    """A Qwen3.5 whose MTP head is often right: the layers of both add little to the last token's embedding."""
+    weights = load_file(tiny_hybrid.write(directory, experts=experts) / "model.safetensors")
+    for name in weights:
+        if any(part in name for part in ("o_proj", "out_proj", "down_proj", "mtp.fc")):
+            weights[name] = weights[name] * 0.1
+    weights["mtp.fc.weight"] += 0.5 * torch.eye(*weights["mtp.fc.weight"].shape)
+    save_file(weights, str(directory / "model.safetensors"), metadata={"format": "pt"})
     return directory
 
 

@@ -58,6 +58,13 @@ def of_gguf(architecture: str) -> Family:
     return _find(known, "general.architecture", architecture)
 
 
+def has_mtp(architecture: str) -> bool:
+    """Whether the MTP head that such a model may bring is one that dspark runs. Takes a GGUF's name for it too."""
+    in_gguf = (one for one in FAMILIES if architecture in one.gguf_architectures)
+    family = _IN_DIRECTORIES.get(architecture) or next(in_gguf, None)
+    return family is not None and family.mtp
+
+
 def from_hf(raw: Mapping[str, Any]) -> DecoderConfig:
     """Read a config.json. Raises ModelConfigError naming a field that is missing or asks for what is not computed."""
     family = of_directory(raw)

@@ -25,7 +25,9 @@ class _NoRoomError(Exception):
 
 
 @contextmanager
-def hollow_model(listed: Listing, weights: Sequence[str], whole: Sequence[Path] = ()) -> Iterator[Path | None]:
+def hollow_model(
+    listed: Listing, weights: Sequence[str], whole: Sequence[Path] = (), within: Path | None = None
+) -> Iterator[Path | None]:
     """A temporary directory; None where it cannot be had. whole: files to put beside the weights, from the snapshot.
 
     Raises the client's errors.
@@ -34,7 +36,7 @@ def hollow_model(listed: Listing, weights: Sequence[str], whole: Sequence[Path] 
     with ExitStack() as stack:
         try:
             with _on_disk():
-                folder = Path(stack.enter_context(TemporaryDirectory(prefix="dspark-")))
+                folder = Path(stack.enter_context(TemporaryDirectory(prefix="dspark-", dir=within)))
                 for file in whole:
                     shutil.copyfile(file, _place(folder, str(file.relative_to(listed.snapshot))))
             for one in files:

@@ -182,7 +182,7 @@ def _download(repository: str, tag: str, role: _Role, admit: Admit | None) -> Pa
     weights = for_text(folder, _weights_in(listed))
     if admit:
         _ask(admit, listed, weights, [folder / name for name in descriptions])
-    _fetch_weights(listed, repository, weights)
+    fetch_weights(listed, repository, weights)
     hub_cache.refer_to(listed)
     return folder
 
@@ -197,7 +197,7 @@ def _download_gguf(listed: Listing, tag: str, role: _Role, admit: Admit | None) 
                 _ask(admit, listed, gguf_files(name))
         except TooLargeError as error:
             raise ModelConfigError(f"{error}{_smaller_ggufs(listed, name, error.file_bytes)}") from None
-        _fetch_weights(listed, f"{Path(name).name} of {repository}", gguf_files(name))
+        fetch_weights(listed, f"{Path(name).name} of {repository}", gguf_files(name))
         if main is None:  # moving it would hide what was fetched before, from other tools too
             hub_cache.refer_to(listed)
         file = listed.snapshot / name
@@ -241,7 +241,7 @@ def _size(listed: Listing, names: Sequence[str]) -> int:
     return sum(listed.files[name].size for name in names if name in listed.files)
 
 
-def _fetch_weights(listed: Listing, what: str, names: Sequence[str]) -> None:
+def fetch_weights(listed: Listing, what: str, names: Sequence[str]) -> None:
     size = _size(listed, names)
     print(f"downloading {what}" + (f" ({size / 1e6:,.0f} MB)" if size else ""), file=sys.stderr, flush=True)
     download.fetch(listed, names)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +12,7 @@ from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files import download, gguf_names, hub, hub_api, hub_cache, safetensors_file, shared_files
+from dspark.models.files.partial_model import PartialModel
 from dspark.models.files.source import END_BYTES, ends_digest, file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, is_single_in_cache, listed_weights
 
@@ -28,10 +29,14 @@ class OnlyGgufError(ModelConfigError):
 
 @dataclass
 class ModelFiles:
-    """With a `repository`, `directory` is its snapshot in the cache, which is named after the commit."""
+    """With a `repository`, `directory` is its snapshot in the cache, which is named after the commit.
+
+    parts: where `directory` is such a model's. Then only `holding` gives files whose tensors can be read.
+    """
 
     directory: Path
     repository: str | None = None
+    parts: PartialModel | None = None
 
     def first_of(self, patterns: Sequence[str]) -> Path:
         """Raises ModelConfigError."""
@@ -104,6 +109,14 @@ class ModelFiles:
                 )
                 download.fetch(listed, missing)
         return [self.path(name) for name in names]
+
+    def holding(self, tensors: Collection[str]) -> list[Path]:
+        """The files of these tensors, as far as they are needed for them."""
+        wanted = frozenset(tensors)
+        files = self.fetch(sorted({file for tensor, file in self.tensors().items() if tensor in wanted}))
+        if self.parts is not None:
+            self.parts.fetch(files, wanted.__contains__)
+        return files
 
     def drafter_weights(self) -> list[str]:
         """Names of the files with the tensors of a drafter, in a model that brings one."""

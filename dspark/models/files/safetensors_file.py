@@ -119,6 +119,15 @@ def names(file: Path) -> list[str]:
     return list(raw(file))
 
 
+def places(file: Path) -> dict[str, tuple[int, int]]:
+    """Offset and length of each tensor."""
+    tensors = raw(file)  # checks the header
+    with file.open("rb") as stream:
+        length = header_bytes(stream.read(8))
+        header = json.loads(stream.read(length - 8))
+    return {name: (length + header[name]["data_offsets"][0], one.data.nbytes) for name, one in tensors.items()}
+
+
 def integers(file: Path, name: str) -> np.ndarray | None:
     """A tensor of integers; None when the file has no such tensor."""
     if (tensor := raw(file).get(name)) is None:

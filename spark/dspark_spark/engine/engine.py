@@ -121,7 +121,7 @@ class Engine:
         self.planner: DepthPlanner | None = None
         if settings.adaptive_depth and widest:
             measure = pass_seconds or forward_timer(model, tokenizer.encode(PROFILED_TEXT))
-            in_passes, even = bool(drafter and not drafter.config.tap_width), model.description.even_passes
+            in_passes, even = bool(drafter and drafter.in_passes), model.description.even_passes
             self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes, even_passes=even)
         self.contexts: DraftContexts | None = None
         own = model.description

@@ -1,0 +1,1 @@
+"""How an MTP head drafts in a worker."""

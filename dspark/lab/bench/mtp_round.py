@@ -1,0 +1,80 @@
+"""`dspark bench step --mtp`: a round with three drafts of the target's MTP head, beside a plain row, in turns.
+
+A round is the worker's drafting, and the target's pass of four rows with their taps, which also takes back what the
+round before has rejected. Only the wire is left out. The rows are real text, and rounds accept none to all of their
+drafts in turn, whatever those are: so the times hold for random weights too.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import mean, median
+
+from dspark.drafter_kinds import mtp
+from dspark.drafter_kinds.kind import Chain, Loading
+from dspark.errors import UserError
+from dspark.lab.drafted_rounds import GREEDY
+from dspark.models.outline import TargetOutline
+from dspark.models.segments import FINAL_NORM, Segment, Target
+from dspark.sampling.philox import Keys
+from dspark_workers.chain import Draft
+from dspark_workers.samplers import sampler_for
+from dspark_workers.slots import DraftSlots
+
+DEPTH = 3
+_PLAIN, _DRAFTED = range(2)
+_CHUNK = 256
+
+
+def positions(context: int, turns: int) -> int:
+    """The most that a slot gets, with the turn that warms up."""
+    return context + (turns + 2) * (DEPTH + 1)
+
+
+def run(
+    model: Target, name: str, outline: TargetOutline, loading: Loading, context: int, turns: int, text: Sequence[int]
+) -> dict[str, object]:
+    """Mean milliseconds, since a recurrent state catches up only in some passes. Raises UserError."""
+    if (room := positions(context, turns)) > model.description.max_context:
+        raise UserError(f"--context {context} and --turns {turns} take {room} positions, which the target lacks")
+    tokens = [text[at % len(text)] for at in range(room)]
+    drafter = mtp.load(mtp.inside(name, outline).location, outline, loading)
+    sampler, _ = sampler_for(drafter, model.description.vocab_size, 1)
+    slots, cache = DraftSlots(drafter, 1, room), model.new_cache(2, room)
+    slots.open(0)
+    for start in range(0, context, _CHUNK):
+        chunk = tokens[start : min(start + _CHUNK, context)]
+        model.forward(cache, [Segment(_PLAIN, start, chunk)], logit_rows=())
+        taps = model.forward(cache, [Segment(_DRAFTED, start, chunk)], tap_layers=[FINAL_NORM], logit_rows=()).taps
+        slots.extend(0, start, taps)
+        slots.tell(0, start, chunk)
+    while drafter.catch_up():
+        pass
+    timed, end = [], context
+    for turn in range(turns + 1):
+        kept, clock = turn % (DEPTH + 1) + 1, [time.perf_counter()]
+        model.forward(cache, [Segment(_PLAIN, context + turn, [tokens[context + turn]])])
+        clock.append(time.perf_counter())
+        sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, [tokens[end]]), end, Keys(0, 0, turn))])
+        clock.append(time.perf_counter())
+        if draft.drawn < DEPTH:
+            raise UserError(f"the MTP head of {name} gave {draft.drawn} of {DEPTH} drafts ({draft.error})")
+        taps = model.forward(
+            cache, [Segment(_DRAFTED, end, tokens[end : end + DEPTH + 1])], tap_layers=[FINAL_NORM]
+        ).taps
+        slots.extend(0, end, taps[:kept])
+        slots.tell(0, end, tokens[end : end + kept])
+        clock.append(time.perf_counter())
+        timed.append([1e3 * (after - before) for before, after in pairwise(clock)])
+        end += kept
+    plain, drafting, verifying = map(mean, zip(*timed[1:], strict=True))
+    return {
+        "context": context,
+        "ms, a plain row": round(plain, 2),
+        f"ms, {DEPTH} drafts": round(drafting, 2),
+        "ms, verifying them": round(verifying, 2),
+        "ratio_round_to_row": round((drafting + verifying) / plain, 3),
+        "median of that ratio": round(median((drafts + rows) / row for row, drafts, rows in timed[1:]), 3),
+    }

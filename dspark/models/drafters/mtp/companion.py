@@ -1,0 +1,98 @@
+"""The file that holds the MTP head of a GGUF which has none: what llama.cpp's converter writes with `--mtp`.
+
+On the hub it is found by llama.cpp's rule. A folder on disk holds many models, so there it must also have the model's
+last norm, which the converter copies and no quantiser changes.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+import numpy as np
+
+from dspark.models.config import ModelConfigError
+from dspark.models.files import hub, hub_api, hub_cache, shared_files
+from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.stored_tensor import as_floats
+from dspark.models.files.weight_files import GGUF_PART, gguf_files
+from dspark.models.outline import SourceOutline
+
+MARK = "mtp-"
+_NORM = frozenset({"model.norm.weight"})
+_TAG = re.compile(r"[-.]([A-Z0-9_]+)\.GGUF$")
+
+
+def has_head(file: GgufFile) -> bool:
+    """In any layout."""
+    return any(".nextn." in name for name in file.container.tensors)
+
+
+def is_one(path: Path) -> bool:
+    """Whether a GGUF has a head and none of a model's layers."""
+    file = GgufFile(path)
+    return has_head(file) and not any(name.startswith("blk.0.") for name in file.container.tensors)
+
+
+def of(model: SourceOutline) -> GgufFile | None:
+    """May download it. Raises ModelConfigError."""
+    if hub.NAME.fullmatch(model.name):
+        found = _on_hub(model.name.partition(":")[0], model.path)
+        return found and GgufFile(found)
+    for name in ranked((file.name for file in model.path.parent.glob("*.gguf")), model.path.name):
+        with suppress(ModelConfigError):  # any file may lie there, also one that is still being written
+            if _belongs(file := GgufFile(model.path.with_name(name)), model):
+                return file
+    return None
+
+
+def ranked(names: Iterable[str], model: str) -> list[str]:
+    """Those in the model's folder or above it: the nearest first, then by how like the model's their format is."""
+    folders, (tag, bits) = list(PurePosixPath(model).parents), _format(model)
+
+    def rank(name: str) -> tuple[int, bool, int, str]:
+        own_tag, own_bits = _format(name)
+        return folders.index(PurePosixPath(name).parent), own_tag != tag, abs(own_bits - bits), name
+
+    firsts = (PurePosixPath(name) for name in names if name.endswith(".gguf") and gguf_files(name)[0] == name != model)
+    return sorted((str(path) for path in firsts if MARK in path.name and path.parent in folders), key=rank)
+
+
+def _format(name: str) -> tuple[str, int]:
+    """Q4_K_M and 4, for example."""
+    tag = found[1] if (found := _TAG.search(GGUF_PART.sub("", name).upper())) else ""
+    return tag, int(bits[0]) if (bits := re.search(r"\d{1,4}", tag)) else 0
+
+
+def _belongs(file: GgufFile, model: SourceOutline) -> bool:
+    norms = [[as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))]
+    return has_head(file) and np.array_equal(*norms)
+
+
+def _on_hub(repository: str, model: Path) -> Path | None:
+    """model: within a folder that is named after its commit. Once it is known, the hub is not asked again."""
+    at = len(model.parts) - model.parts[::-1].index("snapshots")
+    commit, name = model.parts[at], "/".join(model.parts[at + 1 :])
+    snapshot = hub_api.folder_of(repository) / "snapshots" / commit
+    cached = (str(file.relative_to(snapshot)) for file in snapshot.rglob("*.gguf"))
+    note = hub_api.folder_of(repository) / "dspark-chosen" / f"mtp-{commit}-{name.replace('/', '--')}"
+    try:
+        chosen = note.read_text("utf-8")
+    except (OSError, ValueError):
+        try:
+            listed = hub_api.listing(repository, commit, patient=False)
+        except Exception:  # offline: what the cache has must do
+            whole = (one for one in ranked(cached, name) if hub_cache.is_whole(snapshot, one))
+            return next((snapshot / one for one in whole), None)
+        chosen = next(iter(ranked(listed.files, name)), "")
+        with suppress(OSError):  # a cache may be read-only
+            shared_files.put_bytes(note, chosen.encode())
+    if not chosen:
+        return None
+    hub.mend(repository, snapshot, gguf_files(chosen))
+    if not hub_cache.is_whole(snapshot, chosen):
+        with hub.explained(repository):
+            hub.fetch_weights(hub_api.listing(repository, commit), f"{chosen} of {repository}", gguf_files(chosen))
+    return snapshot / chosen

@@ -1,0 +1,79 @@
+"""An `MtpNetwork` in the compiled pass. Rows of a context cost only their keys and values there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, pairwise
+
+import numpy as np
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.engine import Options
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.packed import quantize
+from dspark.models.packed.assembly import Names
+from dspark.models.packed.cache import PackedCache
+from dspark.models.packed.network import PackedNetwork
+from dspark.models.packed.step_library import BLOCK, PANEL_COLUMNS, Matrix, Product, padded
+from dspark.models.packed.weights import Buffer
+from dspark.models.segments import Logits, Segment
+from dspark.models.shapes import HEAD
+from dspark.native.kernels import address_of
+
+_EMBEDDING = "model.embed_tokens.weight"
+_NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head"})
+
+
+class PackedMtp(PackedNetwork):
+    """Unless fp32 is asked for, floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
+
+    def __init__(
+        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int
+    ) -> None:
+        in_floats = ((name, tensor) for name, tensor in stored.items() if quantize.in_floats(tensor))
+        marked = quantize.quantized(in_floats, "int8") if options.packed else quantize.expanded(stored.items())
+        super().__init__(
+            config,
+            {**stored, **dict(marked)},
+            Names("model.layers.", _EMBEDDING, "model.norm.weight", _EMBEDDING if config.tied_embeddings else HEAD),
+            positions=positions,
+            narrow=_NARROW if options.packed else frozenset(),
+            threads=options.threads,
+        )
+        self.forget_file()
+        self._number_bytes = 2 if options.packed else 4
+        # A pass gives hidden states only together with logits, so it keeps the least head that there can be.
+        self._head = Matrix.from_buffer_copy(self._network.head)
+        self._network.head.outputs = self._network.vocabulary = min(BLOCK, config.vocab_size)
+        self._product = Product(self._head)
+        self._part_scratch, self._parts, self._joined = Buffer(np.uint8), Buffer(np.float32), Buffer(np.float32)
+
+    def new_cache(self, slots: int, length: int) -> PackedCache:
+        return PackedCache(self.config, slots, length, number_bytes=self._number_bytes)
+
+    def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
+        cache.copy_rows(source, slot, count, PANEL_COLUMNS[self.panels.code])
+
+    def forward(
+        self, cache: PackedCache, segments: Sequence[Segment], before: np.ndarray, wanted: Sequence[int]
+    ) -> np.ndarray:
+        hidden = self.run(cache, segments, logit_rows=wanted, before=before).hidden
+        if wanted:
+            self._product.x, self._product.rows = address_of(hidden), len(wanted)
+        return hidden
+
+    def logits(self, ids: Sequence[range]) -> Logits:
+        work, head, multiply = self._product, self._head, self.panels.native.dspark_step_product
+        rows, part = work.rows, work.weight
+        starts = [0, *accumulate(rows * padded(len(run)) for run in ids)]
+        parts, width = self._parts.take(starts[-1]), sum(map(len, ids))
+        for run, start in zip(ids, starts, strict=False):
+            part.panels, part.outputs = head.panels + run.start * head.column_bytes, len(run)
+            work.y = self._parts.address + 4 * start
+            while needed := multiply(self.panels.code, work, self.threads):
+                self._part_scratch.lend(work, needed)
+        if rows == 1:  # only the last run can have padding
+            return parts[None, :width]
+        blocks = [parts[start:end].reshape(rows, -1) for start, end in pairwise(starts)]
+        joined = self._joined.take(starts[-1]).reshape(rows, -1)
+        return np.concatenate(blocks, axis=1, out=joined)[:, :width]
