@@ -5,6 +5,7 @@ Memory must hold every slot at full length, and the prefixes that are saved beyo
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ import psutil
 
 from dspark.drafter_kinds.draft_model import ModelSpec
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
+from dspark.drafter_kinds.small_model.contexts import LINE_STATES
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
@@ -27,6 +29,8 @@ LEAST = 2048
 GIB = 1 << 30
 MOST_SAVED_GIB = 8.0
 """Of the default for saved prefixes."""
+STATES_PER_SLOT = 4
+"""What a chat keeps of a recurrent target: behind its system prompt, its last question, its prompt and its answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +79,7 @@ def of_target(
     else:
         context = _within(context, host_memory / 2, slots, tap_bytes)
     budget = (memory - sum(model.weight_bytes() for model in models)) * _share(target.options.device, own.cache_grows)
-    states = slots * sum(model.description.slot_bytes for model in models)
+    states = slots * sum(map(_state_bytes, models))
     return _within(context, budget * slots / (slots + spare) - states, slots, token_bytes)
 
 
@@ -131,9 +135,18 @@ def check_saved(gib: float, memory: float) -> None:
 def saved_gib(models: Sequence[ModelEngine], memory: float, slots: int, tokens: int, tap_bytes: int) -> float:
     """The default for saved prefixes: a quarter of what the weights and full slots leave, so it shortens no context."""
     slot = tokens * tap_bytes
-    slot += sum(tokens * model.description.position_bytes + model.description.slot_bytes for model in models)
+    slot += sum(tokens * model.description.position_bytes + _state_bytes(model) for model in models)
     left = memory - sum(model.weight_bytes() for model in models) - slots * slot
     return min(MOST_SAVED_GIB, int(max(left, 0) / 4 / GIB * 10) / 10)
+
+
+def states_gib(own: Description, memory: float, slots: int) -> float:
+    """The least default for saved prefixes, since a recurrent target has few hits without saved states.
+
+    memory: the host's bytes beside the weights.
+    """
+    wanted = min(STATES_PER_SLOT * slots * own.slot_bytes, max(memory, 0) / 4) if own.saves_states else 0
+    return min(MOST_SAVED_GIB, math.ceil(wanted / GIB * 10) / 10)
 
 
 def of_drafter(kind: Kind, spec: DrafterSpec, loading: Loading, memory: float) -> Context:
@@ -191,6 +204,12 @@ def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Co
     tokens = 1 << max(fitting, LEAST).bit_length() - 1
     bound = f"as memory allows for {slots} requests at once: for more give fewer --slots, or --max-context"
     return Context(tokens, context.own, bound)
+
+
+def _state_bytes(model: ModelEngine) -> int:
+    """Of a slot. The states that a target saves count as saved prefixes."""
+    saves = model.description.saves_states and model.options.role == "draft model"
+    return model.description.slot_bytes * (1 + LINE_STATES * saves)
 
 
 def _share(device: str, cache_grows: bool) -> float:

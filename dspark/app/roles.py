@@ -177,7 +177,8 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
     on_cpu = machine.device == "cpu"
     context = context_length.Context(machine.max_context, own.max_context)
     caches = machine.enable_prefix_caching and own.copies_prefixes
-    saved = machine.prefix_cache_gib if caches and own.saves_prefixes else 0.0
+    saved = machine.prefix_cache_gib if caches and (own.saves_prefixes or own.saves_states) else 0.0
+    is_default = saved is None
     if saved is None and (machine.kv_cache_tokens or not on_cpu):
         saved = 0.0  # the user has bounded the cache; or a copy from the GPU would hold up all requests unasked
     if not machine.max_context or saved != 0:
@@ -203,6 +204,9 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
             )
         if saved is None:
             saved = context_length.saved_gib([pair.engine, *beside], host, machine.slots, context.tokens, tap_bytes)
+    if is_default and own.saves_states:
+        free = context_length.free_memory("cpu") - (pair.engine.weight_bytes() if on_cpu else 0)
+        saved = max(saved or 0.0, context_length.states_gib(own, free, machine.slots))
     say(str(context))
     if saved:
         say(f"up to {saved:g} GiB of memory keep cached prefixes beyond the slots (--prefix-cache-gib)")

@@ -80,7 +80,8 @@ class Machine:
             min=0,
             help="The host memory, in GiB, that keeps cached prefixes which have lost their slot; 0 keeps none. By "
             "default a quarter of what the weights and full slots leave, and at most 8; but 0 on a GPU, and with "
-            "--kv-cache-tokens.",
+            "--kv-cache-tokens. A model with a recurrent state, such as Qwen3.5, keeps its saved states there, and by "
+            "default gets room for four a slot in any case.",
         ),
     ] = None
     n_gpu_layers: Annotated[

@@ -108,18 +108,23 @@ def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
 def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
     engine = _engine(open_target(str(location)), loading.options)
     own, room = engine.description, _room(engine, loading)
-    translator = _translator(location, engine, target)
+    with _as_drafter(location):
+        tokenizer = register.read_tokenizer(engine.source)
+    translator = _translator(location, engine, tokenizer, target)
     usual = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
     stop_below = usual if loading.stop_below is None else loading.stop_below
     model, drafted = _model(engine, loading), min(own.vocab_size, target.config.vocab_size)
     is_on_gpu = engine.name == "torch" and loading.device != "cpu"
     if loading.group is not None:
         model = ShardedModel(loading.group, model, own.vocab_size)
-    elif is_on_gpu and not (loading.work_ahead or translator):  # both need each pass's logits on the host
+    elif is_on_gpu and not (loading.work_ahead or translator or own.saves_states):  # these need the host at each pass
         from dspark.drafter_kinds.on_device.model_drafter import DeviceModelDrafter
 
         return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, room, stop_below, MAX_DEPTH)
-    contexts = ModelContexts(model, loading.slots, room, rollback=own.rollback, copies_prefixes=own.copies_prefixes)
+    eos_ids = (*own.eos_ids, *tokenizer.eos_ids) if own.saves_states else None
+    contexts = ModelContexts(
+        model, loading.slots, room, rollback=own.rollback, copies_prefixes=own.copies_prefixes, eos_ids=eos_ids
+    )
     drafter = (
         TranslatingDrafter(contexts, translator, stop_below)
         if translator
@@ -141,10 +146,8 @@ def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
     ShardedModel(loading.group, _model(engine, loading), engine.description.vocab_size).follow()
 
 
-def _translator(location: Path, engine: ModelEngine, target: TargetOutline) -> Translator | None:
+def _translator(location: Path, engine: ModelEngine, own: ChatTokenizer, target: TargetOutline) -> Translator | None:
     """None where both have the same tokens."""
-    with _as_drafter(location):
-        own = register.read_tokenizer(engine.source)
     if (theirs := _other_tokens(location, own, target)) is None:
         return None
     return Translator(Vocabulary(theirs, target.config.vocab_size), Vocabulary(own, engine.description.vocab_size))

@@ -23,13 +23,18 @@ class Advance(NamedTuple):
 class Settling:
     """The book-keeping alone: the numbers lie with the engine."""
 
-    def __init__(self, slots: int) -> None:
-        self._spans = [(0, 0)] * slots
+    def __init__(self, slots: int, rollback: int = REPLAYED_ROWS) -> None:
+        self._spans, self._rollback = [(0, 0)] * slots, rollback
+
+    def allows(self, slot: int, start: int) -> bool:
+        """Whether a segment may start there."""
+        settled, end = self._spans[slot]
+        return not start or settled <= start <= end
 
     def settled(self, slot: int, start: int) -> int:
         """Where the state stands for a segment that starts there. Raises ValueError if none may."""
         settled, end = self._spans[slot]
-        if start and not settled <= start <= end:
+        if not self.allows(slot, start):
             raise ValueError(f"slot {slot} has a recurrent state for positions {settled} to {end}, not for {start}")
         return settled if start else 0
 
@@ -41,7 +46,7 @@ class Settling:
         for segment in segments:
             settled, end = self.settled(segment.slot, segment.start), segment.start + len(segment.tokens)
             promised = segment.start if segment.firm is None else min(segment.firm, end)
-            advances.append(Advance(settled, max(settled, promised, end - REPLAYED_ROWS)))
+            advances.append(Advance(settled, max(settled, promised, end - self._rollback)))
         return advances
 
     def passed(self, segments: Sequence[Segment], advances: Sequence[Advance]) -> None:

@@ -164,12 +164,13 @@ def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, monkeypa
     assert seen == [token, 2 * token]
 
 
-def with_memory(monkeypatch, gib, **options):
+def with_memory(monkeypatch, gib, state_bytes=0, **options):
     """Context and memory for saved prefixes of an 8B model in bf16, whose weights take 15 GiB."""
     monkeypatch.setattr(context_length, "free_memory", lambda device: gib * GIB)
     monkeypatch.setattr(roles, "check_device", lambda device: None)
     machine = Machine(dtype="bf16", **options)
     pair = SimpleNamespace(engine=engine(LLAMA_8B, machine.device, "bf16"), drafter=None)
+    pair.engine.description = replace(pair.engine.description, slot_bytes=state_bytes, saves_states=state_bytes > 0)
     machine = roles.with_context(machine, pair)
     return machine.max_context, machine.prefix_cache_gib
 
@@ -191,6 +192,20 @@ def with_memory(monkeypatch, gib, **options):
 def test_saved_prefixes_count_in_the_memory(monkeypatch, capsys, memory_gib, options, wanted):
     assert with_memory(monkeypatch, memory_gib, **options) == wanted
     assert (f"up to {wanted[1]} GiB" in capsys.readouterr().out) == bool(wanted[1])
+
+
+@pytest.mark.parametrize(
+    ("options", "wanted"),
+    [
+        ({"device": "cuda"}, 2.0),
+        ({"device": "cuda", "slots": 64}, 8.0),
+        ({"kv_cache_tokens": 4096}, 2.0),
+        ({"max_context": 32768, "slots": 64}, 4.3),
+        ({"prefix_cache_gib": 0}, 0),
+    ],
+)
+def test_a_recurrent_target_gets_memory_for_its_states_unasked(monkeypatch, options, wanted):
+    assert with_memory(monkeypatch, 32, state_bytes=GIB // 16, **options)[1] == wanted
 
 
 @pytest.mark.parametrize("gib", [20, float("inf"), float("nan")])

@@ -10,6 +10,7 @@ from dspark.drafter_kinds.kind import Chain, DraftPolicy
 from dspark.drafter_kinds.small_model.contexts import ModelContexts
 from dspark.drafter_kinds.translation import drafter as translating
 from dspark.drafter_kinds.translation.drafter import TranslatingDrafter
+from dspark.lab.sim.toy_states import StrictStates
 from dspark.models.packed import step_library
 from dspark.models.segments import ForwardResult
 from dspark.sampling.philox import Keys
@@ -17,6 +18,7 @@ from dspark_proto import Lane, MessageType
 from dspark_workers.ahead import Guesses
 from dspark_workers.chain import ChainSampler, Draft
 from tests.rig import build_rig, load_parts, type_of, with_draft_model
+from tests.state_models import Hashing
 from tests.translation.vocabularies import PAIRS, TEXT, translator
 
 GREEDY, SAMPLED = DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1.0, 32, Lane.RATIO)
@@ -24,6 +26,8 @@ GREEDY, SAMPLED = DraftPolicy(0, 1, Lane.GREEDY), DraftPolicy(1.0, 32, Lane.RATI
 
 class Reciter:
     """A model that knows the text in its own tokens, and is at a loss wherever it is cut otherwise."""
+
+    description = Hashing().description
 
     def __init__(self, own, start, sureness=12.0):
         self.text, self.size, self.sureness = [*start, *own.spell(TEXT.encode())], len(own.pieces), sureness
@@ -36,7 +40,7 @@ class Reciter:
     def copy_rows(self, cache, source, slot, count):
         cache[slot] = cache[source][:count]
 
-    def forward(self, cache, segments, *, logit_rows):
+    def forward(self, cache, segments, *, logit_rows, tap_layers=()):
         self.passes.append([len(segment.tokens) for segment in segments])
         rows = []
         for segment in segments:
@@ -53,11 +57,13 @@ class Reciter:
 
 
 class Rounds:
-    def __init__(self, target="llama3", own="smollm", stop_below=0.0, room=2000, **how):
+    def __init__(self, target="llama3", own="smollm", stop_below=0.0, room=2000, rollback=None, **how):
         pair = translator(target, own)
         self.model, self.pieces = Reciter(pair.own, pair.frames.start, **how), pair.target.pieces
         self.text = list(pair.target.spell(TEXT.encode()))
-        self.drafter = TranslatingDrafter(ModelContexts(self.model, 3, room), pair, stop_below)
+        model = self.model if rollback is None else StrictStates(self.model, 1, rollback)
+        contexts = ModelContexts(model, 3, room, rollback=rollback, eos_ids=rollback and ())
+        self.drafter = TranslatingDrafter(contexts, pair, stop_below)
         self.sampler = ChainSampler(self.drafter, len(self.pieces))
         for slot in range(3):
             self.drafter.open(slot, slot)
@@ -99,6 +105,17 @@ def test_requests_share_their_passes_and_get_the_drafts_that_they_get_alone():
     together = Rounds()
     assert [one.proposal.tokens for one in together.drafts(5, 30, 61)] == [one.proposal.tokens for _, one in alone]
     assert len(together.model.passes) < sum(len(rounds.model.passes) for rounds, _ in alone)
+
+
+@pytest.mark.parametrize("rollback", [8, 24])
+def test_a_model_with_a_recurrent_state_drafts_the_same_and_never_starts_anew(rollback):
+    plain, recurrent = Rounds(), Rounds(rollback=rollback)
+    same = 0
+    for count in range(4, 64, 3):
+        wanted, drafted = (rounds.drafts(count, depth=16)[0].proposal.tokens for rounds in (plain, recurrent))
+        same += drafted[0] == wanted[0]
+        assert all(rows < 24 for (rows,) in recurrent.model.passes)
+    assert same >= (19 if rollback == 24 else 10)  # a word that it could not take back gets no drafts
 
 
 def test_logits_that_are_no_numbers_fail_their_request_alone():

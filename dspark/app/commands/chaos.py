@@ -22,6 +22,7 @@ class PairName(StrEnum):
     TINY = "tiny"
     EMBEDDED = "embedded"
     TRANSLATED = "translated"
+    RECURRENT = "recurrent"
 
 
 class Method(StrEnum):
@@ -45,7 +46,7 @@ PairOption = Annotated[
     PairName,
     typer.Option(
         help="The models: 'tiny' has random weights, and 'embedded' has real ones. 'translated' is 'tiny' with a draft "
-        "model of another tokenizer, whatever the --method."
+        "model of another tokenizer, whatever the --method. 'recurrent' is 'tiny' with a Qwen3.5, which has a state."
     ),
 ]
 MethodOption = Annotated[

@@ -3,16 +3,24 @@
 A line of the cache holds the keys and values of some list of tokens, whether those are committed, drafted or only
 guessed. Nothing is rolled back: a pass begins where the line and the wanted text part. A line keeps its tokens after
 its request has ended, and a new context of the same scope starts from the longest prefix that any line has.
+
+A model with a recurrent state can begin a pass only near the end of a line, or where it has saved a state. Its passes
+promise no more than the committed text, so that a whole round can be taken back, and it saves states at `message_ends`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
-from dspark.models.segments import ForwardResult, Segment
+from dspark.device_health import is_out_of_memory
+from dspark.models.message_ends import message_ends
+from dspark.models.segments import ForwardResult, RecurrentTarget, Segment
+from dspark.models.settling import Settling
 
+LINE_STATES = 3
+"""The most states that a line saves."""
 _AT_ONCE = 64
 
 
@@ -30,25 +38,33 @@ class Model(Protocol):
 
 @dataclass(slots=True, eq=False)
 class _Line:
+    """states: by position, the one that was wanted longest ago first. Lines with the same prefix share them."""
+
     number: int
     scope: Hashable = None
     tokens: list[int] = field(default_factory=list)
+    states: dict[int, Any] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
 class _Context:
-    """line: None until something is computed. agreed: so many tokens are known to be the same in text and line."""
+    """line: None until something is computed. agreed: so many tokens are known to be the same in text and line.
+
+    marks: ascending, where states are wanted if the text is as long as `marked`.
+    """
 
     scope: Hashable
     text: list[int] = field(default_factory=list)
     line: _Line | None = None
     agreed: int = 0
+    marks: list[int] = field(default_factory=list)
+    marked: int = 0
 
 
 class ModelContexts:
     """`slots` contexts; with what follows it each has at most `room` positions. spare: lines that no context gets.
 
-    rollback, copies_prefixes: of the model's `Description`.
+    rollback, copies_prefixes: of the model's `Description`. eos_ids: they end messages; None unless it `saves_states`.
     """
 
     def __init__(
@@ -60,9 +76,12 @@ class ModelContexts:
         *,
         rollback: int | None = None,
         copies_prefixes: bool = True,
+        eos_ids: Collection[int] | None = None,
     ) -> None:
         self.room, self.rollback, self._copies_prefixes = room, room if rollback is None else rollback, copies_prefixes
         self._model, self.cache = model, model.new_cache(slots + spare, room)
+        self._settling = None if rollback is None else Settling(slots, rollback)
+        self._eos_ids = None if eos_ids is None else frozenset(eos_ids)
         self._lines = [_Line(number) for number in range(slots)]
         self._free = list(self._lines)  # the one that has been free for longest comes first
         self._contexts: dict[int, _Context] = {}
@@ -82,22 +101,25 @@ class ModelContexts:
 
     def rewritten(self, slot: int) -> None:
         """The caller has changed the text before its end."""
-        self._contexts[slot].agreed = 0
+        self._contexts[slot].agreed = self._contexts[slot].marked = 0
 
     def backlog(self, slot: int) -> int:
-        """Committed tokens that no line has."""
+        """Committed tokens that are still to be computed."""
         context = self._contexts[slot]
         if context.line is None:
             return len(context.text) - self._longest_prefix(context)[1]
         context.agreed = _common(context.line.tokens, context.text, context.agreed)
-        return len(context.text) - context.agreed
+        return len(context.text) - self._reachable(context.line, context.agreed)
 
     def compute(self, slot: int, count: int) -> None:
         """Take in the next `count` tokens of the backlog."""
         context = self._contexts[slot]
         line = self._line(context)
         start = context.agreed = self._reachable(line, _common(line.tokens, context.text, context.agreed))
-        self._run([Segment(line.number, start, context.text[start : start + count])], [])
+        end = min([start + count, *self._marks(context, line, start)[:1]])
+        self._run([_segment(context, line, start, context.text[start:end])], [])
+        if context.marks[:1] == [end]:
+            self._save_state(line, context.marks.pop(0))
 
     def logits(self, tails: Sequence[tuple[int, Sequence[int]]], counts: Sequence[int] = ()) -> ForwardResult:
         """One pass, with logits for each (slot, tokens after its text): after the last token, or the last `counts`."""
@@ -105,13 +127,15 @@ class ModelContexts:
         for (slot, tail), count in zip(tails, counts or [1] * len(tails), strict=True):
             context = self._contexts[slot]
             line = self._line(context)
+            while self._eos_ids is not None and self._marks(context, line, len(context.text) - self.backlog(slot)):
+                self.compute(slot, len(context.text))
             agreed = min(context.agreed, len(context.text) + len(tail) - count)
             wanted = [*context.text[agreed:], *tail]
             same = min(_common(line.tokens[agreed:], wanted), len(wanted) - count)  # the last ones give the logits
-            if self._reachable(line, agreed + same) < agreed + same:
-                agreed, same, wanted = 0, 0, [*context.text, *tail]
+            if (start := self._reachable(line, agreed + same)) < agreed + same:
+                agreed, same, wanted = 0, start, [*context.text, *tail]
             context.agreed = min(agreed + same, len(context.text))
-            segments.append(Segment(line.number, agreed + same, wanted[same:]))
+            segments.append(_segment(context, line, agreed + same, wanted[same:]))
             rows += len(wanted) - same
             ends += range(rows - count, rows)
         return self._run(segments, ends)
@@ -137,16 +161,52 @@ class ModelContexts:
         line.tokens += [*context.text[len(line.tokens) :], *tokens]
 
     def _reachable(self, line: _Line, start: int) -> int:
-        """A model that cannot take back so much of a line computes it anew."""
-        return start if len(line.tokens) - start <= self.rollback else 0
+        """A model that cannot take back so much of a line goes on from a saved state, or computes the line anew."""
+        return start if self._settling is None or self._settling.allows(line.number, start) else _saved(line, start)
+
+    def _marks(self, context: _Context, line: _Line, start: int) -> list[int]:
+        """Those behind `start`. They are chosen for a new text, and again whenever a further message has ended."""
+        if self._eos_ids is None:
+            return []
+        if not context.marked or not self._eos_ids.isdisjoint(context.text[context.marked :]):
+            context.marks = message_ends(context.text, self._eos_ids)
+            line.states |= {mark: line.states.pop(mark) for mark in context.marks if mark in line.states}
+        context.marked, context.marks = len(context.text), [mark for mark in context.marks if mark > start]
+        return context.marks
+
+    def _save_state(self, line: _Line, position: int) -> None:
+        while len(line.states) >= LINE_STATES:
+            del line.states[next(iter(line.states))]
+        try:
+            line.states[position] = cast(RecurrentTarget, self._model).save_state(self.cache, line.number, position)
+        except (MemoryError, RuntimeError) as error:  # the next turn then computes more
+            if not is_out_of_memory(error):
+                raise
 
     def _run(self, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
         """A line claims new tokens only once the pass has succeeded."""
         for segment in segments:
             del self._lines[segment.slot].tokens[segment.start :]
-        result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
+        if self._settling is None:
+            result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
+        else:
+            result = self._run_on_states(self._settling, segments, logit_rows)
         for segment in segments:
             self._lines[segment.slot].tokens += segment.tokens
+        return result
+
+    def _run_on_states(self, settling: Settling, segments: Sequence[Segment], logit_rows: list[int]) -> ForwardResult:
+        for segment in segments:
+            line, start = self._lines[segment.slot], segment.start
+            line.states = {at: state for at, state in line.states.items() if at <= start}
+            if not settling.allows(line.number, start):
+                cast(RecurrentTarget, self._model).restore_state(self.cache, line.states[start], line.number)
+                settling.place(line.number, start, start)
+        advances = settling.plan(segments)
+        for segment in segments:
+            settling.place(segment.slot)  # a pass that fails leaves no state
+        result = self._model.forward(self.cache, segments, logit_rows=logit_rows)
+        settling.passed(segments, advances)
         return result
 
     def _line(self, context: _Context) -> _Line:
@@ -156,10 +216,14 @@ class ModelContexts:
             continues = count and source in self._free and 2 * count >= len(source.tokens)
             line = source if continues else self._free[0]
             if line is not source or not count:
-                line.scope, line.tokens = context.scope, []
+                count = count if self._settling is None else _saved(source, count)
+                line.scope, line.tokens, line.states = context.scope, [], {}
+                if self._settling is not None:
+                    self._settling.place(line.number)
                 if count:
                     self._model.copy_rows(self.cache, source.number, line.number, count)
                     line.tokens = context.text[:count]
+                    line.states = {at: state for at, state in source.states.items() if at <= count}
             self._free.remove(line)
             context.line, context.agreed = line, count
         return context.line
@@ -167,10 +231,24 @@ class ModelContexts:
     def _longest_prefix(self, context: _Context) -> tuple[_Line, int]:
         if not self._copies_prefixes:
             return self._lines[0], 0
-        found = (
-            (line, _common(line.tokens, context.text) if line.scope == context.scope else 0) for line in self._lines
-        )
-        return max(found, key=lambda one: one[1])
+        return max(((line, self._usable(line, context)) for line in self._lines), key=lambda one: one[1])
+
+    def _usable(self, line: _Line, context: _Context) -> int:
+        """The state at the end of a line serves only the context that takes the line over."""
+        count = _common(line.tokens, context.text) if line.scope == context.scope else 0
+        if self._settling is None:
+            return count
+        return self._reachable(line, count) if line in self._free else _saved(line, count)
+
+
+def _segment(context: _Context, line: _Line, start: int, tokens: Sequence[int]) -> Segment:
+    """The text's last token is not firm: a drafter with other tokens may ask for the logits behind it."""
+    return Segment(line.number, start, tokens, max(0, min(len(context.text) - 1, start + len(tokens))))
+
+
+def _saved(line: _Line, count: int) -> int:
+    """The last position up to `count` that has a saved state."""
+    return max((at for at in line.states if at <= count), default=0)
 
 
 def _common(first: list[int], second: list[int], start: int = 0) -> int:

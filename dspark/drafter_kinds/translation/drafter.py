@@ -77,6 +77,10 @@ class TranslatingDrafter(ModelSlots[Odds]):
                     questions[slot] = next(work)
                 except StopIteration as end:
                     found[slot] = end.value
+                    continue
+                if len(questions[slot][0]) >= self._contexts.rollback:  # it could not be taken back
+                    found[slot] = {}
+                    del questions[slot]
             asking = {slot: asking[slot] for slot in self._answer(questions)}
         return (self._outlook(chain, found[chain.slot]) if chain.slot in found else _BROKEN for chain in chains)
 

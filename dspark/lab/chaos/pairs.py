@@ -2,7 +2,8 @@
 
 ``tiny`` is a pair of random weights, written on the fly, for quick runs; ``embedded`` is the target and the drafter
 that ship, or with a draft model SmolLM2-360M and its small sibling; ``translated`` is ``tiny`` with a draft model
-of another tokenizer. The second version of a drafter has another identity: a worker that serves it is another worker.
+of another tokenizer; ``recurrent`` is ``tiny`` with a Qwen3.5.
+The second version of a drafter has another identity: a worker that serves it is another worker.
 
 torch is imported when a pair is written.
 """
@@ -36,11 +37,13 @@ class Pair:
     copy: bool = True
 
 
-def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False) -> Pair:
+def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False, recurrent: bool = False) -> Pair:
     """Random weights, the same in every run."""
+    from dspark.lab import tiny_hybrid
     from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target, write_sibling, write_stranger
 
-    target = write_packable_target(directory / "target")
+    write_target = partial(tiny_hybrid.write, mtp=False, wrapped=False) if recurrent else write_packable_target
+    target = write_target(directory / "target")
     write = write_stranger if translated else write_sibling if method == DRAFT_MODEL else write_drafter
     seeds = () if method == COPIES else (1, 2)
     drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
@@ -77,4 +80,5 @@ PAIRS: Mapping[str, Callable[[Path, str], Pair]] = {
     "tiny": tiny_pair,
     "embedded": embedded_pair,
     "translated": partial(tiny_pair, translated=True),
+    "recurrent": partial(tiny_pair, recurrent=True),
 }

@@ -82,6 +82,7 @@ class Tally:
             "accepted_drafts": self.rounds,
             "cut_drafts": done["adaptive_rounds"],
             "cached_tokens": done["caching_rounds"],
+            "state_tokens": done["state_rounds"],
             "fillers": done["tokens_rounds"],
         }
         for source in SOURCES:
@@ -130,6 +131,7 @@ def report(tally: Tally, seed: int, seconds: float) -> dict[str, Any]:
         "proposals": tally.proposals,
         "target_only_rounds": tally.rounds - tally.proposals,
         **{name: tally.exercised[name] for name in EXERCISED},
+        "state_tokens": tally.exercised["state_tokens"],
         "fillers": tally.exercised["fillers"],
         "by_source": {
             source: {count: tally.exercised[f"{source}_{count}"] for count in ("rounds", "verified", "accepted")}

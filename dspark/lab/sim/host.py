@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
 from random import Random
 
 from dspark.errors import GroupBrokenError
@@ -22,6 +24,7 @@ from dspark.lab.sim.process import Process
 from dspark.lab.sim.ranks import Ranks
 from dspark.lab.sim.system import SimSystem
 from dspark.lab.sim.toy_models import ToyModels
+from dspark.lab.sim.toy_states import StrictStates
 from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, toy_drafter
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.traffic import Traffic
@@ -36,6 +39,8 @@ LONGEST_IDLE = 64
 """Turns for which adaptive depth may ask for no draft at all: several of a world's longest rests."""
 SAVED_BYTES = 8192
 """For prefixes beyond the slots: a few texts, so that they are saved, restored and evicted."""
+STATE_BYTES = 768
+"""Of a recurrent state."""
 
 
 class Host(Process):
@@ -125,6 +130,10 @@ class Host(Process):
 
         target = self.ranks.form() if self.ranks else self.target
         drafter, copies = toy_drafter(options), CopySettings(own_text=options.copies_own_text)
+        if options.rollback is not None:
+            complain = partial(self._ledger.violate, "wrong_context")
+            target = StrictStates(target, STATE_BYTES, options.rollback, complain)
+            copies = replace(copies, depth=min(copies.depth, options.rollback))
         link = self.source if drafter else None
         engine = Engine(target, ToyTokenizer(), settings, drafter, link, pass_seconds, copies)
         if engine.contexts is not None:
@@ -178,6 +187,7 @@ class Host(Process):
         if output.record is not None:
             self.asked += output.record.drafts
             self._ledger.counts["cached_tokens"] += output.record.prefix_hits
+            self._ledger.counts["state_tokens"] += output.record.prefix_hits * (self._options.rollback is not None)
             self.discards.update(output.record.discards)
             self.target_only.update(output.record.target_only)
             declined = bool(output.record.target_only.get("adaptive_depth"))

@@ -11,6 +11,7 @@ from random import Random
 
 from dspark.lab.sim import faults
 from dspark.lab.sim.randomness import branch
+from dspark.models.config import REPLAYED_ROWS
 from dspark.speculative import RejectionMethod
 from dspark_proto import SupportPolicy
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
@@ -36,6 +37,7 @@ class Options:
     watched: every event of the ledgers is checked against the model. priorities: how many its requests have.
     predictions: some requests bring one. period: positions after which the target's rows repeat, 0 for never; texts
     that repeat themselves are worth copying from. translated: a worker that reads tokens has another tokenizer.
+    recurrent: on one rank the target has a recurrent state.
     """
 
     groups: int
@@ -74,6 +76,14 @@ class Options:
     predictions: bool = False
     period: int = 0
     translated: bool = False
+    recurrent: bool = False
+
+    @property
+    def rollback(self) -> int | None:
+        """Of the target. With a state it is what dspark's engines have, or no more than the drafts need."""
+        if not self.recurrent or self.ranks > 1:
+            return None
+        return REPLAYED_ROWS if self.depth % 2 else self.depth
 
     @property
     def copies_own_text(self) -> bool:
@@ -148,6 +158,7 @@ def _drawn(seed: int, world: int) -> Options:
         sampler=rng.choice((VOCABULARY, VOCABULARY, REQUESTS, REPLICATED)),
         source=Source.COPIES if world % 9 == 8 else Source.TOKENS if world % 3 == 1 else Source.TAPS,
         translated=world % 6 == 4,
+        recurrent=world % 7 >= 5,
         predictions=rng.random() < 0.5,
         period=rng.choice((0, 0, 1, 3)),
     )

@@ -17,6 +17,7 @@ import dspark_proto.connection_state as state_module
 import dspark_proto.frame as frame_module
 import dspark_proto.replies as replies_module
 import dspark_proto.slots as slots_module
+from dspark.models.settling import Advance, Settling
 from dspark.parallel.connection import Connection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import Heartbeats
@@ -46,6 +47,7 @@ from dspark_spark.engine.pacing.account import DraftAccount
 from dspark_spark.engine.prefix_cache import PrefixCache
 from dspark_spark.engine.saved_prefixes import SavedPrefixes
 from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.state_cache import StateCache
 from dspark_spark.ranks.plans import CopyRows
 from dspark_spark.ranks.rank import Rank
 
@@ -383,6 +385,20 @@ def _unheld_taps() -> list[Change]:
     return [(TapStore, "hold", count_only)]
 
 
+# A recurrent state
+
+
+def _no_rollback() -> list[Change]:
+    def take_all(self: Settling, segments: Any) -> list[Advance]:
+        return [Advance(one.start, one.start + len(one.tokens)) for one in segments]
+
+    return [(Settling, "plan", take_all), (Settling, "allows", lambda *_: True)]
+
+
+def _stateless_hit() -> list[Change]:
+    return [(StateCache, "_restore", lambda *_: True)]
+
+
 # Ranks
 
 
@@ -464,6 +480,8 @@ PLANTS: dict[str, Plant] = {
     "no-salt-check": Plant("requests of different cache salts share rows and taps", _any_salt),
     "unrestored-rows": Plant("a hit in a saved prefix leaves the slot's rows as they were", _unrestored_rows),
     "unheld-taps": Plant("cached taps are evicted although a request has just taken them", _unheld_taps),
+    "no-rollback": Plant("a recurrent state keeps the drafts that were rejected", _no_rollback),
+    "stateless-hit": Plant("a hit in the prefix cache brings its rows, but not its recurrent state", _stateless_hit),
     "uncopied-rows": Plant("only rank 0 copies the rows of a cached prefix", _uncopied_rows),
     "no-step-check": Plant("a rank takes a plan whatever its step number is", _any_step),
     "unheard-beats": Plant("a heartbeat does not count as a sign of life", _unheard_beats),

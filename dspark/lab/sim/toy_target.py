@@ -121,9 +121,9 @@ class ToyTarget:
 
 
 class ToyTokenizer:
-    """A token is the byte of its id, and none ends a text."""
+    """A token is the byte of its id, and 0 ends a message. Requests go on behind it."""
 
-    eos_ids: tuple[int, ...] = ()
+    eos_ids: tuple[int, ...] = (0,)
 
     def encode(self, text: str) -> list[int]:
         return list(text.encode())

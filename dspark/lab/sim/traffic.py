@@ -118,6 +118,7 @@ class Traffic:
             temperature=0.0 if lane == "greedy" else 1.0,
             seed=rng.getrandbits(64) - (1 << 63),
             max_tokens=rng.randint(2, options.tokens_max),
+            ignore_eos=True,
         )
         priority, salt = self._count % options.priorities, str(rng.choice(_SALTS))
         prompt = self._prompt()

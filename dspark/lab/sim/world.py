@@ -419,6 +419,7 @@ class World:
         allowed = {
             "adaptive": options.adaptive_depth and not alone,
             "caching": options.prefix_caching and options.prompt_max > BLOCK,
+            "state": options.prefix_caching and options.prompt_max > BLOCK and options.rollback is not None,
             "copies_alone" if alone else options.source: True,
             "copies_beside": options.copies_own_text and not alone and options.period > 0,
             "prediction": options.predictions,

@@ -55,8 +55,8 @@ class Batch:
             drafts = proposal.tokens if proposal else ()
             segments.append(Segment(sequence.slot, sequence.anchor_position, (sequence.tokens[-1], *drafts)))
         for sequence, chunk in self.prefilling:
-            start = sequence.computed
-            segments.append(Segment(sequence.slot, start, sequence.tokens[start : start + chunk]))
+            start, end = sequence.computed, sequence.computed + chunk
+            segments.append(Segment(sequence.slot, start, sequence.tokens[start:end], min([end, *sequence.marks[:1]])))
         return segments
 
     def logit_rows(self) -> list[int]:

@@ -35,16 +35,20 @@ class DraftContexts:
     def begin(self, sequence: Sequence, salt: Hashable = None) -> None:
         """Give the request a lease, if it wants drafts. What it has computed already gets its taps from the cache."""
         if sequence.request.speculate:
+            last = sequence.last_taps
             sequence.lease = self.client.begin(
                 sequence.slot,
                 sequence.tokens,
                 lane=sequence.lane,
                 temperature=self._draft_temperature(sequence),
                 seed=sequence.seed,
-                computed=sequence.computed,
+                computed=sequence.computed - (0 if last is None else len(last)),
                 salt=salt if self._caches else self.client.last_session,  # nor does a worker, then
                 held_back=True,
             )
+            if last is not None:
+                self.extend(sequence, last)
+        sequence.last_taps = None
 
     def extend(self, sequence: Sequence, taps: Taps, *, send: bool = False) -> None:
         """Keep the taps of the next committed positions. They go to the worker with the next STEP, or now."""
@@ -64,6 +68,14 @@ class DraftContexts:
             self.client.context(lease, send=True)
         elif lease.known > lease.start:
             self.client.feed(lease)
+
+    def keep_last_taps(self, sequence: Sequence) -> None:
+        """Before `end`. The store caches whole blocks only, but the state behind an answer lies anywhere."""
+        lease, end, taps = sequence.lease, sequence.computed, self.client.taps
+        if lease is not None and taps is not None and (first := end - end % BLOCK) < end:
+            self.client.context(lease, taps.store.rows[:0])  # takes up what was put aside
+            if lease.start <= first and lease.known == end:
+                sequence.last_taps = lease.taps[first:end].copy()
 
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:

@@ -20,10 +20,12 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
+from functools import partial
 
 from dspark.device_health import is_out_of_memory
 from dspark.errors import UserError
 from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
+from dspark.models.description import Description
 from dspark.models.segments import Target
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
@@ -33,7 +35,7 @@ from dspark.speculative import CopySettings, ResolvedDrafter
 from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import Delta
-from dspark_spark.engine.batch import Batch
+from dspark_spark.engine.batch import Batch, width
 from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.draft_rounds import DraftRounds
 from dspark_spark.engine.events import Cancel, Event, Stage, StepOutput, Submit
@@ -48,6 +50,7 @@ from dspark_spark.engine.saved_prefixes import MOST_SAVED
 from dspark_spark.engine.scheduler import Scheduler
 from dspark_spark.engine.scoring import score
 from dspark_spark.engine.sequence import Sequence, new_sequence
+from dspark_spark.engine.state_cache import StateCache
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.engine.turn import Outcome, Turn
@@ -89,6 +92,10 @@ class EngineSettings:
             )
 
 
+def _saved_bytes(settings: EngineSettings, own: Description) -> int:
+    return int((settings.prefix_cache_gib or 0) * 2**30) if own.saves_prefixes or own.saves_states else 0
+
+
 def _cached_taps(settings: EngineSettings, saved_bytes: int, token_bytes: int) -> int:
     """The most positions that the prefix cache can have taps for: those of the slots, and the saved ones."""
     in_slots = settings.slots * settings.max_context
@@ -112,7 +119,7 @@ class Engine:
         pass_seconds: Callable[[int], float] | None = None,
         copies: CopySettings | None = None,
     ) -> None:
-        slots, vocab, depth = settings.slots, model.description.vocab_size, drafter.depth if drafter else 0
+        slots, own, depth = settings.slots, model.description, drafter.depth if drafter else 0
         self.settings, self.model, self.drafter, self.link = settings, model, drafter, link
         self.tokenizer = tokenizer
         self.stopwatch = Stopwatch()
@@ -124,9 +131,8 @@ class Engine:
             in_passes, even = bool(drafter and drafter.in_passes), model.description.even_passes
             self.planner = DepthPlanner(depth, slots * (widest + 1), measure, in_passes=in_passes, even_passes=even)
         self.contexts: DraftContexts | None = None
-        own = model.description
         caching = settings.enable_prefix_caching and own.copies_prefixes
-        saved_bytes = int((settings.prefix_cache_gib or 0) * 2**30) if caching and own.saves_prefixes else 0
+        saved_bytes = _saved_bytes(settings, own) if caching else 0
         if drafter and link:
             token_bytes = own.position_bytes + 2 * drafter.config.tap_width
             cached = _cached_taps(settings, saved_bytes, token_bytes) if caching else 0
@@ -135,8 +141,9 @@ class Engine:
             self.contexts.client if self.contexts else None, depth, self.groups, self.planner, copies
         )
         self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
+        cache = partial(StateCache, eos_ids=tokenizer.eos_ids) if caching and own.saves_states else PrefixCache
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
-        self.cache = PrefixCache(
+        self.cache: PrefixCache = cache(
             model,
             slots,
             settings.max_context + depth + 1,
@@ -146,8 +153,8 @@ class Engine:
             saved_bytes=saved_bytes,
         )
         self.scheduler = Scheduler(self.cache, settings.kv_cache_tokens, self._start, self._preempt)
-        self._prefill = PrefillPlanner(settings.prefill_chunk, model.description.cut_invariant)
-        self._logprobs = LogprobReader(vocab)
+        self._prefill = PrefillPlanner(settings.prefill_chunk, own.cut_invariant, own.rollback or 0)
+        self._logprobs = LogprobReader(own.vocab_size)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
         self._next_pump_s = 0.0
         self._arrived: deque[Event] = deque()
@@ -266,8 +273,14 @@ class Engine:
             if not is_out_of_memory(error):
                 raise
             logger.error("a request ends: %s (%s)", NO_MEMORY, str(error))  # the record must not keep the tensors
-            # A pass writes only behind what is committed, so the others can have theirs again.
             self._fail(Outcome(*batch.drop_largest(), None, error=MemoryError(NO_MEMORY)))
+            # A pass writes rows only behind what is committed, so the others can have theirs again. But it may have
+            # moved the states of some layers: then they wait, and go on from the last state that was saved.
+            while self.model.description.rollback is not None and (batch.decoding or batch.prefilling):
+                sequence, proposal = batch.drop_largest()
+                self._tally.discards.update(["target_fault"] if proposal else [])
+                sequence.lost_state = True
+                self.scheduler.preempt(sequence)
             return Stage.VERIFY if batch.decoding or batch.prefilling else Stage.RECORD
         return Stage.JUDGE
 
@@ -337,6 +350,8 @@ class Engine:
     def _stop_drafting(self, sequence: Sequence) -> None:
         self.rounds.leave(sequence, self._tally)
         if self.contexts is not None:
+            if isinstance(self.cache, StateCache):
+                self.contexts.keep_last_taps(sequence)
             self.contexts.end(sequence)
 
     def _commit_chunks(self, turn: Turn) -> None:
@@ -350,6 +365,8 @@ class Engine:
                 taps = turn.result.taps[row : row + chunk]
                 self.contexts.extend(sequence, taps, send=ahead and chunk < sequence.to_prefill)
             sequence.computed += chunk
+            if sequence.marks:
+                self.cache.computed(sequence)
             row += chunk
 
     def _count(self, outcome: Outcome) -> None:
@@ -372,14 +389,23 @@ class Engine:
             sequence.counters.judged(len(proposal.tokens), delivered)
             self._tally.judged(len(proposal.tokens), delivered, copied=proposal.copied)
         if isinstance(delta, Delta) and delta.finish_reason is not None:
+            rollback = self.model.description.rollback
+            if outcome.taps is not None and rollback is not None and width(proposal) > rollback:
+                self._advance(outcome, before, 0)  # the state before its anchor is out of reach
             self._finish(sequence, delta)
             return
+        self._advance(outcome, before, accepted)
+        if sequence.marks:
+            self.cache.computed(sequence)
+        sequence.last_accepted = accepted if proposal and not proposal.copied else None
+        self._output.mail.append((self.scheduler.running[sequence.request.request_id][1], delta))
+
+    def _advance(self, outcome: Outcome, before: int, accepted: int) -> None:
+        """The rows of the anchor and of so many drafts stay. before: the length of the text before the round."""
         if self.contexts is not None and outcome.taps is not None:
             keep = self.contexts.put_aside if self.rounds.rest.rests else self.contexts.extend
-            keep(sequence, outcome.taps[: accepted + 1])
-        sequence.last_accepted = accepted if proposal and not proposal.copied else None
-        sequence.computed = before + accepted
-        self._output.mail.append((self.scheduler.running[sequence.request.request_id][1], delta))
+            keep(outcome.sequence, outcome.taps[: accepted + 1])
+        outcome.sequence.computed = before + accepted
 
     def _fail(self, outcome: Outcome) -> None:
         error = outcome.error

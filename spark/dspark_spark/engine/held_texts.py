@@ -7,9 +7,29 @@ from bisect import bisect_left
 from collections import Counter
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from typing import Any
 
+from dspark.models.segments import Taps
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
+
+
+@dataclass(eq=False, slots=True)
+class State:
+    """A recurrent state behind the first `position` tokens of its holders. Without a `copy` only `slot` has it.
+
+    taps: of the positions behind the last whole block. holders: each with whether it expects a hit there.
+    """
+
+    position: int
+    slot: int
+    copy: Any = None
+    taps: Taps | None = None
+    holders: dict[Text, bool] = field(default_factory=dict)
+
+    def has_taps(self, cached: int) -> bool:
+        """Whether all positions before it have their taps, if the store has those of the first `cached`."""
+        return self.position <= cached + BLOCK - 1 and (self.taps is not None or not self.position % BLOCK)
 
 
 @dataclass(eq=False, slots=True)
@@ -18,6 +38,7 @@ class Text:
 
     known: how much of it earlier texts had when it came. ended: how many requests had started when its own ended.
     names: of each whole block, a digest of the salt and of all tokens up to the block's end.
+    states: by position, of a recurrent target. The last may lie in the block behind `count`, with rows up to there.
     """
 
     tokens: list[int] = field(default_factory=list)
@@ -27,9 +48,14 @@ class Text:
     known: int = 0
     ended: int = 0
     names: list[bytes] = field(default_factory=list)
+    states: dict[int, State] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.name_blocks()
+
+    @property
+    def last_state(self) -> int:
+        return max(self.states, default=0)
 
     def name_blocks(self) -> None:
         """Catch up with `tokens`, to which a running request appends."""
@@ -51,11 +77,13 @@ class HeldTexts:
     """Counts the holders of each block. A block's taps go with its last holder: they would crowd out useful ones.
 
     started: requests so far, the clock by which texts age. evicted: tokens that were given up for lack of room.
+    recurrent: rows are of use only up to a state. copied: the states that have a copy and a holder, oldest first.
     """
 
-    def __init__(self, taps: KeptContexts | None) -> None:
+    def __init__(self, taps: KeptContexts | None, recurrent: bool) -> None:
         self.started = self.evicted = 0
-        self._taps = taps
+        self.copied: dict[State, None] = {}
+        self._taps, self._recurrent = taps, recurrent
         self._holders: Counter[bytes] = Counter()
 
     def hold(self, text: Text, count: int) -> None:
@@ -71,6 +99,8 @@ class HeldTexts:
             if not self._holders[name]:
                 del self._holders[name]
         text.count = count
+        for state in [state for at, state in text.states.items() if not count or at >= count + BLOCK]:
+            self.take_away(text, state)
         if self._taps is not None:
             self._taps.discard(text.tokens, self._held_by(text, 1), text.salt)
 
@@ -79,14 +109,42 @@ class HeldTexts:
         self.evicted += min(self.own(text), text.count - count)
         self.cut(text, count)
 
+    def give(self, text: Text, state: State, *, needed: bool) -> None:
+        if (other := text.states.get(state.position, state)) is not state:
+            self.take_away(text, other)
+        text.states[state.position], state.holders[text] = state, needed
+
+    def take_away(self, text: Text, state: State) -> None:
+        del text.states[state.position], state.holders[text]
+        if not state.holders:
+            self.copied.pop(state, None)
+
+    def lose(self, state: State) -> None:
+        for text in list(state.holders):
+            self.take_away(text, state)
+
+    def reach(self, text: Text) -> int:
+        """Its longest hit."""
+        return text.last_state if self._recurrent else text.count
+
     def own(self, text: Text) -> int:
         """Its last tokens, whose rows no other text has: without it they would be computed again."""
-        return max(0, text.count - self._held_by(text, 2))
+        return max(0, min(text.count, self.reach(text)) - self._held_by(text, 2))
 
     def worth(self, text: Text) -> float:
         """What losing it would cost, times a guess at how likely it is to be asked for. Of equals the oldest is worth
         least, and a text that nobody comes back to is in the end worth less than any new one."""
         return self.own(text) / (1 + self.started - text.ended)
+
+    def state_worth(self, state: State) -> float:
+        """`worth` to the holder that would miss it most; nothing if none expects a hit there."""
+        worth = 0.0
+        for text in (text for text, needed in state.holders.items() if needed):
+            before = max(
+                (at for at, one in text.states.items() if at < state.position and one.holders[text]), default=0
+            )
+            worth = max(worth, (state.position - before) / (1 + self.started - text.ended))
+        return worth
 
     def _held_by(self, text: Text, holders: int) -> int:
         """How many of its first tokens so many texts hold."""

@@ -15,10 +15,11 @@ SMALL_CHUNKS = 4
 class PrefillPlanner:
     """budget: prompt tokens of a turn. cut_invariant: see `Description`; without it a prompt is always cut at the
     same places, because a text must not depend on its neighbours. A chunk that does not fit whole waits.
+    rollback: the target's. A chunk ends at a mark, unless the state there can still be had after the whole chunk.
     """
 
-    def __init__(self, budget: int, cut_invariant: bool) -> None:
-        self._budget = budget
+    def __init__(self, budget: int, cut_invariant: bool, rollback: int) -> None:
+        self._budget, self._rollback = budget, rollback
         self._small = max(1, budget // SMALL_CHUNKS) if cut_invariant else budget
         self._passed_over: int | None = None  # the arrival of the oldest prompt, if the last turn had no room for it
 
@@ -41,6 +42,8 @@ class PrefillPlanner:
             # A prompt that is scored needs a whole row of logits for each token of its chunk.
             small = sequence.scores_prompt or (others_decode and sequence.prefill_end > self._budget)
             chunk = min(self._small if small else self._budget, sequence.to_prefill)
+            if sequence.marks and sequence.computed + chunk - sequence.marks[0] > self._rollback:
+                chunk = sequence.marks[0] - sequence.computed
             if chunk <= left:
                 left -= chunk
                 chunks.append((sequence, chunk))

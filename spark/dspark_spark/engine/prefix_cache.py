@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 
+from dspark.models.message_ends import OPENING
 from dspark.models.segments import Target
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.tap_store import BLOCK
@@ -15,9 +16,6 @@ from dspark_spark.engine.held_texts import HeldTexts, Text
 from dspark_spark.engine.saved_prefixes import SavedPrefixes
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.monitoring.metrics import PrefixCounts
-
-OPENING = 4
-"""So many tokens at a prompt's end may be missing from the next turn: templates leave out the opening of a thought."""
 
 
 class PrefixCache:
@@ -46,7 +44,8 @@ class PrefixCache:
         self._cut_invariant = model.description.cut_invariant
         # Where the last bits of a row depend on its chunk, a hit must end where a fresh prompt is cut too.
         self._grain = BLOCK if self._cut_invariant else math.lcm(BLOCK, chunk)
-        self._texts = HeldTexts(taps if enabled else None)
+        self._texts = HeldTexts(taps if enabled else None, model.description.saves_states)
+        self._least = chunk // 4
         self._saved = SavedPrefixes(
             model,
             self.rows,
@@ -54,7 +53,7 @@ class PrefixCache:
             limit=saved_bytes,
             tap_bytes=taps.store.rows[:1].nbytes if taps else 0,
             grain=self._grain,
-            least=chunk // 4,
+            least=self._least,
         )
         self._restored = 0
 
@@ -73,8 +72,10 @@ class PrefixCache:
         self._texts.started += 1
         self._hold_computed()
         text = self._text_of(sequence)
-        source, hit = self._longest_hit(sequence, text)
-        self._texts.hold(text, hit)  # from here on, losing the source costs only what lies behind the hit
+        shared = self._compare(text)
+        text.known, text.ended = max(shared.values()), self._texts.started
+        source, hit = self._longest_hit(sequence, text, shared)
+        self._texts.hold(text, hit - hit % BLOCK)  # from here on, losing the source costs only what lies behind it
         continues = bool(hit) and self._continues(text, source)
         if hit and not continues:
             self._drop_earlier_turns(text, source)
@@ -103,6 +104,9 @@ class PrefixCache:
             self._model.copy_rows(self.rows, origin, slot, hit)
         self._running[slot] = sequence, text
         sequence.slot, sequence.computed = slot, hit
+
+    def computed(self, sequence: Sequence) -> None:
+        """A request with `marks` has got further."""
 
     def release(self, sequence: Sequence, keep: bool) -> None:
         """Free the request's slot. keep: later requests may use its rows."""
@@ -137,9 +141,13 @@ class PrefixCache:
             return False
         own = self._text_of(sequence)
         return any(
-            self._usable(sequence, min(own.shared(text), other.prompt_length)) > other.computed + BLOCK
+            self._will_hold(other, text, self._usable(sequence, min(own.shared(text), other.prompt_length)))
             for other, text in ahead
         )
+
+    def _will_hold(self, other: Sequence, text: Text, count: int) -> bool:
+        """Whether it pays to wait for a running request that begins with the same `count` tokens."""
+        return count > other.computed + BLOCK
 
     def _text_of(self, sequence: Sequence) -> Text:
         return Text(sequence.tokens, sequence.prompt_length, sequence.request.cache_salt) if self._enabled else Text()
@@ -152,14 +160,17 @@ class PrefixCache:
     def _hold_computed(self) -> None:
         """Catch up with the running requests, whose rounds do nothing for this cache."""
         for sequence, text in self._running.values() if self._enabled else ():
+            text.ended = self._texts.started
             count = sequence.computed if self._cut_invariant else min(sequence.computed, sequence.prompt_length)
             if (count := count - count % self._grain) > text.count:
                 self._texts.hold(text, count)
 
-    def _longest_hit(self, sequence: Sequence, text: Text) -> tuple[Text, int]:
-        """Where it is, on ties in a free slot, and how many positions. Sets `text.known`."""
-        shared = {other: text.shared(other) for other in (*self._slots(), *self._saved.copies)}
-        text.known = max(shared.values())
+    def _compare(self, text: Text) -> dict[Text, int]:
+        """How many tokens it shares with each text, those of free slots first."""
+        return {other: text.shared(other) for other in (*self._slots(), *self._saved.copies)}
+
+    def _longest_hit(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> tuple[Text, int]:
+        """Where it is, on ties in a free slot, and how many positions. shared: see `_compare`."""
         hits = {other: self._usable(sequence, min(count, other.count)) for other, count in shared.items()}
         hit = max(hits.values())
         if hit and sequence.request.speculate and self._taps is not None:
@@ -174,12 +185,17 @@ class PrefixCache:
 
     def _continues(self, text: Text, source: Text) -> bool:
         """Whether the source is of no further use once `text`, which holds its hit, has been computed."""
-        if min(source.prompt_length, source.count) - text.count > self._grain:
+        common = self._in_common(text, source)
+        if min(source.prompt_length, source.count) - common > self._grain:
             return False
         # Short prompts differ in their last block only. So a long answer gives way only to its own next turn.
         asked = source.tokens[: max(0, source.prompt_length - OPENING)]
         is_next_turn = len(text.tokens) > source.prompt_length and text.tokens[: len(asked)] == asked
-        return is_next_turn or source.count <= 3 * text.count
+        return is_next_turn or source.count <= 3 * common
+
+    def _in_common(self, text: Text, source: Text) -> int:
+        """The rows of the source that the text stands in for."""
+        return text.count
 
     def _drop_earlier_turns(self, text: Text, source: Text) -> None:
         """A client that puts something behind its newest message only, such as a reminder, never continues a text.

@@ -92,6 +92,13 @@ class Scheduler:
         self._cache.release(sequence, keep)
         return self.running.pop(sequence.request.request_id)[1]
 
+    def preempt(self, sequence: Sequence) -> None:
+        """Let a running request wait again."""
+        self._on_preempt(sequence)
+        sink = self.release(sequence)
+        sequence.suspend()
+        insort(self.waiting, (sequence, sink), key=_order)
+
     def _make_room(self, new: list[Sequence]) -> bool:
         """Preempt requests of a worse priority, if that is enough to let these run."""
         priority = new[-1].request.priority
@@ -109,8 +116,4 @@ class Scheduler:
         return requests == 1 or needed <= (self._positions or math.inf)
 
     def _preempt(self) -> None:
-        entry = max(self.running.values(), key=_order)
-        self._on_preempt(entry[0])
-        self.release(entry[0])
-        entry[0].suspend()
-        insort(self.waiting, entry, key=_order)
+        self.preempt(max(self.running.values(), key=_order)[0])

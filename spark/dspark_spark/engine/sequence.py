@@ -7,6 +7,7 @@ import secrets
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
+from dspark.models.segments import Taps
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.philox import Keys
@@ -55,6 +56,9 @@ class Sequence:
     prefill_end: positions to compute before it decodes: its prompt, or all its tokens after a preemption or after
     forced tokens; `catching_up` says that it is the latter. cached_tokens: of its prompt, once it has had a slot.
     dictation: its state behind the committed tokens.
+
+    With a recurrent target, marks: the positions ahead, ascending, whose state the prefix cache wants. last_taps: of
+    the computed positions behind the last whole block, on their way to or from that cache. lost_state: a pass failed.
     """
 
     request: GenerateRequest
@@ -79,6 +83,9 @@ class Sequence:
     catching_up: bool = False
     cached_tokens: int | None = None
     prompt_logprobs: list[TokenLogprob] = field(default_factory=list)
+    marks: list[int] = field(default_factory=list)
+    last_taps: Taps | None = None
+    lost_state: bool = False
 
     @property
     def prompt_length(self) -> int:
@@ -146,7 +153,7 @@ class Sequence:
     def suspend(self) -> None:
         """It has lost its slot. Its rounds go on counting, so no random number is used twice."""
         self.slot, self.computed, self.prefill_end = NO_SLOT, 0, len(self.tokens)
-        self.catching_up, self.last_accepted = False, None
+        self.catching_up, self.last_accepted, self.lost_state = False, None, False
 
     def commit(
         self, drafted: list[int], accepted: int, token: int, logprobs: tuple[TokenLogprob, ...] = ()

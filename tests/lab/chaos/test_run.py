@@ -47,6 +47,7 @@ def test_copies_are_no_evidence_for_workers() -> None:
         ("tiny", "dspark", "endurance"),
         ("translated", "draft_model", "mixed"),
         pytest.param("tiny", "draft_model", "mixed", marks=pytest.mark.slow),
+        pytest.param("recurrent", "dspark", "mixed", marks=pytest.mark.slow),
     ],
 )
 def test_a_short_run_on_real_processes(tmp_path, monkeypatch, pair, method, program) -> None:

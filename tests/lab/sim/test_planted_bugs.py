@@ -44,6 +44,8 @@ CAUGHT = {
     "no-salt-check": (0, "drop", "wrong_context"),
     "unrestored-rows": (0, "drop", "wrong_context"),
     "unheld-taps": (6, "drop", "wrong_context,corrupt_accepted"),
+    "no-rollback": (5, "drop", "wrong_context"),
+    "stateless-hit": (5, "drop", "wrong_context"),
     "uncopied-rows": (0, "slow_rank", "half_commits"),
     "no-step-check": (3, "rank_drop", "half_commits"),
     "unheard-beats": (3, "drop", "unexplained"),

@@ -21,9 +21,8 @@ class Rows:
     """A target whose positions take one byte each."""
 
     def __init__(self, cut_invariant):
-        self.description = Description(
-            1, 1, 1, True, max_context=1 << 20, even_passes=True, position_bytes=1, cut_invariant=cut_invariant
-        )
+        sizes = {"max_context": 1 << 20, "even_passes": True, "position_bytes": 1}
+        self.description = Description(1, 1, 1, True, **sizes, saves_prefixes=True, cut_invariant=cut_invariant)
         self.saves = 0
 
     def new_cache(self, slots, length):

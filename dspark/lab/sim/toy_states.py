@@ -1,0 +1,128 @@
+"""Any target with a recurrent state on top, which is a digest of all tokens that it has taken in.
+
+It computes nothing from that state. It compares it with the slot's rows, and so finds every breach of the contract.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import reduce
+from typing import Any, cast
+
+from dspark.models.config import REPLAYED_ROWS
+from dspark.models.segments import ForwardResult, SavingTarget, Segment, Target
+from dspark.models.settling import Settling
+
+
+@dataclass(slots=True)
+class _Slot:
+    """rows: the right state behind each position. state: None once it is lost. inputs: the tokens behind it."""
+
+    rows: list[int] = field(default_factory=list)
+    state: int | None = 0
+    inputs: list[int] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _Cache:
+    inner: Any
+    slots: list[_Slot]
+    settling: Settling
+
+
+def _refuse(breach: str) -> None:
+    raise ValueError(breach)
+
+
+def _digest(state: int, token: int) -> int:
+    return hash((state, token))
+
+
+class StrictStates:
+    """A `RecurrentTarget` and a `SavingTarget`. complain: told of a breach. copies: states saved and restored."""
+
+    def __init__(
+        self, inner: Target, state_bytes: int, rollback: int = REPLAYED_ROWS, complain: Callable[[str], None] = _refuse
+    ) -> None:
+        self.description = replace(inner.description, slot_bytes=state_bytes, rollback=rollback, saves_states=True)
+        self.copies: Counter[str] = Counter()
+        self._inner, self._rollback, self._complain = cast(SavingTarget, inner), rollback, complain
+
+    def new_cache(self, slots: int, length: int) -> _Cache:
+        inner = self._inner.new_cache(slots, length)
+        return _Cache(inner, [_Slot() for _ in range(slots)], Settling(slots, self._rollback))
+
+    def copy_rows(self, cache: _Cache, source: int, slot: int, count: int) -> None:
+        self._inner.copy_rows(cache.inner, source, slot, count)
+        self._fill(cache, slot, cache.slots[source].rows[:count])
+
+    def saved_bytes(self, cache: _Cache, count: int) -> int:
+        return self._inner.saved_bytes(cache.inner, count)
+
+    def save_rows(self, cache: _Cache, slot: int, count: int) -> tuple[Any, list[int]]:
+        return self._inner.save_rows(cache.inner, slot, count), cache.slots[slot].rows[:count]
+
+    def restore_rows(self, cache: _Cache, saved: tuple[Any, list[int]], slot: int, count: int) -> None:
+        self._inner.restore_rows(cache.inner, saved[0], slot, count)
+        self._fill(cache, slot, saved[1][:count])
+
+    def free_slot(self, cache: _Cache, slot: int) -> None:
+        self._inner.free_slot(cache.inner, slot)
+        self._fill(cache, slot, [])
+
+    def save_state(self, cache: _Cache, slot: int, position: int) -> tuple[int, int]:
+        self.copies["saved"] += 1
+        return position, self._checked(cache, slot, position)
+
+    def restore_state(self, cache: _Cache, state: tuple[int, int], slot: int) -> None:
+        self.copies["restored"] += 1
+        position, digest = state
+        cache.slots[slot] = _Slot(cache.slots[slot].rows[:position], digest)
+        cache.settling.place(slot, position, position)
+
+    def forward(
+        self,
+        cache: _Cache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> ForwardResult:
+        befores = []
+        for segment in segments:
+            digest, slot = self._checked(cache, segment.slot, segment.start), cache.slots[segment.slot]
+            if not cache.settling.allows(segment.slot, segment.start):  # it has complained, and must go on somehow
+                self.restore_state(cache, (segment.start, digest), segment.slot)
+                slot = cache.slots[segment.slot]
+            befores.append(slot.state if segment.start else 0)
+            slot.state = None  # unless the pass succeeds
+            del slot.rows[segment.start :]
+            for token in segment.tokens:
+                slot.rows.append(digest := _digest(digest, token))
+        advances = cache.settling.plan(segments)
+        result = self._inner.forward(cache.inner, segments, tap_layers=tap_layers, logit_rows=logit_rows)
+        for segment, (settled, firm), before in zip(segments, advances, befores, strict=True):
+            slot = cache.slots[segment.slot]
+            inputs = [*slot.inputs[: max(0, segment.start - settled)], *segment.tokens]
+            slot.state, slot.inputs = reduce(_digest, inputs[: firm - settled], before or 0), inputs[firm - settled :]
+        cache.settling.passed(segments, advances)
+        return result
+
+    def _fill(self, cache: _Cache, slot: int, rows: list[int]) -> None:
+        cache.slots[slot] = _Slot(rows, None)
+        cache.settling.place(slot)
+
+    def _checked(self, cache: _Cache, number: int, position: int) -> int:
+        """The state behind so many tokens."""
+        slot = cache.slots[number]
+        if not position:
+            return 0
+        if slot.state is None or not cache.settling.allows(number, position):
+            self._complain(f"slot {number} has no state for position {position}")
+            return 0
+        digest = reduce(_digest, slot.inputs[: max(0, position - cache.settling.settled(number, position))], slot.state)
+        if slot.rows[position - 1 : position] != [digest]:
+            self._complain(f"the state of slot {number} is not that of its first {position} rows")
+        return digest

@@ -1,0 +1,260 @@
+"""A target with a recurrent state in the engine. It raises at any breach of its contract, and every text is checked."""
+
+import random
+from dataclasses import replace
+from itertools import count
+
+import numpy as np
+import pytest
+
+from dspark.lab.sim.toy_states import StrictStates
+from dspark.speculative import CopySettings
+from dspark_spark.engine.engine import Engine
+from dspark_spark.engine.runner import EngineRunner
+from dspark_spark.monitoring.metrics import Metrics
+from tests.rig import Rig, build_rig, plain_settings
+from tests.state_models import END, VOCAB, Hashing, continuation
+
+pytestmark = pytest.mark.on_packed
+
+STATE = 1000
+ASSISTANT, THINK, LINE = [1, 2], 3, 4
+_dice = random.Random(0)
+
+
+def words(length):
+    return _dice.choices(range(5, VOCAB), k=length)
+
+
+def message(length):
+    return [*words(length), END]
+
+
+class Tokens:
+    eos_ids = (END,)
+
+    def decode_bytes(self, token_ids):
+        return b"a" * len(token_ids)
+
+
+class Server(Rig):
+    def __init__(self, slots=2, memory=1 << 20, rollback=24, cut_invariant=True, depth=8, **others):
+        self.inner = Hashing(cut_invariant)
+        self.model, self.memory = self.inner if rollback is None else StrictStates(self.inner, STATE, rollback), memory
+        settings = plain_settings(slots, 8192, enable_prefix_caching=True, prefix_cache_gib=memory / 2**30, **others)
+        copies = CopySettings(depth=min(depth, rollback), own_text=False) if rollback else None
+        super().__init__(None, EngineRunner(Engine(self.model, Tokens(), settings, copies=copies), Metrics(8)), None)
+
+    def ask(self, prompt, **params):
+        reader = super().ask(prompt, **({"max_tokens": 3} | params))
+        reader.prompt = list(prompt)
+        return reader
+
+    def finish(self, *readers):
+        super().finish(*readers, limit=2000)
+        assert self.engine.core.cache.counts().saved_bytes <= self.memory
+        for reader in readers:
+            assert reader.ids == continuation(reader.prompt, len(reader.ids))
+
+    def cached(self, prompt, **params):
+        """Also checks that the target has computed all the rest of the prompt, and no more."""
+        self.inner.rows = 0
+        reader = self.answer(prompt, **params)
+        assert self.inner.rows == len(prompt) - reader.last.cached_tokens + len(reader.ids) - 1
+        return reader.last.cached_tokens
+
+
+def spoiled(tokens, at):
+    return (*tokens[:at], tokens[at] % (VOCAB - 1) + 1, *tokens[at + 1 :])
+
+
+@pytest.mark.parametrize("rollback", [3, 24])
+def test_a_rejection_at_any_position_leaves_no_trace(rollback):
+    server, prompt, met = Server(rollback=rollback), words(20), set()
+    for wrong in range(8, 26):
+        stats = server.answer(prompt, max_tokens=30, prediction=spoiled(continuation(prompt, 30), wrong)).last.stats
+        met |= {
+            kept for kept, depth in zip(stats.per_step_accepted, stats.per_step_verified, strict=True) if kept < depth
+        }
+    assert met == set(range(min(rollback, 8)))
+
+
+@pytest.mark.parametrize("rollback", [0, 3, 24])
+def test_the_next_turn_goes_on_from_an_answer_that_stops_among_accepted_drafts(rollback):
+    for stop in range(20, 30):
+        server, prompt = Server(rollback=rollback, memory=0), words(30)
+        text = continuation(prompt, 40)
+        answer = server.answer(prompt, max_tokens=40, prediction=tuple(text), stop_token_ids=(text[stop],)).ids
+        known = len(prompt) + len(answer)
+        assert known - 2 - min(rollback, 8) <= server.cached(prompt + answer + words(9)) < known
+        assert not server.model.copies
+
+
+@pytest.mark.parametrize("cut_invariant", [True, False])
+@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize("keeps_thoughts", [True, False])
+def test_three_agents_get_the_hits_that_a_target_without_a_state_gets(cut_invariant, slots, keeps_thoughts):
+    """Calls of tools follow each question. The next question drops their thoughts."""
+    server, stateless = (Server(slots, rollback=rollback, cut_invariant=cut_invariant) for rollback in (24, None))
+    system = message(300)
+    chats = [{"old": system, "new": [], "bare": []} for _ in range(3)]
+    for step in range(6):
+        for chat in chats:
+            if step % 3 == 0:
+                chat.update(old=chat["old"] + chat["bare"] + message(80), new=[], bare=[])
+            prompt = [*chat["old"], *chat["new"], *ASSISTANT, THINK, LINE]
+            assert server.cached(prompt, max_tokens=20) >= stateless.cached(prompt, max_tokens=20) - 16
+            answer, result = continuation(prompt, 20), message(70)
+            thought = [LINE, *answer] if keeps_thoughts else answer[10:]
+            chat["new"] += [*ASSISTANT, THINK, *thought, *result]
+            chat["bare"] += [*ASSISTANT, *answer[10:], *result]
+
+
+def test_a_turn_costs_one_copy_and_a_chat_keeps_few():
+    server, prompt = Server(), message(100)
+    for turn in range(12):
+        prompt = [*prompt, *message(40), *ASSISTANT, THINK, LINE]
+        server.answer(prompt)
+        prompt += continuation(prompt, 3)
+        assert server.model.copies == {"saved": turn + 2}
+    assert server.engine.core.cache.counts().saved_bytes <= 4 * STATE
+
+
+def test_the_same_prompt_again_and_its_choices_compute_it_once():
+    server, prompt = Server(4), words(300)
+    readers = [server.ask(prompt, choice=choice) for choice in range(4)]
+    server.finish(*readers)
+    assert [one.last.cached_tokens for one in readers] + [server.cached(prompt)] == [0, 288, 288, 288, 288]
+    assert server.model.copies["saved"] == 1
+
+
+def test_prompts_that_come_together_get_a_state_where_they_part():
+    server, document = Server(3), words(400)
+    readers = [server.ask(document + words(100)) for _ in range(3)]
+    server.finish(*readers)
+    assert [one.last.cached_tokens for one in readers] == [0, 400, 400]
+
+
+@pytest.mark.parametrize(("length", "hits"), [(400, [0, 0, 400]), (2000, [0, 1840, 2000])])
+def test_questions_on_one_document(length, hits):
+    server, document = Server(1), words(length)
+    assert [server.cached(document + words(100)) for _ in hits] == hits
+
+
+def test_a_reminder_behind_the_newest_message_is_expected_from_the_second_turn_on():
+    server, history, reminder = Server(), message(100) + words(200), message(90) + ASSISTANT
+    for turn in range(5):
+        known = len(history)
+        history += words(50)
+        hit = server.cached(history + reminder)
+        assert turn < 2 or hit > known - 32
+
+
+def test_a_long_answer_that_comes_back_with_another_end_is_mostly_cached():
+    server, prompt = Server(), words(64)
+    text = continuation(prompt, 1100)
+    server.answer(prompt, max_tokens=1100, prediction=tuple(text))
+    assert 1024 <= server.cached(prompt + text[:-10] + words(20)) - len(prompt) <= 1024 + 32
+
+
+def test_a_scored_prompt_is_computed_in_full_and_leaves_its_state():
+    server, prompt = Server(), words(200)
+    assert [server.cached(prompt, prompt_logprobs=top) for top in (1, 1, None)] == [0, 0, 192]
+    assert server.model.copies["saved"] == 1
+
+
+def test_a_state_stays_within_its_salt():
+    server, prompt = Server(1), words(200)
+    assert [server.cached(prompt, cache_salt=salt) for salt in "abab"] == [0, 0, 192, 192]
+
+
+def test_spare_states_go_first_and_then_the_chat_that_is_worth_least():
+    server, prompts = Server(4, 2 * STATE), [words(500), words(100), words(400)]
+    assert [server.cached(prompt) for prompt in prompts + prompts[::2]] == [0, 0, 0, 496, 384]
+    assert server.engine.core.cache.counts().evicted == 0  # its rows still lead to the state in its slot
+    assert server.cached(prompts[1]) == 0
+
+
+def test_a_host_without_memory_loses_the_state_and_no_request(caplog, monkeypatch):
+    def refuse(*_):
+        raise MemoryError
+
+    server, prompt = Server(1), words(200)
+    monkeypatch.setattr(server.model, "save_state", refuse)
+    assert [server.cached(one) for one in (prompt, words(100), prompt)] == [0, 0, 0]
+    assert "--prefix-cache-gib" in caplog.text
+
+
+@pytest.mark.parametrize("turns", [1, 9], ids=["in its prompt", "in its answer"])
+def test_a_preempted_or_cancelled_request_loses_less_than_a_block(turns):
+    server, prompt = Server(1), words(600)
+    slow = server.ask(prompt, max_tokens=40, priority=1)
+    server.turns(turns)
+    server.finish(server.ask(words(10)), slow)
+    assert server.total("num_preemptions_total") == 1
+    assert server.inner.rows - (600 + 39 + 10 + 2) in range(16)
+    gone = server.ask(prompt := words(600), max_tokens=40, name="gone")
+    server.turns(turns)
+    server.engine.cancel("gone")
+    server.finish(gone)
+    assert server.cached(prompt + gone.ids + words(5)) == min(256 * turns, 599 + len(gone.ids))
+
+
+@pytest.mark.parametrize("memory", [0, 1 << 20])
+def test_after_a_failed_pass_the_others_go_on_from_a_saved_state(memory):
+    server, prompt = Server(3, memory), words(100)
+    server.inner.longest = 310
+    others = [
+        server.ask(prompt, max_tokens=200, prediction=tuple(continuation(prompt, 200))),
+        server.ask(words(70), max_tokens=60),
+    ]
+    large = server.ask(words(308), max_tokens=60)
+    server.finish(large, *others)
+    assert [one.finish for one in (large, *others)] == ["error", "length", "length"]
+    assert (server.total("num_preemptions_total"), server.model.copies["restored"]) == (2, 2 if memory else 0)
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 300))])
+def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
+    dice, names = random.Random(seed), count()
+    sizes = {"kv_cache_tokens": 8192} if seed % 2 else {}
+    memory, rollback = dice.choice((0, 1500, 4000, 20_000)), dice.choice((0, 3, 24))
+    server = Server(dice.randint(1, 4), memory, rollback, seed % 4 > 0, prefill_chunk=32, **sizes)
+    server.engine.core.scheduler._positions = 500 if sizes else None
+    cache, texts, readers = server.engine.core.cache, [[]], []
+    for _ in range(40):
+        stem = dice.choice(texts[-5:])
+        prompt = stem[: dice.choice((250, 250, dice.randrange(250)))] + dice.choices(range(20), k=dice.randint(1, 60))
+        texts.append(prompt + (text := continuation(prompt, dice.randint(1, 40))))
+        asked = {"max_tokens": len(text), "priority": dice.randrange(2), "cache_salt": dice.choice("aaab")}
+        readers.append(
+            server.ask(prompt, prediction=spoiled(text, dice.randrange(len(text))), name=f"r{next(names)}", **asked)
+        )
+        server.inner.longest = dice.choice((8192,) * 9 + (150,))
+        for _ in range(dice.randrange(20)):
+            server.turns(not all(reader.finish for reader in readers))  # an idle turn would wait
+        server.engine.cancel(f"r{dice.randrange(4 * len(readers))}")
+        assert cache.counts().saved_bytes <= memory
+    server.finish(*readers)
+    held = [*cache._slots(), *cache._saved.copies]
+    assert {state for text in held for state in text.states.values() if state.copy} == set(cache._texts.copied)
+    assert cache._texts._holders.total() * 16 == sum(text.count for text in held)
+
+
+def test_a_drafter_has_all_taps_after_a_hit_behind_an_answer(parts):
+    def turns(caching):
+        settings = plain_settings(1, 256, 32, enable_prefix_caching=caching, prefix_cache_gib=0.01)
+        rig = build_rig(replace(parts, model=StrictStates(parts.model, STATE)), settings=settings)
+        prompt = list(range(40, 77))
+        prompt += rig.answer(prompt, max_tokens=21).ids
+        rig.answer(list(range(100, 140)), max_tokens=2)
+        reader = rig.ask([*prompt, 7, 8, 9], max_tokens=20)
+        rig.turns(3)
+        (sequence,) = rig.engine.core.scheduler.sequences()
+        taps = np.array(sequence.lease.taps[sequence.lease.start : len(prompt)])
+        rig.finish(reader)
+        return reader.last.cached_tokens, reader.ids, taps.tolist()
+
+    (hit, *cached), (_, *fresh) = turns(True), turns(False)
+    assert hit > 48
+    assert cached == fresh

@@ -1,0 +1,66 @@
+"""A target without weights whose next token depends on its whole text, to put `StrictStates` around."""
+
+import numpy as np
+
+from dspark.models.description import Description
+from dspark.models.segments import ForwardResult
+
+VOCAB, END = 200, 0
+_LOGITS = 20 * np.eye(VOCAB, dtype=np.float32)
+
+
+def _behind(digest):
+    return 5 + digest % (VOCAB - 5)
+
+
+def continuation(prompt, count):
+    """The greedy answer, which never has `END`."""
+    digest, answer = 0, []
+    for token in prompt:
+        digest = hash((digest, token))
+    for _ in range(count):
+        answer.append(_behind(digest))
+        digest = hash((digest, answer[-1]))
+    return answer
+
+
+class Hashing:
+    """A row takes one byte. rows: how many it has computed. longest: a pass that gets further runs out of memory."""
+
+    def __init__(self, cut_invariant=True):
+        sizes = {"max_context": 1 << 20, "even_passes": True, "position_bytes": 1, "rollback": None}
+        caches = {"copies_prefixes": True, "saves_prefixes": True, "cut_invariant": cut_invariant}
+        self.description = Description(1, VOCAB, 1, True, **sizes, **caches)
+        self.rows, self.longest = 0, 1 << 20
+
+    def new_cache(self, slots, length):
+        return [[] for _ in range(slots)]
+
+    def copy_rows(self, cache, source, slot, count):
+        cache[slot] = cache[source][:count]
+
+    def free_slot(self, cache, slot):
+        cache[slot] = []
+
+    def saved_bytes(self, cache, count):
+        return count
+
+    def save_rows(self, cache, slot, count):
+        return cache[slot][:count]
+
+    def restore_rows(self, cache, saved, slot, count):
+        cache[slot] = saved[:count]
+
+    def forward(self, cache, segments, *, tap_layers=(), logit_rows=None):
+        digests = []
+        for segment in segments:
+            held = cache[segment.slot]
+            del held[segment.start :]
+            for token in segment.tokens:
+                held.append(hash((held[-1] if held else 0, token)))
+            digests += held[segment.start :]
+        if any(one.start + len(one.tokens) > self.longest for one in segments):
+            raise MemoryError
+        self.rows += len(digests)
+        best = [_behind(digests[row]) for row in (range(len(digests)) if logit_rows is None else logit_rows)]
+        return ForwardResult(_LOGITS[best], np.empty((len(digests), 0), np.uint16))
