@@ -21,6 +21,7 @@ from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
 from tests.models.family_cases import CASES, WRAPPERS, YARN, in_mxfp4, random_model, wrapped_model
+from tests.models.outside_drafters import rewrite
 from tests.processes import wait_until
 
 SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))
@@ -76,6 +77,8 @@ def converted(name, directory):
         model = wrapped_model(name, case) if name in WRAPPERS else random_model(case)
         in_mxfp4(model, directory) if "mxfp4" in name else model.save_pretrained(directory)
     tokenizer.save_pretrained(directory)
+    if "qwen3.5" in name:  # for this type, transformers would take Qwen's split of texts, and the digest would change
+        rewrite(directory, lambda config: {field: value for field, value in config.items() if field != "model_type"})
     file = directory / "converted.gguf"
     command = [sys.executable, Path(SOURCES, "convert_hf_to_gguf.py"), directory, "--outtype", "f32", "--outfile", file]
     subprocess.run([*command, *options], check=True)

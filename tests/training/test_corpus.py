@@ -11,6 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from dspark.errors import UserError
+from dspark.lab import tiny_hybrid
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import load_target
@@ -167,6 +168,15 @@ def test_the_shortest_limits_work(written: Written, tmp_path: Path) -> None:
     written.writer(tmp_path, settings).run(200, quiet)
     corpus = written.read(directory=tmp_path)
     assert max(len(s.tokens) - s.answer_start for s in corpus.training) == 2
+
+
+def test_a_target_with_a_recurrent_state_reads_each_prompt_from_its_start(tmp_path: Path) -> None:
+    source = open_target(str(tiny_hybrid.write(tmp_path / "target")))
+    model, settings = load_target(source, device="cpu", dtype=torch.float32), replace(SETTINGS, rows=2, max_answer=3)
+    CorpusWriter(model, source.tokenizer(), settings, tmp_path, ModelWritten()).run(12, quiet)
+    assert len(found := everything(tmp_path)) > 2
+    for s in found:
+        assert_rows_of(s, model, taps_error=0.02, rtol=0.05)
 
 
 def test_a_context_that_is_too_short_is_refused(tmp_path: Path) -> None:
