@@ -14,7 +14,7 @@ from dspark.models.drafters import drafter_config
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.hub import locate_drafter
-from dspark.models.files.source import file_digest
+from dspark.models.files.weight_digests import file_digest
 from dspark.models.outline import TargetOutline
 from dspark.models.serving import load_drafter
 from dspark.models.shares import Share

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from dspark.identity import token_map_hash
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.drafters.stored_drafter import StoredDrafter
-from dspark.models.files.source import file_digest
+from dspark.models.files.weight_digests import file_digest
 from dspark_proto.limits import TEXT_BYTES_MAX
 
 FIELD = "handshake"

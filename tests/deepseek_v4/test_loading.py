@@ -23,7 +23,7 @@ from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.deepseek_v4 import config, tensors
 from dspark.models.deepseek_v4.network import V4Network
 from dspark.models.files.hub import locate_drafter
-from dspark.models.files.source import END_BYTES
+from dspark.models.files.weight_digests import END_BYTES
 from dspark.models.outline import open_outline
 from dspark.speculative import SpeculativeConfig, resolve
 from dspark_proto import Lane

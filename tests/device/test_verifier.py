@@ -6,8 +6,11 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 
+from dspark.lab import tiny_hybrid
 from dspark.lab.bench import device_verifier
+from dspark.lab.proof.tiny_pair import write_drafter
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.device_logits import TorchLogits
 from dspark.models.on_torch.staging import Staging
@@ -137,3 +140,24 @@ def test_the_figures_of_the_verifier_are_within_their_limits(tmp_path):
     figures = list(device_verifier.figures(tmp_path))
     assert [figure for figure in figures if not figure.met] == []
     assert [figure.value for figure in figures[:2]] == [696, 778]
+
+
+@pytest.mark.system
+def test_a_dspark_drafter_on_the_taps_of_recurrent_layers_changes_no_greedy_text(gpu, tmp_path):
+    target = tiny_hybrid.write(tmp_path / "target", mtp=False)
+    weights = load_file(file := target / "model.safetensors")
+    # With weaker layers the last token matters most, and the drafter is sometimes right.
+    save_file(
+        {
+            name: w / 5 if name.endswith(("out_proj.weight", "o_proj.weight")) else w.clone()
+            for name, w in weights.items()
+        },
+        file,
+    )
+    parts = load_parts(target, write_drafter(tmp_path / "drafter", target))
+    on_gpu, _ = load_for_serving(open_target(str(target)), device="cuda", dtype="fp32", keep_logits=True)
+    alone = [ids for ids, *_ in answers(parts, parts.model, [{"speculate": False}] * 2)[0]]
+    for model in parts.model, on_gpu:
+        drafted, _ = answers(parts, model, [{}] * 2)
+        assert [ids for ids, *_ in drafted] == alone
+        assert 0 < sum(stats.accepted for *_, stats in drafted) < sum(stats.verified for *_, stats in drafted)

@@ -13,7 +13,8 @@ from dspark.lab.proof.tiny_pair import write_drafter
 from dspark.models.config import ModelConfigError
 from dspark.models.drafters import drafter_config
 from dspark.models.drafters.stored_drafter import StoredDrafter
-from dspark.models.files.source import file_digest, open_target
+from dspark.models.files.source import open_target
+from dspark.models.files.weight_digests import file_digest
 from dspark.speculative import DEFAULT_DRAFTER
 from dspark_workers.server import WorkerSettings
 from tests.drafts import compatibility

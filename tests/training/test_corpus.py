@@ -174,7 +174,8 @@ def test_a_target_with_a_recurrent_state_reads_each_prompt_from_its_start(tmp_pa
     source = open_target(str(tiny_hybrid.write(tmp_path / "target")))
     model, settings = load_target(source, device="cpu", dtype=torch.float32), replace(SETTINGS, rows=2, max_answer=3)
     CorpusWriter(model, source.tokenizer(), settings, tmp_path, ModelWritten()).run(12, quiet)
-    assert len(found := everything(tmp_path)) > 2
+    found = everything(tmp_path)
+    assert len(found) > 2
     for s in found:
         assert_rows_of(s, model, taps_error=0.02, rtol=0.05)
 

@@ -15,7 +15,7 @@ import numpy as np
 from dspark.drafter_kinds.kind import Chain, Drafter, Loading, Outlook
 from dspark.identity import token_map_hash
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.files.source import file_digest
+from dspark.models.files.weight_digests import file_digest
 from dspark.models.outline import TargetOutline
 from dspark.models.segments import Logits, Taps
 from dspark_proto import Compatibility, Dtype

@@ -40,8 +40,9 @@ from dspark.models.engines import llama_install
 from dspark.models.engines.decoders import parameters
 from dspark.models.files import hub
 from dspark.models.files.model_files import ModelFiles
-from dspark.models.files.source import GgufSource, file_digest, open_target, servable
+from dspark.models.files.source import GgufSource, open_target, servable
 from dspark.models.files.target_source import TargetSource
+from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import weight_files
 from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
 from dspark.models.shares import check_ranks

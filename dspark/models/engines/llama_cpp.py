@@ -10,8 +10,9 @@ from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
 from dspark.models.files.gguf_container import gguf_paths
-from dspark.models.files.source import GgufSource, file_digest
+from dspark.models.files.source import GgufSource
 from dspark.models.files.target_source import TargetSource
+from dspark.models.files.weight_digests import file_digest
 from dspark.models.llama_cpp import library, probe
 from dspark.models.llama_cpp.setup import Setup
 from dspark.models.llama_cpp.target import LlamaCppTarget

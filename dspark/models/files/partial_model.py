@@ -19,7 +19,7 @@ from dspark.models.files import gguf_names, hub, hub_api, hub_cache, safetensors
 from dspark.models.files.gguf_container import GgufContainer, places_in_header
 from dspark.models.files.hollow_model import hollow_model
 from dspark.models.files.hub_api import Listing
-from dspark.models.files.source import END_BYTES
+from dspark.models.files.weight_digests import END_BYTES
 from dspark.models.files.weight_files import gguf_files
 
 logger = logging.getLogger(__name__)

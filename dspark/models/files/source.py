@@ -6,13 +6,10 @@ lazily, so that a worker can read the embedding alone and `--help` reads nothing
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from pathlib import Path
-
-import xxhash
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
@@ -22,15 +19,16 @@ from dspark.models.families.family import Family, Fields
 from dspark.models.files import checkpoint_tensors, hub, hub_cache, safetensors_file, tensor_names
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile, embedded_gguf
+from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
+from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX, GGUF_PART, TOWER_PREFIX, listed_weights, weight_files
 from dspark.models.shapes import HEAD
 from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
 
 EMBEDDED = "embedded"
-END_BYTES = 1 << 20
 
 
 @dataclass
@@ -122,44 +120,11 @@ class DirectorySource:
         """Of all shards, also of one that was not downloaded: a peer may have it, and both must agree."""
         if not self.lacks_tower:
             return file_digest(weight_files(self.path), self.digest_whole_files)
-        from dspark.models.files.model_files import ModelFiles  # it imports this module
-
         return ModelFiles(self.path, hub_cache.repository_of(self.path)).digest(self.digest_whole_files)
 
     @property
     def lacks_tower(self) -> bool:
         return len(weight_files(self.path)) < len(listed_weights(self.path))
-
-
-def file_digest(paths: list[Path], whole: bool = False) -> str:
-    """The identity of weights in HELLO. Peers of every release can compute that of the ends, so it is the default."""
-    return _whole_digest(paths) if whole else ends_digest(map(_ends, paths))
-
-
-def _whole_digest(paths: list[Path]) -> str:
-    """XXH3 keeps up with any disk. The prefix tells the reader of a mismatch which side has the option."""
-    digest = xxhash.xxh3_128()
-    for path in paths:
-        with path.open("rb") as file:
-            while piece := file.read(1 << 20):
-                digest.update(piece)
-    return f"digest-whole-files:{digest.hexdigest()}"
-
-
-def ends_digest(files: Iterable[tuple[int, bytes, bytes]]) -> str:
-    """SHA-256 over the size and the first and last MiB of each file."""
-    digest = hashlib.sha256()
-    for size, first, last in files:
-        digest.update(size.to_bytes(8, "little") + first + last)
-    return digest.hexdigest()
-
-
-def _ends(path: Path) -> tuple[int, bytes, bytes]:
-    size = path.stat().st_size
-    with path.open("rb") as file:
-        first = file.read(END_BYTES)
-        file.seek(max(0, size - END_BYTES))
-        return size, first, file.read(END_BYTES)
 
 
 Admit = Callable[[TargetSource], object]

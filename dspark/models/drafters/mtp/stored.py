@@ -14,8 +14,8 @@ from dspark.models.files import mtp_tensors
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.model_files import CONFIGS, ModelFiles
-from dspark.models.files.source import file_digest
 from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX
 from dspark.models.outline import DirectoryOutline, SourceOutline, TargetOutline, weights_identity
 from dspark.models.shapes import HEAD
