@@ -11,7 +11,7 @@ from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, naming
 from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.files.source import GgufSource
+from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.stored_tensor import check_format
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.zeroed import zeroed

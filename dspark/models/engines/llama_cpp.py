@@ -10,7 +10,7 @@ from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
 from dspark.models.files.gguf_container import gguf_paths
-from dspark.models.files.source import GgufSource
+from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.llama_cpp import library, probe

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from dspark.models.engines import llama_install
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
-from dspark.models.files.source import GgufSource
+from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 from dspark.models.llama_cpp import library
 from dspark.models.llama_cpp.setup import Setup

@@ -17,8 +17,8 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.families.family import Family, Fields
 from dspark.models.files import checkpoint_tensors, hub, hub_cache, safetensors_file, tensor_names
-from dspark.models.files.gguf_container import gguf_paths
-from dspark.models.files.gguf_source import GgufFile, embedded_gguf
+from dspark.models.files.gguf_source import embedded_gguf
+from dspark.models.files.gguf_target import GgufSource as GgufSource
 from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
@@ -29,37 +29,6 @@ from dspark.models.text import tokenizer as tokenizers
 from dspark.models.text.tokenizer import ChatTokenizer
 
 EMBEDDED = "embedded"
-
-
-@dataclass
-class GgufSource:
-    """A GGUF file, or any part of a split one."""
-
-    name: str
-    path: Path
-    digest_whole_files: bool = False
-
-    @cached_property
-    def file(self) -> GgufFile:
-        return GgufFile(self.path)
-
-    @cached_property
-    def config(self) -> DecoderConfig:
-        with naming(self.path):
-            return self.file.config()
-
-    def tokenizer(self) -> ChatTokenizer:
-        with naming(self.path):
-            return tokenizers.from_gguf(self.file.tokenizer())
-
-    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
-        return self.file.stored(only)
-
-    def close(self) -> None:
-        self.__dict__.pop("file", None)  # a vocabulary alone is a quarter of a million objects
-
-    def identity(self) -> str:
-        return file_digest(gguf_paths(self.path), self.digest_whole_files)
 
 
 @dataclass

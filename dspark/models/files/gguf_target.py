@@ -1,0 +1,47 @@
+"""A GGUF as a `TargetSource`. It lies below `source`, which asks the engines, so that they can tell it from others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from dspark.models.config import DecoderConfig, naming
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.weight_digests import file_digest
+from dspark.models.text import tokenizer as tokenizers
+from dspark.models.text.tokenizer import ChatTokenizer
+
+
+@dataclass
+class GgufSource:
+    """A GGUF file, or any part of a split one."""
+
+    name: str
+    path: Path
+    digest_whole_files: bool = False
+
+    @cached_property
+    def file(self) -> GgufFile:
+        return GgufFile(self.path)
+
+    @cached_property
+    def config(self) -> DecoderConfig:
+        with naming(self.path):
+            return self.file.config()
+
+    def tokenizer(self) -> ChatTokenizer:
+        with naming(self.path):
+            return tokenizers.from_gguf(self.file.tokenizer())
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        return self.file.stored(only)
+
+    def close(self) -> None:
+        self.__dict__.pop("file", None)  # a vocabulary alone is a quarter of a million objects
+
+    def identity(self) -> str:
+        return file_digest(gguf_paths(self.path), self.digest_whole_files)
