@@ -2,7 +2,12 @@
 
 import pytest
 
+from dspark.drafter_kinds.kind import Loading
+from dspark.errors import UserError
+from dspark.lab.bench import mtp_round
 from dspark.lab.proof.tiny_pair import write_target_with_head
+from dspark.models.outline import open_outline
+from dspark_spark.drafting.kept_contexts import KeptContexts
 from tests.e2e.roles import await_workers, drafted, role, verifier
 from tests.mtp.heads import Named, parts_of
 from tests.rig import CLOCK, build_rig, plain_settings
@@ -36,6 +41,21 @@ def test_greedy_and_seeded_texts_stay_and_rows_pass_the_audit(experts, tmp_path)
     rig.check_idle()
 
 
+@pytest.mark.parametrize("taps", ["kept", "lost"])
+def test_a_second_turn_drafts_behind_its_cached_prefix(parts, taps, monkeypatch):
+    if taps == "lost":  # the engine takes a hit without them, as vLLM does, so the context begins late
+        monkeypatch.setattr(KeptContexts, "cached", lambda self, tokens, salt=None: len(tokens) + 1)
+    settings = plain_settings(
+        slots=2, max_context=256, prefill_chunk=32, enable_prefix_caching=True, prefix_cache_gib=0.1
+    )
+    rig = build_rig(parts, settings=settings)
+    first = rig.answer(PROMPT, speculate=taps == "kept")
+    turn, rows = [*PROMPT, *first.ids, 7, 8, 9], rig.wire.worker.counters.context_rows
+    assert accepted(rig, turn) > 5
+    assert (rig.wire.worker.counters.context_rows - rows > len(turn)) == (taps == "kept")
+    assert rig.wire.worker.counters.failed_steps == 0
+
+
 def test_drafts_go_on_after_rounds_without_the_worker(parts):
     rig = build_rig(parts)
     reader = rig.ask(PROMPT, max_tokens=120)
@@ -65,3 +85,12 @@ def test_a_bare_worker_and_a_bare_verifier_agree(good):
     ):
         await_workers(client, 1)
         drafted(client)
+
+
+def test_the_benchmark_times_a_round_beside_a_row(parts, good):
+    loading, outline = Loading("cpu", "packed", 1, 64, 1, stop_below=0.0), open_outline(str(good))
+    result = mtp_round.run(parts.model, str(good), outline, loading, 20, 8, PROMPT)
+    row, *parts_of_round = (value for key, value in result.items() if key.startswith("ms, "))
+    assert result["ratio_round_to_row"] == pytest.approx(sum(parts_of_round) / row, rel=0.5)  # the times are rounded
+    with pytest.raises(UserError, match="take 9040 positions"):
+        mtp_round.run(parts.model, str(good), outline, loading, 9000, 8, PROMPT)

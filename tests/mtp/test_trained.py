@@ -97,14 +97,14 @@ def acceptance(answers):
 
 def test_most_drafts_are_accepted(checkpoint):
     print(f"\nacceptance: {(rate := acceptance(rounds(checkpoint))):.3f}")
-    assert 0.75 < rate < 1
+    assert 0.6 < rate < 1
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_a_planted_mistake_ruins_acceptance(mistake, checkpoint, tmp_path, monkeypatch):
     rate = acceptance(rounds(with_mistake(mistake, checkpoint, tmp_path / "wrong", monkeypatch)))
     print(f"\n{mistake}: {rate:.3f}")
-    assert rate < 0.5
+    assert rate < 0.2
 
 
 def of_llama_cpp(file, log):

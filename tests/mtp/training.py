@@ -1,7 +1,8 @@
 """A tiny Qwen3.5 that is trained together with its MTP head. transformers computes the trunk, `plain_head` the head.
 
-Its text is made of a few words, each of which mostly follows from the two before it by a random table. So the head
-needs both the token and the hidden state that it is given, and with a wrong shift they are of no use to it.
+Its text is made of a few words, each of which mostly follows from the two before it by a random table. The head's queries
+and keys stay random, or it would look the earlier word up itself: so it needs both the token and the hidden state that
+it is given. It is taught to mistake one word for another, so that drafts are rejected at every position.
 """
 
 import math
@@ -37,7 +38,9 @@ def train(directory):
     trunk = transformers.Qwen3_5TextModel(transformers.Qwen3_5TextConfig(**config))
     trunk.load_state_dict({name.removeprefix(_TRUNK): one for name, one in weights.items() if _TRUNK in name})
     trunk.embed_tokens.requires_grad_(False)
-    head = {name: one.requires_grad_() for name, one in weights.items() if name.startswith("mtp.")}
+    head = {name: one for name, one in weights.items() if name.startswith("mtp.")}
+    for name, one in head.items():
+        one.requires_grad_(not name.startswith(("mtp.layers.0.self_attn.q", "mtp.layers.0.self_attn.k")))
     rows = torch.zeros(len(words), config["hidden_size"], requires_grad=True)
     _fit(trunk, head, rows, config, seen)
     weights |= {_TRUNK + name: one for name, one in trunk.state_dict().items()}
@@ -51,7 +54,7 @@ def _fit(trunk, head, rows, config, seen):
     """rows: the words' in the last matrix. All its other rows are zeros."""
     random, count = torch.Generator().manual_seed(0), len(rows)
     table = torch.stack([torch.randperm(count, generator=random) for _ in range(count)], 1)
-    trained = [*(one for one in trunk.parameters() if one.requires_grad), *head.values(), rows]
+    trained = [one for one in (*trunk.parameters(), *head.values(), rows) if one.requires_grad]
     optimizer = torch.optim.AdamW(trained, 1e-2, (0.9, 0.95), weight_decay=0)
     schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-2, STEPS, pct_start=0.1, cycle_momentum=False)
     weights, others = head | {plain_head.EMBEDDING: trunk.embed_tokens.weight}, math.log(config["vocab_size"])
@@ -64,9 +67,9 @@ def _fit(trunk, head, rows, config, seen):
         texts = _texts(table, random)
         hidden = trunk(seen[texts[:, :-1]], use_cache=False).last_hidden_state
         total = loss(hidden, texts[:, 1:])
-        for depth in (1, 2):  # the third draft is never trained, so some are rejected
+        for depth in (1, 2):
             hidden = plain_head.hidden_states(weights, config, hidden[:, :-1], seen[texts[:, depth:-1]])
-            total = total + loss(hidden, texts[:, depth + 1 :]) / depth**2
+            total = total + loss(hidden, texts[:, depth + 1 :].clamp(min=1)) / depth**2
         optimizer.zero_grad()
         total.backward()
         torch.nn.utils.clip_grad_norm_(trained, 1.0)

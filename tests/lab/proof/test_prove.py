@@ -33,7 +33,15 @@ from dspark.lab.proof.claims import about, parts
 from dspark.lab.proof.mutants import EQUIVALENTS, MUTANTS
 from dspark.lab.proof.observer import Observer, acceptance_test, correction_test, likeness_test
 from dspark.lab.proof.prove import ProveOptions
-from dspark.lab.proof.served_pair import Served, serve, tiny_pair, with_draft_model, with_other_tokens, worker_process
+from dspark.lab.proof.served_pair import (
+    Served,
+    serve,
+    tiny_pair,
+    with_draft_model,
+    with_mtp_head,
+    with_other_tokens,
+    worker_process,
+)
 from dspark.lab.proof.subject import PRODUCTION, Subject
 from dspark.lab.proof.toys import Case
 from dspark.lab.proof.trials import Evidence, Trial, in_declared_order
@@ -319,7 +327,7 @@ def test_a_short_tier_2(served: Served) -> None:
     assert len(evidence.rates) == 4
 
 
-def test_a_short_tier_2_of_the_sources_without_taps(served: Served) -> None:
+def test_a_short_tier_2_of_the_other_sources(served: Served) -> None:
     evidence, siblings = Evidence(), with_draft_model(served.pair)
     run = served_sources.Run(Observer(), tier2.Sizes(60, 8, 32), 0, evidence, silent)
     run.series(served, served_sources.BESIDE)
@@ -327,6 +335,8 @@ def test_a_short_tier_2_of_the_sources_without_taps(served: Served) -> None:
         run.draft_model(siblings, worker)
     with worker_process(strangers := with_other_tokens(served.pair)) as worker:
         run.other_tokens(strangers, worker)
+    with worker_process(hybrid := with_mtp_head(served.pair)) as worker:
+        run.mtp_head(hybrid, worker)
     run.without_a_worker(served.pair)
     tests = judge(in_declared_order(evidence.trials, served_sources.OF_TIER_2))
     assert [test.trial for test in tests if not test.passed] == []
