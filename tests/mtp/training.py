@@ -1,8 +1,8 @@
 """A tiny Qwen3.5 that is trained together with its MTP head. transformers computes the trunk, `plain_head` the head.
 
-Its text is made of a few words, each of which mostly follows from the two before it by a random table. The head's queries
-and keys stay random, or it would look the earlier word up itself: so it needs both the token and the hidden state that
-it is given. It is taught to mistake one word for another, so that drafts are rejected at every position.
+Its text is made of a few words, each of which mostly follows from the two before it by a random table. The head's
+queries and keys stay random, or it would look the earlier word up itself: so it needs both the token and the hidden
+state that it is given. It is taught to mistake one word for another, so that drafts are rejected too.
 """
 
 import math
