@@ -21,6 +21,8 @@ TEMPLATE = (
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 VOCAB = 256 + len(MERGES) + len(CONTROL) + len(USER_DEFINED)
+UNROUNDED = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
+"""With these options a batch moves logits by about 1e-6, which is too little to change a tiny model's text."""
 Shapes = dict[str, tuple[int, ...]]
 
 
@@ -110,6 +112,16 @@ def _gemma2() -> tuple[Shapes, dict[str, Any]]:
     return _model([_ATTENTION | _MLP | norms] * LAYERS, head=False), numbers | {"feed_forward_length": WIDTH}
 
 
+def _olmo2() -> tuple[Shapes, dict[str, Any]]:
+    """It has a window too, and unlike Gemma no activation that llama.cpp looks up in a table of halves."""
+    shapes, numbers = _gemma2()
+    for index in range(LAYERS):
+        shapes[f"blk.{index}.attn_q_norm.weight"] = shapes.pop(f"blk.{index}.attn_norm.weight")
+        shapes[f"blk.{index}.attn_k_norm.weight"] = (KV_HEADS * _HEAD,)
+        del shapes[f"blk.{index}.ffn_norm.weight"]
+    return shapes | {"output.weight": (VOCAB, HIDDEN)}, numbers
+
+
 def _lfm2() -> tuple[Shapes, dict[str, Any]]:
     attention = _ATTENTION | _MLP | dict.fromkeys(("attn_q_norm.weight", "attn_k_norm.weight"), (_HEAD,))
     convolution = _MLP | {
@@ -138,4 +150,4 @@ def _mamba() -> tuple[Shapes, dict[str, Any]]:
     return _model([layer] * LAYERS), numbers | {"feed_forward_length": 0, "attention.head_count": 0}
 
 
-_LAYOUTS = {"gemma2": _gemma2, "lfm2": _lfm2, "mamba": _mamba}
+_LAYOUTS = {"gemma2": _gemma2, "olmo2": _olmo2, "lfm2": _lfm2, "mamba": _mamba}

@@ -11,16 +11,19 @@ import pytest
 
 from dspark.lab.proof.chi_square import chi_square, merged_cells
 from dspark.lab.proof.target_law import Sampling, target_law
-from dspark.lab.tiny_gguf import write_gguf
+from dspark.lab.tiny_gguf import UNROUNDED, write_gguf
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.files.source import open_target
+from dspark.models.segments import Segment
 from dspark.sampling.processors import SamplingPolicy
 from tests.compatibility.record_wire import ROOT, started
 from tests.e2e.granite_gguf import write_granite
+from tests.llama_cpp_models import write_qwen
 
 pytestmark = pytest.mark.usefixtures("with_llama_cpp")
 SMALL = ("--threads", "1", "--max-context", "600", "--slots", "4")
 PATIENT = ("--port", "0", "--fixed-depth", "--draft-deadline-ms", "60000")
-UNROUNDED = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
-"""No two logits of a tiny model are as near as the rounding that is left."""
 FRANCE = [{"role": "user", "content": "What is the capital of France? Answer in a full sentence."}]
 
 
@@ -55,15 +58,16 @@ def check_greedy_text(client):
         drafted = list(clients.map(lambda body: post(client, **body), bodies))
     assert list(map(ids, drafted)) == list(map(ids, alone))
     accepted, all_ = (sum(one["speculation"][count] for one in drafted) for count in ("accepted", "drafted"))
+    print(f"{accepted} of {all_} drafts accepted")
     assert 20 < accepted < all_
     return drafted
 
 
 def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path):
-    target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.1))
+    target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.03))
     prompt, sampling = [3, 14, 15, 92], Sampling(SamplingPolicy(1.0, top_k=3))
     law = target_law(Path(target), prompt, sampling, 3)
-    with served(target, "--drafter", small, *UNROUNDED) as client:
+    with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
         assert engine_of(client) == "llama.cpp"
         answers = check_greedy_text(client)
         assert min(one["usage"]["prompt_tokens_details"]["cached_tokens"] for one in answers) >= 256
@@ -76,6 +80,7 @@ def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path):
             assert (sum(answer["speculation"]["accepted"] for answer in answers) > 100) == speculate
 
 
+@pytest.mark.slow
 def test_grammar_thought_and_translated_drafts_with_its_tokenizer(tmp_path):
     def other_tokens(writer, _):
         tokens = writer.kv_data[0]["tokenizer.ggml.tokens"].value
@@ -100,6 +105,7 @@ def test_grammar_thought_and_translated_drafts_with_its_tokenizer(tmp_path):
     assert drafted["speculation"]["accepted"] > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("verifier", "worker"), [("llama.cpp", "packed"), ("packed", "llama.cpp")])
 def test_a_worker_on_one_engine_drafts_for_a_verifier_on_the_other(verifier, worker):
     pair = ("embedded", "--drafter", "embedded")
@@ -120,11 +126,32 @@ def test_the_shipped_drafter_reads_its_taps():
     assert counts["accepted"] >= 12
 
 
-def test_granite_with_copies(tmp_path):
-    file, line = write_granite(tmp_path / "granite.gguf"), "The quick brown fox jumps over the lazy dog."
-    question = [{"role": "user", "content": f"Repeat this sentence exactly: {line}"}]
-    with served(file, "--engine", "llama.cpp", "--speculative-config", '{"method": "suffix"}') as client:
-        answer = post(client, "chat/completions", messages=question, max_tokens=16)
+@pytest.mark.slow
+def test_the_mtp_head_of_a_qwen_reads_its_final_norm(tmp_path):
+    with served(write_qwen(tmp_path), "--engine", "llama.cpp", *UNROUNDED) as client:
+        check_greedy_text(client)
+        assert "num_accepted_copied_tokens_total 0.0" in client.get("/metrics").text
+
+
+@pytest.fixture(scope="module")
+def granite(tmp_path_factory):
+    yield (file := write_granite(tmp_path_factory.mktemp("granite") / "granite.gguf"))
     file.unlink()
+
+
+def test_granite_continues_a_text(granite):
+    source = open_target(str(granite))
+    model, tokenizer = register.choose(source, Options("llama.cpp", threads=1)).load(), source.tokenizer()
+    text = tokenizer.encode("The capital of France is")
+    result = model.forward(model.new_cache(1, 8), [Segment(0, 0, text)], logit_rows=[len(text) - 1])
+    assert tokenizer.decode([result.logits.argmax()]) == " Paris"
+
+
+@pytest.mark.slow
+def test_granite_with_copies(granite):
+    line = "The quick brown fox jumps over the lazy dog."
+    question = [{"role": "user", "content": f"Repeat this sentence exactly: {line}"}]
+    with served(granite, "--engine", "llama.cpp", "--speculative-config", '{"method": "suffix"}') as client:
+        answer = post(client, "chat/completions", messages=question, max_tokens=16)
     assert line in answer["choices"][0]["message"]["content"]
     assert answer["speculation"]["accepted"] >= 3

@@ -40,7 +40,7 @@ _KEYS = {
 }
 
 
-def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadata=(), **split):
+def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadata=(), extra=None, **split):
     """From a wrapped directory with its head. joined: with every fused tensor that the converter can write."""
     config = json.loads((directory / "config.json").read_text())["text_config"]
     architecture, layers = "qwen35moe" if "num_experts" in config else "qwen35", config["num_hidden_layers"]
@@ -62,6 +62,8 @@ def write_gguf(directory, path, *, joined=False, keep=lambda name: True, metadat
                 tensors[f"blk.{layer}.{whole}.weight"] = np.concatenate(halves, -2)
     for name in filter(keep, tensors):
         writer.add_tensor(name, np.ascontiguousarray(tensors[name]))
+    if extra:
+        extra(writer)
     finish(writer)
     return min(path.parent.glob(f"{path.stem}*.gguf"))
 

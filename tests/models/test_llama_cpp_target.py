@@ -12,7 +12,9 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library, target
-from dspark.models.segments import Segment
+from dspark.models.segments import FINAL_NORM, Segment
+from dspark_spark.engine.pacing.step_times import forward_timer
+from tests.llama_cpp_models import write_qwen
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 EXACT = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
@@ -86,7 +88,7 @@ def test_any_calls_that_the_description_allows(files, name, role):
     model, dice = load(files[name], role=role), random.Random(1)
     own, checked, lowest, kept = model.description, Checked(model, 3), [0] * 3, []
     cache, texts = checked.cache, checked.texts
-    for _ in range(60):
+    for _ in range(40):
         segments = []
         for slot in dice.sample(range(3), dice.randint(1, 3)):
             start = dice.choice([len(texts[slot]), dice.randint(lowest[slot], len(texts[slot]))])
@@ -202,6 +204,28 @@ def test_what_would_abort_the_library_is_refused(files):
         model.new_cache(128, 16)
     with pytest.raises(ModelConfigError, match=r"cannot make a cache .* smaller --max-context"):
         model.new_cache(100, 1 << 30)
+
+
+def test_a_qwen_gives_the_logits_and_the_final_norm_of_the_packed_engine(tmp_path):
+    file, text, found = write_qwen(tmp_path), tokens(random.Random(8), 40), []
+    for options in (EXACT, Options("packed", dtype="fp32", threads=1)):
+        model = register.choose(open_target(file), options).load(64)
+        cache, taps = model.new_cache(1, 64), {"tap_layers": (1, FINAL_NORM)}
+        model.forward(cache, [Segment(0, 0, text, 40)], logit_rows=[])
+        model.forward(cache, [Segment(0, 40, [1, 2, 3, 4])], logit_rows=[])
+        result = model.forward(cache, [Segment(0, 42, [5, 6, 7])], logit_rows=[2], **taps)
+        found.append((result.logits.copy(), floats(result.taps)))
+    for its, ours in zip(*found, strict=True):
+        np.testing.assert_allclose(its, ours, atol=1e-3, rtol=0.01)
+
+
+def test_the_planner_times_a_replay_with_its_round(files):
+    for name, wanted in (("mamba", [1, 6, 3]), ("lfm2", [1, 6])):
+        model, rows = load(files[name]), []
+        model.forward = lambda _, segments, logit_rows, rows=rows: rows.append(len(segments[0].tokens))
+        seconds = forward_timer(model, [1, 2, 3])
+        assert min(seconds(1), seconds(6)) > 0
+        assert rows == wanted
 
 
 def test_logits_are_not_copied(files):

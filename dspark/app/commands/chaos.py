@@ -23,6 +23,7 @@ class PairName(StrEnum):
     EMBEDDED = "embedded"
     TRANSLATED = "translated"
     RECURRENT = "recurrent"
+    LLAMA = "llama.cpp"
 
 
 class Method(StrEnum):
@@ -46,7 +47,8 @@ PairOption = Annotated[
     PairName,
     typer.Option(
         help="The models: 'tiny' has random weights, and 'embedded' has real ones. 'translated' is 'tiny' with a draft "
-        "model of another tokenizer, whatever the --method. 'recurrent' is 'tiny' with a Qwen3.5, which has a state."
+        "model of another tokenizer, whatever the --method. 'recurrent' is 'tiny' with a Qwen3.5, which has a state. "
+        "'llama.cpp' is a tiny model on that engine, with a draft model unless --method is 'suffix'."
     ),
 ]
 MethodOption = Annotated[
@@ -100,7 +102,8 @@ def chaos(
     cores.prepare(cores.choose(threads=1))
     from dspark.lab.chaos import run as runs
 
-    method = Method.DRAFT_MODEL if pair is PairName.TRANSLATED else method
+    if pair is PairName.TRANSLATED or (pair is PairName.LLAMA and method is Method.DSPARK):
+        method = Method.DRAFT_MODEL
     usual = 8 if scenario is Scenario.TAKEOVER else SOAK_CONCURRENCY
     if method is Method.DRAFT_MODEL and not soak:
         usual = 2 * workers  # a worker that holds more requests does not work ahead

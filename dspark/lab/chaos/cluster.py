@@ -157,7 +157,7 @@ def _start_endpoint(pair: Pair, workers_file: Path, slots: int, report: Path, st
         "--draft-deadline-ms": pair.draft_deadline_ms,
         "--speculative-config": json.dumps({"method": pair.method, **model}),
     }
-    command = [*_command("spark", options), *([] if pair.copy else ["--no-copy"])]
+    command = [*_command("spark", options), *pair.options, *([] if pair.copy else ["--no-copy"])]
     endpoint = Child("endpoint", command, "ready: ", report / "endpoint.log")
     stack.callback(endpoint.stop)
     endpoint.start()

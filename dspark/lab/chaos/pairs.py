@@ -2,7 +2,7 @@
 
 ``tiny`` is a pair of random weights, written on the fly, for quick runs; ``embedded`` is the target and the drafter
 that ship, or with a draft model SmolLM2-360M and its small sibling; ``translated`` is ``tiny`` with a draft model
-of another tokenizer; ``recurrent`` is ``tiny`` with a Qwen3.5.
+of another tokenizer; ``recurrent`` is ``tiny`` with a Qwen3.5; ``llama.cpp`` is a random OLMo 2 on that engine.
 The second version of a drafter has another identity: a worker that serves it is another worker.
 
 torch is imported when a pair is written.
@@ -26,6 +26,7 @@ class Pair:
 
     max_tokens: of an answer. context: of endpoint and workers, in tokens. draft_deadline_ms: the watchdog of a round.
     method: the source of drafts, as users name it. copy: copies may take rounds from a drafter, as they do when served.
+    options: further ones of the endpoint.
     """
 
     target: str
@@ -35,6 +36,7 @@ class Pair:
     draft_deadline_ms: int
     method: str = DSPARK
     copy: bool = True
+    options: tuple[str, ...] = ()
 
 
 def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False, recurrent: bool = False) -> Pair:
@@ -48,6 +50,18 @@ def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False
     seeds = () if method == COPIES else (1, 2)
     drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
     return Pair(str(target), drafters, max_tokens=128, context=320, draft_deadline_ms=300, method=method)
+
+
+def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
+    """Random weights with a sliding window. In fp32 throughout, so that no batch changes a text. Raises UserError."""
+    from dspark.lab.tiny_gguf import UNROUNDED, write_gguf
+    from dspark.models.engines import register
+    from dspark.models.engines.engine import LLAMA, Options
+
+    register.candidates(Options(LLAMA))
+    noises = (0.0,) if method == COPIES else (0.0, 0.04, 0.05)
+    target, *drafters = (write_gguf(directory / f"noise-{noise}.gguf", "olmo2", noise=noise) for noise in noises)
+    return Pair(target, tuple(map(Path, drafters)), 128, 320, 300, method, options=UNROUNDED)
 
 
 def embedded_pair(directory: Path, method: str = DSPARK) -> Pair:
@@ -81,4 +95,5 @@ PAIRS: Mapping[str, Callable[[Path, str], Pair]] = {
     "embedded": embedded_pair,
     "translated": partial(tiny_pair, translated=True),
     "recurrent": partial(tiny_pair, recurrent=True),
+    "llama.cpp": llama_pair,
 }

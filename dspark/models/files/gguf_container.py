@@ -18,7 +18,7 @@ import numpy.typing as npt
 from gguf import GGUFValueType as _Type
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.stored_tensor import StoredTensor, check_format, stored_bytes
+from dspark.models.files.stored_tensor import NewerFormat, StoredTensor, check_format, stored_bytes
 from dspark.models.files.weight_files import gguf_files
 
 # Far above any model's. Without them, a damaged count in a file of gigabytes takes minutes and all memory.
@@ -127,7 +127,8 @@ class _Reader(gguf.GGUFReader):
         *_, dimensions, (kind,), (offset,) = field.parts
         shape, place = tuple(dimensions[::-1].tolist()), int(start) + int(offset)
         data = self._get(place, np.uint8, stored_bytes(int(kind), shape) or 0).reshape(*shape[:-1], -1)
-        return gguf.ReaderTensor(field.name, kind, dimensions, math.prod(shape), data.size, place, data, field)
+        named: Any = NewerFormat(int(kind))
+        return gguf.ReaderTensor(field.name, named, dimensions, math.prod(shape), data.size, place, data, field)
 
     def _get(self, offset: int, dtype: npt.DTypeLike, count: int = 1, override_order: Any = None) -> npt.NDArray[Any]:
         if int(offset) + int(count) * np.dtype(dtype).itemsize > self._end:

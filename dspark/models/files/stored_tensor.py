@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from functools import cache
 
 import gguf
@@ -13,8 +14,17 @@ import numpy as np
 from dspark.models.config import ModelConfigError
 from dspark.models.files.mapped_pages import read_once
 
-_BLOCKS = {42: (64, 18), 43: (1, 1)} | {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
-"""The numbers and the bytes of a block, by format. llama.cpp's Q2_0 and F8_E4M3 are newer than the `gguf` package."""
+
+class NewerFormat(IntEnum):
+    """Those of llama.cpp that the `gguf` package does not know yet."""
+
+    Q2_0 = 42
+    F8_E4M3 = 43
+
+
+_BLOCKS: dict[int, tuple[int, int]] = {NewerFormat.Q2_0: (64, 18), NewerFormat.F8_E4M3: (1, 1)}
+_BLOCKS |= {int(kind): sizes for kind, sizes in gguf.GGML_QUANT_SIZES.items()}
+"""The numbers and the bytes of a block, by format."""
 
 
 @dataclass(frozen=True, slots=True)

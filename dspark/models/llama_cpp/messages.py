@@ -16,8 +16,8 @@ logger = logging.getLogger(__name__)
 _LEVELS = {3: logging.WARNING, 4: logging.ERROR}
 """By ggml's numbers. What it calls information is hundreds of lines for each model, which is debugging output here."""
 _CONTINUED = 5
-_HARMLESS = ("possible training context overflow", "using full-size SWA cache")
-"""It takes the cache of all slots for one text; and windows are kept whole on purpose."""
+_HARMLESS = ("possible training context overflow", "using full-size SWA cache", "model has unused tensor")
+"""It takes the cache of all slots for one text; windows are kept whole on purpose; an MTP head is for a worker."""
 
 
 class Heard(list[tuple[int, str]]):

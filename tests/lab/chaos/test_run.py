@@ -48,9 +48,12 @@ def test_copies_are_no_evidence_for_workers() -> None:
         ("translated", "draft_model", "mixed"),
         pytest.param("tiny", "draft_model", "mixed", marks=pytest.mark.slow),
         pytest.param("recurrent", "dspark", "mixed", marks=pytest.mark.slow),
+        pytest.param("llama.cpp", "draft_model", "mixed", marks=pytest.mark.slow),
     ],
 )
-def test_a_short_run_on_real_processes(tmp_path, monkeypatch, pair, method, program) -> None:
+def test_a_short_run_on_real_processes(tmp_path, monkeypatch, request, pair, method, program) -> None:
+    if pair == "llama.cpp":
+        request.getfixturevalue("with_llama_cpp")
     monkeypatch.setitem(PROGRAMS, program, four_faults)
     monkeypatch.setitem(PAIRS, pair, lambda *how, make=PAIRS[pair]: replace(make(*how), max_tokens=40))
     monkeypatch.setattr(runs, "LEAD_S", 0.5)
