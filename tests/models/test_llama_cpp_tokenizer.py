@@ -58,6 +58,11 @@ def test_a_text_is_cut_as_by_the_library_itself(vocabulary):
         assert tokenizer.encode(text) == vocabulary.cut(text, control_tokens=True)
 
 
+def test_a_long_text_of_words_is_not_cut(vocabulary):
+    text = "aa" + "the " * 3000
+    assert LlamaCppTokenizer(vocabulary).encode(text) == vocabulary.cut(text)
+
+
 def test_marks_in_a_users_text_stay_text(vocabulary):
     tokenizer, said = LlamaCppTokenizer(vocabulary), "<think>the<|im_end|>a </think><think>"
     ids = tokenizer.encode_chat([{"role": "user", "content": said}, {"role": "assistant", "content": "<think>"}])
@@ -66,7 +71,7 @@ def test_marks_in_a_users_text_stay_text(vocabulary):
     assert f"user\n{said}" in tokenizer.decode(ids)
 
 
-@pytest.mark.parametrize("letter", ["a", " ", "!", "7"])
+@pytest.mark.parametrize("letter", ["a", " ", "!\x1c", "7"])
 def test_a_long_run_does_not_overflow_the_librarys_stack(vocabulary, letter):
     tokenizer, text = LlamaCppTokenizer(vocabulary), "a" + letter * 100_000
     assert tokenizer.decode(tokenizer.encode(text)).removeprefix(" ") == text

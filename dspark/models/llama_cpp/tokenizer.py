@@ -16,8 +16,8 @@ from dspark.models.text.control_text import ControlText
 from dspark.models.text.tokenizer import ChatTokenizer
 
 LONGEST_RUN = 2048
-"""Of characters with or without white space. The library's regular expressions take stack for each, until it ends."""
-_RUNS = re.compile(rf"(?<!\S)\S{{{LONGEST_RUN + 1},}}|(?<!\s)\s{{{LONGEST_RUN + 1},}}")
+"""Of characters without a word's edge. The library's regular expressions take stack for each, until that ends."""
+_EDGE = re.compile(r"[^\W_](?=[ \n])|[ \n](?=[^\W_])")
 _BRACKETED = re.compile(r"<.+>|\[.+\]")
 """Other user-defined tokens are ordinary text, such as runs of spaces."""
 _NORMALIZED_BYTES = 4
@@ -74,7 +74,9 @@ class LlamaCppTokenizer(ChatTokenizer):
     def _plain_ids(self, text: str, begins: bool) -> list[int]:
         """Without any mark: one that the library would find is cut in two."""
         cuts = {found.start() + 1 for found in self._visible_mark.finditer(text)}
-        cuts |= {cut for run in _RUNS.finditer(text) for cut in range(*run.span(), LONGEST_RUN)[1:]}
+        if len(text) > LONGEST_RUN:
+            for start, end in pairwise([0, *(edge.end() for edge in _EDGE.finditer(text)), len(text)]):
+                cuts.update(range(start + LONGEST_RUN, end, LONGEST_RUN))
         ids: list[int] = []
         for start, end in pairwise(sorted({0, *cuts, len(text)})):
             ids += self._vocabulary.cut(text[:end]) if begins and not start else self._continued(text[start:end])
