@@ -236,4 +236,4 @@ def _in_parts(where: str, files: ModelFiles | None) -> TargetOutline | None:
     if not files.repository or not families.has_mtp(families.architecture_of(read_json(files.first_of(CONFIGS)))):
         return None
     parts = partial_model.of_checkpoint(files.repository, files.directory, files.weights)
-    return parts and DirectoryOutline(files.repository, ModelFiles(parts.folder, parts=parts))
+    return DirectoryOutline(files.repository, ModelFiles(parts.folder, parts=parts)) if parts else None

@@ -7,6 +7,7 @@ name a folder in which the checkpoint and its GGUFs are kept.
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -54,7 +55,11 @@ def checkpoint(folder):
 
 
 @pytest.fixture(scope="module")
-def ggufs(folder, checkpoint):
+def ggufs(folder, checkpoint, tmp_path_factory):
+    # For its `model_type`, transformers would split texts as Qwen does, and the converter would not know the tokenizer.
+    checkpoint = shutil.copytree(checkpoint, tmp_path_factory.mktemp("copy") / "tiny")
+    config = json.loads((checkpoint / "config.json").read_text())
+    (checkpoint / "config.json").write_text(json.dumps({key: config[key] for key in config.keys() - {"model_type"}}))
     (folder / "apart").mkdir(exist_ok=True)
     for name, *options in (one for one in FILES.values() if not (folder / one[0]).is_file()):
         command = [sys.executable, Path(SOURCES, "convert_hf_to_gguf.py"), checkpoint, "--outtype", "f32", *options]

@@ -108,9 +108,9 @@ def worker_process(pair: Pair) -> Iterator[Worker]:
     """A drafter worker that is started again when it dies. A draft model works ahead, and a head has a shortlist."""
     port = local_worker.ReservedPort()
     options = {"target": pair.target, "drafter": pair.drafter, "dtype": checked_dtype(), "threads": 1, "slots": SLOTS}
-    options |= {"work-ahead": "on", "http-port": port.number} | (
-        {"draft-shortlist": 64} if pair.method == "mtp" else {}
-    )
+    options |= {"work-ahead": "on", "http-port": port.number}
+    if pair.method == "mtp":
+        options["draft-shortlist"] = 64
     arguments = [text for name, value in options.items() for text in (f"--{name}", str(value))]
     worker = local_worker.LocalWorker(arguments, restart=True, log=lambda line: None)
     worker.start()

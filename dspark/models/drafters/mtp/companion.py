@@ -40,7 +40,7 @@ def of(model: SourceOutline) -> GgufFile | None:
     """May download it. Raises ModelConfigError."""
     if hub.NAME.fullmatch(model.name):
         found = _on_hub(model.name.partition(":")[0], model.path)
-        return found and GgufFile(found)
+        return GgufFile(found) if found else None
     for name in ranked((file.name for file in model.path.parent.glob("*.gguf")), model.path.name):
         with suppress(ModelConfigError):  # any file may lie there, also one that is still being written
             if _belongs(file := GgufFile(model.path.with_name(name)), model):
@@ -67,8 +67,10 @@ def _format(name: str) -> tuple[str, int]:
 
 
 def _belongs(file: GgufFile, model: SourceOutline) -> bool:
-    norms = [[as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))]
-    return has_head(file) and np.array_equal(*norms)
+    own, wanted = (
+        [as_floats(norm) for _, norm in found] for found in (file.outside_layers(_NORM), model.stored(_NORM))
+    )
+    return has_head(file) and np.array_equal(own, wanted)
 
 
 def _on_hub(repository: str, model: Path) -> Path | None:
