@@ -67,32 +67,38 @@ def ggufs(folder, checkpoint, tmp_path_factory):
     return {kind: folder / name for kind, (name, *_) in FILES.items()}
 
 
-def rounds(target, *, empty_row=False):
+def rounds(target, peers=None):
     """(drafts, how many were accepted) of each round of each greedy answer, as far as it has room for three.
 
-    empty_row: llama.cpp's context begins with one more row, of the first token and a hidden state of zeros.
+    peers: llama.cpp's drafts, which are then verified in place of ours, so that a tie that falls the other way moves no
+    later round. The context also gets llama.cpp's further row, of the first token and a hidden state of zeros.
     """
     source = open_target(str(target))
     model, _ = load_for_serving(source, device="cpu", dtype="fp32", max_positions=128)
     drafter, cache, found = load(target, slots=1), model.new_cache(1, 128), []
-    slots, sampler, extra = DraftSlots(drafter, 1, 128), ChainSampler(drafter, source.config.vocab_size), int(empty_row)
+    slots, sampler, extra = (
+        DraftSlots(drafter, 1, 128),
+        ChainSampler(drafter, source.config.vocab_size),
+        int(bool(peers)),
+    )
     for number, prompt in enumerate(map(source.tokenizer().encode, PROMPTS)):
         slots.open(0, 0, bytes([number]))
-        if empty_row:
+        if peers:
             slots.extend(0, 0, np.zeros((1, source.config.hidden_size), np.uint16))
             slots.tell(0, 0, [0])
-        text, rows, drafts = [], list(prompt), []
+        text, rows, drafts, own = [], list(prompt), [], []
         found.append([])
         while len(text) + 1 + 2 * (DEPTH + 1) <= len(prompt) + TOKENS:
             result = model.forward(cache, [Segment(0, len(text), rows + drafts)], tap_layers=[FINAL_NORM])
             best = result.logits.argmax(1).tolist()[len(rows) - 1 :]
             accepted = next((n for n, draft in enumerate(drafts) if draft != best[n]), len(drafts))
-            found[-1] += [(drafts, accepted)] * bool(drafts)
+            found[-1] += [(own, accepted)] * bool(drafts)
             slots.extend(0, len(text) + extra, result.taps[: len(rows) + accepted])
             slots.tell(0, len(text) + extra, rows + drafts[:accepted])
             text, rows = text + rows + drafts[:accepted], [best[accepted]]
             sampler.sample([draft := Draft(Chain(0, DEPTH, GREEDY, list(rows)), len(text), Keys(0, 0, 0))])
-            drafts = draft.proposal.tokens
+            own = draft.proposal.tokens
+            drafts = peers[number][len(found[-1])] if peers else own
     return found
 
 
@@ -112,9 +118,9 @@ def test_a_planted_mistake_ruins_acceptance(mistake, checkpoint, tmp_path, monke
     assert rate < 0.2
 
 
-def of_llama_cpp(file, log):
-    """Its answers, and the drafts of each round of each, from its log."""
-    port, answers, drafts = free_port(), [], []
+def of_llama_cpp(file, prompt, log):
+    """Its answer, and from its log the drafts of each round. Only a new server has zeros for its further row."""
+    port = free_port()
     words = f"--host 127.0.0.1 --port {port} -c 256 -np 1 -t 1 -fa off -ctk f32 -ctv f32 -ctkd f32 -ctvd f32 -v"
     words += f" --spec-type draft-mtp --spec-draft-n-max {DEPTH} --spec-draft-p-min 0"
     with log.open("w") as out, httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=60) as client:
@@ -123,22 +129,22 @@ def of_llama_cpp(file, log):
             wait_until(lambda: "listening on" in log.read_text(errors="replace"))
             wait_until(lambda: client.get("/health").is_success)
             asked = {"n_predict": TOKENS, "temperature": 0, "cache_prompt": False}
-            answers = [client.post("/completion", json={"prompt": prompt, **asked}).json() for prompt in PROMPTS]
+            answer = client.post("/completion", json={"prompt": prompt, **asked}).json()
         finally:
             server.terminate()
             server.wait()
-    for part in log.read_text(errors="replace").split("new prompt")[1:]:
-        best = list(map(int, re.findall(r"draft candidate +0, pos +\d+: +(\d+)", part)))
-        drafts.append([best[at : at + DEPTH] for at in range(0, len(best), DEPTH)])
-    return answers, drafts
+    best = list(map(int, re.findall(r"draft candidate +0, pos +\d+: +(\d+)", log.read_text(errors="replace"))))
+    return answer, [best[at : at + DEPTH] for at in range(0, len(best), DEPTH)]
 
 
 @needs_peer
 def test_drafts_and_acceptance_are_those_of_llama_cpp(checkpoint, ggufs, tmp_path):
-    theirs, their_drafts = of_llama_cpp(ggufs["whole"], tmp_path / "log")
+    theirs, their_drafts = zip(*(of_llama_cpp(ggufs["whole"], one, tmp_path / "log") for one in PROMPTS), strict=True)
     for target in (checkpoint, ggufs["whole"], ggufs["bare"]):
-        ours = [[drafts for drafts, _ in answer] for answer in rounds(target, empty_row=True)]
-        assert ours == [drafts[: len(own)] for drafts, own in zip(their_drafts, ours, strict=True)]
+        pairs = zip(rounds(target, their_drafts), their_drafts, strict=True)
+        same = [own == other for ours, others in pairs for (own, _), other in zip(ours, others, strict=False)]
+        print(f"\n{target.name}: the same three drafts in {sum(same)} of {len(same)} rounds")
+        assert np.mean(same) > 0.96  # our taps are rounded to bf16
     with verifier("serve", Named(ggufs["whole"]), "--fixed-depth") as client:
         await_workers(client, 1)
         bodies = ({"prompt": prompt, "temperature": 0, "max_tokens": TOKENS} for prompt in PROMPTS)
@@ -149,8 +155,6 @@ def test_drafts_and_acceptance_are_those_of_llama_cpp(checkpoint, ggufs, tmp_pat
         "llama.cpp": [[one["timings"][name] for name in ("draft_n_accepted", "draft_n")] for one in theirs],
     }
     totals = {name: np.sum(pairs, 0).tolist() for name, pairs in counts.items()}
-    print(
-        f"\n{sum(map(len, ours))} rounds with the same drafts; accepted and drafted when served: {json.dumps(totals)}"
-    )
+    print(f"\naccepted and drafted when served: {json.dumps(totals)}")
     own, other = (accepted / drafted for accepted, drafted in totals.values())
     assert abs(own - other) < 0.05
