@@ -31,9 +31,11 @@ $(READY) $(VENV)/.servable: pyproject.toml deploy/setup.sh $(C_SOURCES)
 
 # Packages whose tests are skipped without them: ucxx (70 MB), and the DFlash authors' model, which judges ours. Both go
 # past the torch that is installed: ucxx needs none, and dflash comes without its dependencies, which would replace it.
+# And llama.cpp, whose wheel is compiled once, in about five CPU-minutes, and kept outside the checkout.
 optional: setup
 	$(BIN)/python -c 'import sys, tomllib; print(*tomllib.load(sys.stdin.buffer)["project"]["optional-dependencies"]["$(UCX_EXTRA)"], sep="\n")' \
 		< pyproject.toml > $(VENV)/optional.txt
+	$(BIN)/python .ci/llama_wheel.py >> $(VENV)/optional.txt
 	$(PIP) -r $(VENV)/optional.txt
 	$(PIP) --no-deps 'dflash==0.1.0'
 
@@ -91,7 +93,7 @@ coverage: setup
 
 # What continuous integration runs. mypy and coverage run beside the tests, so that no core waits for the slower of them.
 # A test that misses one of the packages in TESTS_REQUIRE fails instead of being skipped.
-ci: export TESTS_REQUIRE += dflash $(if $(filter Linux,$(shell uname -s)),ucxx)
+ci: export TESTS_REQUIRE += dflash llama_cpp $(if $(filter Linux,$(shell uname -s)),ucxx)
 ci: optional lint
 	$(MAKE) -j 3 types coverage test-all SLOWEST=25
 

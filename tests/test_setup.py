@@ -129,10 +129,11 @@ def test_ci_runs_all_that_make_test_runs(make, tmp_path):
     assert (ROOT / ".ci" / "run").read_text().endswith(" make ci\n")
 
 
-def test_ci_installs_ucxx_beside_the_torch_that_is_there_and_requires_it(make, tmp_path):
+def test_ci_installs_ucxx_and_llama_cpp_beside_the_torch_that_is_there_and_requires_them(make, tmp_path):
     make("setup")
     (tmp_path / "bin" / "python").write_text(
-        f'#!/bin/sh\n[ "$1" = -c ] && exec {sys.executable} "$@"\necho "$TESTS_REQUIRE: $*"\n'
+        f'#!/bin/sh\n[ "$1" = -c ] && exec {sys.executable} "$@"\n'
+        '[ "$1" = .ci/llama_wheel.py ] && { echo llama.whl; [ -z "$BUILD_FAILS" ]; exit; }\necho "$TESTS_REQUIRE: $*"\n'
     )
     for tool in ("ruff", "clang-format", "mypy", "coverage"):
         (tmp_path / "bin" / tool).symlink_to("dspark")
@@ -140,8 +141,10 @@ def test_ci_installs_ucxx_beside_the_torch_that_is_there_and_requires_it(make, t
     assert [
         line for line in lines if " install " in line and "--no-deps" not in line and "optional.txt" not in line
     ] == []
-    assert (tmp_path / "optional.txt").read_text().splitlines() == EXTRAS["ucx"]
-    assert [line.partition(":")[0].split() for line in lines if ": -m pytest -n" in line] == [["dflash", "ucxx"]]
+    assert (tmp_path / "optional.txt").read_text().splitlines() == [*EXTRAS["ucx"], "llama.whl"]
+    required = [line.partition(":")[0].split() for line in lines if ": -m pytest -n" in line]
+    assert required == [["dflash", "llama_cpp", "ucxx"]]
+    assert make("ci", BUILD_FAILS="1").returncode != 0
 
 
 @pytest.mark.system

@@ -8,13 +8,15 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
 from dspark.lab.bench import random_gguf
 from dspark.models.engines import register
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
 from dspark.models.files.source import open_target
-from dspark.models.segments import Logits, Segment
+from dspark.models.segments import Segment
 
+Rows = NDArray[np.float32]
 CLOSE = 0.1
 """Of a row's norm. The CPU rounds activations to 8 bits, and GPUs to 8 or 16."""
 SIZES = {
@@ -40,14 +42,24 @@ def run(gpu: int) -> Iterator[tuple[str, bool, str]]:
         file, like = Path(folder, "tiny.gguf"), random_gguf.named("qwen3-30b-a3b", None)
         tiny = replace(like, vocab=49_152, tied=True, metadata={**like.metadata, **SIZES})
         random_gguf.write(file, tiny, "Q4_K_M", lambda line: None)
-        on_cpu = _logits(file, Options(LLAMA, n_gpu_layers=0))
-        on_gpu = _logits(file, Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
+        on_cpu = _results(file, Options(LLAMA, n_gpu_layers=0))
+        on_gpu = _results(file, Options(LLAMA, n_gpu_layers=ALL_LAYERS, tensor_split="0," * gpu + "1"))
     for name, wanted, found in zip(PASSES, on_cpu, on_gpu, strict=True):
-        error = float(np.max(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
-        yield name, error <= CLOSE, f"the logits differ by {error:.1%} of their norm"
+        logits, taps = map(_distance, found, wanted)
+        yield (
+            name,
+            logits <= CLOSE and taps <= CLOSE,
+            f"logits differ by {logits:.1%} of their norm, taps by {taps:.1%}",
+        )
 
 
-def _logits(file: Path, options: Options) -> list[Logits]:
+def _distance(found: Rows, wanted: Rows) -> float:
+    return float(np.max(np.linalg.norm(found - wanted, axis=1) / np.linalg.norm(wanted, axis=1)))
+
+
+def _results(file: Path, options: Options) -> list[tuple[Rows, Rows]]:
+    """Logits and taps of each pass."""
     model = register.choose(open_target(str(file)), options).load(64)
     cache = model.new_cache(2, 64)
-    return [model.forward(cache, segments, logit_rows=rows).logits.copy() for segments, rows in PASSES.values()]
+    passes = (model.forward(cache, segments, tap_layers=[0], logit_rows=rows) for segments, rows in PASSES.values())
+    return [(one.logits.copy(), (one.taps.astype(np.uint32) << 16).view(np.float32)) for one in passes]
