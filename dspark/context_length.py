@@ -110,7 +110,7 @@ def of_offloaded(
     fixed, with_a_token = (sum(part.bytes_with(model, slots, n) for model, part in parts) for n in (0, 1))
     gpu_token_bytes = round((with_a_token - fixed) / slots)
     context = _within(context, offload.room(first) - fixed, slots, gpu_token_bytes)
-    host_memory -= sum(model.weight_bytes() + slots * model.description.slot_bytes for model in models)
+    host_memory -= sum(model.weight_bytes() + slots * _state_bytes(model) for model in models)
     token_bytes = tap_bytes + sum(model.description.position_bytes for model in models)
     if not offload.shares_memory(first):
         host_memory, token_bytes = host_memory + fixed, max(token_bytes - gpu_token_bytes, 0)

@@ -8,9 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from dspark.app import cores, roles
+from dspark.app import binding, cores, roles
 from dspark.app.settings import Http, Machine
 from dspark.errors import UserError
+from dspark.models.engines.engine import LLAMA, Options
 
 TARGET = "HuggingFaceTB/SmolLM2-360M-Instruct"
 EARLIER_NAME = "smollm2-135m-instruct"
@@ -29,6 +30,8 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
     if is_given("target") or is_given("model"):
         return machine, http
     config, embedded = parse(speculative), replace(machine, target="embedded")
+    if machine.engine == LLAMA or binding.fill(Options, machine).needs_llama:  # it reads only GGUFs
+        return embedded, http
     if config.enabled and config.model is not None and kind_of(config.model, config.method) is dspark_checkpoint:
         named = drafter_config.read(hub.locate_drafter(config.model))
         if named.tap_size != drafter_config.read(DEFAULT_DRAFTER).tap_size:  # trained without --target too

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.app.placement import Place
+    from dspark.context_length import Context
     from dspark.models.files.source import Admit
     from dspark.pair import Pair
     from dspark.speculative import ResolvedDrafter
@@ -172,16 +173,18 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
     own = pair.engine.description
     context_length.check(machine.max_context, own)
     model = _draft_model(machine, pair.drafter) if workers else None
-    if pair.engine.gpus or (model and model.gpus and machine.device == "cpu"):
-        return _with_offloaded_context(machine, pair, model, workers)
     on_cpu = machine.device == "cpu"
     context = context_length.Context(machine.max_context, own.max_context)
     caches = machine.enable_prefix_caching and own.copies_prefixes
     saved = machine.prefix_cache_gib if caches and (own.saves_prefixes or own.saves_states) else 0.0
     is_default = saved is None
-    if saved is None and (machine.kv_cache_tokens or not on_cpu):
+    offloads = pair.engine.gpus or (model and model.gpus and on_cpu)
+    if saved is None and (machine.kv_cache_tokens or offloads or not on_cpu):
         saved = 0.0  # the user has bounded the cache; or a copy from the GPU would hold up all requests unasked
-    if not machine.max_context or saved != 0:
+    if offloads:
+        context = _offloaded_context(machine, pair, [model] * workers if model else [], saved or 0.0)
+        machine = replace(machine, n_gpu_layers_draft=model.options.n_gpu_layers) if model else machine
+    elif not machine.max_context or saved != 0:
         check_device(machine.device)
         memories = place.memories(machine.device) if place else 1
         # Workers and taps are not split: the one rank beside them must have room for all of them.
@@ -213,25 +216,21 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
     return replace(machine, max_context=context.tokens, prefix_cache_gib=saved)
 
 
-def _with_offloaded_context(machine: Machine, pair: Pair, model: ModelEngine | None, workers: int) -> Machine:
-    """`with_context` where llama.cpp uses GPUs. The layers that `auto` means are settled here, for the workers too."""
+def _offloaded_context(machine: Machine, pair: Pair, beside: list[ModelEngine], saved_gib: float) -> Context:
+    """Where llama.cpp uses GPUs. This also settles, in each engine's options, how many layers `auto` means."""
     from dspark import context_length
 
-    host, saved = context_length.free_memory("cpu"), machine.prefix_cache_gib or 0.0
-    context_length.check_saved(saved, host)
-    context = context_length.of_offloaded(
+    host = context_length.free_memory("cpu")
+    context_length.check_saved(saved_gib, host)
+    return context_length.of_offloaded(
         pair.engine,
-        host - saved * context_length.GIB,
+        host - saved_gib * context_length.GIB,
         slots=machine.slots,
         wanted=machine.max_context,
         kv_cache_tokens=machine.kv_cache_tokens,
-        beside=[model] * workers if model else [],
+        beside=beside,
         tap_bytes=4 * pair.drafter.config.tap_width if pair.drafter else 0,
     )
-    say(str(context))
-    if model and model.gpus:
-        machine = replace(machine, n_gpu_layers_draft=model.options.n_gpu_layers)
-    return replace(machine, max_context=context.tokens, prefix_cache_gib=saved)
 
 
 def _draft_model(machine: Machine, drafter: ResolvedDrafter | None) -> ModelEngine | None:

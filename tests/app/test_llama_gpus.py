@@ -116,6 +116,12 @@ def test_auto_takes_the_layers_that_fit_and_the_context_takes_the_rest(plug_in, 
     assert planned(tiny, capsys, n_gpu_layers=99, max_context=100)[:3] == (100, 99, 0)
 
 
+def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
+    plug_in("Vulkan", 8 * GIB)
+    machine = Machine(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")
+    assert roles.with_context(machine, roles.open_pair(machine, "{}")).prefix_cache_gib > 0
+
+
 def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
     plug_in("CUDA", offload.MARGIN + 300, offload.MARGIN + 600)
     rooms = [offload.room(register.choose(open_target(tiny), Options(tensor_split=s))) for s in ("", "3,1", "0,1", "1")]

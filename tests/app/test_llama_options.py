@@ -4,8 +4,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import binding, cli, cores, groups, llama_options, roles
-from dspark.app.settings import Machine
+from dspark.app import binding, cli, cores, default_pair, groups, llama_options, roles
+from dspark.app.settings import Http, Machine
 from dspark.errors import UserError
 from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS, Options
 from dspark.models.llama_cpp import library
@@ -114,3 +114,9 @@ def test_no_other_engine_ignores_them(monkeypatch, options, said):
     with pytest.raises(UserError, match=f"^{said}"):
         roles.prepare(Machine("no such target", **options))
     roles.prepare(Machine("no such target", n_gpu_layers=0, flash_attn="on"))
+
+
+@pytest.mark.parametrize("options", [{"engine": "llama.cpp"}, {"n_gpu_layers": 99}])
+def test_without_a_target_it_gets_the_default_that_is_a_gguf(options):
+    machine, _ = default_pair.choose(Machine(default_pair.TARGET, **options), Http(), "{}", lambda name: False)
+    assert machine == Machine("embedded", **options)
