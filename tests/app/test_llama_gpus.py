@@ -13,6 +13,7 @@ from dspark.models.engines import llama_install, offload, register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library
+from dspark.models.llama_cpp.device import Device
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 GIB = 1 << 30
@@ -23,7 +24,7 @@ def plug_in(monkeypatch):
     """Passes stay on the CPU."""
 
     def plug(backend, *free, kind="gpu"):
-        gpus = [library.Device(f"{backend}{n}", "a card", kind, one, one, backend) for n, one in enumerate(free)]
+        gpus = [Device(f"{backend}{n}", "a card", kind, one, one, backend) for n, one in enumerate(free)]
         monkeypatch.setattr(library, "gpus", lambda: gpus)
         monkeypatch.setattr(llama_install, "built_for_gpus", lambda: True)
 

@@ -13,7 +13,7 @@ from dspark.models.config import ModelConfigError
 if TYPE_CHECKING:
     from dspark.models.description import Description
     from dspark.models.files.target_source import TargetSource
-    from dspark.models.llama_cpp.library import Device
+    from dspark.models.llama_cpp.device import Device
     from dspark.models.segments import Target
     from dspark.models.shares import Share
     from dspark.models.text.tokenizer import ChatTokenizer

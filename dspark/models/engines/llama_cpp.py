@@ -14,6 +14,7 @@ from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.llama_cpp import library, probe
+from dspark.models.llama_cpp.device import Device
 from dspark.models.llama_cpp.setup import Setup
 from dspark.models.llama_cpp.target import LlamaCppTarget
 from dspark.models.llama_cpp.tokenizer import LlamaCppTokenizer
@@ -105,7 +106,7 @@ def _gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
     return source, gguf_paths(source.path)
 
 
-def _gpus(options: Options) -> list[library.Device]:
+def _gpus(options: Options) -> list[Device]:
     """`--device cuda:N` names one; ROCm's build has the same numbers."""
     found, (kind, _, number) = library.gpus() if options.n_gpu_layers != 0 else [], options.device.partition(":")
     if number:

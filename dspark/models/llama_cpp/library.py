@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from dspark.errors import DeviceFailedError
 from dspark.models.config import ModelConfigError
 from dspark.models.llama_cpp import messages
+from dspark.models.llama_cpp.device import Device
 from dspark.models.llama_cpp.setup import CACHE_TYPES, FLASH_ATTENTION, MOST_DEVICES, Setup
 from dspark.models.segments import FINAL_NORM
 
@@ -91,17 +92,6 @@ def instructions() -> str:
     """The features of the processor that its kernels use."""
     features = _api().llama_print_system_info().decode().rpartition("CPU :")[2]
     return " ".join(re.findall(r"(\w+) = [1-9]", features)).lower()
-
-
-class Device(NamedTuple):
-    """kind: cpu, gpu, igpu (which shares the host's memory) or accel. free, total: bytes."""
-
-    name: str
-    description: str
-    kind: str
-    free: int
-    total: int
-    backend: str
 
 
 def devices() -> list[Device]:
