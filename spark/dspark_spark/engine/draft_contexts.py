@@ -69,13 +69,13 @@ class DraftContexts:
         elif lease.known > lease.start:
             self.client.feed(lease)
 
-    def keep_last_taps(self, sequence: Sequence) -> None:
-        """Before `end`. The store caches whole blocks only, but the state behind an answer lies anywhere."""
-        lease, end, taps = sequence.lease, sequence.computed, self.client.taps
-        if lease is not None and taps is not None and (first := end - end % BLOCK) < end:
-            self.client.context(lease, taps.store.rows[:0])  # takes up what was put aside
-            if lease.start <= first and lease.known == end:
-                sequence.last_taps = lease.taps[first:end].copy()
+    def last_taps(self, sequence: Sequence, end: int) -> Taps | None:
+        """Of the positions before `end` that fill no block. The store caches none such, but a state may need them."""
+        lease, taps, first = sequence.lease, self.client.taps, end - end % BLOCK
+        if lease is None or taps is None or first == end:
+            return None
+        self.client.context(lease, taps.store.rows[:0])  # takes up what was put aside
+        return lease.taps[first:end].copy() if lease.start <= first and end <= lease.known else None
 
     def end(self, sequence: Sequence) -> None:
         if sequence.lease is not None:

@@ -141,9 +141,9 @@ class Engine:
             self.contexts.client if self.contexts else None, depth, self.groups, self.planner, copies
         )
         self.stage, self.turn = Stage.ADMIT, Turn(Batch([], []), [])
-        cache = partial(StateCache, eos_ids=tokenizer.eos_ids) if caching and own.saves_states else PrefixCache
+        with_states = partial(StateCache, tokenizer=tokenizer, contexts=self.contexts)
         # Rows past a slot's committed length are written by drafts, so a slot is deeper than the context by one block.
-        self.cache: PrefixCache = cache(
+        self.cache: PrefixCache = (with_states if caching and own.saves_states else PrefixCache)(
             model,
             slots,
             settings.max_context + depth + 1,
@@ -351,7 +351,7 @@ class Engine:
         self.rounds.leave(sequence, self._tally)
         if self.contexts is not None:
             if isinstance(self.cache, StateCache):
-                self.contexts.keep_last_taps(sequence)
+                sequence.last_taps = self.contexts.last_taps(sequence, sequence.computed)
             self.contexts.end(sequence)
 
     def _commit_chunks(self, turn: Turn) -> None:
@@ -396,7 +396,7 @@ class Engine:
             return
         self._advance(outcome, before, accepted)
         if sequence.marks:
-            self.cache.computed(sequence)
+            self.cache.computed(sequence, len(sequence.tokens) - before)
         sequence.last_accepted = accepted if proposal and not proposal.copied else None
         self._output.mail.append((self.scheduler.running[sequence.request.request_id][1], delta))
 

@@ -105,8 +105,8 @@ class PrefixCache:
         self._running[slot] = sequence, text
         sequence.slot, sequence.computed = slot, hit
 
-    def computed(self, sequence: Sequence) -> None:
-        """A request with `marks` has got further."""
+    def computed(self, sequence: Sequence, new: int = 0) -> None:
+        """A request with `marks` has got further. new: how many tokens it has just committed."""
 
     def release(self, sequence: Sequence, keep: bool) -> None:
         """Free the request's slot. keep: later requests may use its rows."""

@@ -8,25 +8,35 @@ in its slot, and is copied only if the text loses that slot.
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Collection
 from typing import Any, cast
 
 from dspark.models.segments import RecurrentTarget, Target
 from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.draft_contexts import DraftContexts
 from dspark_spark.engine.held_texts import State, Text
 from dspark_spark.engine.prefix_cache import PrefixCache
 from dspark_spark.engine.sequence import Sequence
-from dspark_spark.engine.state_marks import StateMarks
+from dspark_spark.engine.state_marks import THOUGHT_END, StateMarks
+from dspark_spark.engine.text import EngineTokenizer
 
 
 class StateCache(PrefixCache):
-    """eos_ids: they end the messages of a chat."""
+    """contexts: of a drafter."""
 
-    def __init__(self, model: Target, slots: int, length: int, *, eos_ids: Collection[int], **others: Any) -> None:
+    def __init__(
+        self,
+        model: Target,
+        slots: int,
+        length: int,
+        *,
+        tokenizer: EngineTokenizer,
+        contexts: DraftContexts | None,
+        **others: Any,
+    ) -> None:
         super().__init__(model, slots, length, **others)
-        self._marks = StateMarks(
-            frozenset(eos_ids), self._chunk, self._least, self._cut_invariant, self._saved.holds_states
-        )
+        ends = frozenset(tokenizer.eos_ids), tokenizer.encode(THOUGHT_END)
+        self._marks = StateMarks(*ends, self._chunk, self._least, self._cut_invariant, self._saved.holds_states)
+        self._contexts = contexts
         self._hit: State | None = None  # within `take`
 
     def take(self, sequence: Sequence, thrifty: bool) -> None:
@@ -38,12 +48,13 @@ class StateCache(PrefixCache):
         sequence.last_taps = state.taps if state else None
         self._plan(sequence, text)
 
-    def computed(self, sequence: Sequence) -> None:
+    def computed(self, sequence: Sequence, new: int = 0) -> None:
+        self._marks.notice(sequence, new)
         while sequence.marks and sequence.marks[0] <= sequence.computed:
             mark = sequence.marks.pop(0)
             if sequence.computed - mark <= (self._model.description.rollback or 0):  # forced tokens are not cut
                 self._hold_computed()
-                self._keep(self._running[sequence.slot][1], sequence.slot, mark)
+                self._keep(sequence, mark)
             self._marks.extend(sequence)
 
     def release(self, sequence: Sequence, keep: bool) -> None:
@@ -115,11 +126,12 @@ class StateCache(PrefixCache):
             cast(RecurrentTarget, self._model).restore_state(self.rows, copy, slot)
         return copy is not None
 
-    def _keep(self, text: Text, slot: int, position: int) -> None:
+    def _keep(self, sequence: Sequence, position: int) -> None:
         """All texts with the same rows get the state, so that it lasts as long as any of them."""
+        text, taps = self._running[sequence.slot][1], self._contexts and self._contexts.last_taps(sequence, position)
         sharing = [other for other, count in self._compare(text).items() if min(count, other.count) >= position]
         known = (other.states[position] for other in sharing if position in other.states)
-        state = next((one for one in known if one.copy is not None), None) or State(position, slot)
+        state = next((one for one in known if one.copy is not None), None) or State(position, sequence.slot, taps=taps)
         self._texts.give(text, state, needed=position <= text.prompt_length)
         if state.copy is None and not self._saved.save_state(state):
             self._texts.lose(state)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from bisect import insort
 from dataclasses import dataclass
 
 from dspark.models.message_ends import message_ends
@@ -14,13 +15,19 @@ LONG_MESSAGE = 4
 """Chunks. A message of this length gets a mark one chunk before its end, for another question on the same document."""
 ANSWER_STRETCH = 2
 """Chunks between the spare states within an answer, for a client that sends it back cut or in another spelling."""
+THOUGHT_END = "</think>"
+"""A thought comes back word for word, but the template spells the calls behind it anew."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateMarks:
-    """least: the tokens that a state must save where two prompts part. has_room: for any copy at all."""
+    """least: the tokens that a state must save where two prompts part. has_room: for any copy at all.
+
+    thought_end: the tokens of `THOUGHT_END`.
+    """
 
     eos_ids: frozenset[int]
+    thought_end: list[int]
     chunk: int
     least: int
     cut_invariant: bool
@@ -48,6 +55,14 @@ class StateMarks:
             if len(ending) > BLOCK and text.tokens[:length][-len(ending) :] == ending:
                 places.append(length - left)
         return [place for place in places if 0 < place <= length]
+
+    def notice(self, sequence: Sequence, new: int) -> None:
+        """Mark the end of its thought, if that is among its last `new` tokens."""
+        tokens, start = sequence.tokens, sequence.prompt_length
+        if new and self.cut_invariant and len(self.thought_end) == 1 and self.thought_end[0] in tokens[-new:]:
+            at = tokens.index(self.thought_end[0], start)
+            if at >= max(len(tokens) - new, start + BLOCK):
+                insort(sequence.marks, at)
 
     def extend(self, sequence: Sequence) -> None:
         """Give a request that has passed all its marks the next one, within its answer."""

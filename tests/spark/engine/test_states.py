@@ -31,7 +31,10 @@ def message(length):
 
 
 class Tokens:
-    eos_ids = (END,)
+    eos_ids, thought_end = (END,), 9999
+
+    def encode(self, text):
+        return [self.thought_end]
 
     def decode_bytes(self, token_ids):
         return b"a" * len(token_ids)
@@ -157,6 +160,16 @@ def test_a_long_answer_that_comes_back_with_another_end_is_mostly_cached():
     assert 1024 <= server.cached(prompt + text[:-10] + words(20)) - len(prompt) <= 1024 + 32
 
 
+@pytest.mark.parametrize("rollback", [0, 3, 24])
+def test_a_thought_is_cached_to_its_end_whatever_follows_it(monkeypatch, rollback):
+    text = continuation(prompt := words(64), 60)
+    for end in (end for end in range(20, 30) if text.index(text[end]) == end):
+        monkeypatch.setattr(Tokens, "thought_end", text[end])
+        server = Server(rollback=rollback)
+        server.answer(prompt, max_tokens=60, prediction=tuple(text))
+        assert server.cached(prompt + text[: end + 1] + words(20)) == 64 + end
+
+
 def test_a_scored_prompt_is_computed_in_full_and_leaves_its_state():
     server, prompt = Server(), words(200)
     assert [server.cached(prompt, prompt_logprobs=top) for top in (1, 1, None)] == [0, 0, 192]
@@ -241,20 +254,25 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
     assert cache._texts._holders.total() * 16 == sum(text.count for text in held)
 
 
-def test_a_drafter_has_all_taps_after_a_hit_behind_an_answer(parts):
+@pytest.mark.system
+@pytest.mark.parametrize("behind", ["answer", "thought"])
+def test_a_drafter_has_all_taps_after_a_hit_within_a_block(parts, monkeypatch, behind):
+    text = build_rig(parts).answer(range(40, 77), max_tokens=40, presence_penalty=99).ids
+    monkeypatch.setattr(parts.tokenizer, "encode", lambda _: [text[20]])
+
     def turns(caching):
         settings = plain_settings(1, 256, 32, enable_prefix_caching=caching, prefix_cache_gib=0.01)
         rig = build_rig(replace(parts, model=StrictStates(parts.model, STATE)), settings=settings)
         prompt = list(range(40, 77))
-        prompt += rig.answer(prompt, max_tokens=21).ids
+        prompt += rig.answer(prompt, max_tokens=40, presence_penalty=99).ids[: 40 if behind == "answer" else 21]
         rig.answer(list(range(100, 140)), max_tokens=2)
         reader = rig.ask([*prompt, 7, 8, 9], max_tokens=20)
-        rig.turns(3)
+        rig.turns(4)
         (sequence,) = rig.engine.core.scheduler.sequences()
         taps = np.array(sequence.lease.taps[sequence.lease.start : len(prompt)])
         rig.finish(reader)
         return reader.last.cached_tokens, reader.ids, taps.tolist()
 
     (hit, *cached), (_, *fresh) = turns(True), turns(False)
-    assert hit > 48
+    assert hit > 64 if behind == "answer" else hit == 37 + 20
     assert cached == fresh
