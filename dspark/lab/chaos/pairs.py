@@ -41,11 +41,9 @@ class Pair:
 
 def tiny_pair(directory: Path, method: str = DSPARK, *, translated: bool = False, recurrent: bool = False) -> Pair:
     """Random weights, the same in every run."""
-    from dspark.lab import tiny_hybrid
     from dspark.lab.proof.tiny_pair import write_drafter, write_packable_target, write_sibling, write_stranger
 
-    write_target = partial(tiny_hybrid.write, mtp=False, wrapped=False) if recurrent else write_packable_target
-    target = write_target(directory / "target")
+    target = (_write_hybrid if recurrent else write_packable_target)(directory / "target")
     write = write_stranger if translated else write_sibling if method == DRAFT_MODEL else write_drafter
     seeds = () if method == COPIES else (1, 2)
     drafters = tuple(write(directory / f"drafter-{seed}", target, seed=seed) for seed in seeds)
@@ -62,6 +60,18 @@ def llama_pair(directory: Path, method: str = DRAFT_MODEL) -> Pair:
     noises = (0.0,) if method == COPIES else (0.0, 0.04, 0.05)
     target, *drafters = (write_gguf(directory / f"noise-{noise}.gguf", "olmo2", noise=noise) for noise in noises)
     return Pair(target, tuple(map(Path, drafters)), 128, 320, 300, method, options=UNROUNDED)
+
+
+def _write_hybrid(directory: Path) -> Path:
+    """Its layers add less than the tests' do, so that its texts repeat themselves enough for drafts to be accepted."""
+    from safetensors.torch import load, save_file
+
+    from dspark.lab import tiny_hybrid
+
+    file = tiny_hybrid.write(directory, mtp=False, wrapped=False) / "model.safetensors"
+    weights, outputs = load(file.read_bytes()), ("out_proj.weight", "o_proj.weight", "down_proj.weight")
+    save_file({name: w / 4 if name.endswith(outputs) else w for name, w in weights.items()}, str(file))
+    return directory
 
 
 def embedded_pair(directory: Path, method: str = DSPARK) -> Pair:

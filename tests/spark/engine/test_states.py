@@ -8,7 +8,9 @@ import numpy as np
 import pytest
 
 from dspark.lab.sim.toy_states import StrictStates
+from dspark.sampling.grammar import GrammarSpec
 from dspark.speculative import CopySettings
+from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner
 from dspark_spark.monitoring.metrics import Metrics
@@ -239,6 +241,7 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
         stem = dice.choice(texts[-5:])
         prompt = stem[: dice.choice((250, 250, dice.randrange(250)))] + dice.choices(range(20), k=dice.randint(1, 60))
         texts.append(prompt + (text := continuation(prompt, dice.randint(1, 40))))
+        cache._marks.thought_end[0] = dice.choice(text)
         asked = {"max_tokens": len(text), "priority": dice.randrange(2), "cache_salt": dice.choice("aaab")}
         readers.append(
             server.ask(prompt, prediction=spoiled(text, dice.randrange(len(text))), name=f"r{next(names)}", **asked)
@@ -252,6 +255,21 @@ def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
     held = [*cache._slots(), *cache._saved.copies]
     assert {state for text in held for state in text.states.values() if state.copy} == set(cache._texts.copied)
     assert cache._texts._holders.total() * 16 == sum(text.count for text in held)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("rollback", [4, 24])
+async def test_forced_tokens_behind_drafts_leave_the_state_right(parts, rollback):
+    answers = []
+    for model in (parts.model, StrictStates(parts.model, STATE, rollback)):
+        settings = plain_settings(1, 256, 8, enable_prefix_caching=True, prefix_cache_gib=0.01)
+        rig = build_rig(replace(parts, model=model), settings=settings)
+        form = GrammarSpec("regex", "([a-z]{4}, and the next one is: ){5}")
+        grammar = await EngineBridge(rig.engine, "tiny", {}).compile_grammar(form)
+        first = rig.answer(range(40), grammar=grammar, max_tokens=120)
+        answers.append((first.ids, rig.answer([*range(40), *first.ids[:70]]).ids))
+        assert min(first.last.stats.forced, first.last.stats.verified) > 0
+    assert answers[0] == answers[1]
 
 
 @pytest.mark.system
