@@ -223,7 +223,7 @@ class Host(Process):
                 generations[slot] = self.source.proposal_keys(request).generation
                 blocks.append(reply.lease)
                 self._drawn[slot] = request.depth
-                if self._options.source is Source.TOKENS:
+                if self._options.reads_tokens:
                     self._drawn[slot] = [*reply.confidences, 0].index(0)
                     self._ledger.counts["fillers"] += request.depth - self._drawn[slot]
         self._step(engine, Stage.READ)
@@ -243,7 +243,7 @@ class Host(Process):
                 continue
             rows = [(tuple(row.ids.tolist()), tuple(row.counts.tolist())) for row in proposal.rows]
             consumed[slot] = Consumed(None if proposal.copied else generations[slot], proposal.tokens, rows)
-            if sequence.lease is not None and not proposal.copied and self._options.source is Source.TOKENS:
+            if sequence.lease is not None and not proposal.copied and self._options.reads_tokens:
                 self._ledger.scoped(
                     sequence.lease.session, sequence.round, self.index, int(sequence.request.cache_salt)
                 )

@@ -91,7 +91,7 @@ class Ledger:
         del known[:-_REMEMBERED]
 
     def scoped(self, session: int, round_: int, group: int, salt: int) -> None:
-        """A proposal of a worker without taps is consumed. Its scope must be that of no other group or salt."""
+        """A proposal of a worker that reads tokens is consumed. Its scope must be that of no other group or salt."""
         drawn = self.drawn_in(session, round_)
         if drawn is None or session in self._tainted:
             return

@@ -37,7 +37,7 @@ class Options:
     watched: every event of the ledgers is checked against the model. priorities: how many its requests have.
     predictions: some requests bring one. period: positions after which the target's rows repeat, 0 for never; texts
     that repeat themselves are worth copying from. translated: a worker that reads tokens has another tokenizer.
-    recurrent: on one rank the target has a recurrent state.
+    recurrent: on one rank the target has a recurrent state. final_norm: a worker that reads taps is an MTP head.
     """
 
     groups: int
@@ -77,6 +77,12 @@ class Options:
     period: int = 0
     translated: bool = False
     recurrent: bool = False
+    final_norm: bool = False
+
+    @property
+    def reads_tokens(self) -> bool:
+        """Whether the worker gets every token, ends chains early, and has scopes."""
+        return self.source is Source.TOKENS or (self.source is Source.TAPS and self.final_norm)
 
     @property
     def rollback(self) -> int | None:
@@ -159,6 +165,7 @@ def _drawn(seed: int, world: int) -> Options:
         source=Source.COPIES if world % 9 == 8 else Source.TOKENS if world % 3 == 1 else Source.TAPS,
         translated=world % 6 == 4,
         recurrent=world % 7 >= 5,
+        final_norm=world % 15 == 12,
         predictions=rng.random() < 0.5,
         period=rng.choice((0, 0, 1, 3)),
     )

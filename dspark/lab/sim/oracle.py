@@ -154,7 +154,7 @@ class Oracle:
         """How drafts came to be wrong, from what the workers drew."""
         kind = "corrupt_accepted"
         for drawn in self._ledger.recent(one.session):
-            if list(drawn.tokens[: None if self._models.taps else len(consumed.tokens)]) != consumed.tokens:
+            if list(drawn.tokens[: len(consumed.tokens) if self._models.tokens else None]) != consumed.tokens:
                 continue
             if (drawn.keys.round, drawn.keys.generation) == (round_, consumed.generation):
                 return "wrong_context" if drawn.context != one.context else "corrupt_accepted"

@@ -17,6 +17,7 @@ import numpy as np
 from dspark.sampling.dyadic import MASS, Row
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL
+from dspark_proto import Buffer
 
 ROWS = 64
 TAP_LAYERS, TAP_WIDTH = (1,), 8
@@ -53,14 +54,23 @@ class DraftRow:
 class ToyModels:
     """`logits[i]` is a target row and `masses[i]` its tickets at temperature 1; `drafts[i]` guesses it.
 
-    period, translated: see `Options`. taps: whether the drafter reads them; else it reads tokens, and ends chains with
-    `fillers`.
+    period, translated: see `Options`. taps: whether the drafter reads them. tokens: whether it reads those, and ends
+    chains with `fillers`.
     """
 
     def __init__(
-        self, rng: Random, vocab: int, support: int, period: int = 0, *, taps: bool = True, translated: bool = False
+        self,
+        rng: Random,
+        vocab: int,
+        support: int,
+        period: int = 0,
+        *,
+        taps: bool = True,
+        tokens: bool = False,
+        translated: bool = False,
     ) -> None:
         self.vocab, self.taps, self._period = vocab, taps, period
+        self.tokens = tokens or not taps
         self.translated = translated and not taps
         with np.errstate(divide="ignore"):
             self.logits = np.log([_weights(rng, vocab) for _ in range(ROWS)]).astype(np.float32)
@@ -71,7 +81,14 @@ class ToyModels:
 
     def context_row(self, salt: int, position: int, token: int) -> bytes:
         """What the drafter is told of one position."""
-        return tap_row(salt, position, token) if self.taps else token.to_bytes(4, "little")
+        return tap_row(salt, position, token) * self.taps + token.to_bytes(4, "little") * self.tokens
+
+    def context_rows(self, taps: Buffer, token_ids: Buffer | None) -> Buffer:
+        """The `context_row` of each position that a message brings."""
+        if not (self.taps and self.tokens):
+            return taps if self.taps else token_ids or b""
+        rows, ids = np.frombuffer(taps, "<u4").reshape(-1, _TAPS.size // 4), np.frombuffer(token_ids or b"", "<u4")
+        return np.column_stack([rows, ids]).tobytes()
 
     def target_index(self, previous: int, position: int) -> int:
         """Which target row predicts `position` after the token `previous`."""
@@ -88,11 +105,11 @@ class ToyModels:
         """Of the draft at `position`, before it is drawn: mostly high where its row guesses the target's."""
         guesses = self.draft_index(context, previous, position) == self.target_index(previous, position)
         confidence = (0.5 if guesses else 0.0) + (context + previous) % 7 / 14
-        return confidence if self.taps else max(confidence, 1 / 16)  # 0 marks a filler
+        return max(confidence, 1 / 16) if self.tokens else confidence  # 0 marks a filler
 
     def goes_on(self, context: int, survival: float) -> bool:
         """Whether a chain gets another draft. Some get none at all, as if their context were not taken in yet."""
-        return self.taps or (survival >= STOP_BELOW and context % 13 > 0)
+        return not self.tokens or (survival >= STOP_BELOW and context % 13 > 0)
 
 
 def _weights(rng: Random, vocab: int) -> list[int]:

@@ -11,6 +11,7 @@ import numpy as np
 
 from dspark.drafter_kinds.draft_model import ModelSpec
 from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
+from dspark.drafter_kinds.mtp import MtpSpec
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options, Source
 from dspark.lab.sim.oracle import Committed
@@ -139,6 +140,9 @@ def toy_drafter(options: Options) -> ResolvedDrafter | None:
     if options.source is Source.TOKENS:
         model = ModelSpec(Path(), cast(TargetSource, None), options.vocab, options.context_max)
         return ResolvedDrafter(model, options.depth, None, int(options.support), options.rule)
+    if options.final_norm:
+        head = MtpSpec(Path(), "", options.vocab, TAP_WIDTH, options.context_max, "")
+        return ResolvedDrafter(head, options.depth, None, int(options.support), options.rule)
     config = DrafterConfig(
         hidden_size=TAP_WIDTH,
         layers=1,

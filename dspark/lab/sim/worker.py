@@ -184,7 +184,7 @@ class ToyWorker(Process):
                 self._begin(group, connection, event.items)
             case ContextArrived():
                 slot = self.slots[group, event.slot]
-                slot.read(event.taps if self._models.taps else event.token_ids or b"")
+                slot.read(self._models.context_rows(event.taps, event.token_ids))
                 connection.context_consumed(event.rows)
             case SlotOpened():
                 view = ToyView() if self._models.translated else None
@@ -207,7 +207,7 @@ class ToyWorker(Process):
         work = []
         for item in items:
             slot = self.slots[group, item.slot]
-            slot.read(item.taps if self._models.taps else item.token_ids)
+            slot.read(self._models.context_rows(item.taps, item.token_ids))
             work.append((item, slot.context))
         pause = self._rng.randint(*self._draft_us) * 1000
         self.after(pause, lambda: self._answer(group, connection, work))

@@ -34,6 +34,7 @@ from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.watch import ModelWatch
 from dspark.lab.sim.worker import ToyWorker
 from dspark_proto import (
+    FINAL_NORM,
     Compatibility,
     Dtype,
     HelloParameters,
@@ -41,7 +42,7 @@ from dspark_proto import (
     MessageType,
     SlotState,
     SupportPolicy,
-    WireVersion,
+    spoken_versions,
 )
 from dspark_proto.limits import SILENT_HEARTBEATS
 from dspark_spark.drafting.draft_pool import SEED_S, DraftPool
@@ -121,6 +122,7 @@ class World:
             int(options.support),
             options.period,
             taps=options.source is Source.TAPS,
+            tokens=options.reads_tokens,
             translated=options.translated,
         )
         self.oracle = Oracle(
@@ -157,7 +159,7 @@ class World:
             draft_identity="toy drafter",
             target_identity="toy target",
             tokenizer_hash=sha256(b"none").digest(),
-            tap_layers=TAP_LAYERS if self.models.taps else (),
+            tap_layers=((FINAL_NORM,) if self.models.tokens else TAP_LAYERS) if self.models.taps else (),
             tap_dtype=Dtype.BF16,
             tap_width=TAP_WIDTH if self.models.taps else 0,
         )
@@ -172,7 +174,7 @@ class World:
             heartbeat_ms=options.heartbeat_ms,
             step_deadline_ms=options.deadline_ms,
             dense_rows=options.support is SupportPolicy.DENSE,
-            versions=(WireVersion.V2_0 if self.models.taps else WireVersion.V2_1,),
+            versions=spoken_versions(compatibility, drafter=False),
         )
 
     def _worker(self, index: int) -> ToyWorker:

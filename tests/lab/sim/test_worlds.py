@@ -19,6 +19,7 @@ from dspark.lab.sim.ledger import EXERCISED, SOURCES
 from dspark.lab.sim.options import Source, draw_options
 from dspark.lab.sim.worker import ToyWorker
 from dspark.lab.sim.world import World
+from dspark_spark.drafting.leases import DraftLease
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
 
@@ -95,6 +96,16 @@ def test_every_source_is_accepted_and_rejected_under_faults(source: Source, coun
     assert result.violations == []
     assert [name for name in SOURCES if 0 < done[f"{name}_accepted"] < done[f"{name}_verified"]] == list(counts)
     assert bool(done["fillers"]) == (source is Source.TOKENS)
+
+
+def test_an_mtp_head_gets_the_token_of_every_tap_under_faults(monkeypatch) -> None:
+    options = replace(draw_options(SEED, 12), vocab=12, fault_every=10)
+    result = World(SEED, 12, 300, options=options).run()
+    assert (options.final_norm, result.violations) == (True, [])
+    assert min(result.exercised["taps_accepted"], result.exercised["fillers"]) > 0
+    raw_tokens = DraftLease.raw_tokens
+    monkeypatch.setattr(DraftLease, "raw_tokens", lambda *span: bytes(len(raw_tokens(*span))))
+    assert World(SEED, 12, 30, options=options).run().exercised["taps_verified"] == 0
 
 
 def test_a_worker_with_another_tokenizer_reads_the_committed_text_under_faults(monkeypatch) -> None:
