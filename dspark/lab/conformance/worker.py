@@ -115,15 +115,36 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
     )
 
 
+@lru_cache(maxsize=1)
+def _tiny_head() -> _Tiny:
+    """The MTP head of a tiny Qwen3.5."""
+    from dspark.drafter_kinds import mtp
+    from dspark.drafter_kinds.kind import Loading
+    from dspark.identity import tokenizer_hash
+    from dspark.lab import tiny_hybrid
+    from dspark.models.outline import open_outline
+
+    folder = tempfile.TemporaryDirectory(prefix="dspark-conformance-")  # it lasts as long as `load`
+    target = open_outline(str(tiny_hybrid.write(Path(folder.name))))
+    spec = mtp.inside(folder.name, target)
+
+    def load() -> Any:
+        return mtp.load(Path(mtp.name_of(folder.name)), target, Loading("cpu", "fp32", 4, 512))
+
+    facts = Facts(spec.compatibility(target, tokenizer_hash(target.tokenizer())), deterministic=True)
+    return _Tiny(load, facts, spec.max_depth)
+
+
 def worker_peers(worker_class: Callable[..., WorkerLike]) -> tuple[Peer, ...]:
-    """Our worker, without a secret, with one, and with a draft model; each connection has its own."""
-    blocks, chains = _tiny()
+    """Our worker, without a secret, with one, with a draft model and with an MTP head; one for each connection."""
+    (blocks, chains), head = _tiny(), _tiny_head()
 
     def opened(transport: str, facts: Facts) -> Testee:
         def make() -> WorkerMachine:
-            return (blocks if facts.compatibility.reads_taps else chains).worker(worker_class, facts)
+            tiny = next(one for one in (blocks, chains, head) if one.facts.compatibility == facts.compatibility)
+            return tiny.worker(worker_class, facts)
 
         return InProcess(Role.DRAFTER, facts, make, transport)
 
-    found = [blocks.facts, replace(blocks.facts, secret=REFERENCE_SECRET), chains.facts]
+    found = [blocks.facts, replace(blocks.facts, secret=REFERENCE_SECRET), chains.facts, head.facts]
     return tuple(Peer("own worker", Role.DRAFTER, facts, opened) for facts in found)

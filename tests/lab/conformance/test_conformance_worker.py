@@ -25,10 +25,11 @@ def test_the_worker_passes_every_case(testee: harness.Testee) -> None:
     assert len(unsupported) < len(results) // 20
 
 
-def test_the_worker_with_a_draft_model_passes_the_cases_without_taps() -> None:
-    results = worker_peers(Worker)[2].run(harness.all_cases(), "inproc", lambda result: None)
+@pytest.mark.parametrize(("peer", "family"), [(2, "TOK"), (3, "FIN")], ids=["draft model", "MTP head"])
+def test_a_worker_that_reads_tokens_passes_the_cases_of_its_version(peer: int, family: str) -> None:
+    results = worker_peers(Worker)[peer].run(harness.all_cases(), "inproc", lambda result: None)
     assert [(r.case.id, r.note) for r in results if not r.good or r.left_out] == []
-    assert len(results) == len(harness.select(harness.Role.DRAFTER, ["TOK"]))
+    assert len(results) == len(harness.select(harness.Role.DRAFTER, [family]))
 
 
 def test_a_worker_that_takes_cancel_for_close_is_found(testee: harness.Testee, monkeypatch: pytest.MonkeyPatch) -> None:
