@@ -231,17 +231,18 @@ def resolve(
     *,
     outline: TargetOutline | None = None,
     spec: DrafterSpec | None = None,
+    revision: str | None = None,
 ) -> ResolvedDrafter | None:
     """Find the drafter and check it against the target; None where no worker is needed (nothing is read then).
 
     Without a `model` it is the DSpark drafter that the target brings, or that ships, or with the method `mtp` its own
     head; `drafter_choice` looks further.
-    outline, spec: of the target and of the `model`, where the caller has read them.
+    outline, spec: of the target and of the `model`, where the caller has read them. revision: of the target.
     """
     if not speculative.enabled or speculative.copies_only:
         return None
     if speculative.model is None and speculative.method == mtp.METHOD:
-        speculative = speculative.model_copy(update={"model": mtp.name_of(target_name)})
+        speculative = speculative.model_copy(update={"model": mtp.name_of(target_name, revision)})
     if speculative.model is None and speculative.method not in (None, dspark_checkpoint.METHOD):
         raise ModelConfigError(f'--speculative-config: the method {speculative.method} needs a "model": "ORG/NAME"')
     option = """--speculative-config '{"method": "dspark", "model": "run/checkpoint"}'"""

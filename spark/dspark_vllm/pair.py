@@ -54,7 +54,7 @@ def find_pair(spec: Any, say: Callable[[str], None] = lambda line: None) -> Pair
             draft_temperature=options.draft_temperature,
             draft_support=options.draft_support,
         )
-        drafter = resolve(wanted, name, target.config)
+        drafter = resolve(wanted, name, target.config, revision=revision)
     assert drafter is not None
     # A draft beyond vLLM's vocabulary would index past its embedding.
     if target.config.vocab_size > model.get_vocab_size():

@@ -9,6 +9,7 @@ import pytest
 
 from dspark import drafter_choice
 from dspark.errors import UserError
+from dspark.lab import tiny_hybrid
 from dspark.siblings import Sibling
 from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
@@ -60,6 +61,13 @@ def test_dflash_is_recognised_and_gives_taps_and_depth(tiny_pair, tmp_path):
     assert (drafter.config.target_layer_ids, drafter.depth) == ((0, 2), 7)
 
 
+@pytest.mark.parametrize("named", [None, "mtp"])
+def test_the_targets_mtp_head_is_named_or_chosen_and_needs_no_layer_of_vllm(tmp_path, named):
+    hybrid = SimpleNamespace(target=tiny_hybrid.write(tmp_path), drafter=None)
+    pair = find_pair(spec(hybrid, drafter=named))
+    assert (str(pair.drafter.directory), pair.drafter.depth, pair.aux_layers) == (f"mtp:{tmp_path}", 3, [])
+
+
 @pytest.mark.parametrize("field", ["drafter", "model", None])
 def test_a_draft_model_is_named_or_chosen_as_a_worker_chooses(sibling_pair, monkeypatch, field):
     small, said = str(sibling_pair.drafter), []
@@ -78,6 +86,7 @@ def test_a_draft_model_is_named_or_chosen_as_a_worker_chooses(sibling_pair, monk
         ({"drafter": None}, 'no drafter ships .* "drafter"'),
         ({"model": "another"}, "two drafters"),
         ({"drafter": "ngram"}, 'its own "method": "ngram"'),
+        ({"drafter": "mtp"}, "MTP head"),
         ({"vocab": 200}, "speculator_options.target: .* 288 tokens"),
         ({"target": "/nowhere"}, "speculator_options.target '/nowhere'"),
     ],
