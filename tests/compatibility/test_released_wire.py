@@ -131,8 +131,7 @@ def test_a_released_peer_and_one_with_the_final_norm_part_at_hello(tmp_path, com
         drafting = ("--worker", server.endpoint, "--speculative-config", PAIR.speculative())
         with started(release, "spark", *MACHINE, "--port", "0", *drafting) as url:
             client, body = httpx.Client(base_url=url, timeout=300, trust_env=False), {"prompt": "hi", "max_tokens": 4}
-            wait_until(lambda: turn(worker, server, 20) or "bad_version" in client.get("/health").text)
-            print(client.get("/health").text)
+            wait_until(lambda: turn(worker, server, 20) or "bad_version" in client.get("/ready").text)
             assert client.post("/v1/completions", json=body).is_success
 
 
