@@ -117,7 +117,7 @@ def tensors(config: Mapping[str, Any], *, mtp: bool = True, seed: int = 0) -> di
 
 def _values(name: str, shape: tuple[int, ...], random: np.random.Generator) -> np.ndarray:
     if name.endswith("A_log"):
-        return random.permutation(np.linspace(-5, 0, *shape))
+        return random.permutation(np.linspace(-5, 0, shape[0]))
     # Logits have a spread of about three: a few likely tokens, none certain.
     sizes = {"embed_tokens": 0.5, "lm_head": 0.4, "conv1d": 0.5, "dt_bias": 0.5, "norm": 0.1}
     size = next((size for part, size in sizes.items() if part in name), 0.08)

@@ -69,7 +69,7 @@ def install(folder):
 _LIBC = ctypes.CDLL(None)
 
 
-def _on_heap(size):
+def _on_heap(size, huge=False):
     address = ctypes.c_void_p()
     assert size > 0, "a mapping cannot be empty"
     assert _LIBC.posix_memalign(ctypes.byref(address), ctypes.c_size_t(64), ctypes.c_size_t(size)) == 0

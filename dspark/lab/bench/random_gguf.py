@@ -126,7 +126,7 @@ def _vector(name: str, size: int, model: Model) -> NDArray[np.float64]:
     if name.endswith("ssm_a"):  # states that forget within a token, and others that last for a thousand
         return -np.geomspace(1e-3, 1, size)
     if model.tied and name.endswith(_BEFORE_THE_HEAD):  # without the signs, each token would predict itself
-        return np.random.default_rng(0).choice([-1.0, 1.0], size) / math.sqrt(size)
+        return np.asarray(np.random.default_rng(0).choice([-1.0, 1.0], size) / math.sqrt(size))
     return np.ones(size)
 
 
