@@ -186,3 +186,17 @@ def test_a_companion_on_the_hub_is_downloaded_and_then_remembered(dense, tmp_pat
         hub.asked.clear()
         assert_same(of_worker("org/Tiny:Q8_0")[0], open_outline(str(tmp_path / "m-Q8_0.gguf")))
     assert hub.asked == []
+
+
+def test_a_silent_hub_is_asked_for_a_companion_once(hub, monkeypatch):  # noqa: F811
+    def silent(*words, **how):
+        asked.append(words)
+        raise TimeoutError
+
+    asked, snapshot = [], hub_api.folder_of("org/Tiny") / "snapshots" / COMMIT
+    monkeypatch.setattr(hub_api, "listing", silent)
+    assert companion._on_hub("org/Tiny", snapshot / "m-Q8_0.gguf") is None
+    snapshot.mkdir(parents=True)
+    (snapshot / "mtp-m-F16.gguf").touch()  # fetched by hand
+    assert companion._on_hub("org/Tiny", snapshot / "m-Q8_0.gguf") == snapshot / "mtp-m-F16.gguf"
+    assert len(asked) == 1

@@ -7,6 +7,7 @@ last norm, which the converter copies and no quantiser changes.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
@@ -83,9 +84,7 @@ def _on_hub(repository: str, model: Path) -> Path | None:
     try:
         chosen = note.read_text("utf-8")
     except (OSError, ValueError):
-        try:
-            listed = hub_api.listing(repository, commit, patient=False)
-        except Exception:  # offline: what the cache has must do
+        if (listed := _listing(repository, commit, note.with_name("mtp-silence"))) is None:
             whole = (one for one in ranked(cached, name) if hub_cache.is_whole(snapshot, one))
             return next((snapshot / one for one in whole), None)
         chosen = next(iter(ranked(listed.files, name)), "")
@@ -98,3 +97,17 @@ def _on_hub(repository: str, model: Path) -> Path | None:
         with hub.explained(repository):
             hub.fetch_weights(hub_api.listing(repository, commit), f"{chosen} of {repository}", gguf_files(chosen))
     return snapshot / chosen
+
+
+def _listing(repository: str, commit: str, silence: Path) -> hub_api.Listing | None:
+    """None when offline. The silence of a firewall is remembered for a day, or every start would wait for it."""
+    with suppress(OSError):
+        if 0 <= time.time() - silence.stat().st_mtime < hub.REMEMBERED_S:
+            return None
+    try:
+        return hub_api.listing(repository, commit, patient=False)
+    except Exception as error:  # as in `hub.explained`
+        if hub_api.diagnosis(error).cause == "silence":
+            with suppress(OSError):  # a cache may be read-only
+                shared_files.put_bytes(silence, b"")
+        return None
