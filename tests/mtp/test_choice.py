@@ -154,6 +154,7 @@ def ranges(monkeypatch):
     return asked
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("kind", ["checkpoint", "gguf"])
 def test_a_worker_downloads_only_its_tensors_and_only_once(kind, dense, tmp_path, hub, ranges):  # noqa: F811
     local, name = (
