@@ -42,7 +42,7 @@ def write_gguf(
     """
     shapes, numbers = _LAYOUTS[architecture]()
     own, other = np.random.default_rng(seed), np.random.default_rng([seed, 1])
-    tensors = {}
+    tensors: dict[str, Any] = {}
     for name, shape in shapes.items():
         values = own.standard_normal(shape) + noise * other.standard_normal(shape)
         if "norm" in name or name.endswith("ssm_d"):
