@@ -5,7 +5,6 @@ Structures are passed by value and change between releases, so that another one 
 
 from __future__ import annotations
 
-import atexit
 import ctypes
 import faulthandler
 import importlib.util
@@ -62,7 +61,8 @@ def _api() -> Any:
         raise ModelConfigError(f"llama-cpp-python does not load ({error}): install it again") from None
     api.dspark_callbacks = api.llama_log_callback(messages.relay), ctypes.CFUNCTYPE(None, c_char_p)(messages.aborted)
     api.llama_log_set(api.dspark_callbacks[0], None)
-    atexit.register(api.llama_log_set, api.llama_log_callback(), None)  # its destructors outlive the interpreter
+    # Its static destructors outlive the interpreter. Made first, this runs after all models have been freed.
+    weakref.finalize(api, api.llama_log_set, api.llama_log_callback(), None)
     ctypes.CFUNCTYPE(c_void_p, c_void_p)(("ggml_set_abort_callback", api._lib))(api.dspark_callbacks[1])
     if not faulthandler.is_enabled():  # a crash would else leave no word of where it happened
         with suppress(OSError, ValueError, RuntimeError, AttributeError):
