@@ -19,11 +19,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dspark.app.local_worker import LocalWorker, free_port
 from dspark.drafter_kinds.blocks.drafter import BlockDrafter
+from dspark.drafter_kinds.mtp_head.drafter import MtpDrafter
 from dspark.lab.proof.chi_square import chi_square
-from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target
+from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target, write_target_with_head
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import load_target, read_weights
-from dspark.models.segments import Segment
+from dspark.models.segments import FINAL_NORM, Segment
 from dspark.speculative import EMBEDDED_DRAFTER
 from dspark.training import portable
 from dspark_workers.server import WorkerSettings, build
@@ -52,6 +53,7 @@ SMALL = (
     "--disable-uvicorn-access-log",
 )
 ACCEPTED = "spec_decode_num_accepted_tokens_total"
+VERIFIED = "spec_decode_num_verified_tokens_total"
 
 
 def until(condition):
@@ -373,6 +375,60 @@ def test_taps_reach_the_worker_through_three_pipeline_stages(pair, monkeypatch):
     print(f"taps of {len(text)} positions: at most {error.max():.1e} off, and at least {swapped.min():.2f} if swapped")
     assert error.max() < 0.004  # one step of bf16 in every feature
     assert swapped.min() > 0.04
+
+
+def test_a_worker_drafts_with_the_mtp_head_of_a_hybrid_target(tmp_path, monkeypatch, capfd):
+    """vLLM's CPU kernels for recurrent layers know only bf16, so a near tie may go either way. The taps show more than
+    the text would: a rejected draft that stayed in a state would move all that follow."""
+    # The smallest heads that those kernels take.
+    sizes = {"key_head_dim": 64, "value_head_dim": 64, "num_key_heads": 1, "num_value_heads": 2}
+    target = write_target_with_head(tmp_path / "target", **{f"linear_{name}": size for name, size in sizes.items()})
+    rows, told = {}, {}
+    for name, seen in (("add_taps", rows), ("add_tokens", told)):
+
+        def recording(drafter, slot, first, more, seen=seen, add=getattr(MtpDrafter, name)):  # noqa: B008
+            seen.update(enumerate(np.array(more).tolist(), first))
+            add(drafter, slot, first, more)
+
+        monkeypatch.setattr(MtpDrafter, name, recording)
+    worker = build(WorkerSettings("tcp://127.0.0.1:0", str(target), None, threads=1, stop_below=0.0))
+    options = ("--dtype", "bfloat16", "--language-model-only", "--enable-prefix-caching")
+    options += ("--max-model-len", 512, "--max-num-batched-tokens", 256)
+    prompt, answers = [token for prompt in PROMPTS[6:] for token in prompt], []
+    with serving(worker) as address:
+        own = {"workers": [address], "draft_deadline_ms": 20_000}
+        with vllm(target, *options, speculative={"method": "dspark_remote", "speculator_options": own}) as server:
+            until(lambda: server.count("dspark:worker_up"))
+            for _ in range(2):
+                answers += server.complete([prompt], 48)
+                check_taps(target, prompt + answers[-1], told, rows)
+            until(lambda: server.count("dspark:pool_leases") == 0)
+            accepted, verified = (server.count(f"dspark:{name}") for name in (ACCEPTED, VERIFIED))
+            hits = server.count("vllm:prefix_cache_hits_total")
+            restored = server.count("dspark:tap_positions_total", "restored")
+    printed = "".join(capfd.readouterr())
+    with capfd.disabled():
+        print(*(line for line in printed.splitlines() if line.startswith("taps of")), sep="\n")
+        print(f"{accepted} of {verified} drafts accepted; {hits} tokens hit, {restored} taps restored")
+    assert verified / 5 < accepted < verified
+    assert restored == hits > 0
+    assert "drafts come from the MTP head" in printed
+    assert "auxiliary layers" not in printed
+    assert "Qwen3_5MTP" not in printed
+
+
+def check_taps(target, text, told, rows):
+    """By position, what a worker was told of this text; both are emptied."""
+    assert [told[position] for position in range(len(rows))] == text[: len(rows)]
+    assert len(rows) >= len(text) - 8
+    model = load_target(open_target(str(target)), device="cpu", dtype=torch.float32)
+    wanted = model.forward(model.new_cache(1, len(text)), [Segment(0, 0, text[: len(rows)])], tap_layers=(FINAL_NORM,))
+    seen = torch.tensor([rows[at] for at in range(len(rows))], dtype=torch.uint16).view(torch.bfloat16).float()
+    error = (seen - wanted.taps.float()).norm(dim=1) / seen.norm(dim=1)
+    print(f"taps of {len(rows)} positions: at most {error.max():.1e} off")
+    assert error.max() < 0.03  # bf16 makes up to 0.01, and a token too many in the text 0.15
+    told.clear()
+    rows.clear()
 
 
 def test_two_ranks_serve_a_family_that_our_engine_does_not_know(pair, tmp_path):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
+from typing import Any
 
 import torch
 from safetensors.torch import load_file, save_file
@@ -157,9 +158,9 @@ def write_stranger(directory: Path, target: Path, seed: int = 1) -> Path:
     return directory
 
 
-def write_target_with_head(directory: Path, *, experts: bool = False) -> Path:
+def write_target_with_head(directory: Path, *, experts: bool = False, **changes: Any) -> Path:
     """A Qwen3.5 whose MTP head is often right: the layers of both add little to the last token's embedding."""
-    weights = load_file(tiny_hybrid.write(directory, experts=experts) / "model.safetensors")
+    weights = load_file(tiny_hybrid.write(directory, experts=experts, **changes) / "model.safetensors")
     for name in weights:
         if any(part in name for part in ("o_proj", "out_proj", "down_proj", "mtp.fc")):
             weights[name] = weights[name] * 0.1
