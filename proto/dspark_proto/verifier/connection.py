@@ -157,8 +157,8 @@ class VerifierConnection:
         """Lease ``slot`` to ``session`` with a new generation (see :meth:`generation`).
 
         ``seed`` is a signed 64-bit integer. ``context_start`` is the first position whose taps will be sent
-        and ``start_digest`` the prefix digest before it. In 2.1 any 8 bytes may stand before position 0: they name the
-        scope within which the drafter may use an equal prefix again, and the digests start from them.
+        and ``start_digest`` the prefix digest before it. From 2.1 on any 8 bytes may stand before position 0: they name
+        the scope within which the drafter may use an equal prefix again, and the digests start from them.
         """
         terms = self._handshake.require_complete()
         require(self.state is not VerifierState.DRAINING, ErrorCode.DRAINING, "OPEN", "use another worker")
