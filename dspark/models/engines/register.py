@@ -31,7 +31,7 @@ Reasons = dict[str, ModelConfigError]
 
 def choose(source: TargetSource, options: Options) -> ModelEngine:
     """The first engine that serves these files with these options. Raises ModelConfigError with the reasons."""
-    from dspark.models.engines.offload import gpu_reason  # it brings numpy, which `--help` does without
+    from dspark.models.engines.offload import gpu_reason  # `--help` does without the readers of models
 
     if options.engine == LLAMA and options.role == "draft model" and source.path.is_dir():
         options = replace(options, engine=AUTO)  # such as the sibling that dspark has chosen
