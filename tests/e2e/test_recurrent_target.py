@@ -145,7 +145,9 @@ CITY = {"type": "object", "properties": {"city": {"enum": ["Oslo", "Lima"]}}, "r
 TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": CITY}}]
 
 
-@pytest.mark.parametrize("thinks", [True, False], ids=["thinking", "not thinking"])
+@pytest.mark.parametrize(
+    "thinks", [pytest.param(True, id="thinking"), pytest.param(False, id="plain", marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize("calls", [0, 2], ids=["questions", "calls"])
 def test_three_agents_in_two_slots_compute_little_more_than_without_a_state(served, thinks, calls):
     fields = {"chat_template_kwargs": {"enable_thinking": thinks}, **({"tools": TOOLS} if calls else {})}

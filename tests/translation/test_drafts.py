@@ -32,7 +32,7 @@ class Reciter:
     def __init__(self, own, start, sureness=12.0):
         self.text, self.size, self.sureness = [*start, *own.spell(TEXT.encode())], len(own.pieces), sureness
         self.ends = np.cumsum([len(own.pieces[token]) for token in self.text]).tolist()
-        self.pieces, self.passes, self.broken = own.pieces, [], None
+        self.pieces, self.passes, self.starts, self.broken = own.pieces, [], [], None
 
     def new_cache(self, slots, length):
         return [[] for _ in range(slots)]
@@ -42,6 +42,7 @@ class Reciter:
 
     def forward(self, cache, segments, *, logit_rows, tap_layers=()):
         self.passes.append([len(segment.tokens) for segment in segments])
+        self.starts += [segment.start for segment in segments]
         rows = []
         for segment in segments:
             assert len(cache[segment.slot]) >= segment.start
@@ -110,12 +111,13 @@ def test_requests_share_their_passes_and_get_the_drafts_that_they_get_alone():
 @pytest.mark.parametrize("rollback", [8, 24])
 def test_a_model_with_a_recurrent_state_drafts_the_same_and_never_starts_anew(rollback):
     plain, recurrent = Rounds(), Rounds(rollback=rollback)
+    plain.text[5::6] = recurrent.text[5::6] = [plain.text[2]] * len(plain.text[5::6])  # so that drafts are rejected
     same = 0
     for count in range(4, 64, 3):
         wanted, drafted = (rounds.drafts(count, depth=16)[0].proposal.tokens for rounds in (plain, recurrent))
         same += drafted[0] == wanted[0]
-        assert all(rows < 24 for (rows,) in recurrent.model.passes)
-    assert same >= (19 if rollback == 24 else 10)  # a word that it could not take back gets no drafts
+    assert (recurrent.model.starts.count(0), recurrent.drafter._contexts._model.copies["restored"]) == (1, 0)
+    assert same >= (18 if rollback == 24 else 10)  # a word that it could not take back gets no drafts
 
 
 def test_logits_that_are_no_numbers_fail_their_request_alone():

@@ -128,7 +128,8 @@ class StateCache(PrefixCache):
 
     def _keep(self, sequence: Sequence, position: int) -> None:
         """All texts with the same rows get the state, so that it lasts as long as any of them."""
-        text, taps = self._running[sequence.slot][1], self._contexts and self._contexts.last_taps(sequence, position)
+        text = self._running[sequence.slot][1]
+        taps = self._contexts.last_taps(sequence, position) if self._contexts else None
         sharing = [other for other, count in self._compare(text).items() if min(count, other.count) >= position]
         known = (other.states[position] for other in sharing if position in other.states)
         state = next((one for one in known if one.copy is not None), None) or State(position, sequence.slot, taps=taps)
