@@ -16,13 +16,14 @@ HEADER = 24
 def message_ends(tokens: list[int], eos_ids: Collection[int]) -> list[int]:
     """Ascending positions. tokens: a prompt without its last token, which may join with what follows it.
 
-    - Behind the first message, which other chats share: the system prompt with the tools.
+    - Behind the first message, which other chats share: the system prompt with the tools. In a chat's first prompt also
+      behind the second, since some templates make two messages of them.
     - Before the first answer that opens as the coming one does. Templates keep thoughts only since the user's last
       question, so the next question changes the text from there on, however many calls of tools lie between.
     - Behind the last message, and near the end if that is far from it or the text is no chat.
     """
     ends = [at + 1 for at, token in enumerate(tokens) if token in eos_ids]
-    places = {*ends[:1], *ends[-1:]}
+    places = set(ends) if len(ends) <= 3 else {ends[0], ends[-1]}
     if ends and len(header := tokens[ends[-1] :]) <= HEADER:
         places.add(next(end for end in ends if tokens[end : end + len(header)] == header))
     else:

@@ -96,7 +96,7 @@ def test_the_next_turn_goes_on_from_an_answer_that_stops_among_accepted_drafts(r
 
 
 @pytest.mark.parametrize("cut_invariant", [True, False])
-@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize("slots", [1, pytest.param(4, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("keeps_thoughts", [True, False])
 def test_three_agents_get_the_hits_that_a_target_without_a_state_gets(cut_invariant, slots, keeps_thoughts):
     """Calls of tools follow each question. The next question drops their thoughts."""
@@ -229,7 +229,7 @@ def test_after_a_failed_pass_the_others_go_on_from_a_saved_state(memory):
     assert (server.total("num_preemptions_total"), server.model.copies["restored"]) == (2, 2 if memory else 0)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 300))])
+@pytest.mark.parametrize("seed", [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 300))])
 def test_any_traffic_gets_its_own_text_and_leaves_the_counts_right(seed):
     dice, names = random.Random(seed), count()
     sizes = {"kv_cache_tokens": 8192} if seed % 2 else {}
