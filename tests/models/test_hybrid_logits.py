@@ -33,6 +33,10 @@ def source(request, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def theirs(source):
+    return in_transformers(source)
+
+
+def in_transformers(source):
     """transformers reads the same files."""
     model = transformers.AutoModelForCausalLM.from_pretrained(source.path, dtype=torch.float32)
     with torch.no_grad():
@@ -56,6 +60,13 @@ def test_logits_beyond_a_chunk(source, theirs, engine):
     found = error(loaded(engine, source.config, dict(source.stored())), theirs)
     print(f"\n{engine}: {found:.1e} of {theirs.logits.abs().max():.1f}")
     assert found < CLOSE
+
+
+@needs_native
+def test_more_heads_than_a_panel_has_columns(tmp_path):
+    """As in the 27B."""
+    source = open_target(str(tiny_hybrid.write(tmp_path, linear_num_key_heads=16, linear_num_value_heads=48)))
+    assert error(loaded("packed", source.config, dict(source.stored())), in_transformers(source)) < CLOSE
 
 
 @each_engine
