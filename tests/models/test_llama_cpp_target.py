@@ -84,8 +84,9 @@ def test_descriptions(files):
 
 
 @pytest.mark.parametrize(("name", "role"), [*((name, None) for name in ARCHITECTURES), ("lfm2", "draft model")])
-def test_any_calls_that_the_description_allows(files, name, role):
-    model, dice = load(files[name], role=role), random.Random(1)
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))])
+def test_any_calls_that_the_description_allows(files, name, role, seed):
+    model, dice = load(files[name], role=role), random.Random(seed)
     own, checked, lowest, kept = model.description, Checked(model, 3), [0] * 3, []
     cache, texts = checked.cache, checked.texts
     for _ in range(40):
@@ -114,6 +115,42 @@ def test_any_calls_that_the_description_allows(files, name, role):
             if own.saves_states:
                 model.restore_state(cache, state, slot)
             texts[slot], lowest[slot] = text, len(text) if own.saves_states else 0
+
+
+@pytest.mark.parametrize("others", [5, 1])
+def test_a_slot_that_sits_out_keeps_its_own_snapshots(files, others):
+    checked, dice = Checked(load(files["lfm2"]), 3), random.Random(9)
+    checked.forward(*(Segment(slot, 0, tokens(dice, 30), 30) for slot in range(3)))
+    checked.forward(*(Segment(slot, 30, tokens(dice, 5)) for slot in range(3)))
+    checked.forward(*(Segment(slot, 35, tokens(dice, others)) for slot in (0, 2)))
+    before = checked.computed
+    checked.forward(Segment(1, 32, tokens(dice, 2)))
+    assert checked.computed - before == 2 + (others == 1)
+
+
+def test_requests_without_drafts_share_a_pass(files):
+    checked, dice = Checked(load(files["lfm2"]), 3), random.Random(10)
+    checked.forward(*(Segment(slot, 0, tokens(dice, count)) for slot, count in enumerate((1, 4, 1))))
+    assert checked.passes == 2
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("name", ["lfm2", pytest.param("qwen", marks=pytest.mark.slow)])
+def test_rounds_of_any_slots_are_taken_back_without_a_long_replay(files, tmp_path, name, seed):
+    model, dice = load(files.get(name) or write_qwen(tmp_path)), random.Random(seed)
+    checked, firm = Checked(model, 5), [20] * 5
+    checked.forward(*(Segment(slot, 0, tokens(dice, 20), 20) for slot in range(5)))
+    for _ in range(16):
+        segments, before = [], checked.computed
+        for slot in dice.sample(range(5), dice.randint(1, 4)):
+            start = dice.randint(firm[slot], len(checked.texts[slot]))
+            if dice.random() < 0.2:  # as when a request has ended
+                state = model.save_state(checked.cache, slot, start)
+                model.restore_state(checked.cache, state, slot)
+            segments.append(Segment(slot, start, tokens(dice, dice.choice([1, 1, 3, 5, 5])), start + 1))
+            firm[slot] = start + 1
+        checked.forward(*segments)
+        assert checked.computed - before <= sum(len(segment.tokens) + 4 for segment in segments)
 
 
 def test_other_texts_do_not_overwrite_what_has_left_a_window(files):

@@ -3,6 +3,10 @@
 Where the architecture has snapshots, the state goes back within the last pass for nothing. Otherwise it is copied
 before the rows that may be taken back, and the tokens that stay are replayed from there. A slot keeps its tokens, so
 every position can be reached, at worst from the beginning of the text.
+
+A pass of several sequences moves states between llama.cpp's cells, also those of sequences that sit out, and leaves the
+snapshots where they are: going back would then load another text's state. A pass of one sequence moves nothing. So a
+slot that needs snapshots runs alone, and gives them up for a copy before any pass of several.
 """
 
 from __future__ import annotations
@@ -34,11 +38,15 @@ class SavedText(NamedTuple):
 
 @dataclass(slots=True)
 class _Text:
-    """has_state: it stands behind the slot's rows, which may be fewer than its tokens. copy: an earlier state."""
+    """has_state: it stands behind the slot's rows, which may be fewer than its tokens. copy: an earlier state.
+
+    floor: the lowest position that it may go back to by snapshots; None unless they are known to be its own.
+    """
 
     tokens: list[int] = field(default_factory=list)
     has_state: bool = True
     copy: State | None = None
+    floor: int | None = None
 
 
 class RecurrentSlots(Slots):
@@ -51,25 +59,33 @@ class RecurrentSlots(Slots):
 
     def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
         """Rows that stay in any case get a pass before the others only where the state is kept between the two."""
-        early, late, copies, row = [], [], [], 0
+        early, late, alone, copies, row = [], [], [], [], 0
         for segment in segments:
             self._check(segment.slot, segment.start, len(self._texts[segment.slot].tokens))
         for segment in segments:
             slot, text = segment.slot, self._texts[segment.slot]
             held = self._go_back(slot, segment.start)
-            text.tokens[segment.start :] = segment.tokens
+            text.tokens[segment.start :], text.floor = segment.tokens, None
             if text.copy and text.copy.position > segment.start:
                 text.copy = None
             whole = Stretch(slot, held, text.tokens[held:], row, segment.start - held)
             split, is_copied = self._split(segment, held)
             early += [whole.part(0, split - held)] if split > held else []
-            late.append(whole.part(split - held, len(whole.tokens)))
+            last, lowest = whole.part(split - held, len(whole.tokens)), self._lowest(segment)
+            floor = max(lowest, split + 1)
+            if self.context.snapshots and not is_copied and segment.start <= lowest and floor < len(text.tokens):
+                alone.append((last, floor))
+            else:
+                late.append(last)
             copies += [slot] * (is_copied and not (text.copy and text.copy.position == split))
             row += len(segment.tokens)
         self._run(passes, early)
         for slot in copies:
             self._texts[slot].copy = self._state(slot)
         self._run(passes, late)
+        for stretch, floor in alone:
+            self._run(passes, [stretch])
+            self._texts[stretch.slot].floor = floor
 
     def clear(self, slot: int) -> None:
         super().clear(slot)
@@ -102,11 +118,15 @@ class RecurrentSlots(Slots):
         text = self._texts[slot]
         text.tokens, text.copy = text.tokens[: state.position], state
 
+    def _lowest(self, segment: Segment) -> int:
+        """The lowest position at which the slot's next segment is expected."""
+        # Without a promise the first row is taken to stay: a copy for each token would cost more than a rare replay.
+        firm = segment.start + 1 if segment.firm is None else segment.firm
+        return max(firm, segment.start + len(segment.tokens) - self._rollback)
+
     def _split(self, segment: Segment, held: int) -> tuple[int, bool]:
         """Where the segment's last pass begins, and whether the state is copied there. held: where it stands now."""
-        start, end = segment.start, segment.start + len(segment.tokens)
-        # Without a promise the first row is taken to stay: a copy for each token would cost more than a rare replay.
-        lowest = max(start + 1 if segment.firm is None else segment.firm, end - self._rollback)
+        start, end, lowest = segment.start, segment.start + len(segment.tokens), self._lowest(segment)
         if lowest >= end:
             return held, False
         if self.context.snapshots:
@@ -121,17 +141,29 @@ class RecurrentSlots(Slots):
     def _go_back(self, slot: int, position: int) -> int:
         """Put the state at the position, or as near before it as can be done without a pass. Returns where."""
         text, rows = self._texts[slot], self._rows[slot]
-        if text.has_state and position and (rows <= position or self.context.cut(slot, position)):
+        if text.has_state and position and (rows <= position or self._use_snapshot(slot, position)):
             self._rows[slot] = min(rows, position)
         elif text.copy and 0 < text.copy.position <= min(position, rows):
             self._put(text.copy, slot)
         else:
             self._cut(slot, 0)
-            text.has_state = True
+            text.has_state, text.floor = True, None
         return self._rows[slot]
 
+    def _use_snapshot(self, slot: int, position: int) -> bool:
+        """It works once for a pass. llama.cpp is not asked unless the snapshots are the slot's: it does not know."""
+        floor, self._texts[slot].floor = self._texts[slot].floor, None
+        return floor is not None and self.context.cut(slot, position)
+
+    def _give_up_snapshots(self) -> None:
+        """Each slot that has some goes back as far as it may have to, and keeps a copy of that state."""
+        for slot, text in enumerate(self._texts):
+            if (floor := text.floor) is not None and self._use_snapshot(slot, floor):
+                self._rows[slot] = floor
+                text.copy = self._state(slot)
+
     def _put(self, state: State, slot: int) -> None:
-        self._texts[slot].has_state = False
+        self._texts[slot].has_state, self._texts[slot].floor = False, None
         self.context.restore(state.data, slot, state_only=True)
         self.context.cut(slot, state.position)
         self._rows[slot], self._texts[slot].has_state = state.position, True
@@ -151,8 +183,11 @@ class RecurrentSlots(Slots):
         self._run(Passes(self.context), [Stretch(slot, held, tokens[held:position], 0, position - held)])
 
     def _run(self, passes: Passes, stretches: Sequence[Stretch]) -> None:
+        stretches = [stretch for stretch in stretches if len(stretch.tokens)]
+        if len(stretches) > 1:
+            self._give_up_snapshots()
         for stretch in stretches:  # so it stays if the pass fails
-            self._texts[stretch.slot].has_state = False
+            self._texts[stretch.slot].has_state, self._texts[stretch.slot].floor = False, None
         passes.run(stretches)
         for stretch in stretches:
             self._rows[stretch.slot] += len(stretch.tokens)
