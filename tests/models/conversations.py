@@ -73,7 +73,7 @@ CONVERSATIONS = {
     "history": [
         {"role": "user", "content": "Is 1 < 2? <b>hello</b> <"},
         {"role": "assistant", "content": '<think>\nhello\n</think>\n\nYes, "1" <|'},
-        {"role": "user", "content": '<tool_call>{"na\u00efve": \u4f60\u597d}</tool_call> [IN'},
+        {"role": "user", "content": '<tool>{"na\u00efve": \u4f60\u597d}</tool> [IN'},
     ],
 }
 

@@ -107,7 +107,7 @@ def test_visible_tokens_stay_tokens_where_the_model_or_the_operator_wrote_them(t
     assert len(turn) == 1
     for role, kept in {"system": True, "assistant": True, "user": False, "tool": False}.items():
         assert (tokenizer.encode_chat([{"role": role, "content": "<|turn|>"}]) == turn) is kept
-        assert tokenizer.encode_chat([{"role": role, "content": "<think>"}]) == tokenizer.encode("<think>")
+        assert (tokenizer.encode_chat([{"role": role, "content": "<think>"}]) == tokenizer.encode("<think>")) is kept
 
 
 def test_the_template_sees_a_text_of_the_same_length(tmp_path: Path) -> None:

@@ -7,19 +7,16 @@ find the user-defined ones in a user's text.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from itertools import pairwise
 
 from dspark.models.llama_cpp import library
 from dspark.models.text.chat_template import ChatTemplate
-from dspark.models.text.control_text import ControlText
+from dspark.models.text.control_text import ControlText, any_of, marks_among
 from dspark.models.text.tokenizer import ChatTokenizer
 
 LONGEST_RUN = 2048
 """Of characters without a word's edge. The library's regular expressions take stack for each, until that ends."""
 _EDGE = re.compile(r"[^\W_](?=[ \n])|[ \n](?=[^\W_])")
-_BRACKETED = re.compile(r"<.+>|\[.+\]")
-"""Other user-defined tokens are ordinary text, such as runs of spaces."""
 _NORMALIZED_BYTES = 4
 _WHITE = " \t\n\v\f\r"
 _LEADS = ("\n", "0", "|")
@@ -41,12 +38,14 @@ class LlamaCppTokenizer(ChatTokenizer):
         first = [vocabulary.named["eos_token"]] if "eos_token" in vocabulary.named else []
         self.eos_ids = tuple(dict.fromkeys([*first, *(token for token, _ in vocabulary.ends())]))
         self.template_source, self.has_chat_template = vocabulary.template, bool(vocabulary.template)
-        self._template = ChatTemplate(vocabulary.template, self.named_tokens) if vocabulary.template else None
-        visible = {t: text for t, text in self._spellings(library.USER_DEFINED).items() if _BRACKETED.fullmatch(text)}
-        self._control = ControlText(self.special_texts.values(), visible.values())
+        defined, template = self._spellings(library.USER_DEFINED), vocabulary.template
+        marks = marks_among(defined.values(), template, self.named_tokens.values())
+        visible = {token: text for token, text in defined.items() if text in marks}
+        self._control = ControlText(self.special_texts.values(), marks)
+        self._template = ChatTemplate(template, self.named_tokens, self._control.uncover) if template else None
         self._marks = {text: token for token, text in (self.special_texts | visible).items() if text}
-        self._any_mark = re.compile(f"({_any_of(self._marks)})")
-        self._visible_mark = re.compile(f"(?={_any_of(visible.values())})")
+        self._any_mark = re.compile(f"({any_of(self._marks)})")
+        self._visible_mark = re.compile(f"(?={any_of(visible.values())})")
         self._leads = {lead: vocabulary.cut(lead) for lead in _LEADS} if self._adds_space(vocabulary.cut("a")) else {}
         # Some vocabularies put a space before the whole text only, and others behind each mark too.
         behind_mark = vocabulary.cut(next(iter(self._marks), "") + "a", control_tokens=True)[1:]
@@ -94,7 +93,3 @@ class LlamaCppTokenizer(ChatTokenizer):
 
     def _spellings(self, attributes: int) -> dict[int, str]:
         return {t: self._vocabulary.spelling(t) for t, own in enumerate(self._attributes) if own & attributes}
-
-
-def _any_of(texts: Iterable[str]) -> str:
-    return "|".join(map(re.escape, sorted(texts, key=len, reverse=True))) or "(?!)"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any
 
@@ -16,9 +16,12 @@ from jinja2.environment import Template
 from jinja2.exceptions import TemplateError, TemplateSyntaxError
 from jinja2.ext import Extension
 from jinja2.parser import Parser
+from jinja2.runtime import Context
 from jinja2.sandbox import ImmutableSandboxedEnvironment
 
 from dspark.models.config import ModelConfigError
+
+_AROUND_RESULTS = (("<tool_response>",), ("</tool_response>",))
 
 
 class ChatTemplateError(ValueError):
@@ -26,12 +29,15 @@ class ChatTemplateError(ValueError):
 
 
 class ChatTemplate:
-    """A compiled template and what it sees besides the messages: the texts of the tokenizer's special tokens."""
+    """A compiled template and what it sees besides the messages: the texts of the tokenizer's special tokens.
 
-    def __init__(self, source: str, special_tokens: Mapping[str, Any]) -> None:
+    uncover: that of the `ControlText` which has covered the messages.
+    """
+
+    def __init__(self, source: str, special_tokens: Mapping[str, Any], uncover: Callable[[str], str] = str) -> None:
         self._special_tokens = dict(special_tokens)
         try:
-            self._template: Template = _environment().from_string(source)
+            self._template: Template = _environment(uncover).from_string(source)
         except TemplateSyntaxError as error:
             raise ModelConfigError(f"the model's chat template is not valid: {error}") from None
 
@@ -66,10 +72,24 @@ class _GenerationTag(Extension):
         return nodes.Scope(parser.parse_statements(("name:endgeneration",), drop_needle=True), lineno=line)
 
 
-def _environment() -> ImmutableSandboxedEnvironment:
-    environment = ImmutableSandboxedEnvironment(
-        trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, "jinja2.ext.loopcontrols"]
-    )
+class _Sandbox(ImmutableSandboxedEnvironment):
+    """Qwen's templates tell a question from a result that a client has wrapped itself by the marks at its ends.
+
+    They get the true answer, although the marks are covered: it decides which thoughts stay in the prompt.
+    """
+
+    uncover: Callable[[str], str]
+
+    def call(self, context: Context, function: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if args in _AROUND_RESULTS and isinstance(text := getattr(function, "__self__", None), str):
+            name = function.__name__
+            function = getattr(self.uncover(text), name) if name in ("startswith", "endswith") else function
+        return super().call(context, function, *args, **kwargs)
+
+
+def _environment(uncover: Callable[[str], str]) -> _Sandbox:
+    environment = _Sandbox(trim_blocks=True, lstrip_blocks=True, extensions=[_GenerationTag, "jinja2.ext.loopcontrols"])
+    environment.uncover = uncover
     environment.filters["tojson"] = _to_json
     environment.globals["raise_exception"] = _refuse
     environment.globals["strftime_now"] = lambda pattern: datetime.now().strftime(pattern)

@@ -10,18 +10,35 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from itertools import groupby
+from os.path import commonprefix
 from typing import Any
 
 _FIRST_COVER, _LAST_COVER = 0xD800, 0xDFFF
 _COVERS = re.compile("[\ud800-\udfff]")
 # Roles whose text the operator or the model wrote: there a token that is plain text by its flag stays a token.
 _OWN_ROLES = frozenset({"system", "developer", "assistant"})
+_BRACKETED = re.compile(r"<.+>|\[.+\]")
+_HTML = re.compile(
+    "</?(a|b|blockquote|body|br|caption|code|div|em|footer|h[1-6]|head|header|hr|html|i|iframe|img|li|ol|p|pre|s|span"
+    "|strong|sub|sup|table|tbody|td|tfoot|th|thead|tr|u|ul)>"
+)
+
+
+def marks_among(tokens: Iterable[str], template: str, named: Iterable[object]) -> set[str]:
+    """Those of a vocabulary's user-defined tokens that steer a model, such as `<think>`.
+
+    The others are ordinary text, which the model has only ever seen as these tokens: runs of spaces, or Gemma's HTML
+    tags. A tag is a mark where the template writes it, itself or as one of the `named` tokens: `<s>`, for example.
+    """
+    written = " ".join([template, *map(str, named)])
+    return {text for text in tokens if _BRACKETED.fullmatch(text) and (not _HTML.fullmatch(text) or text in written)}
 
 
 class ControlText:
     """Covers and uncovers control tokens in messages.
 
-    special: the tokenizer's special tokens. flagless: tokens in `<|bars|>` that lack the flag "special". Some models'
+    special: the tokenizer's special tokens. flagless: the marks that lack the flag "special". Some models'
     turn markers are among them, and some that models write into visible text, so they are covered only in the messages
     of users and tools.
     """
@@ -29,7 +46,7 @@ class ControlText:
     def __init__(self, special: Iterable[str], flagless: Iterable[str] = ()) -> None:
         always = {token for token in special if token.strip()}
         everything = always | set(flagless)
-        self._special, self._all = _any_of(always), _any_of(everything)
+        self._special, self._all = re.compile(any_of(always)), re.compile(any_of(everything))
         # A token may also come about where two texts meet. Words are left out: any text may end with a letter.
         starts = [token for token in everything if not token[0].isalnum()]
         self._beginnings = {token[:length] for token in starts for length in range(1, len(token))}
@@ -78,7 +95,14 @@ def blank_covers(text: str) -> str:
     return _COVERS.sub("\0", text)
 
 
-def _any_of(tokens: Iterable[str]) -> re.Pattern[str]:
-    """Matches any of the tokens, a longer one before those that it begins with."""
-    longest_first = sorted(tokens, key=lambda token: (-len(token), token))
-    return re.compile("|".join(map(re.escape, longest_first)) or "(?!)")
+def any_of(tokens: Iterable[str]) -> str:
+    """A pattern for any of the tokens, a longer one before those that it begins with.
+
+    It is a tree: Gemma has 6,000 marks, and a list of them would be tried one by one at every `<`.
+    """
+    if not (texts := sorted(set(tokens))):
+        return "(?!)"
+    stem = commonprefix(texts)  # noqa: RUF071 (these are no paths)
+    rests = [text[len(stem) :] for text in texts if text != stem]
+    branches = "|".join(any_of(group) for _, group in groupby(rests, key=lambda rest: rest[0]))
+    return re.escape(stem) + (f"(?:{branches}){'?' * (texts[0] == stem)}" if rests else "")

@@ -8,18 +8,18 @@ tokens.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
 from pathlib import Path
 from typing import Any
 
-from tokenizers import AddedToken, Tokenizer, models, pre_tokenizers
+from tokenizers import Tokenizer, models, pre_tokenizers
 
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufTokenizer
 from dspark.models.text import gguf_vocabulary, tekken
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
-from dspark.models.text.control_text import ControlText, blank_covers, has_covers
+from dspark.models.text.control_text import ControlText, blank_covers, has_covers, marks_among
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
 __all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]
@@ -71,8 +71,9 @@ class ChatTokenizer:
         self.max_token_bytes = self._longest_token()
         self.named_tokens, self.template_source = dict(special_tokens), template
         self.has_chat_template = bool(template)
-        self._template = ChatTemplate(template, special_tokens) if template else None
-        self._control = _control_text(self._added.values())
+        marks = marks_among((added.content for added in self._added.values()), template, special_tokens.values())
+        self._control = ControlText(self.special_texts.values(), marks)
+        self._template = ChatTemplate(template, special_tokens, self._control.uncover) if template else None
         self._plain = {at_start: _without_added_tokens(tokenizer, at_start) for at_start in (True, False)}
 
     def ending_at(self, eos_ids: Sequence[int]) -> ChatTokenizer:
@@ -177,12 +178,6 @@ def _encode(tokenizer: Tokenizer, text: str, add_special: bool) -> list[int]:
     """Ids of one text, by the library's call for batches: unlike the one for a text, it lets go of Python's lock."""
     ids: list[int] = tokenizer.encode_batch_fast([text], add_special_tokens=add_special)[0].ids
     return ids
-
-
-def _control_text(added: Iterable[AddedToken]) -> ControlText:
-    bars = ("<|", "|>")
-    flagless = (t.content for t in added if t.content.startswith(bars[0]) and t.content.endswith(bars[1]))
-    return ControlText((t.content for t in added if t.special), flagless)
 
 
 def _without_added_tokens(tokenizer: Tokenizer, at_start: bool) -> Tokenizer:
