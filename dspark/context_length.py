@@ -79,7 +79,7 @@ def of_target(
     else:
         context = _within(context, host_memory / 2, slots, tap_bytes)
     budget = (memory - sum(model.weight_bytes() for model in models)) * _share(target.options.device, own.cache_grows)
-    states = slots * sum(map(_state_bytes, models))
+    states = sum(_state_bytes(model, slots) for model in models)
     return _within(context, budget * slots / (slots + spare) - states, slots, token_bytes)
 
 
@@ -110,7 +110,7 @@ def of_offloaded(
     fixed, with_a_token = (sum(part.bytes_with(model, slots, n) for model, part in parts) for n in (0, 1))
     gpu_token_bytes = round((with_a_token - fixed) / slots)
     context = _within(context, offload.room(first) - fixed, slots, gpu_token_bytes)
-    host_memory -= sum(model.weight_bytes() + slots * _state_bytes(model) for model in models)
+    host_memory -= sum(model.weight_bytes() + _state_bytes(model, slots) for model in models)
     token_bytes = tap_bytes + sum(model.description.position_bytes for model in models)
     if not offload.shares_memory(first):
         host_memory, token_bytes = host_memory + fixed, max(token_bytes - gpu_token_bytes, 0)
@@ -134,9 +134,8 @@ def check_saved(gib: float, memory: float) -> None:
 
 def saved_gib(models: Sequence[ModelEngine], memory: float, slots: int, tokens: int, tap_bytes: int) -> float:
     """The default for saved prefixes: a quarter of what the weights and full slots leave, so it shortens no context."""
-    slot = tokens * tap_bytes
-    slot += sum(tokens * model.description.position_bytes + _state_bytes(model) for model in models)
-    left = memory - sum(model.weight_bytes() for model in models) - slots * slot
+    slot = tokens * (tap_bytes + sum(model.description.position_bytes for model in models))
+    left = memory - sum(model.weight_bytes() + _state_bytes(model, slots) for model in models) - slots * slot
     return min(MOST_SAVED_GIB, int(max(left, 0) / 4 / GIB * 10) / 10)
 
 
@@ -206,10 +205,10 @@ def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Co
     return Context(tokens, context.own, bound)
 
 
-def _state_bytes(model: ModelEngine) -> int:
-    """Of a slot. The states that a target saves count as saved prefixes."""
+def _state_bytes(model: ModelEngine, slots: int) -> int:
+    """Of all slots, and beside them. The states that a target saves count as saved prefixes."""
     saves = model.description.saves_states and model.options.role == "draft model"
-    return model.description.slot_bytes * (1 + LINE_STATES * saves)
+    return slots * model.description.slot_bytes * (1 + LINE_STATES * saves) + model.description.spare_bytes
 
 
 def _share(device: str, cache_grows: bool) -> float:

@@ -22,6 +22,8 @@ class Description(TargetSizes):
     """Of the cache, for each position of each slot."""
     slot_bytes: int = 0
     """Of the cache, for each slot however long its text is: a recurrent state."""
+    spare_bytes: int = 0
+    """Of the cache, however many slots it has: recurrent states that belong to no request."""
     cache_grows: bool = False
     """The cache takes its memory as texts grow, and not all of it at the start."""
     eos_ids: tuple[int, ...] = ()

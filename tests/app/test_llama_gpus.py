@@ -1,5 +1,6 @@
 """The choice of llama.cpp for a GPU, and the plan of its memory. The library is real, and the GPUs are made up."""
 
+import re
 from dataclasses import replace
 
 import pytest
@@ -71,6 +72,32 @@ def test_a_directory_drafts_beside_it_and_is_no_target_for_its_options(sibling_p
     assert register.choose(source, Options("llama.cpp", tensor_split="1,1", role="draft model")).name != "llama.cpp"
     with pytest.raises(UserError, match=r"^--n-gpu-layers 9 needs the engine llama\.cpp: it reads only GGUF"):
         register.choose(source, Options(n_gpu_layers=9))
+
+
+@pytest.mark.parametrize("engine", ["auto", "llama.cpp"])
+def test_a_directory_drafts_without_its_options(sibling_pair, caplog, engine):
+    source = replace(open_target(str(sibling_pair.drafter)), name=engine)
+    options = Options(
+        engine, n_gpu_layers=99, n_cpu_moe=1, cache_type_k="q8_0", cache_type_v="q8_0", role="draft model"
+    )
+    assert {register.choose(source, options).options.needs_llama for _ in range(2)} == {None}
+    assert caplog.text.count("--n-gpu-layers 99") == 1
+
+
+@pytest.mark.parametrize("role", ["verifier", "draft model"])
+def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
+    plug_in("Vulkan", 8 * GIB)
+    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), Options(role=role))
+    model, whole = engine.load(), offload.parts(engine)[-1]
+    caches = [model.new_cache(1, 16) for _ in range(1 + (role == "verifier"))]  # the second is the planner's
+    lines = [line for cache in caches for _, line in cache.context.heard if " rs_seq" in line]
+    states = sum(int(re.search(r"(\d+) cells", line)[1]) for line in lines) * (1 + caches[0].context.snapshots)
+    state_bytes = engine.description.slot_bytes / (2 + caches[0].context.snapshots)
+    assert whole.bytes_with(engine, 1, 0) - whole.weight_bytes == (states + 1) * state_bytes  # and the slot's copy
+    if role == "verifier":
+        cache_bytes = (states + 1) * state_bytes + 4096 * engine.description.position_bytes
+        memory = engine.weight_bytes() + 4 * cache_bytes
+        assert [context_length.of_target(engine, memory - less, slots=1).tokens for less in (0, 8)] == [4096, 2048]
 
 
 def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded, monkeypatch):

@@ -47,6 +47,8 @@ class LlamaCppEngine(ModelEngine):
         self.gpus, self._snapshots = _gpus(options), _snapshots(facts, options)
         self.kernels = "; ".join([library.version(), library.instructions(), *(gpu.description for gpu in self.gpus)])
         state_bytes = facts.state_bytes + facts.window * facts.position_bytes
+        # Each cache has a sequence for moving rows, and a verifier's planner times passes in a cache of one slot.
+        spares = 3 if options.role == "verifier" else 1
         self.description = Description(
             sizes.hidden_size,
             sizes.vocab_size,
@@ -57,6 +59,7 @@ class LlamaCppEngine(ModelEngine):
             even_passes=not file.optional(f"{architecture}.expert_count", 0),
             position_bytes=facts.position_bytes,
             slot_bytes=(2 + self._snapshots) * state_bytes if facts.recurrent else 0,
+            spare_bytes=spares * (1 + self._snapshots) * facts.state_bytes,
             eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
             tap_layers=(*range(facts.tapped), *[FINAL_NORM] * (architecture in NORMED)),
             rollback=self._snapshots or REPLAYED_ROWS if facts.recurrent else None,

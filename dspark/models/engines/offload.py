@@ -43,7 +43,8 @@ class Part:
 
     def bytes_with(self, engine: ModelEngine, slots: int, tokens: int) -> float:
         own = engine.description
-        return self.weight_bytes + self.cache * slots * (tokens * own.position_bytes + own.slot_bytes)
+        cache_bytes = slots * (tokens * own.position_bytes + own.slot_bytes) + own.spare_bytes
+        return self.weight_bytes + self.cache * cache_bytes
 
 
 def parts(engine: ModelEngine) -> list[Part]:

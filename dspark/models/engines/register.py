@@ -5,9 +5,11 @@ An engine's module is imported when it is asked, so it imports its library only 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -17,6 +19,8 @@ from dspark.models.engines.engine import AUTO, LLAMA, ModelEngine, Options, OutO
 if TYPE_CHECKING:
     from dspark.models.files.target_source import TargetSource
     from dspark.models.text.tokenizer import ChatTokenizer
+
+logger = logging.getLogger(__name__)
 
 ENGINES = {
     "packed": "dspark.models.engines.packed:PackedEngine",
@@ -33,8 +37,8 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
     """The first engine that serves these files with these options. Raises ModelConfigError with the reasons."""
     from dspark.models.engines.offload import gpu_reason  # `--help` does without the readers of models
 
-    if options.engine == LLAMA and options.role == "draft model" and source.path.is_dir():
-        options = replace(options, engine=AUTO)  # such as the sibling that dspark has chosen
+    if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
+        options = _without_llama(options, source.name)
     names, reasons, why = candidates(options), Reasons(), None
     if options.engine == AUTO and LLAMA in names:
         why = f"{options.needs_llama} needs it" if options.needs_llama else gpu_reason(source, options)
@@ -43,6 +47,23 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
         name, engine = next(_answers(names, lambda kind: kind(source, options), reasons, _asked_by(options)))
     engine.name, engine.passed_over = name, why if why and name == LLAMA else _joined(reasons)
     return engine
+
+
+def _without_llama(options: Options, name: str) -> Options:
+    if given := options.needs_llama:
+        _warn_once(
+            f"the draft model {name} is a directory, which {LLAMA} does not read, so it runs without {given} and "
+            "that engine's other options: name a GGUF to use them"
+        )
+        fields = ("n_gpu_layers", "n_cpu_moe", "cache_type_k", "cache_type_v")
+        options = replace(options, **{field: getattr(Options(), field) for field in fields})
+    return replace(options, engine=AUTO) if options.engine == LLAMA else options
+
+
+@cache
+def _warn_once(text: str) -> None:
+    """An engine is chosen for the plan of memory, and again for loading."""
+    logger.warning(text)
 
 
 def candidates(options: Options, *, here: bool = True) -> list[str]:
