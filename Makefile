@@ -14,6 +14,8 @@ UCX_EXTRA ?= ucx
 SPEC ?= {}
 # A bare number is the depth.
 SPECULATIVE = $(if $(findstring {,$(SPEC)),$(SPEC),{"num_speculative_tokens":$(SPEC)})
+# One word for the shell. dspark itself expands a leading ~.
+QUOTED_TARGET = '$(subst ','\'',$(TARGET))'
 BIN = $(VENV)/bin
 PIP = $(BIN)/python -m pip --disable-pip-version-check install --quiet
 C_SOURCES = $(wildcard dspark/native/*.[ch] dspark/native/step/*.[ch] proto/dspark_proto/*.[ch])
@@ -40,8 +42,8 @@ optional: setup
 	$(PIP) --no-deps 'dflash==0.1.0'
 
 serve: $(SERVABLE)
-	@$(if $(TARGET),$(BIN)/python -P -m dspark.app.llama_setup $(TARGET))
-	@$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) $(if $(TARGET),--target $(TARGET)) --speculative-config '$(SPECULATIVE)'
+	@$(if $(TARGET),$(BIN)/python -P -m dspark.app.llama_setup $(QUOTED_TARGET))
+	@$(BIN)/dspark serve --port $(PORT) --dtype $(DTYPE) --tp $(SPARK_TP) $(if $(TARGET),--target $(QUOTED_TARGET)) --speculative-config '$(SPECULATIVE)'
 
 chat: $(SERVABLE)
 	$(BIN)/dspark chat --url http://127.0.0.1:$(PORT)

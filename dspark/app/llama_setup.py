@@ -28,14 +28,29 @@ def _needs(source: TargetSource) -> bool | None:
     if not isinstance(source, GgufSource):
         return None
     try:
+        _check_is_whole(source)
+    except UserError:
+        return None
+    try:
         servable(source)
     except UserError:
         return True
     return False
 
 
+def _check_is_whole(source: GgufSource) -> None:
+    """Raises UserError for a file that llama.cpp would refuse too: it cannot be read, or lacks what every model has."""
+    source.file.sizes()
+    container = source.file.container
+    container.required("tokenizer.ggml.model")
+    count = len(container.required("tokenizer.ggml.tokens"))
+    for key in ("token_type", "scores"):
+        if 0 < len(container.optional(f"tokenizer.ggml.{key}", ())) < count:
+            raise UserError(f"tokenizer.ggml.{key} is shorter than the vocabulary")
+
+
 def needs_llama(target: str) -> bool | None:
-    """Whether dspark's own engines refuse it. None where it is no GGUF, or cannot be opened, which `serve` explains."""
+    """Whether dspark's own engines refuse it. None where it is no GGUF or a damaged one, which `serve` explains."""
 
     def judge(source: TargetSource) -> None:
         raise _Judged(_needs(source))

@@ -2,6 +2,7 @@
 
 import re
 import runpy
+import shlex
 import subprocess
 import tomllib
 from dataclasses import replace
@@ -127,6 +128,33 @@ def test_make_serve_installs_it_where_it_is_needed_or_brings_a_gpu(
     assert (llama_setup.main(where), asked) == (status, built)
     monkeypatch.setenv(library.SWITCH, "0")
     assert (llama_setup.main(where), asked) == (0, built)
+
+
+@pytest.mark.parametrize("damage", ["empty", "cut off", "token_embd.weight", "model", "token_type"])
+def test_make_serve_compiles_nothing_for_a_damaged_file(machine, tmp_path, damage):
+    def change(writer, tensors):
+        tensors.pop(damage, None)
+        if damage == "model":
+            del writer.kv_data[0]["tokenizer.ggml.model"]
+        elif damage == "token_type":
+            writer.kv_data[0]["tokenizer.ggml.token_type"].value = [1]
+
+    write_gguf(file := tmp_path / "broken.gguf", pre="gpt-2", change=change)
+    file.write_bytes(file.read_bytes()[: {"empty": 0, "cut off": -1000}.get(damage)])
+    assert llama_setup.needs_llama(str(file)) is None
+
+
+@pytest.mark.parametrize("target", ["~/my models/it's (1) & more;.gguf", "ORG/NAME:Q4_K_M"])
+def test_make_serve_hands_the_target_on_as_one_word(target):
+    make = ["make", "--dry-run", "--no-print-directory", "serve", "SERVABLE=", f"TARGET={target}"]
+    lines = subprocess.run(make, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert [target in shlex.split(line) for line in lines] == [True, True]
+
+
+def test_a_target_may_begin_with_a_tilde(machine, tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    write_gguf(tmp_path / "my model.gguf")
+    assert llama_setup.needs_llama("~/my model.gguf")
 
 
 def test_the_wheel_of_the_tests_is_built_once_for_each_processor_and_a_failure_leaves_none(tmp_path, monkeypatch):
