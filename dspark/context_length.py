@@ -13,6 +13,7 @@ from pathlib import Path
 
 import psutil
 
+from dspark.drafter_kinds import mtp
 from dspark.drafter_kinds.draft_model import ModelSpec
 from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
 from dspark.drafter_kinds.small_model.contexts import LINE_STATES
@@ -20,9 +21,10 @@ from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.drafters.mtp import network
 from dspark.models.engines import offload
 from dspark.models.engines.decoders import parameters
-from dspark.models.engines.engine import ModelEngine
+from dspark.models.engines.engine import ModelEngine, Options
 
 LEAST = 2048
 """Memory never makes the default shorter than this."""
@@ -47,6 +49,48 @@ class Context:
         return f"the context is {self.tokens:,} of the model's {self.own:,} tokens, {self.bound}"
 
 
+@dataclass(frozen=True, slots=True)
+class Heads:
+    """What the MTP heads of local workers take together, of the GPU's memory or else of the host's."""
+
+    fixed_bytes: float = 0
+    position_bytes: int = 0
+    on_gpu: bool = False
+
+    def bytes_with(self, slots: int, tokens: int) -> float:
+        return self.fixed_bytes + slots * tokens * self.position_bytes
+
+
+NO_HEADS = Heads()
+
+
+def heads_of(spec: mtp.MtpSpec, target: Description, options: Options, count: int) -> Heads:
+    """Each worker has its own copy of the target's embedding and last matrix, and on a GPU a process's buffers."""
+    config, on_gpu = replace(mtp.sizes(spec.location), tied_embeddings=target.tied_embeddings), options.device != "cpu"
+    weight_bytes, position_bytes = network.footprint(config, options)
+    return Heads(count * (weight_bytes + on_gpu * offload.MARGIN), count * position_bytes, on_gpu)
+
+
+def has_room(target: ModelEngine, heads: Heads, memory: float, slots: int, wanted: int) -> bool:
+    """Whether heads fit into the memory of their device, beside what the target has there with the least context.
+
+    wanted: the context, if it is given. A cache that does not grow needs all of that at once.
+    """
+    own = target.description
+    least = min(LEAST, wanted or own.max_context)
+    tokens = least if own.cache_grows else wanted or least
+    needed = offload.Part(0, target.weight_bytes(), 1).bytes_with(target, slots, tokens)
+    if target.gpus:
+        offloaded = offload.part(target).bytes_with(target, slots, tokens)
+        if heads.on_gpu:  # they must push no layer off it
+            needed, memory = offloaded, offload.room(target)
+        elif not offload.shares_memory(target):
+            needed -= min(offloaded, offload.room(target))
+    elif heads.on_gpu:
+        needed += offload.MARGIN
+    return needed + heads.bytes_with(slots, tokens) <= memory
+
+
 def check(wanted: int, config: Description) -> None:
     """Raises ModelConfigError for a context that the target does not have."""
     if wanted > config.max_context:
@@ -62,6 +106,7 @@ def of_target(
     slots: int,
     kv_cache_tokens: int | None = None,
     beside: Sequence[ModelEngine] = (),
+    heads: Heads = NO_HEADS,
     tap_bytes: int = 0,
     host_memory: float | None = None,
     spare: int = 0,
@@ -73,7 +118,8 @@ def of_target(
     """
     own, models = target.description, (target, *beside)
     context = _longest(own, kv_cache_tokens)
-    token_bytes = sum(model.description.position_bytes for model in models)
+    memory -= heads.fixed_bytes
+    token_bytes = heads.position_bytes + sum(model.description.position_bytes for model in models)
     if host_memory is None:
         token_bytes += tap_bytes
     else:
@@ -91,27 +137,31 @@ def of_offloaded(
     wanted: int = 0,
     kv_cache_tokens: int | None = None,
     beside: Sequence[ModelEngine] = (),
+    heads: Heads = NO_HEADS,
     tap_bytes: int = 0,
 ) -> Context:
     """As `of_target`, where llama.cpp puts layers on GPUs. wanted: the context, if it is given.
 
-    It also settles how many layers `auto` means, in the options of each engine: the draft models get their room first,
+    It also settles how many layers `auto` means, in the options of each engine: the drafters get their room first,
     and layers count for more than a context beyond the least.
     """
     own, models = target.description, (*beside, target)
     context = Context(wanted, own.max_context) if wanted else _longest(own, kv_cache_tokens)
-    taken, least = 0.0, wanted or min(LEAST, context.tokens)
+    least, on_gpu = wanted or min(LEAST, context.tokens), heads if heads.on_gpu else NO_HEADS
+    taken = on_gpu.bytes_with(slots, least)
     for model in models:
         offload.fit(model, slots, least, taken)
         taken += offload.part(model).bytes_with(model, slots, least)
     if wanted:
         return context
     parts, first = [(model, offload.part(model)) for model in models], next(one for one in models if one.gpus)
-    fixed, with_a_token = (sum(part.bytes_with(model, slots, n) for model, part in parts) for n in (0, 1))
+    fixed, with_a_token = (
+        on_gpu.bytes_with(slots, n) + sum(part.bytes_with(model, slots, n) for model, part in parts) for n in (0, 1)
+    )
     gpu_token_bytes = round((with_a_token - fixed) / slots)
     context = _within(context, offload.room(first) - fixed, slots, gpu_token_bytes)
-    host_memory -= sum(model.weight_bytes() + _state_bytes(model, slots) for model in models)
-    token_bytes = tap_bytes + sum(model.description.position_bytes for model in models)
+    host_memory -= heads.fixed_bytes + sum(model.weight_bytes() + _state_bytes(model, slots) for model in models)
+    token_bytes = tap_bytes + heads.position_bytes + sum(model.description.position_bytes for model in models)
     if not offload.shares_memory(first):
         host_memory, token_bytes = host_memory + fixed, max(token_bytes - gpu_token_bytes, 0)
     return _within(context, host_memory * _share("cpu", own.cache_grows), slots, token_bytes)
@@ -142,7 +192,7 @@ def saved_gib(models: Sequence[ModelEngine], memory: float, slots: int, tokens: 
 def states_gib(own: Description, memory: float, slots: int) -> float:
     """The least default for saved prefixes, since a recurrent target has few hits without saved states.
 
-    memory: the host's bytes beside the weights.
+    memory: the host's bytes beside the weights. Unlike the rest of that default, this may shorten the context.
     """
     wanted = min(STATES_PER_SLOT * slots * own.slot_bytes, max(memory, 0) / 4) if own.saves_states else 0
     return min(MOST_SAVED_GIB, math.ceil(wanted / GIB * 10) / 10)

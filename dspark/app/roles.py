@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from starlette.types import ASGIApp
 
     from dspark.app.placement import Place
-    from dspark.context_length import Context
+    from dspark.context_length import Context, Heads
     from dspark.models.files.source import Admit
     from dspark.pair import Pair
     from dspark.speculative import ResolvedDrafter
@@ -162,6 +162,38 @@ def open_pair(
     return find_pair(machine.target, open_engine(machine, place), wanted, log, has_workers=has_workers)
 
 
+def within_memory(machine: Machine, pair: Pair, speculative: str, place: Place | None = None, workers: int = 0) -> Pair:
+    """The pair with copies in place of an MTP head that nobody has named and that local workers have no room for."""
+    from dspark import context_length
+    from dspark.speculative import SUFFIX, parse
+
+    wanted, memories = parse(speculative), place.memories(machine.device) if place else 1
+    if wanted.method or wanted.model or not (heads := _heads(machine, pair, workers * memories)).fixed_bytes:
+        return pair
+    check_device(machine.device)
+    memory = context_length.free_memory(machine.device) * memories
+    if context_length.has_room(pair.engine, heads, memory, machine.slots, machine.max_context):
+        return pair
+    say(
+        "warning: drafts are copied from each request's own text instead, because the target leaves no room for the "
+        f"MTP head ({heads.fixed_bytes / memories / context_length.GIB:.1f} GiB and its cache): give fewer --slots, "
+        "run `dspark worker` elsewhere, or insist with --drafter mtp"
+    )
+    return replace(pair, speculative=wanted.model_copy(update={"method": SUFFIX}), drafter=None)
+
+
+def _heads(machine: Machine, pair: Pair, count: int) -> Heads:
+    """Of so many workers of this machine; nothing for other drafters."""
+    from dspark import context_length
+    from dspark.drafter_kinds.mtp import MtpSpec
+
+    spec = pair.drafter and pair.drafter.config
+    if not count or not isinstance(spec, MtpSpec):
+        return context_length.NO_HEADS
+    options = binding.fill(Options, llama_options.of_local_worker(machine))
+    return context_length.heads_of(spec, pair.engine.description, options, count)
+
+
 def with_context(machine: Machine, pair: Pair, place: Place | None = None, workers: int = 0) -> Machine:
     """A prepared machine with its context and its memory for saved prefixes chosen, if nobody has. Says what they are;
     raises UserError for wrong ones.
@@ -177,18 +209,21 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
     context = context_length.Context(machine.max_context, own.max_context)
     caches = machine.enable_prefix_caching and own.copies_prefixes
     saved = machine.prefix_cache_gib if caches and (own.saves_prefixes or own.saves_states) else 0.0
-    is_default = saved is None
+    # Workers and taps are not split: the one rank beside them must have room for all of them.
+    memories = place.memories(machine.device) if place else 1
+    heads, beside = _heads(machine, pair, workers * memories), [model] * workers * memories if model else []
+    for_states = 0.0
+    if saved is None and own.saves_states:
+        weights = heads.fixed_bytes + sum(one.weight_bytes() for one in (pair.engine, *beside)) if on_cpu else 0
+        for_states = context_length.states_gib(own, context_length.free_memory("cpu") - weights, machine.slots)
     offloads = pair.engine.gpus or (model and model.gpus and on_cpu)
     if saved is None and (machine.kv_cache_tokens or offloads or not on_cpu):
         saved = 0.0  # the user has bounded the cache; or a copy from the GPU would hold up all requests unasked
     if offloads:
-        context = _offloaded_context(machine, pair, [model] * workers if model else [], saved or 0.0)
+        context = _offloaded_context(machine, pair, [model] * workers if model else [], heads, saved or for_states)
         machine = replace(machine, n_gpu_layers_draft=model.options.n_gpu_layers) if model else machine
     elif not machine.max_context or saved != 0:
         check_device(machine.device)
-        memories = place.memories(machine.device) if place else 1
-        # Workers and taps are not split: the one rank beside them must have room for all of them.
-        beside = [model] * workers * memories if model else []
         tap_bytes = 2 * pair.drafter.config.tap_width * (memories if on_cpu else 1) if pair.drafter else 0
         tap_bytes *= 2 if caches else 1  # as many again are kept of requests that have ended
         host = context_length.free_memory("cpu") * (memories if on_cpu else 1)
@@ -196,32 +231,35 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
             context_length.check_saved(saved, host - (pair.engine.weight_bytes() if on_cpu else 0))
             host -= int(saved * context_length.GIB)
         if not machine.max_context:
+            left = host - for_states * context_length.GIB
             context = context_length.of_target(
                 pair.engine,
-                host if on_cpu else context_length.free_memory(machine.device) * memories,
+                left if on_cpu else context_length.free_memory(machine.device) * memories,
                 slots=machine.slots,
                 kv_cache_tokens=machine.kv_cache_tokens,
                 beside=beside,
+                heads=heads,
                 tap_bytes=tap_bytes,
-                host_memory=None if on_cpu else host,
+                host_memory=None if on_cpu else left,
             )
         if saved is None:
-            saved = context_length.saved_gib([pair.engine, *beside], host, machine.slots, context.tokens, tap_bytes)
-    if is_default and own.saves_states:
-        free = context_length.free_memory("cpu") - (pair.engine.weight_bytes() if on_cpu else 0)
-        saved = max(saved or 0.0, context_length.states_gib(own, free, machine.slots))
+            left = host - heads.bytes_with(machine.slots, context.tokens)
+            saved = context_length.saved_gib([pair.engine, *beside], left, machine.slots, context.tokens, tap_bytes)
+    saved = max(saved or 0.0, for_states)
     say(str(context))
     if saved:
         say(f"up to {saved:g} GiB of memory keep cached prefixes beyond the slots (--prefix-cache-gib)")
     return replace(machine, max_context=context.tokens, prefix_cache_gib=saved)
 
 
-def _offloaded_context(machine: Machine, pair: Pair, beside: list[ModelEngine], saved_gib: float) -> Context:
+def _offloaded_context(
+    machine: Machine, pair: Pair, beside: list[ModelEngine], heads: Heads, saved_gib: float
+) -> Context:
     """Where llama.cpp uses GPUs. This also settles, in each engine's options, how many layers `auto` means."""
     from dspark import context_length
 
     host = context_length.free_memory("cpu")
-    context_length.check_saved(saved_gib, host)
+    context_length.check_saved(saved_gib if machine.prefix_cache_gib else 0.0, host)
     return context_length.of_offloaded(
         pair.engine,
         host - saved_gib * context_length.GIB,
@@ -229,6 +267,7 @@ def _offloaded_context(machine: Machine, pair: Pair, beside: list[ModelEngine], 
         wanted=machine.max_context,
         kv_cache_tokens=machine.kv_cache_tokens,
         beside=beside,
+        heads=heads,
         tap_bytes=4 * pair.drafter.config.tap_width if pair.drafter else 0,
     )
 

@@ -12,23 +12,12 @@ from dspark.app.settings import Machine
 from dspark.drafter_kinds import dspark_checkpoint
 from dspark.drafter_kinds.kind import Loading
 from dspark.errors import UserError
-from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.engines import register
-from dspark.models.engines.engine import Options
+from dspark.models.config import ModelConfigError
 from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
-from dspark.models.shapes import target_shapes
+from tests.app.large_model import GIB, LLAMA_8B, engine
 
-GIB = 1 << 30
-LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, False)
-"""16 GB in bf16, and 128 KiB for a token."""
 compiled = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
-
-
-def engine(config=LLAMA_8B, device="cuda", dtype="bf16"):
-    shapes = target_shapes(config).items()
-    stored = [(name, SimpleNamespace(kind=0, packed_kind=None, shape=shape)) for name, shape in shapes]
-    return register.choose(SimpleNamespace(config=config, stored=stored.copy), Options(device=device, dtype=dtype))
 
 
 def chosen(memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, **options):
@@ -206,6 +195,11 @@ def test_saved_prefixes_count_in_the_memory(monkeypatch, capsys, memory_gib, opt
 )
 def test_a_recurrent_target_gets_memory_for_its_states_unasked(monkeypatch, options, wanted):
     assert with_memory(monkeypatch, 32, state_bytes=GIB // 16, **options)[1] == wanted
+
+
+def test_the_memory_for_states_is_set_aside_before_the_context_is_chosen(monkeypatch):
+    without, default = (with_memory(monkeypatch, 34, GIB // 16, prefix_cache_gib=gib)[0] for gib in (0, None))
+    assert (without, default) == (4096, 2048)
 
 
 @pytest.mark.parametrize("gib", [20, float("inf"), float("nan")])

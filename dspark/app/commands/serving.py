@@ -81,6 +81,7 @@ def serve(
     machine = roles.prepare(place.share_of(machine))
     roles.check_sampling_options(http.generation_config, http.override_generation_config)
     pair = roles.open_pair(machine, decoding.speculative, place=place)
+    pair = roles.within_memory(machine, pair, decoding.speculative, place, workers)
     roles.mention_gpu(machine, pair.engine)
     defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     machine = roles.with_context(machine, pair, place, workers)

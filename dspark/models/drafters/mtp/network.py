@@ -6,6 +6,7 @@ that predicts the token after. In a context those that go in are the target's; a
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
@@ -18,9 +19,11 @@ from dspark.models.engines.engine import Options
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.packed import native_support
 from dspark.models.segments import Logits, Segment
-from dspark.models.shapes import HEAD
+from dspark.models.shapes import HEAD, mtp_shapes
 
 Hidden = NDArray[np.float32]
+_CODE_BYTES = 34 / 32
+"""Of a weight in 8 bits, with its share of a scale."""
 
 
 class MtpNetwork(Protocol):
@@ -40,11 +43,27 @@ class MtpNetwork(Protocol):
 def load(config: DecoderConfig, stored: Mapping[str, StoredTensor], options: Options, positions: int) -> MtpNetwork:
     """stored: with the embedding, and with a `HEAD` unless that is the same."""
     config = replace(config, tied_embeddings=HEAD not in stored)
-    may_pack = options.device == "cpu" and options.dtype != "bf16" and options.engine != "torch"
-    if may_pack and native_support.obstacle(config) is None:
+    if _is_compiled(config, options):
         from dspark.models.drafters.mtp.packed import PackedMtp
 
         return PackedMtp(config, stored, options, positions)
     from dspark.models.drafters.mtp.on_torch import TorchMtp
 
     return TorchMtp(config, stored, options, positions)
+
+
+def footprint(config: DecoderConfig, options: Options) -> tuple[float, int]:
+    """Bytes of what `load` makes, with embedding and last matrix, and of its cache for each position.
+
+    Packed weights are taken to have 8 bits, which a GGUF's may be below.
+    """
+    is_packed = options.packed and _is_compiled(config, options)
+    width = 2 if is_packed or options.dtype == "bf16" else 4
+    numbers = sum(map(math.prod, mtp_shapes(config).values()))
+    numbers += (1 if config.tied_embeddings else 2) * config.vocab_size * config.hidden_size
+    return numbers * (_CODE_BYTES if is_packed else width), 2 * config.position_numbers * width
+
+
+def _is_compiled(config: DecoderConfig, options: Options) -> bool:
+    may_pack = options.device == "cpu" and options.dtype != "bf16" and options.engine != "torch"
+    return may_pack and native_support.obstacle(config) is None

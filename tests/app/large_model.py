@@ -1,0 +1,18 @@
+"""The engine of a model of real size that has no weights, for plans of memory."""
+
+from types import SimpleNamespace
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.shapes import target_shapes
+
+GIB = 1 << 30
+LLAMA_8B = DecoderConfig(128256, 4096, 32, 32, 8, 128, 14336, 1e-5, 131072, False)
+"""16 GB in bf16, and 128 KiB for a token."""
+
+
+def engine(config=LLAMA_8B, device="cuda", dtype="bf16"):
+    shapes = target_shapes(config).items()
+    stored = [(name, SimpleNamespace(kind=0, packed_kind=None, shape=shape)) for name, shape in shapes]
+    return register.choose(SimpleNamespace(config=config, stored=stored.copy), Options(device=device, dtype=dtype))
