@@ -55,7 +55,7 @@ def find_pair(
     None: the caller starts the workers that it needs.
     """
     outline, deepest = SourceOutline(engine.source, engine.description), _deepest(engine)
-    if wanted.enabled and deepest < (wanted.num_speculative_tokens or DEPTH_MAX):
+    if wanted.enabled and deepest < (wanted.num_speculative_tokens or 1):
         say(f"a round has at most {deepest} drafts, since the engine {engine.name} can take back no more")
     if not deepest:
         return Pair(engine, outline, SpeculativeConfig(num_speculative_tokens=0), None)

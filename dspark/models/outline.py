@@ -29,7 +29,7 @@ from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.source import EMBEDDED, Admit, GgufSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
-from dspark.models.files.tensor_names import OUTSIDE_LAYERS
+from dspark.models.files.tensor_names import OUTSIDE_LAYERS, unwrapped
 from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer
@@ -169,12 +169,22 @@ class DirectoryOutline:
             tensors |= {
                 name: raw for name, raw in safetensors_file.raw(path).items() if name.startswith(DRAFTER_PREFIX)
             }
-        tensors |= self.stored(frozenset(_TENSORS) - ({_HEAD} if self.config.tied_embeddings else set()))
+        tensors |= self.stored(frozenset(_TENSORS) - ({_HEAD} if is_tied(self) else set()))
         directory.mkdir(parents=True, exist_ok=True)
         (directory / IDENTITY).write_text(json.dumps(identities, indent=2) + "\n")
         safetensors_file.write(directory / SINGLE, tensors)
         for file in descriptions:
             shutil.copyfile(file, directory / file.name)
+
+
+def is_tied(target: TargetOutline) -> bool:
+    """Whether the verifier takes the embedding for the head. In a wrapper it goes by the tensors, whatever is stated.
+
+    An outline's `config` has only what is stated, since a list of the tensors may cost a download.
+    """
+    if isinstance(target, DirectoryOutline) and families.is_wrapper(read_json(target.files.first_of(CONFIGS))):
+        return not any((unwrapped(name) or "").startswith("lm_head.") for name in target.files.tensors())
+    return target.config.tied_embeddings
 
 
 def weights_identity(files: ModelFiles, whole: bool, *, of_drafter: bool = False) -> str:

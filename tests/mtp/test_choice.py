@@ -7,8 +7,10 @@ import pytest
 from safetensors.torch import load_file, save_file
 
 from dspark import drafter_choice
+from dspark.app import roles
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
+from dspark.app.settings import Machine
 from dspark.drafter_kinds import draft_model, mtp
 from dspark.drafter_kinds.register import kind_of
 from dspark.errors import UserError
@@ -17,6 +19,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.drafters.mtp import companion
 from dspark.models.drafters.mtp.stored import head_of, with_ends
+from dspark.models.drafters.stored_drafter import target_head
 from dspark.models.files import hollow_model, hub_api, partial_model
 from dspark.models.files.source import open_target
 from dspark.models.outline import SourceOutline, open_outline
@@ -116,6 +119,30 @@ def test_an_outline_has_the_head_and_its_identity(dense, tmp_path):
     whole, small = (open_outline(str(one)) for one in (dense, tmp_path / "outline"))
     assert head_of(small).identity(False) == head_of(whole).identity(False)
     assert_same(small, whole)
+
+
+@pytest.mark.parametrize("has_head", [True, False])
+def test_verifier_worker_and_outline_agree_where_a_wrapper_misstates_its_tie(tmp_path, has_head):
+    target = tiny_hybrid.write(tmp_path / "target", tie_word_embeddings=not has_head)
+    stated = json.loads((target / "config.json").read_text())
+    stated["tie_word_embeddings"] = stated["text_config"]["tie_word_embeddings"] = has_head
+    (target / "config.json").write_text(json.dumps(stated))
+    open_outline(str(target)).write(tmp_path / "outline")
+    wanted = target_head(source := open_target(str(target)))
+    assert source.config.tied_embeddings != has_head
+    for outline in (open_outline(str(one)) for one in (target, tmp_path / "outline")):
+        assert np.array_equal(target_head(outline).data, wanted.data)
+        assert ("lm_head.weight" in with_ends(head_of(outline), outline)) == has_head
+        assert outline.identity() == source.identity()
+
+
+@pytest.mark.parametrize(
+    ("config", "is_said"), [({}, False), ({"method": "suffix", "num_speculative_tokens": 30}, True)]
+)
+def test_the_limit_of_drafts_is_said_only_to_those_who_ask_for_more(dense, config, is_said):
+    said = []
+    roles.open_pair(Machine(str(dense), dtype="fp32"), json.dumps(config), said.append)
+    assert any("at most 24 drafts" in line for line in said) == is_said
 
 
 def test_a_companion_on_disk_must_be_the_models_own(dense, tmp_path):

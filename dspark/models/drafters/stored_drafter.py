@@ -11,7 +11,7 @@ from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_files import listed_weights
-from dspark.models.outline import TargetOutline
+from dspark.models.outline import TargetOutline, is_tied
 from dspark.models.shapes import EMBED, HEAD, draft_ids
 
 _TARGET_EMBEDDING = "model.embed_tokens.weight"
@@ -66,7 +66,7 @@ def target_embedding(source: TargetOutline) -> StoredTensor:
 
 
 def target_head(source: TargetOutline) -> StoredTensor:
-    return _of_target(source, _TARGET_EMBEDDING if source.config.tied_embeddings else HEAD)
+    return _of_target(source, _TARGET_EMBEDDING if is_tied(source) else HEAD)
 
 
 def _of_target(source: TargetOutline, name: str) -> StoredTensor:

@@ -52,6 +52,12 @@ def defaults_of(raw: Mapping[str, Any]) -> Mapping[str, Any]:
     return family.defaults if family else {}
 
 
+def is_wrapper(raw: Mapping[str, Any]) -> bool:
+    """Whether a config.json is that of a multimodal model around a text model of a known family."""
+    family = _IN_DIRECTORIES.get(architecture_of(raw))
+    return family is not None and architecture_of(raw) in family.wrappers
+
+
 def of_gguf(architecture: str) -> Family:
     """The family that a GGUF names. Raises ModelConfigError."""
     known = {name: family for family in FAMILIES for name in family.gguf_architectures}

@@ -67,7 +67,7 @@ class DirectorySource:
 
     @property
     def _wrapped(self) -> bool:
-        return families.architecture_of(self._stated) in self._family.wrappers
+        return families.is_wrapper(self._stated)
 
     def _raw(self) -> checkpoint_tensors.Located:
         """The text model's tensors. One that was taken out of its wrapper may have kept the names that it had there."""

@@ -17,7 +17,7 @@ from dspark.models.files.model_files import CONFIGS, ModelFiles
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX
-from dspark.models.outline import DirectoryOutline, SourceOutline, TargetOutline, weights_identity
+from dspark.models.outline import DirectoryOutline, SourceOutline, TargetOutline, is_tied, weights_identity
 from dspark.models.shapes import HEAD
 
 EMBEDDING = "model.embed_tokens.weight"
@@ -85,9 +85,10 @@ def with_ends(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor
     Where the target's are quantised in a way that only another engine reads, they come from the head's model.
     """
     tensors, shape = head.tensors(), (head.config.vocab_size, head.config.hidden_size)
-    is_tied = target.config.tied_embeddings and EMBEDDING not in tensors
-    for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and is_tied)):
-        wanted = EMBEDDING if target.config.tied_embeddings else name
+    tied = is_tied(target)
+    one_matrix = tied and EMBEDDING not in tensors
+    for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and one_matrix)):
+        wanted = EMBEDDING if tied else name
         found = _matrix(target, wanted, shape) or _matrix(head.model, wanted, shape)
         if found is None:
             raise ModelConfigError(
