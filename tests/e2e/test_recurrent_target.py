@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from dspark.lab import tiny_hybrid
-from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_stranger
+from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_stranger, write_target_with_head
 from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
 from dspark.models.serving import load_for_serving
@@ -100,14 +100,15 @@ def shared(first, second):
 class Chats:
     """It sees all tokens, and so knows what the cache of a target without a state could have had."""
 
-    def __init__(self, url):
+    def __init__(self, url, always_drafts):
+        self._always_drafts = always_drafts
         self._url, self._texts, self._dice = url, [[]], random.Random(0)
 
     def words(self, length):
         return "".join(self._dice.choices(string.ascii_lowercase, k=length))
 
     def turn(self, messages, **fields):
-        """Appends the answer. Returns how many more tokens were computed than without a state."""
+        """Appends the answer. Returns how many tokens an earlier text had too, and how many were cached."""
         body = {"messages": messages, **fields}
         prompt = self._post("/tokenize", body)["tokens"]
         # Letters come back as the same tokens, which random bytes would not.
@@ -119,9 +120,11 @@ class Chats:
         known = max(shared(prompt[:-1], text) for text in self._texts)
         assert answer["usage"]["prompt_tokens"] == len(prompt) > 4000
         assert cached <= known
+        if self._always_drafts and "tool_choice" not in fields:  # a grammar forces most of a call
+            assert any(choice["dspark"]["from_draft"])
         self._texts.append(prompt + choice["dspark"]["token_ids"][:-1])
         messages.append({name: value for name, value in choice["message"].items() if value})
-        return known // 16 * 16 - cached
+        return known, cached
 
     def _post(self, path, body):
         request = urllib.request.Request(
@@ -131,14 +134,16 @@ class Chats:
             return json.load(answer)
 
 
-@pytest.fixture(scope="module")
-def served(tmp_path_factory):
-    directory = tiny_hybrid.write(tmp_path_factory.mktemp("served"), mtp=False)
+@pytest.fixture(scope="module", params=["copies", pytest.param("head", marks=pytest.mark.slow)])
+def served(request, tmp_path_factory):
+    directory, has_head = tmp_path_factory.mktemp("served"), request.param == "head"
+    directory = write_target_with_head(directory) if has_head else tiny_hybrid.write(directory, mtp=False)
     if sources := os.environ.get("DSPARK_TEST_LLAMA_CPP"):
         (directory / "chat_template.jinja").write_text(Path(sources, "models/templates/Qwen3.5-4B.jinja").read_text())
-    options = ["--port", "0", "--slots", "2", "--threads", "1", "--speculative-config", '{"method": "suffix"}']
+    options = ["--port", "0", "--slots", "2", "--threads", "1"]
+    options += ["--fixed-depth", "--no-copy"] if has_head else ["--speculative-config", '{"method": "suffix"}']
     with child("serve", str(directory), *options) as server:
-        yield Chats(server.wait_for(r"ready: .*?(http://[\d.:]+)"))
+        yield Chats(server.wait_for(r"ready: .*?(http://[\d.:]+)"), always_drafts=has_head)
 
 
 CITY = {"type": "object", "properties": {"city": {"enum": ["Oslo", "Lima"]}}, "required": ["city"]}
@@ -152,15 +157,16 @@ TOOLS = [{"type": "function", "function": {"name": "weather", "parameters": CITY
 def test_three_agents_in_two_slots_compute_little_more_than_without_a_state(served, thinks, calls):
     fields = {"chat_template_kwargs": {"enable_thinking": thinks}, **({"tools": TOOLS} if calls else {})}
     system = {"role": "system", "content": served.words(3700)}
-    agents, more = [[system] for _ in range(3)], []
+    agents, hits = [[system] for _ in range(3)], []
     for step in range(calls + 2):
         for messages in agents:
             if 0 < step <= calls:
                 call = messages[-1]["tool_calls"][0]["id"]
                 messages.append({"role": "tool", "tool_call_id": call, "content": served.words(90)})
             else:
-                messages.append({"role": "user", "content": served.words(300 + len(more))})
+                messages.append({"role": "user", "content": served.words(300 + len(hits))})
             choice = {"tool_choice": "required", "parallel_tool_calls": False} if step < calls else {}
-            more.append(served.turn(messages, **fields, **choice))
-    print(f"\ntokens computed beyond those of a target without a state, by request: {more}")
-    assert max(more[1:]) <= 16
+            hits.append(served.turn(messages, **fields, **choice))
+    again = [known - cached for known, cached in hits[1:]]
+    print(f"\ntokens in common with an earlier text that were computed again, from the second request on: {again}")
+    assert max(known // 16 * 16 - cached for known, cached in hits[1:]) <= 16  # beyond a target without a state

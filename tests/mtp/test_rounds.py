@@ -51,7 +51,12 @@ def test_a_second_turn_drafts_behind_its_cached_prefix(parts, taps, monkeypatch)
     rig = build_rig(parts, settings=settings)
     first = rig.answer(PROMPT, speculate=taps == "kept")
     turn, rows = [*PROMPT, *first.ids, 7, 8, 9], rig.wire.worker.counters.context_rows
-    assert accepted(rig, turn) > 5
+    second = rig.answer(turn)
+    # The state may be a round behind the answer's end. Without taps, only one at a block's end can be used.
+    end = len(PROMPT) + len(first.ids)
+    assert second.last.cached_tokens in (range(end - 4, end) if taps == "kept" else [32])
+    assert second.last.stats.verified >= second.last.stats.accepted > 5
+    assert second.ids == rig.answer(turn, speculate=False).ids
     assert (rig.wire.worker.counters.context_rows - rows > len(turn)) == (taps == "kept")
     assert rig.wire.worker.counters.failed_steps == 0
 
