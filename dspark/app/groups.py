@@ -115,7 +115,8 @@ def _spark_process(place: Place, machine: Machine, engine: ModelEngine, secret_f
         "--kv-cache-dtype": machine.kv_cache_dtype,
         "--tp-sampler": place.options.tp_sampler.value,
     }
-    return _process(place, machine, secret_file, ["spark", *binding.arguments(machine)], facts)
+    words = binding.arguments(machine, without=Machine.DRAFT_ONLY)
+    return _process(place, machine, secret_file, ["spark", *words], facts)
 
 
 def follow_spark(place: Place, machine: Machine, secret_file: Path | None) -> None:

@@ -84,7 +84,7 @@ def test_the_table_names_figures_and_codes(app: typer.Typer, tmp_path: Path) -> 
 
 @pytest.mark.usefixtures("fragile")
 def test_an_escape_is_saved_and_its_command_runs_it_again(app: typer.Typer, tmp_path: Path) -> None:
-    result = run(app, "--frames", "1500", "--seed", "1", "--json", "--out", str(tmp_path))
+    result = run(app, "--frames", "3000", "--seed", "1", "--json", "--out", str(tmp_path))
     assert result.exit_code == 1
     values = json.loads(result.stdout)
     assert values["escapes"] >= len(values["findings"]) >= 1
@@ -98,7 +98,7 @@ def test_an_escape_is_saved_and_its_command_runs_it_again(app: typer.Typer, tmp_
         again = run(app, "--replay", str(path))
         assert again.exit_code == 1
         assert "IndexError" in again.stdout
-    run(app, "--frames", "1500", "--seed", "1", "--json", "--out", str(tmp_path))
+    run(app, "--frames", "3000", "--seed", "1", "--json", "--out", str(tmp_path))
     assert len(list(tmp_path.iterdir())) == len(values["findings"])
 
 

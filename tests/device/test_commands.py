@@ -47,6 +47,7 @@ def test_two_ranks_and_their_worker_serve_the_text_of_the_cpu(tiny_pair):
     assert sum(report["launches"] > 0 and report["peak"] > 0 for report in reports(log)) >= 2, log
 
 
+@pytest.mark.slow
 def test_train_obeys_its_device(tmp_path):
     target = write_target(tmp_path / "target", num_hidden_layers=2, eos_token_id=[257, *range(100, 124)])
     options = f"--device cuda:1 --tokens 1000 --blocks 100 --layers 1 --threads 1 --output {tmp_path / 'run'}"

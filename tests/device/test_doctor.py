@@ -18,7 +18,7 @@ def findings(monkeypatch):
     return lambda: doctor.examine("cuda")
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_the_stand_in_passes_every_check(gpu, findings):
     report = findings()
     assert report.usable, report.device

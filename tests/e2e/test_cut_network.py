@@ -111,7 +111,7 @@ def started(stack: ExitStack, namespace: str, program: str, *arguments: str) -> 
     return lambda: words.get(timeout=LIMIT_S)
 
 
-@pytest.mark.parametrize("scheme", ["tcp", "plain+tcp"])
+@pytest.mark.parametrize("scheme", ["tcp", pytest.param("plain+tcp", marks=pytest.mark.slow)])
 def test_a_verifier_goes_on_trying_while_the_network_is_cut(network: None, scheme: str, tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.touch(0o600)

@@ -86,7 +86,9 @@ def remotely(target, own_text, depth, ranks, support):
         return checked(ask, depth, own_text)
 
 
-@pytest.mark.parametrize(("depth", "ranks", "support"), [(5, 1, "dense"), (7, 2, 32)])
+@pytest.mark.parametrize(
+    ("depth", "ranks", "support"), [pytest.param(5, 1, "dense", marks=pytest.mark.slow), (7, 2, 32)]
+)
 def test_a_worker_elsewhere_drafts(target, own_text, depth, ranks, support):
     remotely(target, own_text, depth, ranks, support)
 

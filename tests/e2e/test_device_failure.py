@@ -10,6 +10,7 @@ import urllib.request
 from contextlib import contextmanager
 
 import psutil
+import pytest
 
 from tests.conftest import TESTS, run_endpoint
 from tests.failing_cuda import ILLEGAL
@@ -84,6 +85,7 @@ def test_an_idle_verifier_finds_out_before_a_request_does(tiny_pair):
         check_end(process)
 
 
+@pytest.mark.slow
 def test_a_group_starts_again_in_place_only_if_rank_0_still_has_its_device(tiny_pair):
     ranks = ["--tp", 2, "--distributed-backend", "tcp", "--step-deadline-s", 120]
     with started(

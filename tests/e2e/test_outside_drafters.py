@@ -38,7 +38,7 @@ def half_taught(theirs, model, steps):
     return theirs
 
 
-@pytest.mark.parametrize("second", [False, True])
+@pytest.mark.parametrize("second", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_dflash_takes_the_rounds_that_its_authors_loop_takes(target, tmp_path, monkeypatch, second):
     model = AutoModelForCausalLM.from_pretrained(target)
     theirs = half_taught(DFlash(target, SECOND if second else {}, scale=0.1), model, 12 if second else 30)
@@ -62,6 +62,7 @@ def test_dflash_takes_the_rounds_that_its_authors_loop_takes(target, tmp_path, m
     assert (sampled["speculation"]["lane"], sampled["speculation"]["target_only_steps"] <= 1) == ("ratio", True)
 
 
+@pytest.mark.slow
 def test_gemmas_drafter_on_two_ranks_of_a_worker(target, tmp_path):
     theirs, bigrams = (
         Gemma4(),

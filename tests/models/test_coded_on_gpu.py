@@ -33,7 +33,7 @@ def test_the_kernels_in_the_interpreter():
     triton_run("interpret", TRITON_INTERPRET="1")
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @needs_triton
 def test_the_kernels_compile(tmp_path):
     compiled = triton_run("compile", TRITON_INTERPRET="0", TRITON_CACHE_DIR=str(tmp_path))

@@ -277,7 +277,8 @@ def test_doctor_says_which_engine_serves_it(reciter):
     found, refused = (
         CliRunner().invoke(cli.app, ["doctor", reciter, "--json", *more]) for more in ([], ["--engine=torch"])
     )
-    assert (found.exit_code, json.loads(found.output)["choices"]) == (0, {"engine": "toy"})
+    cache = "1.0 KiB a token, and 1.0 MiB a slot for its state"
+    assert (found.exit_code, json.loads(found.output)["choices"]) == (0, {"engine": "toy", "cache": cache})
     assert (refused.exit_code, "--engine torch: general.architecture" in refused.output) == (1, True)
 
 

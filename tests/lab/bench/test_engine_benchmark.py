@@ -57,7 +57,7 @@ def test_two_prompts(packed_pair: TinyPair) -> None:
     assert f"drafted {drafted}, verified {verified}, accepted {accepted}" in speculation_report.as_table(result)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs a core for each role")
 def test_remote_drafters_have_their_own_cores_and_their_link(packed_pair, monkeypatch) -> None:
     placed, stop, before = [], RemotePair.stop, os.sched_getaffinity(0)

@@ -45,7 +45,7 @@ def test_copies_are_no_evidence_for_workers() -> None:
     ("pair", "method", "program"),
     [
         ("tiny", "dspark", "endurance"),
-        ("translated", "draft_model", "mixed"),
+        pytest.param("translated", "draft_model", "mixed", marks=pytest.mark.slow),
         pytest.param("tiny", "draft_model", "mixed", marks=pytest.mark.slow),
         pytest.param("recurrent", "dspark", "mixed", marks=pytest.mark.slow),
         pytest.param("llama.cpp", "draft_model", "mixed", marks=pytest.mark.slow),

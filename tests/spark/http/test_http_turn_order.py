@@ -133,7 +133,8 @@ def check_agents(model, api):
         asked = [letters[:end] for end in range(2, len(letters) + 1) if letters[end : end + 1] in ("", "a", "c")]
         before = ""
         for turn in asked:
-            shown = prompt(model, turn, api)
+            # Qwen3.5's template drops the thoughts before a new question, empty ones too.
+            shown = prompt(model, turn, api).replace("<think>\n\n</think>\n\n", "")
             assert texts(shown) == [text for _, text, _ in pieces(turn) if text], turn
             assert shown.startswith(before), turn
             before = shown[: shown.rindex(texts(shown)[-1])]
