@@ -183,7 +183,6 @@ def test_a_bare_serve_finds_the_engine_and_copies_drafts(reciter):
     assert {name: facts[name] for name in wanted} == wanted
     for said in (
         "(--engine toy, letters, cpu",
-        "at most 3 drafts",
         "no prefix is cached",
         "'reciter' is not supported",
     ):

@@ -30,7 +30,7 @@ class PackedCache:
         keys = address_of(self._memory)
         scales = keys + 2 * size if in_bytes else None
         self.description = step_library.KeyValues(keys, keys + size, scales, slots, self.length, number_bytes)
-        self.states = config.delta_net and PackedStates(config.delta_net, slots, self.description)
+        self.states = PackedStates(config.delta_net, slots, self.description) if config.delta_net else None
         self._item = f"u{number_bytes}"
         self._parts = [part.reshape(slots, -1) for part in np.split(np.frombuffer(self._memory, "B"), [size, 2 * size])]
         self._keys: list[np.ndarray] = []  # [slots, heads, length, head_dim] of neighbouring layers with one head_dim
