@@ -146,7 +146,7 @@ def test_make_serve_compiles_nothing_for_a_damaged_file(machine, tmp_path, damag
 
 @pytest.mark.parametrize("target", ["~/my models/it's (1) & more;.gguf", "ORG/NAME:Q4_K_M"])
 def test_make_serve_hands_the_target_on_as_one_word(target):
-    make = ["make", "--dry-run", "--no-print-directory", "serve", "SERVABLE=", f"TARGET={target}"]
+    make = ["make", "--dry-run", "serve", "SERVABLE=", f"TARGET={target}"]
     lines = subprocess.run(make, cwd=ROOT, capture_output=True, text=True, check=True).stdout.splitlines()
     assert [target in shlex.split(line) for line in lines] == [True, True]
 

@@ -5,7 +5,6 @@ The embedded model stands in for the guide's download, `cp` for `scp`, and this 
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
@@ -126,9 +125,8 @@ def test_the_guide_has_no_step_that_is_not_run() -> None:
         "dspark check",
     ]
     # The set-up is the one that `make serve` does.
-    clean = {name: value for name, value in os.environ.items() if not name.startswith(("MAKE", "MFLAGS"))}
     make = ["make", "--dry-run", "--always-make", ".venv/.servable"]
-    assert lines[0] in subprocess.check_output(make, text=True, cwd=ROOT, env=clean).replace('"', "")
+    assert lines[0] in subprocess.check_output(make, text=True, cwd=ROOT).replace('"', "")
     assert lines[1] == ". .venv/bin/activate"
 
 
