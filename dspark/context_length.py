@@ -7,11 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from pathlib import Path
-
-import psutil
 
 from dspark.drafter_kinds import mtp
 from dspark.drafter_kinds.draft_model import ModelSpec
@@ -25,6 +21,7 @@ from dspark.models.drafters.mtp import network
 from dspark.models.engines import offload
 from dspark.models.engines.decoders import parameters
 from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.host_memory import free_bytes
 
 LEAST = 2048
 """Memory never makes the default shorter than this."""
@@ -229,20 +226,7 @@ def free_memory(device: str, *, steady: bool = False) -> int:
         import torch
 
         return torch.cuda.mem_get_info(torch.device(device))[steady]
-    memory = psutil.virtual_memory()
-    return min([memory.total if steady else memory.available, *memory_limits()])
-
-
-def memory_limits(own: Path = Path("/proc/self/cgroup"), root: Path = Path("/sys/fs/cgroup")) -> list[int]:
-    """Of this process's control groups, by which Slurm, systemd and containers hold it to its share of the host."""
-    limits = []
-    for line in own.read_text().splitlines() if own.exists() else ():
-        _, controllers, group = line.split(":", 2)
-        if name := {"": "memory.max", "memory": "memory.limit_in_bytes"}.get(controllers):
-            for folder in (Path(group), *Path(group).parents):
-                with suppress(OSError, ValueError):  # not mounted here, or "max"
-                    limits.append(int((root / controllers / folder.relative_to("/") / name).read_text()))
-    return limits
+    return free_bytes(steady=steady)
 
 
 def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Context:

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import atexit
-import ctypes
 import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
-from pathlib import Path
 
-_HUGE_PAGE = 2 << 20
-_MADV_COLLAPSE = 25
-HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+from dspark import huge_pages
+
 _USUAL_THRESHOLD = gc.get_threshold()
 _LOADING_THRESHOLD = 20_000
 
@@ -50,19 +47,11 @@ def only_new_objects() -> Iterator[None]:
         gc.unfreeze()
 
 
-def into_huge_pages(setting: Path = HUGE_PAGES) -> None:
+def into_huge_pages() -> None:
     """Ask Linux to put Python's objects into huge pages, unless those are switched off.
 
     A round touches objects all over the heap, after a pass has pushed their page tables out of every cache.
     """
-    try:
-        if "[never]" in setting.read_text("ascii"):
-            return
-    except OSError:  # another system, or a kernel without them
-        return
-    madvise = ctypes.CDLL(None).madvise
-    madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
-    # All in one call, so that no other thread runs meanwhile: a tuple that it is making cannot grow while we hold it.
-    addresses = list(map(id, chain.from_iterable(map(gc.get_objects, [None]))))
-    for page in {address & -_HUGE_PAGE for address in addresses}:
-        madvise(page, _HUGE_PAGE, _MADV_COLLAPSE)  # where it is refused, as before Linux 6.1, nothing changes
+    if huge_pages.are_offered():
+        # All in one call, so that no other thread runs meanwhile: a tuple that it makes cannot grow while we hold it.
+        huge_pages.collapse(list(map(id, chain.from_iterable(map(gc.get_objects, [None])))))

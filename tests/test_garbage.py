@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from dspark import garbage
+from dspark import garbage, huge_pages
 
 
 def test_old_objects_are_not_walked_until_the_server_has_ended_in_any_way():
@@ -44,7 +44,8 @@ def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypat
     if setting:
         file.write_text(setting)
     monkeypatch.setattr("ctypes.CDLL", lambda name: libc)
-    garbage.into_huge_pages(file)
+    monkeypatch.setattr(huge_pages, "SETTING", file)
+    garbage.into_huge_pages()
     ranges = [call.args[:2] for call in libc.madvise.call_args_list]
     assert any(start % size == 0 and start <= id(mine) < start + size for start, size in ranges) == asks
 
@@ -53,9 +54,10 @@ def test_huge_pages_are_asked_for_unless_the_system_has_none(tmp_path, monkeypat
 def test_a_tuple_that_another_thread_is_making_is_not_held(tmp_path, monkeypatch):
     (file := tmp_path / "enabled").write_text("[always]")
     monkeypatch.setattr("ctypes.CDLL", lambda name: Mock())
+    monkeypatch.setattr(huge_pages, "SETTING", file)
     _many = [[] for _ in range(300_000)]
     with ThreadPoolExecutor(1) as pool:
-        done = pool.submit(lambda: [garbage.into_huge_pages(file) for _ in range(3)])
+        done = pool.submit(lambda: [garbage.into_huge_pages() for _ in range(3)])
         while not done.done():
             assert len(tuple(-number for number in range(1000))) == 1000
         done.result()

@@ -63,7 +63,7 @@ def test_fp32_has_more_room_in_the_compiled_pass_than_on_torch():
 
 
 def test_a_containers_limit_counts(monkeypatch):
-    monkeypatch.setattr(context_length, "memory_limits", lambda: [12345])
+    monkeypatch.setattr("dspark.models.host_memory.memory_limits", lambda: [12345])
     assert context_length.free_memory("cpu") == 12345
 
 

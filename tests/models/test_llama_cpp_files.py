@@ -1,6 +1,8 @@
 """Which files the engine llama.cpp takes, how it refuses the others, and what its library has to say."""
 
 import logging
+import re
+import signal
 import subprocess
 import sys
 from contextlib import suppress
@@ -10,6 +12,7 @@ import gguf
 import numpy as np
 import pytest
 
+from dspark import huge_pages
 from dspark.errors import DeviceFailedError
 from dspark.lab.tiny_gguf import HIDDEN, VOCAB, write_gguf
 from dspark.models.config import ModelConfigError
@@ -135,6 +138,33 @@ class TestWithTheLibrary:
         (line,) = ended.stderr.splitlines()
         assert line.startswith("dspark: llama.cpp has aborted (")
         assert "layer input tensor is null" in line
+
+    @pytest.mark.skipif(not huge_pages.are_offered(), reason="this system has no huge pages")
+    @pytest.mark.parametrize(("files_free", "is_read"), [(2, True), (1.9, False)])
+    def test_weights_are_read_into_huge_pages_unless_memory_is_short(self, files_free, is_read):
+        program = (
+            "import sys; from dspark.models import host_memory; from dspark.models.engines import engine, register\n"
+            "from dspark.models.files.source import open_target\n"
+            "host_memory.free_bytes = lambda: float(sys.argv[2])\n"
+            "model = register.choose(open_target(sys.argv[1]), engine.Options('llama.cpp', n_gpu_layers=0)).load(32)\n"
+            "print(open('/proc/self/smaps').read())"
+        )
+        file = embedded_gguf()
+        command = [sys.executable, "-c", program, file, str(files_free * file.stat().st_size)]
+        mappings = subprocess.check_output(command, text=True)
+        advised_kib = re.findall(r"^Size: +(\d+) kB\n(?:(?!VmFlags).*\n)*VmFlags:.* hg", mappings, re.M)
+        assert (1024 * sum(map(int, advised_kib)) > 0.9 * file.stat().st_size) == is_read
+
+    @pytest.mark.parametrize("line", ["llama_model_loader", "load_tensors", "llama_context"])
+    def test_ctrl_c_is_not_lost_in_a_line_of_its_log(self, tmp_path, monkeypatch, line):
+        file = Path(write_gguf(tmp_path / "model.gguf"))
+        monkeypatch.setattr(messages, "watchers", [lambda said: line in said and signal.raise_signal(signal.SIGINT)])
+        before = signal.signal(signal.SIGINT, signal.default_int_handler)
+        try:
+            with pytest.raises(KeyboardInterrupt):
+                library.Context(library.Model(file, Setup()), 1, 32, rows=32, outputs=1)
+        finally:
+            assert signal.signal(signal.SIGINT, before) is signal.default_int_handler
 
     def test_logits_and_taps_of_a_real_model_are_those_of_the_packed_engine(self, caplog):
         source, found = open_target(str(embedded_gguf())), []

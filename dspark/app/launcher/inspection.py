@@ -27,7 +27,7 @@ from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
-from dspark.context_length import free_memory, memory_limits
+from dspark.context_length import free_memory
 from dspark.drafter_choice import usual_drafter
 from dspark.drafter_kinds import deepseek_v4, draft_model, mtp
 from dspark.drafter_kinds.register import METHODS, kind_of
@@ -44,6 +44,7 @@ from dspark.models.files.source import GgufSource, open_target, servable
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import weight_files
+from dspark.models.host_memory import memory_limits
 from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
 from dspark.models.shares import check_ranks
 from dspark.speculative import SHIPPED

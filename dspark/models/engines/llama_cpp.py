@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
+from dspark import huge_pages
+from dspark.models import host_memory
 from dspark.models.config import REPLAYED_ROWS, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
@@ -97,7 +99,10 @@ class LlamaCppEngine(ModelEngine):
 
     def _load(self, positions: int | None, share: Share | None) -> LlamaCppTarget:
         setup = Setup.of(self.options, step_library.threads())
-        model = library.Model(self._parts[0], setup, self.gpus if setup.gpu_layers else ())
+        on = self.gpus if setup.gpu_layers else ()
+        # A pass on the CPU is quicker without page walks. But only a mapped file can give way when memory is short.
+        is_read = not on and huge_pages.are_offered() and self.weight_bytes() <= host_memory.free_bytes() / 2
+        model = library.Model(self._parts[0], setup, on, in_huge_pages=is_read)
         if self.options.role == "verifier":
             logger.info(NEAR_TIES)
         return LlamaCppTarget(model, self.description, self._snapshots)

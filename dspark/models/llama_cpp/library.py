@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from dspark import huge_pages
 from dspark.errors import DeviceFailedError
 from dspark.models.config import ModelConfigError
 from dspark.models.llama_cpp import messages
@@ -67,7 +68,8 @@ def _api() -> Any:
     if not faulthandler.is_enabled():  # a crash would else leave no word of where it happened
         with suppress(OSError, ValueError, RuntimeError, AttributeError):
             faulthandler.enable()
-    api.llama_backend_init()
+    with messages.deferred_interrupt():
+        api.llama_backend_init()
     return api
 
 
@@ -123,11 +125,20 @@ def _backend(device: int) -> int:
     return int(_unbound("ggml_backend_dev_backend_reg", c_void_p, c_void_p)(device))
 
 
-def _load(path: Path, **fields: Any) -> Any:
-    params = _api().llama_model_default_params()
-    for name, value in fields.items():
+def _load(path: Path, *, in_huge_pages: bool = False, **fields: Any) -> Any:
+    params, before = _api().llama_model_default_params(), huge_pages.large_allocations() if in_huge_pages else None
+
+    def goes_on(*_: object) -> bool:
+        """It is called before each tensor is read: at first, the weights' memory is there and still untouched."""
+        nonlocal before
+        if before is not None:
+            huge_pages.prefer(huge_pages.large_allocations() - before)
+            before = None
+        return not interrupted.is_set()
+
+    for name, value in {**fields, "progress_callback": _api().llama_progress_callback(goes_on)}.items():
         setattr(params, name, value)
-    with messages.listening() as heard:
+    with messages.deferred_interrupt() as interrupted, messages.listening() as heard:
         if not (model := _api().llama_model_load_from_file(bytes(path), params)):
             reason = heard.reason().rpartition("error loading model: ")[2]
             raise ModelConfigError(f"llama.cpp cannot load {path} ({reason})")
@@ -160,10 +171,12 @@ def _team(owner: object, threads: int) -> int:
 class Model:
     """A GGUF's weights. on: the GPUs that may take layers. hollow: check names and shapes, and read no weights.
 
-    path: of a split file, the first part. Raises ModelConfigError.
+    path: of a split file, the first part. in_huge_pages: read it, and map nothing. Raises ModelConfigError.
     """
 
-    def __init__(self, path: Path, setup: Setup, on: Sequence[Device] = (), *, hollow: bool = False) -> None:
+    def __init__(
+        self, path: Path, setup: Setup, on: Sequence[Device] = (), *, hollow: bool = False, in_huge_pages: bool = False
+    ) -> None:
         api, by_name = _api(), _unbound("ggml_backend_dev_by_name", c_void_p, c_char_p)
         self.setup, self.on_gpu = setup, bool(on)
         # The library keeps these pointers. Each list ends with a null.
@@ -179,7 +192,9 @@ class Model:
             n_gpu_layers=setup.gpu_layers if on else 0,
             tensor_split=shares,
             tensor_buft_overrides=ctypes.addressof(overrides) if on and layers else None,
-            **({"no_alloc": True, "load_mode": api.LLAMA_LOAD_MODE_NONE} if hollow else {}),
+            no_alloc=hollow,
+            load_mode=api.LLAMA_LOAD_MODE_NONE if hollow or in_huge_pages else api.LLAMA_LOAD_MODE_AUTO,
+            in_huge_pages=in_huge_pages,
         )
         weakref.finalize(self, api.llama_model_free, self.handle)
         self.team = _team(self, setup.threads)
@@ -236,7 +251,7 @@ class Context:
         params.type_k, params.type_v = CACHE_TYPES[setup.key_type], CACHE_TYPES[setup.value_type]
         params.flash_attn_type, params.n_rs_seq = FLASH_ATTENTION[setup.flash_attention], snapshots
         params.kv_unified = params.swa_full = params.no_perf = True
-        with messages.listening() as self.heard:
+        with messages.deferred_interrupt(), messages.listening() as self.heard:
             self._handle = api.llama_init_from_model(model.handle, params)
             if not self._handle:
                 raise ModelConfigError(self.heard.reason().rpartition("the context: ")[2])

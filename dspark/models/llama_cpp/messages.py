@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -70,6 +71,22 @@ def listening() -> Iterator[Heard]:
         _pending.heard = None
         for level, line in heard:
             logger.log(min(level, ceiling), "llama.cpp: %s", line)
+
+
+@contextmanager
+def deferred_interrupt() -> Iterator[threading.Event]:
+    """Ctrl-C sets the event, and takes effect behind the block: ctypes would drop it if it struck in a callback."""
+    pressed, handler = threading.Event(), signal.getsignal(signal.SIGINT)
+    if threading.current_thread() is not threading.main_thread() or not callable(handler):
+        yield pressed
+        return
+    signal.signal(signal.SIGINT, lambda *_: pressed.set())
+    try:
+        yield pressed
+    finally:
+        signal.signal(signal.SIGINT, handler)
+        if pressed.is_set():
+            handler(signal.SIGINT, None)
 
 
 def aborted(message: bytes) -> NoReturn:
