@@ -67,8 +67,7 @@ class BatchDrafter:
                 return
             self._requests[slot] = request
             if self._client.reads_tokens:  # such a drafter may keep what it has computed for a prefix
-                owner = self._owners.of(data)
-                request.salt = owner if self._client.taps is None else (owner, request.salt)
+                request.owner = self._owners.of(data)
             if self._client.taps is None and not self._rest.resting:  # the worker takes the prompt in meanwhile
                 self._remove_preempted()
                 self._client.link.pump()
@@ -239,7 +238,8 @@ class BatchDrafter:
             temperature=request.temperature,
             seed=request.seed,
             computed=request.computed,
-            salt=request.salt,
+            salt=None if self._client.taps is None else request.salt,  # tokens are the same under any adapter
+            owner=request.owner,
         )
         return request.lease
 

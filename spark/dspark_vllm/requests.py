@@ -38,6 +38,7 @@ class Request:
     """longest: how many tokens it may come to. computed: the position at which its next step should begin.
 
     lease: from its first step on, or from the start without taps. drafts: those not yet verified.
+    owner: from `PrefixOwners`, for a drafter that reads tokens.
     """
 
     id: str
@@ -48,6 +49,7 @@ class Request:
     seed: int
     salt: Hashable
     computed: int
+    owner: str | None = None
     lease: DraftLease | None = None
     drafts: list[int] | None = None
 

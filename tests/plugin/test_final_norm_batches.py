@@ -9,7 +9,7 @@ import torch
 from dspark.models.segments import FINAL_NORM
 from dspark_vllm.pair import Pair
 from dspark_vllm.requests import PrefixOwners
-from tests.plugin.runner import Runner, taps_of
+from tests.plugin.runner import PROMPT, Runner, taps_of
 from tests.scribe import DRAFTS, with_scribe
 
 
@@ -54,6 +54,24 @@ def test_a_hit_has_the_taps_and_the_scope_of_its_owner_or_begins_late(scribed):
     runner.step(late=2)
     check(runner, rounds, "late", 32)
     runner.check()
+
+
+@pytest.mark.parametrize("hit", [32, 36])
+def test_a_chat_finds_its_taps_when_vllm_hands_it_the_equal_first_block_of_another(scribed, hit):
+    parts, rounds = scribed
+    runner, chat = Runner(parts), [*PROMPT[:16], *range(150, 190)]
+    for name, tokens, block in (("other", PROMPT, 7), ("first turn", chat, 8)):
+        runner.add(name, 0, tokens, block=block)
+        runner.step(**{name: len(tokens)})
+        runner.finish(name)
+    # The third turn needs the blocks that the second has named behind its hit.
+    for name, computed in (("second turn", hit), ("third turn", 80)):
+        chat = [*chat, *range(200, 230)]
+        runner.add(name, 0, chat, computed, block=7)
+        runner.step(**{name: len(chat) - computed})
+        check(runner, rounds, name)
+        runner.check()
+    assert runner.count("tap_positions_total", "missed") == 0
 
 
 def test_a_hit_has_an_owner_only_where_all_kinds_of_layers_agree():

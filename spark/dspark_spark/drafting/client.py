@@ -81,6 +81,7 @@ class DraftClient:
         seed: int = 0,
         computed: int = 0,
         salt: Hashable = None,
+        owner: Hashable = None,
         held_back: bool = False,
     ) -> DraftLease:
         """Start drafting for a request, or resume it after `end`.
@@ -88,13 +89,17 @@ class DraftClient:
         slot: any number that no other running request has. tokens: the prompt, in a list to which the engine appends
         what it commits. temperature, seed (signed 64-bit): of the worker's draws. computed: positions that the engine
         has from its prefix cache. salt: whatever else than tokens the taps depend on, such as an adapter.
+        owner: a worker shares a cached prefix only between requests of one salt and owner; kept taps have no owner.
         held_back: no worker hears of it before something is sent for it.
         """
         self.last_session += 1
         # Ids are all that the match and greedy lanes use: their rows have one entry.
         support = self.drafter.support(temperature) if lane is Lane.RATIO else 1
         lease = DraftLease(slot, self.last_session, seed, lane, support, temperature, _NO_TAPS, tokens)
-        self.contexts.begin(lease, computed, salt)
+        if self.taps is None:
+            self.contexts.begin(lease, computed, (salt, owner))
+        else:
+            self.taps.begin(lease, computed, salt, owner)
         self._held_back.add(slot)
         if not held_back:
             self._place(lease)

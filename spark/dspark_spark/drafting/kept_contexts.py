@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -24,13 +24,17 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Kept:
-    """floor: where the window begins. cut: the request has lost taps to a full store."""
+    """floor: where the window begins. cut: the request has lost taps to a full store.
+
+    name: the digest, without a scope, of the tokens up to the end of its last whole block.
+    """
 
     lease: DraftLease
     taps: PagedTaps
     salt: Hashable
     floor: int = 0
     cut: bool = False
+    name: bytes = EMPTY_DIGEST
 
 
 class KeptContexts:
@@ -38,7 +42,8 @@ class KeptContexts:
 
     window: the most positions that a worker takes for a request, None for no limit.
     tail: how many of the last positions the drafter attends to, None for all. Earlier ones are neither held nor sent.
-    scoped: the digests start from a scope, which wire 2.0 does not have.
+    scoped: the digests on the wire start from a scope, which wire 2.0 does not have. Those that name the store's blocks
+    never do, since requests of two scopes can have the same taps.
     positions: totals of cached positions whose taps were "restored" or "missed", and of those "dropped" for room.
     """
 
@@ -46,25 +51,25 @@ class KeptContexts:
         self, store: TapStore, window: int | None = None, tail: int | None = None, scoped: bool = False
     ) -> None:
         self.store, self._window, self._tail = store, window, tail
-        self._scope: Callable[[Hashable], bytes] = Scopes() if scoped else lambda salt: EMPTY_DIGEST
+        self._scope = Scopes() if scoped else None
         self.positions: Counter[str] = Counter()
         self._kept: dict[int, _Kept] = {}
 
     def cached(self, tokens: Sequence[int], salt: Hashable = None) -> int:
         """How many of the first tokens have their taps in the store: a multiple of `BLOCK`."""
-        ends = _block_digests(tokens, self._scope(salt))[1:]
+        ends = _block_digests(tokens)[1:]
         return BLOCK * next((i for i, end in enumerate(ends) if self.store.find((salt, end)) is None), len(ends))
 
     def discard(self, tokens: Sequence[int], start: int, salt: Hashable = None) -> None:
         """The engine's prefix cache has lost these tokens from `start` on, so nobody can use their taps."""
-        for end in reversed(_block_digests(tokens, self._scope(salt))[start // BLOCK + 1 :]):
+        for end in reversed(_block_digests(tokens)[start // BLOCK + 1 :]):
             self.store.discard((salt, end))
 
-    def begin(self, lease: DraftLease, computed: int, salt: Hashable) -> None:
+    def begin(self, lease: DraftLease, computed: int, salt: Hashable, owner: Hashable = None) -> None:
         """Start the context of a request whose first `computed` positions will bring no taps."""
         kept = self._kept[lease.slot] = _Kept(lease, PagedTaps(self.store), salt)
         lease.taps = kept.taps
-        lease.start_digest = lease.digest = self._scope(salt)
+        lease.start_digest = lease.digest = self._scope((salt, owner)) if self._scope else EMPTY_DIGEST
         if self._tail is not None:
             kept.floor = max(0, len(lease.tokens) - 1 - self._tail) // BLOCK * BLOCK
         self._move_window(kept)
@@ -93,8 +98,11 @@ class KeptContexts:
             lease.digest = prefix_digest(lease.tokens[known : known + count], lease.digest)
             lease.known += count
             done += count
-            if offset + count == BLOCK and lease.known - BLOCK >= lease.start:
-                self.store.name(blocks[-1], (kept.salt, lease.digest))
+            if offset + count == BLOCK:
+                begin = lease.known - BLOCK
+                kept.name = prefix_digest(lease.tokens[begin : lease.known], kept.name) if self._scope else lease.digest
+                if begin >= lease.start:
+                    self.store.name(blocks[-1], (kept.salt, kept.name))
             if lease.start < kept.floor:
                 self._drop_before(kept, min(kept.floor, lease.known) // BLOCK)
 
@@ -110,15 +118,17 @@ class KeptContexts:
         """Take cached blocks from `computed` backwards, up to the first that is missing."""
         lease, store = kept.lease, self.store
         last, rest = divmod(computed, BLOCK)
-        digests = _block_digests(lease.tokens[: computed + BLOCK - 1], lease.start_digest)
-        partial = store.find((kept.salt, digests[last + 1])) if last + 1 < len(digests) else None
+        names = _block_digests(lease.tokens[: computed + BLOCK - 1])
+        digests = _block_digests(lease.tokens[:computed], lease.start_digest) if self._scope else names
+        kept.name = names[last]
+        partial = store.find((kept.salt, names[last + 1])) if last + 1 < len(names) else None
         if rest and partial is None:
             kept.taps.first_block = last
             lease.start = lease.known = computed
             lease.start_digest = lease.digest = prefix_digest(lease.tokens[last * BLOCK : computed], digests[last])
             return
         first = last
-        while first * BLOCK > kept.floor and (block := store.find((kept.salt, digests[first]))) is not None:
+        while first * BLOCK > kept.floor and (block := store.find((kept.salt, names[first]))) is not None:
             store.hold(block)
             kept.taps.blocks.append(block)
             first -= 1
@@ -164,7 +174,7 @@ class KeptContexts:
             lease.start = start
 
 
-def _block_digests(tokens: Sequence[int], scope: bytes) -> list[bytes]:
+def _block_digests(tokens: Sequence[int], scope: bytes = EMPTY_DIGEST) -> list[bytes]:
     """The digests of the first 0, `BLOCK`, 2 `BLOCK`, ... tokens."""
     digests = [scope]
     for end in range(BLOCK, len(tokens) + 1, BLOCK):
