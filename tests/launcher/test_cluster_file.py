@@ -158,6 +158,32 @@ def test_the_method_is_the_files_or_the_drafters(cluster, config, pools, wanted)
     assert speculative(made["g"]) == wanted
 
 
+MTP = [{"method": "mtp"}, {"method": "qwen3_5_mtp"}, {"method": "qwen3_next_mtp"}, {"model": "mtp"}, {"model": "mtp:m"}]
+
+
+@pytest.mark.parametrize("engine", ["dspark", "vllm"])
+@pytest.mark.parametrize("config", MTP)
+def test_an_mtp_head_needs_a_pool_unless_it_is_off(cluster, engine, config):
+    with pytest.raises(UserError, match="mtp runs in a worker") as error:
+        cluster(f"groups: {{g: {{engine: {engine}, speculative_config: {config}}}}}")
+    assert ("`args`" in str(error.value)) == (engine == "vllm")
+    cluster(f"groups: {{g: {{engine: {engine}, speculative_config: {config | {'num_speculative_tokens': 0}}}}}}")
+
+
+@pytest.mark.parametrize("config", MTP[:3])
+@pytest.mark.parametrize(("pool", "drafter"), [({}, "mtp"), ({"drafter": "mtp:m"}, "mtp:m")])
+def test_the_plugin_is_told_of_the_method_mtp(cluster, config, pool, drafter):
+    described = cluster(f"groups: {{g: {{engine: vllm, speculative_config: {config}}}}}\nworkers: {{p: {pool}}}")
+    made = speculative(commands(described)["g"])
+    assert (made["method"], made["speculator_options"]["drafter"]) == ("dspark_remote", drafter)
+    assert Demands.of(described.services["g"]).method == "mtp"
+
+
+def test_vllm_gets_its_own_mtp_through_args(cluster):
+    args = ["--speculative-config", '{"method": "mtp"}']
+    assert speculative(commands(cluster(f"groups: {{g: {{engine: vllm, args: {args}}}}}"))["g"]) == {"method": "mtp"}
+
+
 def test_a_group_of_the_release_before_is_told_its_one_method(cluster):
     assert speculative(commands(cluster(ONE + "workers: {p: {}}"), release="0.1.0")["g"]) == {"method": "dspark"}
 

@@ -41,6 +41,7 @@ def test_preflight_refuses_a_draft_model_that_cannot_work(user, sibling_pair, st
     assert "error" not in found(user, "main", drafter=other, workers={"pool": {}})[other]
     assert "ranks_per_worker" in error("pool", small, {"ranks_per_worker": 5})
     assert "its method is draft_model" in error("main", small, speculative_config={"method": "dspark"})
+    assert "its method is draft_model" in error("main", small, speculative_config={"method": "qwen3_5_mtp"})
     assert "its method is dspark" in error("main", user.pair.drafter, speculative_config={"method": "draft_model"})
 
 

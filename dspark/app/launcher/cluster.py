@@ -68,6 +68,17 @@ class Service:
         return dict(json.loads(self.option("--speculative-config") or "{}"))
 
     @property
+    def method(self) -> str | None:
+        """That of its --speculative-config, with one name for an MTP head however the file asks for it."""
+        method, model = (self.speculative.get(name) for name in ("method", "model"))
+        if not method and not model:
+            return None
+        from dspark.drafter_kinds import mtp  # as in `is_copying`
+
+        is_mtp = method in mtp.SPELLINGS if method else model == mtp.METHOD or str(model).startswith(mtp.PREFIX)
+        return mtp.METHOD if is_mtp else method
+
+    @property
     def copies_only(self) -> bool:
         """Whether its method needs no worker."""
         return is_copying(self.speculative)

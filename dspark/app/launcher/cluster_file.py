@@ -282,9 +282,11 @@ class _Reader:
                 raise section.value.error("other machines reach these workers: add `secrets: {secret_file: PATH}`")
         for name, section in self._groups.items():
             group = cluster.services[name]
-            if (method := group.speculative.get("method")) in ("draft_model", "dflash") and group.speculative.get(
-                "num_speculative_tokens"
-            ) != 0:
+            method = group.method if group.speculative.get("num_speculative_tokens") != 0 else None
+            if method == "mtp" and not group.pools:
+                own = ", or give vLLM its own --speculative-config in `args`" if group.kind == VLLM else ""
+                raise section.value.error(f"mtp runs in a worker: add `workers: {{pool: {{drafter: mtp}}}}`{own}")
+            if method in ("draft_model", "dflash"):
                 if not group.pools:
                     raise section.value.error(f"{method} runs in a worker: add `workers: {{pool: {{drafter: MODEL}}}}`")
                 if not cluster.drafters(group):

@@ -125,7 +125,7 @@ class Preflight:
             "whole": "--digest-whole-files" in service.options,
             "drafters": self._cluster.drafters(service),
             "chooses": self._cluster.chooses_drafter(service),
-            "method": service.speculative.get("method"),
+            "method": service.method,
             "demands": asdict(Demands.of(service)),
             "keys": {flag: service.option(flag) for flag in keys},
         }

@@ -166,6 +166,8 @@ class Layout:
         plugin: dict[str, object] = {one[2:].replace("-", "_"): options.pop(one)[0] for one in link if one in options}
         if drafters := self.cluster.drafters(replica.service):
             plugin["drafter"] = site.expanded(drafters[0])
+        elif replica.service.method == "mtp":  # vLLM's `method` must name the plugin
+            plugin["drafter"] = "mtp"
         contexts = [self.cluster.services[pool].option("--max-context") for pool in replica.service.pools]
         if contexts and all(contexts):
             plugin["worker_context"] = min(int(context or 0) for context in contexts)

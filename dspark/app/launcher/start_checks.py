@@ -98,7 +98,7 @@ class Demands:
 
     @classmethod
     def of(cls, service: Service) -> Demands:
-        depth, method = (service.speculative.get(name) for name in ("num_speculative_tokens", "method"))
+        depth, method = service.speculative.get("num_speculative_tokens"), service.method
         options = _engine_options(service)
         return cls(
             service.kind, options.ranks, service.max_context, depth, method, options.needs_packed, asdict(options)
