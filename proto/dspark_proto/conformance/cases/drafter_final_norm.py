@@ -107,5 +107,6 @@ for _number, _title, _anchor, _bug, _script in (
     (14, "digests start from the scope of OPEN", "REQ-SCP-1", "a chain that starts from zeros", tok.scope_of_open),
     (15, "fillers have one count and end the reply", "REQ-FIN-6", "drafts that a verifier drops", tok.fillers),
     (16, "a filler is chosen before its draw", "REQ-FIN-6", "a draw that is taken back", tok.fillers_first),
+    (17, "digests start from the scope of RESET", "REQ-SCP-1", "a scope that is never replaced", tok.scope_of_reset),
 ):
     FIN.add(_number, _title, _anchor, _bug, _script)

@@ -107,6 +107,7 @@ _DRAFTERS: tok.Kinds = (
     ("retry-by-taps", "does not compare the tokens of a retry", partial(_drafter, on(Step, _by_taps))),
     ("trusts-tokens", "checks the first body only", partial(_drafter, _trusts_tokens)),
     ("open-unscoped", "ignores the scope of OPEN", partial(_drafter, fields(Open, tok.unscoped))),
+    ("reset-unscoped", "ignores the scope of RESET", partial(_drafter, fields(Reset, tok.unscoped))),
     ("holes", "sends a draft after a filler", partial(tok.Holes, drafter_parameters(_FACTS))),
     ("late-fillers", "chooses fillers by the draw", partial(tok.LateFillers, drafter_parameters(_FACTS))),
 )
@@ -130,6 +131,7 @@ _VERIFIERS: tok.Kinds = (
         partial(_verifier, None, tok.zeros(tok.second_in_a_row)),
     ),
     ("reset-alone", "sends taps alone after RESET", partial(_verifier, None, _alone_after_reset)),
+    ("reset-unscoped", "names no scope in RESET", partial(_verifier, None, fields(Reset, tok.unscoped))),
     ("no-fillers", "refuses confidence 0", partial(_verifier, on(Row, tok.refuses_fillers))),
 )
 
