@@ -34,6 +34,7 @@ class BatchDrafter:
     """running: vLLM's own table of slots by request id. history: a slot's tokens between two positions.
 
     rows: proposals carry their q. largest: the largest batch that vLLM wants drafts for.
+    shared_from: as for `PrefixOwners`.
     """
 
     def __init__(
@@ -45,12 +46,13 @@ class BatchDrafter:
         *,
         rows: bool,
         largest: float = math.inf,
+        shared_from: float = 1,
     ) -> None:
         self.failures = 0
         self._client, self._metrics, self._running, self._rows = client, metrics, running, rows
         self._history, self._rest = history, Rest(largest)
         self._requests: dict[int, Request] = {}
-        self._owners = PrefixOwners()
+        self._owners = PrefixOwners(shared_from)
         self._tally, self._reporter = Tally(), LinkReporter(metrics)
         self._verdicts: list[tuple[int, int, int]] = []  # drafts asked for, rows kept, rows rejected
         self._lock = threading.Lock()

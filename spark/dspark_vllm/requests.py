@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import secrets
 from collections.abc import Hashable
 from dataclasses import dataclass
@@ -81,19 +82,33 @@ class PrefixOwners:
     vLLM does not show a speculator `cache_salt`, but a request that hits its cache begins with another's first block.
     There is at most one entry for each of vLLM's blocks. A request has a list of blocks for each kind of layer, and
     those of recurrent layers and of sliding windows may begin with block 0, which stands for none.
+
+    shared_from: a shorter hit lies in blocks of its own, whose entries are those of whoever had them before.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shared_from: float = 1) -> None:
+        self._shared_from = shared_from
         self._by_block: dict[int, str] = {}
 
     def of(self, data: Any) -> str:
         """The id of the request that has computed this one's first block. data: vLLM's `NewRequestData`."""
         own: str = data.req_id
         firsts = [blocks[0] for blocks in data.block_ids if blocks and blocks[0]]
-        if not data.num_computed_tokens:
+        if data.num_computed_tokens < self._shared_from:
             self._by_block |= dict.fromkeys(firsts, own)
         owners = {self._by_block.get(block, own) for block in firsts}
         return owners.pop() if len(owners) == 1 else own
+
+
+def shortest_shared_hit(vllm_config: Any) -> float:
+    """From how many cached tokens on a request is known to begin with another's block.
+
+    vLLM copies a block that is hit in part. A KV connector loads hits of any length into new blocks, and a speculator
+    cannot tell those from local hits.
+    """
+    if vllm_config.kv_transfer_config is not None:
+        return math.inf
+    return int(vllm_config.cache_config.block_size * vllm_config.parallel_config.decode_context_parallel_size)
 
 
 def _draft_seed(seed: int | None) -> int:

@@ -19,6 +19,7 @@ from dspark_vllm.batch_drafter import BatchDrafter
 from dspark_vllm.options import field_names, parse
 from dspark_vllm.pair import find_pair
 from dspark_vllm.proposer import Proposer
+from dspark_vllm.requests import shortest_shared_hit
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +37,7 @@ class RemoteSpeculator(BaseSpeculator):
         self._largest = load.largest_drafted(spec.num_speculative_tokens_per_batch_size)
         self._batches = load.batches_at_once(vllm_config.parallel_config)
         self._engine = vllm_config.parallel_config.data_parallel_index
-        self._states = req_states
+        self._states, self._config = req_states, vllm_config
         self._opened = ExitStack()
         self._pair = find_pair(spec) if group.rank_in_group == 0 else None
         if self._pair is not None:
@@ -83,6 +84,7 @@ class RemoteSpeculator(BaseSpeculator):
             lambda slot, start, end: self._states.all_token_ids.gpu[slot, start:end].tolist(),
             rows=self.draft_logits is not None,
             largest=self._largest,
+            shared_from=shortest_shared_hit(self._config),  # the size of a block is settled only after loading
         )
         enter(drafter.heartbeats(load.RoomCheck(self._largest, self._slots, self._batches).look))
         if not client.link.wait_up(FIRST_WORKER_S):

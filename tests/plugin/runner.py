@@ -31,7 +31,7 @@ def taps_of(ids, positions):
 class Runner:
     """Two ranks of vLLM's model runner. Tests say what is scheduled and accepted; the link's clock stands still."""
 
-    def __init__(self, parts, rows=False, device="cpu", largest=math.inf, dtype=torch.float32, **hello):
+    def __init__(self, parts, rows=False, device="cpu", largest=math.inf, dtype=torch.float32, shared_from=1, **hello):
         self.dtype = dtype
         self.now, self.tick, self.device, self.cost = 0, 0, device, nullcontext
         self.wire = Wire(parts.worker(step_deadline_ms=600_000, **hello))
@@ -46,7 +46,9 @@ class Runner:
         casts = (self.messages.append, lambda message: message.copy_(self.messages.pop()))
         self.ranks = [Proposer(SLOTS, DEPTH, torch.device(device), casts[i], self.q[i], SUPPORT) for i in range(2)]
         metrics = Metrics(DEPTH)
-        self.drafter = BatchDrafter(self.client, metrics, self.running, self.history, rows=rows, largest=largest)
+        self.drafter = BatchDrafter(
+            self.client, metrics, self.running, self.history, rows=rows, largest=largest, shared_from=shared_from
+        )
         self.ranks[0].drafter = self.drafter
         self.series = metrics_relay.DraftingSeries(metrics, self.client.taps, 0)
 

@@ -8,7 +8,7 @@ import torch
 
 from dspark.models.segments import FINAL_NORM
 from dspark_vllm.pair import Pair
-from dspark_vllm.requests import PrefixOwners
+from dspark_vllm.requests import PrefixOwners, shortest_shared_hit
 from tests.plugin.runner import PROMPT, Runner, taps_of
 from tests.scribe import DRAFTS, with_scribe
 
@@ -72,6 +72,28 @@ def test_a_chat_finds_its_taps_when_vllm_hands_it_the_equal_first_block_of_anoth
         check(runner, rounds, name)
         runner.check()
     assert runner.count("tap_positions_total", "missed") == 0
+
+
+@pytest.mark.parametrize(
+    ("connector", "block", "ranks", "shared"),
+    [(None, 32, 1, True), ("a connector", 16, 1, False), (None, 48, 1, False), (None, 32, 2, False)],
+)
+def test_a_hit_that_is_copied_into_a_used_block_has_its_taps_and_a_scope_of_its_own(
+    scribed, connector, block, ranks, shared
+):
+    config = SimpleNamespace(
+        kv_transfer_config=connector,
+        cache_config=SimpleNamespace(block_size=block),
+        parallel_config=SimpleNamespace(decode_context_parallel_size=ranks),
+    )
+    parts, rounds = scribed
+    runner, scopes = Runner(parts, shared_from=shortest_shared_hit(config)), []
+    for name, computed in (("before", 0), ("hit", 32)):
+        runner.add(name, 0, computed=computed, block=7)
+        runner.step(**{name: 40 - computed})
+        scopes.append(check(runner, rounds, name))
+        runner.check()
+    assert (scopes[0] == scopes[1]) == shared
 
 
 def test_a_hit_has_an_owner_only_where_all_kinds_of_layers_agree():
