@@ -144,6 +144,23 @@ def test_auto_takes_the_layers_that_fit_and_the_context_takes_the_rest(plug_in, 
     assert planned(tiny, capsys, n_gpu_layers=99, max_context=100)[:3] == (100, 99, 0)
 
 
+def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp_path):
+    def with_head(writer, tensors):
+        writer.add_uint32("gemma2.nextn_predict_layers", 1)
+
+    plug_in("Vulkan", 8 * GIB)
+    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf")), Options())
+    plain = offload.parts(engine)
+    engine.source = open_target(write_gguf(tmp_path / "head.gguf", change=with_head))
+    engine.description = replace(engine.description, layers=engine.source.file.sizes().layers)
+    _, head, with_mtp, *_, whole = offload.parts(engine)
+    assert (with_mtp.weight_bytes, with_mtp.cache) == (head.weight_bytes, 0)
+    assert (whole.weight_bytes, whole.cache) == (plain[-2].weight_bytes, 1)
+    offload.fit(engine, 1, 16)
+    assert engine.options.n_gpu_layers == LAYERS + 1
+    assert offload.whereabouts(engine) == f"{LAYERS + 1} of {LAYERS + 1} layers on Vulkan0"
+
+
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
     plug_in("Vulkan", 8 * GIB)
     machine = Machine(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 
+import numpy as np
+
 from dspark.models.engines import llama_install
 from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
 from dspark.models.files.gguf_target import GgufSource
@@ -48,18 +50,30 @@ class Part:
 
 
 def parts(engine: ModelEngine) -> list[Part]:
-    """For each value of --n-gpu-layers. llama.cpp begins with the head and goes down; the embedding stays."""
+    """For each value of --n-gpu-layers. llama.cpp begins with the head and goes down; the embedding stays.
+
+    It counts the blocks of an MTP head too, although it loads none of them.
+    """
     assert isinstance(engine.source, GgufSource)
     tensors, count = engine.source.file.container.tensors, engine.description.layers
-    sizes = [0] * (count + 1)
+    blocks = _number(engine, "block_count")
+    sizes = [0] * (blocks + 1)
     for name, tensor in tensors.items():
         if found := _LAYER.match(name):
             layer = int(found[1])
             if layer < count and not (layer < engine.options.n_cpu_moe and _EXPERTS.search(name)):
                 sizes[layer] += int(tensor.n_bytes)
         elif name.startswith("output") or (name == "token_embd.weight" and "output.weight" not in tensors):
-            sizes[count] += int(tensor.n_bytes)
-    return [Part(n, sum(sizes[count + 1 - n :]), max(n - 1, 0) / count) for n in range(count + 2)]
+            sizes[blocks] += int(tensor.n_bytes)
+    uncached = 1 + blocks - count
+    return [Part(n, sum(sizes[blocks + 1 - n :]), max(n - uncached, 0) / count) for n in range(blocks + 2)]
+
+
+def _number(engine: ModelEngine, key: str) -> int:
+    """Of its GGUF's architecture, or 0. Where each layer has its own, the largest."""
+    assert isinstance(engine.source, GgufSource)
+    file = engine.source.file.container
+    return int(np.max(file.optional(f"{file.required('general.architecture')}.{key}", 0)))
 
 
 def part(engine: ModelEngine) -> Part:
@@ -97,4 +111,4 @@ def whereabouts(engine: ModelEngine) -> str:
     if not engine.gpus:
         return engine.options.device
     names = " and ".join(gpu.name for gpu in engine.gpus)
-    return f"{part(engine).layers} of {engine.description.layers + 1} layers on {names}"
+    return f"{part(engine).layers} of {parts(engine)[-1].layers} layers on {names}"
