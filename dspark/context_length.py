@@ -116,7 +116,7 @@ def of_target(
     own, models = target.description, (target, *beside)
     context = _longest(own, kv_cache_tokens)
     memory -= heads.fixed_bytes
-    token_bytes = heads.position_bytes + sum(model.description.position_bytes for model in models)
+    token_bytes = heads.position_bytes + sum(_token_bytes(model) for model in models)
     if host_memory is None:
         token_bytes += tap_bytes
     else:
@@ -148,7 +148,7 @@ def of_offloaded(
     taken = on_gpu.bytes_with(slots, least)
     for model in models:
         offload.fit(model, slots, least, taken)
-        taken += offload.part(model).bytes_with(model, slots, least)
+        taken += offload.part(model).bytes_with(model, slots, least) + offload.margin(model)
     if wanted:
         return context
     parts, first = [(model, offload.part(model)) for model in models], next(one for one in models if one.gpus)
@@ -156,11 +156,16 @@ def of_offloaded(
         on_gpu.bytes_with(slots, n) + sum(part.bytes_with(model, slots, n) for model, part in parts) for n in (0, 1)
     )
     gpu_token_bytes = round((with_a_token - fixed) / slots)
-    context = _within(context, offload.room(first) - fixed, slots, gpu_token_bytes)
+    margins = sorted(map(offload.margin, models))[:-1]  # each is a process, and `room` leaves the margin of one
+    context = _within(context, offload.room(first) - fixed - sum(margins), slots, gpu_token_bytes)
     host_memory -= heads.fixed_bytes + sum(model.weight_bytes() + _state_bytes(model, slots) for model in models)
-    token_bytes = tap_bytes + heads.position_bytes + sum(model.description.position_bytes for model in models)
+    token_bytes = tap_bytes + heads.position_bytes + sum(_token_bytes(model) for model in models)
     if not offload.shares_memory(first):
-        host_memory, token_bytes = host_memory + fixed, max(token_bytes - gpu_token_bytes, 0)
+        host_memory += fixed
+        token_bytes = tap_bytes + heads.position_bytes - on_gpu.position_bytes
+        for model in models:
+            if share := offload.host_part(model).cache:
+                token_bytes += round(share * model.description.position_bytes) + offload.score_bytes(model)
     return _within(context, host_memory * _share("cpu", own.cache_grows), slots, token_bytes)
 
 
@@ -181,7 +186,7 @@ def check_saved(gib: float, memory: float) -> None:
 
 def saved_gib(models: Sequence[ModelEngine], memory: float, slots: int, tokens: int, tap_bytes: int) -> float:
     """The default for saved prefixes: a quarter of what the weights and full slots leave, so it shortens no context."""
-    slot = tokens * (tap_bytes + sum(model.description.position_bytes for model in models))
+    slot = tokens * (tap_bytes + sum(_token_bytes(model) for model in models))
     left = memory - sum(model.weight_bytes() + _state_bytes(model, slots) for model in models) - slots * slot
     return min(MOST_SAVED_GIB, int(max(left, 0) / 4 / GIB * 10) / 10)
 
@@ -237,6 +242,10 @@ def _within(context: Context, budget: float, slots: int, token_bytes: int) -> Co
     tokens = 1 << max(fitting, LEAST).bit_length() - 1
     bound = f"as memory allows for {slots} requests at once: for more give fewer --slots, or --max-context"
     return Context(tokens, context.own, bound)
+
+
+def _token_bytes(model: ModelEngine) -> int:
+    return model.description.position_bytes + offload.score_bytes(model)
 
 
 def _state_bytes(model: ModelEngine, slots: int) -> int:

@@ -9,7 +9,7 @@ from dspark import context_length
 from dspark.app import doctor, roles
 from dspark.app.settings import Machine
 from dspark.errors import UserError
-from dspark.lab.tiny_gguf import LAYERS, write_gguf
+from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.models.engines import llama_install, offload, register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.files.source import open_target
@@ -137,7 +137,7 @@ def test_auto_takes_the_layers_that_fit_and_the_context_takes_the_rest(plug_in, 
         (4 * need[-1], (4096, every, every)),
         (-1, (4096, 0, 0)),
     ]:
-        plug_in("Vulkan", int(offload.MARGIN + free))
+        plug_in("Vulkan", int(offload.MARGIN + free + offload.MARGIN * (free > 0)))  # one for each process
         *found, said = planned(tiny, capsys, n_gpu_layers=AUTO_LAYERS)
         assert tuple(found) == wanted
         assert f"{wanted[1]} of {every} layers on Vulkan0" in said
@@ -159,6 +159,18 @@ def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp
     offload.fit(engine, 1, 16)
     assert engine.options.n_gpu_layers == LAYERS + 1
     assert offload.whereabouts(engine) == f"{LAYERS + 1} of {LAYERS + 1} layers on Vulkan0"
+
+
+def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
+    plug_in("Vulkan", 8 * GIB)
+    usual, without = (register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off"))
+    whole = offload.parts(usual)[-1]
+    assert whole.bytes_with(without, 2, 4096) - whole.bytes_with(usual, 2, 4096) == 2 * 4096 * 512 * HEADS * 4
+    plug_in("Vulkan", int(offload.MARGIN + whole.bytes_with(without, 2, 4095)))
+    engines = [register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off")]
+    assert [context_length.of_offloaded(engine, GIB, slots=2).tokens for engine in engines] == [4096, 2048]
+    memory = 4 * whole.bytes_with(usual, 2, 4096)
+    assert [context_length.of_target(engine, memory, slots=2).tokens for engine in engines] == [4096, 2048]
 
 
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):

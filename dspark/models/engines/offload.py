@@ -8,14 +8,19 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from dspark.models.engines import llama_install
-from dspark.models.engines.engine import AUTO_LAYERS, ModelEngine, Options
+from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine, Options
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.target_source import TargetSource
 from dspark.models.llama_cpp import library
 from dspark.models.llama_cpp.setup import Setup
 
 MARGIN = 1 << 30
-"""Of a GPU's free memory, for the buffers of a pass and for the desktop. llama.cpp's own programs leave as much."""
+"""Of a GPU's free memory, for a process's driver context and the buffers of its passes, and for the desktop.
+
+It is a guess: llama.cpp's own programs measure those buffers, and leave as much beyond them.
+"""
+_SCORED_ROWS = 512
+"""llama.cpp's n_ubatch: so many rows of a pass attend at once."""
 _LAYER = re.compile(r"blk\.(\d+)\.")
 _EXPERTS = re.compile(r"\.ffn_(up|down|gate|gate_up)_(ch|)exps")
 _FLOATS = ("F32", "F16", "BF16")
@@ -37,7 +42,7 @@ def gpu_reason(source: TargetSource, options: Options) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What GPUs hold of a model. layers: as llama.cpp counts them, with the head. cache: the share of it."""
+    """What GPUs or the host hold of a model. layers: as llama.cpp counts them, with the head. cache: its share."""
 
     layers: int = 0
     weight_bytes: float = 0
@@ -46,7 +51,27 @@ class Part:
     def bytes_with(self, engine: ModelEngine, slots: int, tokens: int) -> float:
         own = engine.description
         cache_bytes = slots * (tokens * own.position_bytes + own.slot_bytes) + own.spare_bytes
-        return self.weight_bytes + self.cache * cache_bytes
+        devices = len(engine.gpus) if self.layers else 1
+        scores = devices * slots * tokens * score_bytes(engine) if self.cache else 0
+        return self.weight_bytes + self.cache * cache_bytes + scores
+
+
+def score_bytes(engine: ModelEngine) -> int:
+    """For each position of the cache, on each device with layers: without flash attention, one layer's scores."""
+    if engine.name != LLAMA or engine.options.flash_attn != "off":
+        return 0
+    return _SCORED_ROWS * _number(engine, "attention.head_count") * 4
+
+
+def margin(engine: ModelEngine) -> int:
+    """What its process takes of the GPUs beside weights and cache."""
+    return MARGIN * max(len(engine.gpus), 1) if part(engine).weight_bytes else 0
+
+
+def host_part(engine: ModelEngine) -> Part:
+    """What lies in the host's memory."""
+    there = Part() if shares_memory(engine) else part(engine)
+    return Part(0, engine.weight_bytes() - there.weight_bytes, 1 - there.cache)
 
 
 def parts(engine: ModelEngine) -> list[Part]:
@@ -79,7 +104,8 @@ def _number(engine: ModelEngine, key: str) -> int:
 def part(engine: ModelEngine) -> Part:
     """By its options. An engine of dspark's own has all of a model on its device."""
     if not engine.gpus:
-        return Part() if engine.options.device == "cpu" else Part(0, engine.weight_bytes(), 1)
+        on_host = engine.options.device == "cpu" or engine.name == LLAMA
+        return Part() if on_host else Part(0, engine.weight_bytes(), 1)
     layers, every = engine.options.n_gpu_layers, parts(engine)
     return every[-1 if layers is None or layers < 0 else min(layers, len(every) - 1)]
 
