@@ -20,7 +20,7 @@ from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.drafters.mtp import network
 from dspark.models.engines import offload
 from dspark.models.engines.decoders import parameters
-from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.engines.engine import LLAMA, ModelEngine, Options
 from dspark.models.host_memory import free_bytes
 
 LEAST = 2048
@@ -94,6 +94,35 @@ def check(wanted: int, config: Description) -> None:
         raise ModelConfigError(
             f"--max-context {wanted} is longer than the target's context: give at most {config.max_context}"
         )
+
+
+def check_caches(models: Sequence[ModelEngine], slots: int, tokens: int) -> None:
+    """Raises ModelConfigError if the host lacks the memory for llama.cpp's caches. Their layers must be settled.
+
+    The system grants such a cache and then kills the process that clears it. Weights count for at most half of the
+    memory, because larger ones are mapped and can give way.
+    """
+    if all(model.name != LLAMA for model in models):
+        return
+    memory, parts = free_memory("cpu"), [(model, offload.host_part(model)) for model in models]
+    needed = sum(
+        replace(part, weight_bytes=0).bytes_with(model, slots, min(tokens, model.description.max_context))
+        for model, part in parts
+        if model.name == LLAMA
+    )
+    left = memory - min(sum(part.weight_bytes for _, part in parts), memory / 2)
+    if needed > left:
+        raise ModelConfigError(
+            f"llama.cpp cannot make a cache for {slots} requests of {tokens:,} tokens (it would take "
+            f"{needed / GIB:.1f} GiB of the host's memory, and {left / GIB:.1f} GiB are free beside the weights): "
+            "give fewer --slots, or a smaller --max-context"
+        )
+
+
+def check_drafter(spec: DrafterSpec, loading: Loading) -> None:
+    """`check_caches` for a worker whose length and layers are settled."""
+    if isinstance(spec, ModelSpec):
+        check_caches([spec.engine(loading.options)], loading.slots, loading.length)
 
 
 def of_target(

@@ -245,6 +245,7 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
         if saved is None:
             left = host - heads.bytes_with(machine.slots, context.tokens)
             saved = context_length.saved_gib([pair.engine, *beside], left, machine.slots, context.tokens, tap_bytes)
+    context_length.check_caches([pair.engine, *beside], machine.slots, context.tokens)
     saved = max(saved or 0.0, for_states)
     say(str(context))
     if saved:

@@ -2,12 +2,13 @@
 
 import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from dspark import context_length
 from dspark.app import doctor, roles
-from dspark.app.settings import Machine
+from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.models.engines import llama_install, offload, register
@@ -15,6 +16,7 @@ from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library
 from dspark.models.llama_cpp.device import Device
+from dspark_workers import server
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 GIB = 1 << 30
@@ -171,6 +173,33 @@ def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
     assert [context_length.of_offloaded(engine, GIB, slots=2).tokens for engine in engines] == [4096, 2048]
     memory = 4 * whole.bytes_with(usual, 2, 4096)
     assert [context_length.of_target(engine, memory, slots=2).tokens for engine in engines] == [4096, 2048]
+
+
+@pytest.mark.parametrize(
+    ("kind", "layers", "caches"), [("gpu", 0, 1), ("gpu", 3, 0.5), ("gpu", 99, 0), ("igpu", 99, 1)]
+)
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch, kind, layers, caches, workers):
+    plug_in("Vulkan", 8 * GIB, kind=kind)
+    machine = Machine(tiny, dtype="packed", slots=8, max_context=4096, n_gpu_layers=layers, n_gpu_layers_draft=0)
+    pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
+    needed = (caches + workers) * 8 * 4096 * pair.engine.description.position_bytes
+    monkeypatch.setattr(context_length, "free_memory", lambda device: needed + 2 * pair.engine.weight_bytes())
+    assert roles.with_context(machine, pair, workers=workers).max_context == 4096
+    if needed:
+        monkeypatch.setattr(context_length, "free_memory", lambda device: needed)
+        with pytest.raises(UserError, match=r"8 requests of 4,096 tokens .* GiB .*fewer --slots, .*--max-context"):
+            roles.with_context(machine, pair, workers=workers)
+
+
+def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatch):
+    monkeypatch.setattr(context_length, "free_memory", lambda device: 1 << 20)
+    machine = Machine(tiny, dtype="packed", max_context=4096)
+    settings = roles.worker_settings(machine, Drafting(), Link(), WorkerHttp(), Path(tiny), "ipc://unused", None)
+    with pytest.raises(UserError, match="fewer --slots"):
+        server.build(settings)
+    machine = Machine("embedded", dtype="packed", max_context=4096)
+    assert roles.with_context(machine, roles.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
 
 
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):

@@ -145,6 +145,7 @@ def build(settings: WorkerSettings) -> Worker:
         memory = 0 if loading.length else context_length.free_memory(loading.device)
         context = context_length.of_drafter(kind, spec, loading, memory)
     loading = replace(loading, length=context.tokens)
+    context_length.check_drafter(spec, loading)
     if settings.parent_pid is None:  # `serve` has said it
         logger.info("drafting for the target %s; %s", target.name, str(context).replace("the model", "the drafter"))
     parameters = HelloParameters(
