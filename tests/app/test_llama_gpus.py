@@ -11,6 +11,7 @@ from dspark.app import doctor, roles
 from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
+from dspark.models.config import ModelConfigError
 from dspark.models.engines import llama_install, offload, register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
 from dspark.models.files.source import open_target
@@ -200,6 +201,18 @@ def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatc
         server.build(settings)
     machine = Machine("embedded", dtype="packed", max_context=4096)
     assert roles.with_context(machine, roles.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
+
+
+def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, embedded, monkeypatch, caplog):
+    def gpus():
+        raise ModelConfigError("llama-cpp-python does not load (libcudart.so.12)")
+
+    plug_in("CUDA")
+    monkeypatch.setattr(library, "gpus", gpus)
+    assert {register.choose(embedded, Options(n_gpu_layers=AUTO_LAYERS)).name for _ in range(2)} == {"packed"}
+    assert caplog.text.count("libcudart.so.12") == 1
+    with pytest.raises(UserError, match="libcudart"):
+        register.choose(embedded, Options("llama.cpp"))
 
 
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):

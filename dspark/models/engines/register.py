@@ -35,18 +35,26 @@ Reasons = dict[str, ModelConfigError]
 
 def choose(source: TargetSource, options: Options) -> ModelEngine:
     """The first engine that serves these files with these options. Raises ModelConfigError with the reasons."""
-    from dspark.models.engines.offload import gpu_reason  # `--help` does without the readers of models
-
     if options.role == "draft model" and source.path.is_dir():  # such as the sibling that dspark has chosen
         options = _without_llama(options, source.name)
     names, reasons, why = candidates(options), Reasons(), None
     if options.engine == AUTO and LLAMA in names:
-        why = f"{options.needs_llama} needs it" if options.needs_llama else gpu_reason(source, options)
+        why = f"{options.needs_llama} needs it" if options.needs_llama else _gpu_reason(source, options)
         names.sort(key=lambda name: not (why and name == LLAMA))
     with _offering_llama(source, options):
         name, engine = next(_answers(names, lambda kind: kind(source, options), reasons, _asked_by(options)))
     engine.name, engine.passed_over = name, why if why and name == LLAMA else _joined(reasons)
     return engine
+
+
+def _gpu_reason(source: TargetSource, options: Options) -> str | None:
+    from dspark.models.engines.offload import gpu_reason  # `--help` does without the readers of models
+
+    try:
+        return gpu_reason(source, options)
+    except ModelConfigError as error:  # such as a missing runtime of the GPU, which no other engine needs
+        _warn_once(f"{LLAMA} cannot use a GPU, because {error}")
+        return None
 
 
 def _without_llama(options: Options, name: str) -> Options:
