@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dspark import context_length
-from dspark.app import doctor, roles
+from dspark.app import binding, doctor, llama_options, roles
 from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
@@ -52,7 +52,7 @@ def embedded():
     [
         (None, {}, "packed", ""),
         ("Vulkan", {}, "llama.cpp", "no other engine can use the GPU Vulkan0 (a card)"),
-        ("CUDA", {}, "llama.cpp", "no other engine keeps a GGUF quantised on the GPU CUDA0 (a card)"),
+        ("CUDA", {}, "llama.cpp", "no other engine can use the GPU CUDA0 (a card) without --device cuda"),
         ("MTL", {"n_gpu_layers": 0}, "packed", ""),
         ("MTL", {"engine": "packed"}, "packed", ""),
         ("MTL", {"quantization": "int8"}, "packed", ""),
@@ -65,9 +65,13 @@ def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, 
     assert (engine.name, engine.passed_over) == (chosen, why)
 
 
-def test_floats_beside_cuda_are_left_to_torch(plug_in, tiny):
+@pytest.mark.parametrize(
+    ("device", "floats", "quantised"), [(None, True, True), ("cpu", False, False), ("cuda", False, True)]
+)
+def test_beside_cuda_only_a_given_device_keeps_a_file_from_it(plug_in, tiny, embedded, device, floats, quantised):
     plug_in("CUDA", 8 * GIB)
-    assert offload.gpu_reason(open_target(tiny), Options(n_gpu_layers=AUTO_LAYERS)) is None
+    options = binding.fill(Options, llama_options.of_server(Machine(device=device or "cpu"), device is not None))
+    assert [bool(offload.gpu_reason(one, options)) for one in (open_target(tiny), embedded)] == [floats, quantised]
 
 
 def test_a_directory_drafts_beside_it_and_is_no_target_for_its_options(sibling_pair):

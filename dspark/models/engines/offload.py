@@ -33,8 +33,9 @@ def gpu_reason(source: TargetSource, options: Options) -> str | None:
     if not llama_install.built_for_gpus() or not (gpus := library.gpus()):
         return None
     named = f"{gpus[0].name} ({gpus[0].description})"
-    if gpus[0].backend != "CUDA" and options.device == "cpu":
-        return f"no other engine can use the GPU {named}"
+    if options.device == "cpu":  # by default: who gives `--device cpu` gets no layers in place of `auto`
+        unless = " without --device cuda" * (gpus[0].backend == "CUDA")
+        return f"no other engine can use the GPU {named}{unless}"
     if any(one.tensor_type.name not in _FLOATS for one in source.file.container.tensors.values()):
         return f"no other engine keeps a GGUF quantised on the GPU {named}"
     return None
