@@ -41,6 +41,7 @@ def machine(tmp_path, monkeypatch):
     monkeypatch.delenv(library.SWITCH)
     monkeypatch.delenv("CMAKE_ARGS", raising=False)
     monkeypatch.setattr(llama_install, "DRM", tmp_path)
+    monkeypatch.setattr(llama_install, "DXG", tmp_path / "dxg")
     monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
     for name in ("CUDA", "ROCM"):
         monkeypatch.setattr(llama_install, name, replace(getattr(llama_install, name), home=str(tmp_path / "home")))
@@ -64,6 +65,10 @@ def foreign(tmp_path_factory):
         ([INTEL, AMD, "hipconfig"], (), "^build it for ROCm .*-DGGML_HIP=ON"),
         ([AMD], (), "^install the Vulkan SDK .*-DGGML_VULKAN=ON"),
         ([VIRTUAL, "glslc", "nvcc"], (), "^build it for the CPU"),
+        (["dxg", "nvidia-smi", "glslc"], (), "^install the CUDA toolkit"),
+        (["dxg", "home/nvcc", "glslc"], (), "^build it for CUDA"),
+        (["dxg", "hipconfig", "glslc"], (), "^build it for ROCm"),
+        (["dxg", "glslc"], (), "^build it for the CPU"),
     ],
 )
 def test_the_command_fits_the_machine(machine, things, system, said):

@@ -17,6 +17,8 @@ from dspark.models.llama_cpp import library
 
 GUIDE = "docs/guides/mac-or-pc.md"
 DRM = Path("/sys/class/drm")
+DXG = Path("/dev/dxg")
+"""The GPU under WSL 2. It names no maker, and Vulkan normally has only a software device there."""
 _AMD, _INTEL, _NVIDIA = "0x1002", "0x8086", "0x10de"
 _GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "cann")
 
@@ -46,6 +48,8 @@ def backend_here() -> Backend:
     """The maker's own where its toolkit is installed, else Vulkan, which drives every card."""
     if platform.system() == "Darwin":
         return METAL if platform.machine() == "arm64" else CPU
+    if DXG.exists():
+        return CUDA if _has_nvidia() else next((one for one in (ROCM, CUDA) if one.can_build()), CPU)
     if _has_nvidia():
         return VULKAN if VULKAN.can_build() and not CUDA.can_build() else CUDA
     makers = set()
