@@ -72,9 +72,9 @@ def main(target: str) -> int:
         print(f"setup: llama.cpp needs {backend.toolkit} for this machine's GPU: see {GUIDE}", flush=True)
         backend = CPU
     why = f"no other engine serves {target}" if is_needed else "it runs a GGUF on this machine's GPU"
-    if backend is not CPU and _install(backend, why):
-        return 0
-    return int(is_needed and not _install(CPU, why))
+    backends = [one for one in (backend, llama_install.second_choice(backend)) if one and one is not CPU]
+    is_built = any(_install(one, why) for one in backends + [CPU] * is_needed)
+    return int(is_needed and not is_built)
 
 
 def _install(backend: Backend, why: str) -> bool:

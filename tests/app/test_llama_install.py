@@ -76,6 +76,12 @@ def test_the_command_fits_the_machine(machine, things, system, said):
     assert re.search(said, llama_install.advice())
 
 
+def test_rocm_off_the_path_is_named_to_cmake(machine, tmp_path):
+    machine(AMD, "home/hipconfig", "llvm/clang")
+    (tmp_path / "home/hipconfig").write_text(f'#!/bin/sh\n[ "$1" = -l ] && echo {tmp_path}/llvm || echo /opt/rocm\n')
+    assert f" HIPCXX={tmp_path}/llvm/clang HIP_PATH=/opt/rocm " in llama_install.advice()
+
+
 def test_one_release_is_named_everywhere():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     text = (ROOT / llama_install.GUIDE).read_text() + llama_install.advice()
@@ -109,10 +115,14 @@ def test_a_gpu_that_only_llama_cpp_could_use_is_mentioned(machine, foreign):
     ("target", "things", "pip_status", "built", "status"),
     [
         ("foreign", [AMD], 0, ["CPU"], 0),
-        ("foreign", [AMD, "glslc"], 0, ["Vulkan"], 0),
-        ("foreign", [AMD, "glslc"], 1, ["Vulkan", "CPU"], 1),
+        ("foreign", [AMD, "glslc"], 0, ["VULKAN"], 0),
+        ("foreign", [AMD, "glslc"], 1, ["VULKAN", "CPU"], 1),
+        ("foreign", [AMD, "hipconfig", "glslc"], 0, ["HIP"], 0),
+        ("foreign", [AMD, "hipconfig", "glslc"], 1, ["HIP", "VULKAN", "CPU"], 1),
+        ("foreign", [AMD, "hipconfig"], 1, ["HIP", "CPU"], 1),
+        ("foreign", ["dxg", "hipconfig", "glslc"], 1, ["HIP", "CPU"], 1),
         ("ours", [AMD], 0, [], 0),
-        ("ours", [AMD, "glslc"], 1, ["Vulkan"], 0),
+        ("ours", [AMD, "glslc"], 1, ["VULKAN"], 0),
         ("directory", [AMD, "glslc"], 0, [], 0),
         ("/no/such.gguf", [AMD, "glslc"], 0, [], 0),
     ],
@@ -120,9 +130,10 @@ def test_a_gpu_that_only_llama_cpp_could_use_is_mentioned(machine, foreign):
 def test_make_serve_installs_it_where_it_is_needed_or_brings_a_gpu(
     machine, foreign, tiny_pair, monkeypatch, target, things, pip_status, built, status
 ):
-    def pip(words, env):
-        asked.append("Vulkan" if "-DGGML_VULKAN=ON" in env["CMAKE_ARGS"] else "CPU")
-        return subprocess.CompletedProcess(words, pip_status)
+    def pip(words, env=None, **_):
+        if "pip" in words:
+            asked.extend(re.findall(r"-DGGML_(\w+)=ON", env["CMAKE_ARGS"]) or ["CPU"])
+        return subprocess.CompletedProcess(words, pip_status, "")
 
     asked = []
     machine(*things)

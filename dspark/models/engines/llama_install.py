@@ -33,8 +33,11 @@ class Backend:
     toolkit: str = ""
     home: str = ""
 
+    def program(self) -> str | None:
+        return shutil.which(self.compiler) or shutil.which(self.compiler, path=self.home)
+
     def can_build(self) -> bool:
-        return not self.compiler or bool(shutil.which(self.compiler) or shutil.which(self.compiler, path=self.home))
+        return not self.compiler or bool(self.program())
 
 
 CPU = Backend("the CPU")
@@ -59,6 +62,11 @@ def backend_here() -> Backend:
     if _AMD in makers and ROCM.can_build():
         return ROCM
     return VULKAN if makers & {_AMD, _INTEL, _NVIDIA} else CPU
+
+
+def second_choice(backend: Backend) -> Backend | None:
+    """For the same GPU, after the build for its maker's toolkit has failed."""
+    return VULKAN if backend in (CUDA, ROCM) and VULKAN.can_build() and not DXG.exists() else None
 
 
 def _has_nvidia() -> bool:
@@ -90,9 +98,21 @@ def recipe(backend: Backend) -> tuple[dict[str, str], list[str]]:
     variables = {"CMAKE_ARGS": " ".join(arguments)}
     if backend is CUDA and not shutil.which(CUDA.compiler) and CUDA.can_build():
         variables["CUDACXX"] = f"{CUDA.home}/{CUDA.compiler}"
+    if backend is ROCM:
+        variables |= _hip_variables()
     again = ["--force-reinstall", "--no-deps"] * bool(importlib.util.find_spec("llama_cpp"))
     pip = [sys.executable, "-P", "-m", "pip", "install", "--no-cache-dir"]
     return variables, [*pip, *again, f"llama-cpp-python=={library.PINNED}"]
+
+
+def _hip_variables() -> dict[str, str]:
+    """As llama.cpp's docs/build.md has them. Without them CMake finds ROCm's compiler only through the PATH."""
+    if (program := ROCM.program()) is None:
+        return {}
+    folder, root = (
+        subprocess.run([program, flag], capture_output=True, text=True).stdout.strip() for flag in ("-l", "-R")
+    )
+    return {"HIPCXX": f"{folder}/clang", "HIP_PATH": root} if root and Path(f"{folder}/clang").is_file() else {}
 
 
 def command(backend: Backend) -> str:
