@@ -73,16 +73,19 @@ def main(target: str) -> int:
         backend = CPU
     why = f"no other engine serves {target}" if is_needed else "it runs a GGUF on this machine's GPU"
     backends = [one for one in (backend, llama_install.second_choice(backend)) if one and one is not CPU]
-    is_built = any(_install(one, why) for one in backends + [CPU] * is_needed)
+    if is_needed:
+        if not backends and llama_install.recipe(CPU) != llama_install.recipe(CPU, is_fallback=True):
+            backends.append(CPU)  # first with the GPU that the user's own CMAKE_ARGS name
+        backends.append(CPU)
+    is_built = any(_install(one, why, is_fallback=number > 0) for number, one in enumerate(backends))
     return int(is_needed and not is_built)
 
 
-def _install(backend: Backend, why: str) -> bool:
-    """A CMAKE_ARGS of the user's own wins."""
+def _install(backend: Backend, why: str, *, is_fallback: bool) -> bool:
     print(f"setup: compiling llama.cpp for {backend.name}, which takes 5 to 30 minutes, because {why}")
-    print(f"setup: {llama_install.command(backend)}", flush=True)
-    variables, words = llama_install.recipe(backend)
-    if failed := subprocess.run(words, env=variables | dict(os.environ)).returncode:
+    print(f"setup: {llama_install.command(backend, is_fallback=is_fallback)}", flush=True)
+    variables, words = llama_install.recipe(backend, is_fallback=is_fallback)
+    if failed := subprocess.run(words, env=os.environ | variables).returncode:
         print(f"setup: the build has failed: {GUIDE} says what it needs, and {SWITCH}=0 leaves it out", file=sys.stderr)
     return not failed
 

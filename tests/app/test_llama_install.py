@@ -39,7 +39,8 @@ def machine(tmp_path, monkeypatch):
 
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv(library.SWITCH)
-    monkeypatch.delenv("CMAKE_ARGS", raising=False)
+    for name in ("CMAKE_ARGS", "CUDACXX", "HIPCXX", "HIP_PATH"):
+        monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr(llama_install, "DRM", tmp_path)
     monkeypatch.setattr(llama_install, "DXG", tmp_path / "dxg")
     monkeypatch.setattr(library, "obstacle", lambda: "llama-cpp-python is not installed")
@@ -144,6 +145,30 @@ def test_make_serve_installs_it_where_it_is_needed_or_brings_a_gpu(
     assert (llama_setup.main(where), asked) == (status, built)
     monkeypatch.setenv(library.SWITCH, "0")
     assert (llama_setup.main(where), asked) == (0, built)
+
+
+@pytest.mark.parametrize(
+    ("things", "system", "given", "tried"),
+    [
+        ([AMD, "glslc"], "Linux", "-DA=1", ["-DGGML_VULKAN=ON -DLLAVA_BUILD=OFF -DA=1", "-DLLAVA_BUILD=OFF -DA=1"]),
+        ([], "Linux", "-DA=1", ["-DLLAVA_BUILD=OFF -DA=1"]),
+        ([], "Linux", "-DGGML_SYCL=on -DA=1", ["-DLLAVA_BUILD=OFF -DGGML_SYCL=on -DA=1", "-DLLAVA_BUILD=OFF -DA=1"]),
+        ([], "Darwin", "", ["-DGGML_METAL=ON -DLLAVA_BUILD=OFF", "-DLLAVA_BUILD=OFF -DGGML_METAL=OFF"]),
+    ],
+)
+def test_the_users_cmake_arguments_follow_ours_and_a_fallback_drops_their_gpu(
+    machine, foreign, monkeypatch, capsys, things, system, given, tried
+):
+    def pip(words, env):
+        asked.append(env["CMAKE_ARGS"])
+        assert f"CMAKE_ARGS={shlex.quote(asked[-1])} {shlex.join(words)}" in capsys.readouterr().out
+        return subprocess.CompletedProcess(words, 1)
+
+    asked = []
+    machine(*things, system=system, processor="arm64")
+    monkeypatch.setenv("CMAKE_ARGS", given)
+    monkeypatch.setattr(subprocess, "run", pip)
+    assert (llama_setup.main(foreign), asked) == (1, tried)
 
 
 @pytest.mark.parametrize("damage", ["empty", "cut off", "token_embd.weight", "model", "token_type"])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import os
 import platform
+import re
 import shlex
 import shutil
 import subprocess
@@ -21,6 +22,7 @@ DXG = Path("/dev/dxg")
 """The GPU under WSL 2. It names no maker, and Vulkan normally has only a software device there."""
 _AMD, _INTEL, _NVIDIA = "0x1002", "0x8086", "0x10de"
 _GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "cann")
+_GPU_SWITCH = re.compile(rf"-D\s*GGML_({'|'.join(_GPU_LIBRARIES)})(:BOOL)?=\S*", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,14 +94,23 @@ def built_for_gpus() -> bool:
     return any(any(folder.glob(f"*ggml-{name}.*")) for name in _GPU_LIBRARIES)
 
 
-def recipe(backend: Backend) -> tuple[dict[str, str], list[str]]:
-    """Variables and command. pip's cache would hand out a build for another back end; images are not served."""
+def recipe(backend: Backend, *, is_fallback: bool = False) -> tuple[dict[str, str], list[str]]:
+    """Variables and command. pip's cache would hand out a build for another back end; images are not served.
+
+    The user's CMAKE_ARGS come last, and so win. A fallback goes without their GPUs, which may be what has failed.
+    """
     arguments = [f"-D{backend.switch}=ON"] * bool(backend.switch) + ["-DLLAVA_BUILD=OFF"]
-    variables = {"CMAKE_ARGS": " ".join(arguments)}
+    given = os.environ.get("CMAKE_ARGS", "")
+    if is_fallback:
+        given = _GPU_SWITCH.sub("", given)
+        arguments += [f"-D{METAL.switch}=OFF"] * (platform.system() == "Darwin")  # it is on by default there
+    variables: dict[str, str] = {}
     if backend is CUDA and not shutil.which(CUDA.compiler) and CUDA.can_build():
         variables["CUDACXX"] = f"{CUDA.home}/{CUDA.compiler}"
     if backend is ROCM:
         variables |= _hip_variables()
+    variables = {name: os.environ.get(name, value) for name, value in variables.items()}
+    variables = {"CMAKE_ARGS": " ".join([*arguments, given.strip()]).strip()} | variables
     again = ["--force-reinstall", "--no-deps"] * bool(importlib.util.find_spec("llama_cpp"))
     pip = [sys.executable, "-P", "-m", "pip", "install", "--no-cache-dir"]
     return variables, [*pip, *again, f"llama-cpp-python=={library.PINNED}"]
@@ -115,8 +126,8 @@ def _hip_variables() -> dict[str, str]:
     return {"HIPCXX": f"{folder}/clang", "HIP_PATH": root} if root and Path(f"{folder}/clang").is_file() else {}
 
 
-def command(backend: Backend) -> str:
-    variables, words = recipe(backend)
+def command(backend: Backend, *, is_fallback: bool = False) -> str:
+    variables, words = recipe(backend, is_fallback=is_fallback)
     return " ".join([*(f"{name}={shlex.quote(value)}" for name, value in variables.items()), shlex.join(words)])
 
 
