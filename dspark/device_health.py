@@ -18,6 +18,20 @@ DOUBT_S = 0.1
 """The shortest time between two questions: each waits for the device, and a full worker refuses steps all the time."""
 
 
+def check_device(device: str) -> None:
+    """Raises UserError where torch cannot use `device`."""
+    if device == "cpu":
+        return
+    import torch
+
+    try:
+        torch.empty(0, device=device)
+    except (RuntimeError, AssertionError) as error:
+        reason = str(error).splitlines()[0]
+        remedy = "use --device cpu, or a torch build that has it; llama.cpp finds its GPUs without --device"
+        raise UserError(f"--device {device}: {reason}: {remedy}") from None
+
+
 def is_out_of_memory(error: Exception) -> bool:
     """In the words of Python, of torch's allocators, of CUDA and of cuBLAS."""
     return isinstance(error, MemoryError) or any(

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from dspark.app import binding, cores, roles
+from dspark.app import binding, console, cores
 from dspark.app.settings import Http, Machine
 from dspark.errors import UserError
 from dspark.models.engines.engine import LLAMA, Options
@@ -39,7 +39,7 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
     try:
         hub.locate(TARGET)
     except UserError as error:
-        roles.say(f"warning: serving the smaller --target embedded instead of {error}")
+        console.say(f"warning: serving the smaller --target embedded instead of {error}")
         return embedded, http
     packed = cores.choose_dtype(machine.dtype, machine.device).startswith("packed") and step_library.library()
     if packed and machine.engine in ("auto", "packed") and not is_given("quantization"):

@@ -139,7 +139,7 @@ def _check_transports(report: Report) -> None:
 
 
 def _check_device(report: Report, device: str) -> None:
-    from dspark.app.roles import check_device
+    from dspark.device_health import check_device
     from dspark.lab import device_check
 
     try:

@@ -12,8 +12,8 @@ from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import __version__, logs
-from dspark.app import binding, ports, roles
+from dspark import __version__, device_health, logs
+from dspark.app import binding, endpoints, ports, roles
 from dspark.app.placement import Place
 from dspark.app.settings import Machine
 from dspark.errors import GroupBrokenError, UserError
@@ -40,7 +40,7 @@ def _process(
     from dspark_proto.transports import TransportError
     from dspark_proto.transports.security import read_secret
 
-    roles.check_device(machine.device)
+    device_health.check_device(machine.device)
     try:
         secret = read_secret(secret_file) if secret_file else b""
     except TransportError as error:
@@ -134,11 +134,11 @@ def serve(
     machine: Machine,
     engine: ModelEngine,
     secret_file: Path | None,
-    endpoint: roles.Endpoint,
+    endpoint: endpoints.Endpoint,
     load: Callable[..., Spark],
-    run: Callable[[Spark, roles.Endpoint], None],
+    run: Callable[[Spark, endpoints.Endpoint], None],
 ) -> None:
-    """Serve alone or as rank 0. load: takes further fields of `SparkSettings`. run: `roles.serve_endpoint`.
+    """Serve alone or as rank 0. load: takes further fields of `SparkSettings`. run: `endpoints.serve_endpoint`.
 
     Raises GroupBrokenError when the group breaks and this process cannot start it again.
     """
@@ -155,7 +155,7 @@ def serve(
     failures: list[float] = []
     has_served = False
 
-    def serve_clients(spark: Spark, own: roles.Endpoint) -> None:
+    def serve_clients(spark: Spark, own: endpoints.Endpoint) -> None:
         nonlocal has_served
         has_served = True
         run(spark, own)
@@ -182,9 +182,9 @@ def serve(
 
 def _serve_epoch(
     process: RankProcess,
-    endpoint: roles.Endpoint,
+    endpoint: endpoints.Endpoint,
     load: Callable[..., Spark],
-    run: Callable[[Spark, roles.Endpoint], None],
+    run: Callable[[Spark, endpoints.Endpoint], None],
     stand_in: StandIn,
 ) -> None:
     from dspark.parallel.heartbeats import STOPPED

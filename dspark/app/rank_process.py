@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from dspark import device_health, logs
-from dspark.app import binding, interrupts, roles
+from dspark.app import binding, console, interrupts
 from dspark.app.placement import Place
 from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import rendezvous
@@ -89,7 +89,7 @@ class RankProcess:
                     raise error(f"rank {number} ended with status {status} before it joined: see its lines above")
 
         if not place.owns_group and not place.options.local_rank:
-            roles.say(f"rank {place.rank} of {place.size} waits for the others at {place.address} port {port}")
+            console.say(f"rank {place.rank} of {place.size} waits for the others at {place.address} port {port}")
         me = rendezvous.Applicant(place.rank, place.size, self.facts, place.options.join_deadline_s, secret)
         return rendezvous.gather(listener, me, check) if listener else rendezvous.join(place.address, port, me)
 
@@ -127,7 +127,7 @@ def _started(group: RankGroup) -> None:
     if group.rank:  # supervisors signal all ranks at once, and rank 0 needs the others while it drains
         signal.signal(signal.SIGTERM, leave_when_idle)
         signal.signal(signal.SIGINT, leave_when_idle)
-    roles.say(f"rank {group.rank} of {group.size} ready (epoch {group.epoch}, {group.backend})")
+    console.say(f"rank {group.rank} of {group.size} ready (epoch {group.epoch}, {group.backend})")
 
 
 def _end_with_parent() -> None:

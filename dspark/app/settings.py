@@ -26,7 +26,7 @@ from dspark.models.llama_cpp.setup import CACHE_TYPES
 class Machine:
     """For every role on one machine: the engines' `Options`, `EngineSettings`, `WorkerSettings` and local workers.
 
-    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `roles.with_context` a context of 0
+    `roles.prepare` replaces dtype 'auto' and threads None by what it chooses, `memory_plan.with_context` a context of 0
     and a `prefix_cache_gib` of None.
     """
 
@@ -376,7 +376,7 @@ class Http:
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """For `SparkSettings` and `WorkerSettings`; `roles.link_security` reads the files."""
+    """For `SparkSettings` and `WorkerSettings`; `link_keys.link_security` reads the files."""
 
     TITLE: ClassVar[str] = "Link between verifier and worker"
 

@@ -17,7 +17,7 @@ from dspark.app import chat
 from dspark.app.chat import Answer, ChatOptions, Conversation, verdict
 from dspark.app.chat_client import Client
 from dspark.app.cli import app
-from dspark.app.roles import ready_lines
+from dspark.app.endpoints import ready_lines
 from dspark.app.settings import Http
 from tests.conftest import RunningEndpoint
 

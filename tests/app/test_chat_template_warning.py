@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from dspark.app import roles
+from dspark.app import endpoints, roles
 from dspark.app.settings import Decoding, Http, Machine
 from dspark_spark.http.defaults import SamplingDefaults
 
@@ -14,8 +14,8 @@ def test_a_model_without_a_chat_template_is_warned_of(tiny_pair, tmp_path, monke
     folder = shutil.copytree(tiny_pair.target, tmp_path / "mine")
     if not has_template:
         (folder / "tokenizer_config.json").unlink()
-    monkeypatch.setattr(roles, "_listen", lambda *_: None)
+    monkeypatch.setattr(endpoints, "_listen", lambda *_: None)
     machine = Machine(str(folder), dtype="fp32", threads=1, slots=1, max_context=32)
     spark = roles.load_spark(machine, Decoding('{"num_speculative_tokens": 0}'), worker=None)
-    roles.serve_endpoint(spark, roles.Endpoint(Http(), []), SamplingDefaults())
+    endpoints.serve_endpoint(spark, endpoints.Endpoint(Http(), []), SamplingDefaults())
     assert ("has no chat template, so only /v1/completions works" in capsys.readouterr().out) != has_template

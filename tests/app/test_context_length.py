@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark import context_length
-from dspark.app import roles
+from dspark.app import memory_plan, roles
 from dspark.app.settings import Machine
 from dspark.drafter_kinds import dspark_checkpoint
 from dspark.drafter_kinds.kind import Loading
@@ -25,7 +25,7 @@ def chosen(memory_gib, config=LLAMA_8B, device="cuda", dtype="bf16", slots=8, **
 
 
 def with_context(machine, speculative="{}", place=None, workers=0):
-    return roles.with_context(machine, roles.open_pair(machine, speculative, lambda line: None), place, workers)
+    return memory_plan.with_context(machine, roles.open_pair(machine, speculative, lambda line: None), place, workers)
 
 
 @pytest.mark.parametrize(
@@ -156,11 +156,11 @@ def test_the_taps_that_a_verifier_keeps_count_where_they_lie(tiny_pair, monkeypa
 def with_memory(monkeypatch, gib, state_bytes=0, **options):
     """Context and memory for saved prefixes of an 8B model in bf16, whose weights take 15 GiB."""
     monkeypatch.setattr(context_length, "free_memory", lambda device: gib * GIB)
-    monkeypatch.setattr(roles, "check_device", lambda device: None)
+    monkeypatch.setattr(memory_plan, "check_device", lambda device: None)
     machine = Machine(dtype="bf16", **options)
     pair = SimpleNamespace(engine=engine(LLAMA_8B, machine.device, "bf16"), drafter=None)
     pair.engine.description = replace(pair.engine.description, slot_bytes=state_bytes, saves_states=state_bytes > 0)
-    machine = roles.with_context(machine, pair)
+    machine = memory_plan.with_context(machine, pair)
     return machine.max_context, machine.prefix_cache_gib
 
 

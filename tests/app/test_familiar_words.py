@@ -8,7 +8,7 @@ import typer
 from typer.testing import CliRunner
 
 from dspark import speculative
-from dspark.app import cli, command_line, familiar_words, roles
+from dspark.app import cli, command_line, endpoints, familiar_words
 from dspark.app.settings import Http, Shorthands
 from dspark.errors import UserError
 from tests.app.offered import walk
@@ -142,4 +142,4 @@ def test_methods_and_fields_of_vllm_that_we_lack(text, said):
 @pytest.mark.parametrize("key", ["", " ", "sha256:hush"])
 def test_an_api_key_that_guards_nothing_is_refused(key):
     with pytest.raises(UserError, match=r"^--api-key: (?!.*hush)"):
-        roles.open_endpoint(Http(port=0, api_key=[key]))
+        endpoints.open_endpoint(Http(port=0, api_key=[key]))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from dspark import context_length
-from dspark.app import binding, doctor, llama_options, roles
+from dspark.app import binding, doctor, llama_options, memory_plan, roles
 from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
@@ -127,7 +127,7 @@ def planned(tiny, capsys, **options):
     """The context, the layers of target and draft model, and the line before loading."""
     machine = Machine(tiny, dtype="packed", slots=2, n_gpu_layers_draft=AUTO_LAYERS, **options)
     pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
-    machine = roles.with_context(machine, pair, workers=1)
+    machine = memory_plan.with_context(machine, pair, workers=1)
     roles.announce_loading(machine, pair.engine)
     return machine.max_context, pair.engine.options.n_gpu_layers, machine.n_gpu_layers_draft, capsys.readouterr().out
 
@@ -190,11 +190,11 @@ def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch
     pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
     needed = (caches + workers) * 8 * 4096 * pair.engine.description.position_bytes
     monkeypatch.setattr(context_length, "free_memory", lambda device: needed + 2 * pair.engine.weight_bytes())
-    assert roles.with_context(machine, pair, workers=workers).max_context == 4096
+    assert memory_plan.with_context(machine, pair, workers=workers).max_context == 4096
     if needed:
         monkeypatch.setattr(context_length, "free_memory", lambda device: needed)
         with pytest.raises(UserError, match=r"8 requests of 4,096 tokens .* GiB .*fewer --slots, .*--max-context"):
-            roles.with_context(machine, pair, workers=workers)
+            memory_plan.with_context(machine, pair, workers=workers)
 
 
 def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatch):
@@ -204,7 +204,7 @@ def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatc
     with pytest.raises(UserError, match="fewer --slots"):
         server.build(settings)
     machine = Machine("embedded", dtype="packed", max_context=4096)
-    assert roles.with_context(machine, roles.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
+    assert memory_plan.with_context(machine, roles.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
 
 
 def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, embedded, monkeypatch, caplog):
@@ -222,7 +222,7 @@ def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, em
 def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
     plug_in("Vulkan", 8 * GIB)
     machine = Machine(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")
-    assert roles.with_context(machine, roles.open_pair(machine, "{}")).prefix_cache_gib > 0
+    assert memory_plan.with_context(machine, roles.open_pair(machine, "{}")).prefix_cache_gib > 0
 
 
 def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):

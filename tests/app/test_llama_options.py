@@ -4,7 +4,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import binding, cli, cores, default_pair, groups, llama_options, roles
+from dspark.app import binding, cli, cores, default_pair, endpoints, groups, llama_options, roles
 from dspark.app.settings import Http, Machine
 from dspark.errors import UserError
 from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS, Options
@@ -34,7 +34,7 @@ def machine_of(commands, monkeypatch):
         return stopped.value.value
 
     monkeypatch.setattr(roles, "prepare", stop)
-    monkeypatch.setattr(roles, "open_endpoint", lambda http: roles.Endpoint(http, []))
+    monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
     monkeypatch.setattr("dspark.logs.configure", lambda *_: None)
     return run
 

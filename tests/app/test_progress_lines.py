@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from dspark.app import roles
+from dspark.app import console
 
 LINE = "loading the target 'HuggingFaceTB/SmolLM2-360M-Instruct' (packed, cpu, 2 threads, --quantization int8)"
 
@@ -13,6 +13,6 @@ LINE = "loading the target 'HuggingFaceTB/SmolLM2-360M-Instruct' (packed, cpu, 2
 def test_a_line_breaks_between_words_and_only_in_a_terminal(capsys, monkeypatch, terminal, columns, lines):
     monkeypatch.setenv("COLUMNS", str(columns))
     monkeypatch.setattr(sys.stdout, "isatty", lambda: terminal)
-    roles.say(LINE)
+    console.say(LINE)
     shown = capsys.readouterr().out
     assert (shown.split(), len(shown.splitlines())) == (LINE.split(), lines)

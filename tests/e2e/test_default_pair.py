@@ -6,7 +6,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, roles
+from dspark.app import cli, console, endpoints, roles
 from dspark.app.default_pair import EARLIER_NAME, TARGET, choose
 from dspark.app.settings import Http, Machine
 from dspark.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
@@ -39,7 +39,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
     monkeypatch.chdir(tmp_path)
     (tmp_path / "options.yaml").write_text("target: filed")
     monkeypatch.setattr("dspark.app.settings.Logs.start", lambda *_: None)
-    monkeypatch.setattr(roles, "open_endpoint", lambda http: roles.Endpoint(http, []))
+    monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
     monkeypatch.setattr("dspark.models.files.hub._cached", lambda *_: tmp_path)
     monkeypatch.setattr(roles, "prepare", prepare)
     CliRunner().invoke(cli.app, ["serve", *words])
@@ -51,7 +51,7 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
         raise OSError("no route")
 
     said = []
-    monkeypatch.setattr(roles, "say", said.append)
+    monkeypatch.setattr(console, "say", said.append)
     monkeypatch.setattr("dspark.models.files.hub._cached", lambda *_: None)
     monkeypatch.setattr("dspark.models.files.hub._download", unreachable)
     assert choose(Machine(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (Machine("embedded"), Http())

@@ -13,13 +13,13 @@ from tests.conftest import TinyPair
 
 PROGRAM = """
 from dspark.app import cli
-from dspark.app import roles
+from dspark.app import endpoints
 
-def broken(spark, *others, serve=roles.serve_endpoint, **named):
+def broken(spark, *others, serve=endpoints.serve_endpoint, **named):
     spark.engine.core.model.forward = lambda *batch, **rows: 1 / 0
     serve(spark, *others, **named)
 
-roles.serve_endpoint = broken
+endpoints.serve_endpoint = broken
 cli.main()
 """
 

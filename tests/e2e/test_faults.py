@@ -25,8 +25,8 @@ import zmq
 from openai import OpenAI
 
 from dspark.app import roles
+from dspark.app.endpoints import ready_lines
 from dspark.app.local_worker import LocalWorker, stop_all
-from dspark.app.roles import ready_lines
 from dspark.app.settings import Http
 from dspark.lab.chaos.processes import process_state
 from dspark.lab.proof.tiny_pair import write_drafter

@@ -16,15 +16,15 @@ from tests.conftest import TinyPair
 PROGRAM = """
 import time
 from dspark.app import cli
-from dspark.app import roles
+from dspark.app import endpoints
 
-def slowly(spark, *others, serve=roles.serve_endpoint, **named):
+def slowly(spark, *others, serve=endpoints.serve_endpoint, **named):
     turn = spark.engine.turn
     spark.engine.turn = lambda: (time.sleep(0.2), turn())
     serve(spark, *others, **named)
     time.sleep(0.2)  # so that a Ctrl-C strikes between two steps of the clean-up
 
-roles.serve_endpoint = slowly
+endpoints.serve_endpoint = slowly
 cli.main()
 """
 

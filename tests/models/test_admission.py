@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from dspark import context_length
-from dspark.app import cli, roles
+from dspark.app import cli, endpoints, roles
 from dspark.app.launcher import inspection
 from dspark.app.placement import place
 from dspark.app.settings import Machine, Ranks
@@ -187,7 +187,7 @@ def test_no_step_of_a_command_downloads_before_the_verdict(hub, tmp_path, no_wei
     memory(1000)
     monkeypatch.setattr("dspark.app.settings.Logs.start", lambda *_: None)
     monkeypatch.setattr("dspark.app.cores.prepare", lambda _: None)
-    monkeypatch.setattr(roles, "open_endpoint", lambda http: roles.Endpoint(http, []))
+    monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
     assert "was not downloaded" in str(CliRunner().invoke(cli.app, [command, "-hf", "org/Tiny"]).exception)
     memory(GIB)
     words = [command, "-hf", "org/Tiny", "--num-speculative-tokens", "0", "--override-generation-config", "[]"]

@@ -8,7 +8,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark.app import cli, cores, doctor, local_worker, roles
+from dspark.app import cli, cores, doctor, endpoints, local_worker, roles
 from dspark.app.settings import Machine
 from dspark.errors import UserError
 from dspark.models import outline
@@ -111,7 +111,7 @@ def test_start_up_opens_target_and_drafter_once(monkeypatch, sibling_pair, role,
     count(gguf_container.GgufContainer, lambda one: "embedded")
     count(source.DirectorySource, lambda one: one.path)
     monkeypatch.setattr(outline, "find_files", lambda *_: pytest.fail("the target was opened as an outline"))
-    monkeypatch.setattr(roles, "serve_endpoint", end)
+    monkeypatch.setattr(endpoints, "serve_endpoint", end)
     for name in ("start", "wait_ready"):
         monkeypatch.setattr(local_worker.LocalWorker, name, lambda self: None)
     monkeypatch.setattr(local_worker, "stop_all", contextlib.nullcontext)

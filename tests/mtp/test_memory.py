@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark import context_length
-from dspark.app import roles
+from dspark.app import memory_plan, roles
 from dspark.app.settings import Machine
 from dspark.drafter_kinds import mtp
 from dspark.models.drafters.mtp import network
@@ -22,7 +22,7 @@ from tests.app.large_model import GIB, LLAMA_8B, engine
 def planned(dense, monkeypatch, capsys):
     """For a target of 15 GiB whose head has 2.4 GiB in bf16: its machine, its pair, and what was said."""
     real = roles.open_pair(Machine(str(dense), dtype="fp32"), "{}", lambda line: None)
-    monkeypatch.setattr(roles, "check_device", lambda device: None)
+    monkeypatch.setattr(memory_plan, "check_device", lambda device: None)
     monkeypatch.setattr(mtp, "sizes", lambda location: replace(LLAMA_8B, layers=1))
 
     def plan(gib, speculative="{}", workers=1, gpu_gib=0, **options):
@@ -33,9 +33,9 @@ def planned(dense, monkeypatch, capsys):
             pair.engine.gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
             parts = [offload.Part(n, n / 33 * pair.engine.weight_bytes(), n / 33) for n in range(34)]
             monkeypatch.setattr(offload, "parts", lambda engine: parts)
-        pair = roles.within_memory(machine, pair, speculative, workers=workers)
+        pair = memory_plan.within_memory(machine, pair, speculative, workers=workers)
         return SimpleNamespace(
-            machine=roles.with_context(machine, pair, workers=workers), pair=pair, said=capsys.readouterr().out
+            machine=memory_plan.with_context(machine, pair, workers=workers), pair=pair, said=capsys.readouterr().out
         )
 
     return plan

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from dspark.app.roles import announce
+from dspark.app.endpoints import announce
 from dspark.app.settings import Http
 from dspark.models.packed import step_library
 from dspark_proto.transports import Security

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from dspark.app import roles
+from dspark.app import console, roles
 from dspark.app.commands.serving_bench import AdaptiveDepth, bench_features, bench_load, progress
 from dspark.app.options import (
     DEFAULT_SPECULATIVE,
@@ -299,7 +299,7 @@ def bench_acceptance(
     machine = roles.prepare_machine(target, "cpu", "fp32", threads, 1, 16)
     from dspark.lab.bench import acceptance as acceptance_curve
 
-    log = progress if as_json else roles.say
+    log = progress if as_json else console.say
     options = acceptance_curve.CurveOptions(prompts, max_tokens, prompt_set.value)
     result = acceptance_curve.run(acceptance_curve.load_pair(machine.target, speculative), options, log)
     typer.echo(json.dumps(result, indent=1) if as_json else acceptance_curve.as_table(result))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dspark.app import binding, options, roles
+from dspark.app import binding, link_keys, options
 from dspark.app.settings import Link
 from dspark.errors import UserError
 
@@ -46,7 +46,7 @@ def check(
 
     if target is None and (drafter or digest_whole_files):
         raise UserError("--drafter and --digest-whole-files belong to a target: give --target too")
-    security = roles.link_security(link)
+    security = link_keys.link_security(link)
     expected = None if target is None else _expected(target, drafter, digest_whole_files)
     report = worker_check.check(address, security, timeout, expected, link.allow_v1)
     typer.echo(json.dumps(report.as_object(), indent=1) if as_json else report.as_text())

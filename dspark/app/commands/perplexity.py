@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from dspark import device_health
 from dspark.app import roles
 from dspark.app.options import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
 
@@ -31,7 +32,7 @@ def perplexity(
 ) -> None:
     """Measure the target's perplexity, to see what --dtype and --quantization cost in quality."""
     machine = roles.prepare_machine(target, device, dtype, threads, 1, 16, quantization)
-    roles.check_device(device)
+    device_health.check_device(device)
     from dspark.lab.bench import perplexity as measure
 
     result = measure.run(

@@ -9,7 +9,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dspark.app import binding, cores, default_pair, groups, llama_options, options, placement, roles
+from dspark.app import (
+    binding,
+    console,
+    cores,
+    default_pair,
+    endpoints,
+    groups,
+    link_keys,
+    llama_options,
+    memory_plan,
+    options,
+    placement,
+    roles,
+)
 from dspark.app.local_worker import QUICKEST_SCHEME
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, Shorthands, WorkerHttp
 from dspark.capacity import WORKER_SLOTS
@@ -74,17 +87,17 @@ def serve(
     if place.rank:
         groups.follow_spark(place, with_defaults(machine, http)[0], secret_file)
         return
-    endpoint = roles.open_endpoint(http)
+    endpoint = endpoints.open_endpoint(http)
     machine, http = with_defaults(machine, http)  # may download, so after the port is known to be free
     endpoint = replace(endpoint, http=http)
     all_threads = cores.choose(machine.threads).threads  # ranks share the cores, and all wait while the worker drafts
     machine = roles.prepare(place.share_of(machine))
-    roles.check_sampling_options(http.generation_config, http.override_generation_config)
+    endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
     pair = roles.open_pair(machine, decoding.speculative, place=place)
-    pair = roles.within_memory(machine, pair, decoding.speculative, place, workers)
+    pair = memory_plan.within_memory(machine, pair, decoding.speculative, place, workers)
     roles.mention_gpu(machine, pair.engine)
-    defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
-    machine = roles.with_context(machine, pair, place, workers)
+    defaults = endpoints.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    machine = memory_plan.with_context(machine, pair, place, workers)
     whole = replace(machine, threads=all_threads)
     if not decoding.adaptive_depth and drafting.stop_below is None:
         drafting = replace(drafting, stop_below=0.0)
@@ -100,7 +113,13 @@ def serve(
             return spark
 
         groups.serve(
-            place, machine, pair.engine, secret_file, endpoint, load, partial(roles.serve_endpoint, defaults=defaults)
+            place,
+            machine,
+            pair.engine,
+            secret_file,
+            endpoint,
+            load,
+            partial(endpoints.serve_endpoint, defaults=defaults),
         )
 
 
@@ -140,20 +159,20 @@ def spark(
         return
     machine = roles.prepare(place.share_of(machine))
     _check_workers(machine, place, decoding, bool(worker) + bool(workers_file))
-    security = roles.link_security(link)
-    endpoint = roles.open_endpoint(http)
-    roles.check_sampling_options(http.generation_config, http.override_generation_config)
+    security = link_keys.link_security(link)
+    endpoint = endpoints.open_endpoint(http)
+    endpoints.check_sampling_options(http.generation_config, http.override_generation_config)
     has_workers = bool(worker or workers_file)
     pair = roles.open_pair(machine, decoding.speculative, place=place, has_workers=has_workers)
     roles.mention_gpu(machine, pair.engine)
-    defaults = roles.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
+    defaults = endpoints.sampling_defaults(machine.target, http.generation_config, http.override_generation_config)
     if has_workers and pair.speculative.copies_only:
-        roles.say("warning: copies need no drafter, so the workers are not asked")
-    machine = roles.with_context(machine, pair, place)
+        console.say("warning: copies need no drafter, so the workers are not asked")
+    machine = memory_plan.with_context(machine, pair, place)
     roles.announce_loading(machine, pair.engine)
     sources = {"worker": worker, "workers_file": workers_file, "copy": copy}
     load = partial(roles.load_spark, machine, decoding, link, pair, security=security, **sources)
-    run = partial(roles.serve_endpoint, defaults=defaults, tls=security.tls)
+    run = partial(endpoints.serve_endpoint, defaults=defaults, tls=security.tls)
     groups.serve(place, machine, pair.engine, link.secret_file, endpoint, load, run)
 
 

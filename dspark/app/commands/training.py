@@ -8,7 +8,8 @@ from typing import Annotated, ClassVar
 
 import typer
 
-from dspark.app import binding, roles
+from dspark import device_health
+from dspark.app import binding, console, roles
 from dspark.app.options import Device, Quantization, Target, Threads
 
 
@@ -110,7 +111,7 @@ def train(
 ) -> None:
     """Train a drafter on answers that the target writes. To resume after an interruption, run it again."""
     roles.prepare_machine(training.target, training.device, "fp32", training.threads, 1, 16, training.quantization)
-    roles.check_device(training.device)
+    device_health.check_device(training.device)
     from dspark.lab.bench.held_out import PROMPT_SETS
     from dspark.training import run
     from dspark.training.options import TrainOptions
@@ -129,4 +130,4 @@ def export(
     from dspark.training import portable
 
     size = portable.export(checkpoint, open_outline(target), output)
-    roles.say(f"{output}: {size / 1e6:.1f} MB")
+    console.say(f"{output}: {size / 1e6:.1f} MB")

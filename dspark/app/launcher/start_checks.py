@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark.api_keys import read_api_keys
-from dspark.app import binding, llama_options, roles
+from dspark.app import binding, endpoints, link_keys, llama_options
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
 from dspark.app.settings import Link, Machine
 from dspark.errors import UserError
@@ -26,7 +26,7 @@ _FOR_ENGINES = {*(one.name for one in fields(Options)), "cpu_moe", *Machine.DRAF
 def check_options(service: Service) -> None:
     """What needs no file. Raises UserError."""
     keys: dict[str, Any] = {one.name: service.option(f"--{one.name.replace('_', '-')}") for one in fields(Link)}
-    roles.check_key_sets(Link(**keys))
+    link_keys.check_key_sets(Link(**keys))
     if service.transport == "tls+tcp" and not keys["tls_key"]:
         raise UserError("--transport tls+tcp: give tls_ca, tls_certificate and tls_key under `secrets`")
     if service.kind == VLLM:
@@ -37,7 +37,7 @@ def check_options(service: Service) -> None:
     if int(service.option("--kv-cache-tokens") or service.max_context) < service.max_context:
         raise UserError(f"--kv-cache-tokens: it must hold one request of full length: give {service.max_context}")
     if override := service.option("--override-generation-config"):
-        roles.typed_defaults(override)
+        endpoints.typed_defaults(override)
 
 
 def _engine_options(service: Service) -> Options:
@@ -65,7 +65,7 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
     if api_keys := paths.pop("--api-key-file", None):
         read_api_keys(api_keys, "--api-key-file")
     files: dict[str, Any] = {flag[2:].replace("-", "_"): path for flag, path in paths.items()}
-    roles.link_security(Link(**files))
+    link_keys.link_security(Link(**files))
 
 
 def check_generation_config(choice: str, target: str | None, directory: Path, override: str | None) -> None:
@@ -77,7 +77,7 @@ def check_generation_config(choice: str, target: str | None, directory: Path, ov
     elif target in (None, "embedded"):
         return
     if generation_config(choice, target or ""):  # else the endpoint's models need not be imported
-        roles.read_sampling_defaults(target or "", choice, override or "{}")
+        endpoints.read_sampling_defaults(target or "", choice, override or "{}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from typing import Any
 import gguf
 import pytest
 
-from dspark.app import roles
+from dspark.app import endpoints
 from dspark.errors import UserError
 from dspark.models.files.generation_config import generation_config
 from dspark_spark.http import EndpointSettings
@@ -48,7 +48,7 @@ def test_a_request_gets_what_it_names_and_the_defaults_for_the_rest(serve_with: 
 
 
 def test_the_operator_wins_over_the_model(folder: str, capsys: pytest.CaptureFixture[str]) -> None:
-    chosen = roles.sampling_defaults(folder, "auto", '{"temperature": 0.1, "max_tokens": 5}')
+    chosen = endpoints.sampling_defaults(folder, "auto", '{"temperature": 0.1, "max_tokens": 5}')
     assert chosen == SamplingDefaults(0.1, 0.95, 20, 0.0, 1.05, 5)
     said = capsys.readouterr().out
     assert said.count("\n") == 1
@@ -66,8 +66,8 @@ def test_a_gguf_has_the_defaults_of_its_directory(folder: str, tmp_path: Path) -
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.close()
-    expected = roles.sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
-    assert roles.sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
+    expected = endpoints.sampling_defaults(folder, "auto", '{"min_p": 0.05, "max_new_tokens": null}')
+    assert endpoints.sampling_defaults(str(tmp_path / "model.gguf"), "auto", "{}") == expected
     assert generation_config("vllm", str(tmp_path / "model.gguf")) == {}
 
 
@@ -78,10 +78,10 @@ def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:
     assert generation_config(folder, "embedded") == MODEL
     assert generation_config("vllm", folder) == {}
     assert generation_config("auto", str(plain)) == {}
-    embedded = roles.sampling_defaults("embedded", "auto", "{}")
+    embedded = endpoints.sampling_defaults("embedded", "auto", "{}")
     assert embedded.temperature < 1
     assert embedded.max_tokens is not None
-    assert roles.sampling_defaults("embedded", "vllm", "{}") == SamplingDefaults()
+    assert endpoints.sampling_defaults("embedded", "vllm", "{}") == SamplingDefaults()
 
 
 @pytest.mark.parametrize(
@@ -96,4 +96,4 @@ def test_whose_recommendations_are_taken(folder: str, tmp_path: Path) -> None:
 )
 def test_a_wrong_value_is_named(folder: str, config: str, override: str, words: str) -> None:
     with pytest.raises(UserError, match=words):
-        roles.sampling_defaults(folder, config, override)
+        endpoints.sampling_defaults(folder, config, override)

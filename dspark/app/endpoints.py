@@ -1,0 +1,209 @@
+"""The HTTP endpoint of a verifier: its port, its defaults of sampling, and serving until a signal."""
+
+from __future__ import annotations
+
+import errno
+import json
+import shlex
+import shutil
+import socket
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dspark import __version__, certificates, device_health, garbage
+from dspark.api_keys import check_api_key, read_api_keys
+from dspark.app import binding, interrupts, ports
+from dspark.app.console import say
+from dspark.app.options import DEFAULT_URL
+from dspark.app.settings import Http
+from dspark.errors import UserError
+from dspark.origins import origin_pattern
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp
+
+    from dspark_proto.transports import TlsFiles
+    from dspark_spark.build import Spark
+    from dspark_spark.http.defaults import SamplingDefaults
+
+
+LINK_WAIT_S = 10.0
+
+
+@dataclass(frozen=True, slots=True)
+class Endpoint:
+    """Where the HTTP endpoint will listen, and who may use it."""
+
+    http: Http
+    sockets: list[socket.socket]
+    on_signal: Callable[[], None] = lambda: None
+
+
+def open_endpoint(http: Http) -> Endpoint:
+    """Take the endpoint's port; nothing listens there before `serve_endpoint`. Call it before anything is loaded.
+
+    Raises UserError for a port that cannot be had, and for keys and origins that cannot be used.
+    """
+    if http.api_key_file is not None:
+        read_api_keys(http.api_key_file, "--api-key-file")
+    for key in http.api_key or ():
+        check_api_key(key)
+    origin_pattern(http.allowed_origins or ())
+    return Endpoint(http, ports.take_port(http.host, http.port))
+
+
+def typed_defaults(override: str) -> dict[str, object]:
+    """The fields of --override-generation-config. Raises UserError."""
+    from dspark_spark.http import defaults
+
+    option = "--override-generation-config"
+    try:
+        typed = json.loads(override)
+    except ValueError as error:
+        raise UserError(f'{option}: {error}: give a JSON object such as {{"temperature": 0.5}}') from None
+    if not isinstance(typed, dict):
+        raise UserError(f'{option}: give a JSON object such as {{"temperature": 0.5}}')
+    defaults.check_names(typed, option)
+    defaults.read_defaults(typed, option)
+    return typed
+
+
+def read_sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
+    """What requests get that leave sampling parameters out. Raises UserError for a wrong file or value."""
+    from dspark.models.files.generation_config import generation_config as recommended
+    from dspark_spark.http import defaults
+
+    typed, config = typed_defaults(override), recommended(generation_config, target)
+    return defaults.read_defaults({**config, **typed}, f"--generation-config {generation_config}")
+
+
+def check_sampling_options(generation_config: str, override: str) -> None:
+    """As far as that needs no target, whose download takes long. Raises UserError."""
+    read_sampling_defaults("", "vllm" if generation_config == "auto" else generation_config, override)
+
+
+def sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
+    """`read_sampling_defaults`, said in one line."""
+    chosen = read_sampling_defaults(target, generation_config, override)
+    changed = ", ".join(f"{name} {value}" for name, value in chosen.changed().items())
+    say(f"requests that name no sampling parameters get: {changed or 'the defaults of the API'}")
+    return chosen
+
+
+def serve_endpoint(spark: Spark, endpoint: Endpoint, defaults: SamplingDefaults, tls: TlsFiles | None = None) -> None:
+    """Run the engine and the HTTP endpoint until a signal; the first drains, the second ends at once.
+
+    Raises SystemExit, with status 1, after the engine has died, and DeviceFailedError if its device has.
+    """
+    from dspark_spark import ui
+    from dspark_spark.engine.async_engine import EngineBridge
+    from dspark_spark.http import EndpointSettings, build_app, fingerprint
+
+    if not spark.tokenizer.has_chat_template:
+        say(
+            "warning: the model has no chat template, so only /v1/completions works; "
+            "if it is a chat model, put its tokenizer_config.json or chat_template.jinja beside its weights"
+        )
+    changed = defaults.changed()
+    name, *aliases = endpoint.http.served_model_name or [spark.model_name]
+    settings = binding.fill(
+        EndpointSettings,
+        endpoint.http,
+        version=__version__,
+        system_fingerprint=fingerprint(__version__, spark.facts | ({"defaults": changed} if changed else {})),
+        defaults=defaults,
+        model_aliases=tuple(aliases),
+    )
+    bridge = EngineBridge(spark.engine, name, spark.facts | spark.group_facts)
+    app = build_app(bridge, spark.tokenizer, spark.metrics, settings)
+    app.router.routes += ui.routes(bridge, spark.tokenizer, spark.engine.trace, page=endpoint.http.ui)
+    device = str(spark.facts["device"])
+    spark.engine.on_idle = device_health.DeviceWatch(device).look
+    try:
+        spark.engine.start()
+        if spark.watch is not None:
+            spark.watch.start()
+        if spark.engine.link is not None and not spark.engine.link.wait_up(LINK_WAIT_S):
+            why = spark.engine.link.last_error or "no worker is listed"
+            say(f"the drafter worker does not answer yet (target-only until it does): {why}")
+        with certificates.watched(tls, spark.metrics.alarms), garbage.only_new_objects():
+            _listen(app, endpoint, name, bridge.is_alive)
+    finally:
+        with interrupts.ignored():
+            if spark.watch is not None:
+                spark.watch.stop()
+            spark.engine.stop()
+    if spark.engine.failure is not None:
+        device_health.check(device)
+        raise SystemExit(f"dspark: the engine failed, start it again: {spark.engine.failure!r}")
+
+
+def _listen(app: ASGIApp, endpoint: Endpoint, model: str, is_alive: Callable[[], bool]) -> None:
+    from dspark_spark.http import serve
+    from dspark_spark.http.connection import ConnectionLimits
+
+    signalled = False
+
+    def on_signal() -> None:
+        nonlocal signalled
+        signalled = True
+        endpoint.on_signal()
+
+    port = ports.number(endpoint.sockets)
+    ports.allow_restart(endpoint.sockets)
+    try:
+        # The server has a rule of its own for signals. After one of them, only the clean-up follows.
+        with interrupts.ignored(for_good=lambda: signalled):
+            serve(
+                app,
+                endpoint.http.host,
+                port,
+                sockets=endpoint.sockets,
+                on_listening=lambda port: announce(replace(endpoint.http, port=port), model),
+                is_alive=is_alive,
+                on_signal=on_signal,
+                limits=ConnectionLimits(endpoint.http.client_timeout),
+            )
+    except OSError as error:
+        if error.errno != errno.EADDRINUSE:
+            raise
+        raise ports.port_in_use(endpoint.http.host, port) from None
+
+
+def announce(http: Http, model: str) -> None:
+    """Say where the endpoint listens, and before that whether no other machine reaches it although a name was given."""
+    from dspark_proto.transports.dialer import hides
+    from dspark_proto.transports.endpoint import PLAIN_TCP, Address
+
+    host, address = http.host, str(Address(PLAIN_TCP, http.host, http.port))
+    if host and hides(address, address):
+        say(
+            f"--host {host}: on this machine the name is a loopback address, and no other machine can connect: "
+            "give the address of a network interface, or 0.0.0.0 for all of them"
+        )
+    say(*ready_lines(http, model))
+
+
+def ready_lines(http: Http, model: str) -> list[str]:
+    """They end the start. Programs wait for the first, whose second word is the endpoint's URL."""
+    host = "127.0.0.1" if http.host in ("0.0.0.0", "::", "") else http.host
+    url = f"http://{f'[{host}]' if ':' in host else host}:{http.port}"
+    script = Path(sys.executable).with_name("dspark")  # `make serve` runs it from an environment that is not active
+    words = ["dspark" if shutil.which("dspark") or not script.is_file() else _short(script), "chat"]
+    words += ["--url", url] * (url != DEFAULT_URL)
+    words += (
+        ["--api-key-file", str(http.api_key_file)] if http.api_key_file else ["--api-key", "KEY"] * bool(http.api_key)
+    )
+    return [
+        f"ready: {url}" + " (open it in a browser to chat)" * http.ui,
+        f"  in a terminal:   {shlex.join(words)}",
+        f"  OpenAI clients:  {url}/v1",
+        f"  the model:       {model}",
+    ]
+
+
+def _short(path: Path) -> str:
+    return str(path.relative_to(Path.cwd()) if path.parent.parent.is_relative_to(Path.cwd()) else path)
