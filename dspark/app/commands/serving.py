@@ -106,21 +106,14 @@ def serve(
         starting = list(started)
 
         def load(**others: Any) -> Spark:
-            endpoints = [worker.endpoint for worker in started]
-            spark = roles.load_spark(machine, decoding, pair=pair, worker=endpoints, copy=drafting.copy, **others)
+            addresses = [worker.endpoint for worker in started]
+            spark = roles.load_spark(machine, decoding, pair=pair, worker=addresses, copy=drafting.copy, **others)
             while starting:  # a group that restarts does not wait for workers again
                 starting.pop().wait_ready()
             return spark
 
-        groups.serve(
-            place,
-            machine,
-            pair.engine,
-            secret_file,
-            endpoint,
-            load,
-            partial(endpoints.serve_endpoint, defaults=defaults),
-        )
+        run = partial(endpoints.serve_endpoint, defaults=defaults)
+        groups.serve(place, machine, pair.engine, secret_file, endpoint, load, run)
 
 
 def spark(
