@@ -41,8 +41,8 @@ class Description(TargetSizes):
     """With `copies_prefixes`: it is a `SavingTarget`, so that a prefix can outlast its slot."""
     saves_states: bool = False
     """It is a `RecurrentTarget`: what the two fields above say holds only for prefixes whose state was saved."""
-    cut_invariant: bool = False
-    """The bits of a row depend neither on its batch nor on how the tokens before it were cut into segments."""
+    cuts_anywhere: bool = False
+    """Chunks and cached prefixes may end anywhere: no cut changes a row's bits, or fixed cuts would not keep them."""
 
     @classmethod
     def of_decoder(cls, config: DecoderConfig, number_bytes: int, *, compiled: bool) -> Description:
@@ -64,5 +64,5 @@ class Description(TargetSizes):
             copies_prefixes=True,
             saves_prefixes=True,
             saves_states=recurrent is not None,
-            cut_invariant=compiled,
+            cuts_anywhere=compiled,
         )

@@ -63,6 +63,30 @@ def check_greedy_text(client):
     return drafted
 
 
+def check_second_turns(client):
+    """Two short texts at once go on behind their answers."""
+
+    def two_turns(first):
+        body = {"max_tokens": 45, "ignore_eos": True}
+        prompt = [*range(first, first + 40)]
+        prompt += [*ids(post(client, prompt=prompt, **body))[0], 5, 6, 7]
+        return post(client, prompt=prompt, **body), post(client, prompt=prompt, cache_salt=f"fresh {first}", **body)
+
+    with ThreadPoolExecutor(2) as clients:
+        for cached, fresh in clients.map(two_turns, (50, 120)):
+            assert cached["usage"]["prompt_tokens_details"]["cached_tokens"] >= 80
+            assert ids(cached) == ids(fresh)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("architecture", ["olmo2", "lfm2"], ids=["window", "snapshots"])
+def test_a_second_turn_finds_the_first_answer_in_the_cache(tmp_path, architecture):
+    target, small = (write_gguf(tmp_path / f"{noise}.gguf", architecture, noise=noise) for noise in (0, 0.03))
+    with served(target, "--drafter", small, "--stop-below", "0", *UNROUNDED) as client:
+        check_second_turns(client)
+        check_greedy_text(client)
+
+
 def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path):
     target, small = (write_gguf(tmp_path / f"{noise}.gguf", "mamba", noise=noise) for noise in (0, 0.03))
     prompt, sampling = [3, 14, 15, 92], Sampling(SamplingPolicy(1.0, top_k=3))
@@ -71,6 +95,7 @@ def test_a_recurrent_model_that_only_it_knows_with_a_draft_model(tmp_path):
         assert engine_of(client) == "llama.cpp"
         answers = check_greedy_text(client)
         assert min(one["usage"]["prompt_tokens_details"]["cached_tokens"] for one in answers) >= 256
+        check_second_turns(client)
         for speculate in (False, True):
             body = {"prompt": prompt, "max_tokens": 4, "n": 16, "ignore_eos": True, **sampling.body()}
             answers = [post(client, **body, dspark_speculate=speculate) for _ in range(25)]

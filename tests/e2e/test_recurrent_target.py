@@ -39,7 +39,7 @@ def parts(target):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(step_library, "threads", lambda: 1)
         model, _ = load_for_serving(open_target(str(target)), device="cpu", dtype="packed")
-        assert (model.description.saves_states, model.description.cut_invariant) == (True, True)
+        assert (model.description.saves_states, model.description.cuts_anywhere) == (True, True)
         yield replace(load_parts(target, write_drafter(target.with_name("drafter"), target)), model=model)
 
 

@@ -77,7 +77,7 @@ def test_descriptions(files):
         (16, False, True),
         (24, True, True),
     ]
-    assert (gemma.slot_bytes, gemma.cut_invariant, gemma.max_context, gemma.eos_ids) == (0, False, 4096, (VOCAB - 3,))
+    assert (gemma.slot_bytes, gemma.cuts_anywhere, gemma.max_context, gemma.eos_ids) == (0, True, 4096, (VOCAB - 3,))
     state = 4 * LAYERS * 2 * HIDDEN * (3 + 16)
     assert 2 * state <= mamba.slot_bytes < 2.1 * state
     assert load(files["lfm2"], role="draft model").description.replays

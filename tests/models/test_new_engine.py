@@ -99,7 +99,7 @@ class ToyEngine(ModelEngine):
             slot_bytes=1 << 20,
             eos_ids=(ALPHABET.index("."),),
             rollback=ROLLBACK,
-            cut_invariant=True,
+            cuts_anywhere=True,
         )
 
     @staticmethod

@@ -276,7 +276,7 @@ def _cache_facts(served: Served, seed: int, evidence: Evidence) -> None:
     hits = served.count("prefix_cache_hits_total")
     name = "a cached prefix gives the tokens and the first logprob of a fresh one"
     evidence.fact(TIER, name, cached == fresh and hits > before, f"{hits - before:.0f} tokens of 4 prompts were cached")
-    if served.spark.engine.core.model.description.cut_invariant:  # on torch a hit is at least a prefill chunk long
+    if served.spark.engine.core.model.description.cuts_anywhere:  # on torch a hit is at least a prefill chunk long
         queries = served.count("prefix_cache_queries_total")
         detail = f"{hits:.0f} of {queries:.0f} prompt tokens"
         evidence.fact(TIER, "the sampled requests began from the prefix cache", hits > queries / 4, detail)

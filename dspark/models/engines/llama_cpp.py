@@ -69,6 +69,7 @@ class LlamaCppEngine(ModelEngine):
             copies_prefixes=facts.moves_rows,
             saves_prefixes=facts.moves_rows,
             saves_states=facts.recurrent and facts.moves_rows,
+            cuts_anywhere=True,  # see NEAR_TIES
         )
 
     @staticmethod

@@ -98,6 +98,7 @@ def recipe(backend: Backend, *, is_fallback: bool = False) -> tuple[dict[str, st
     """Variables and command. pip's cache would hand out a build for another back end; images are not served.
 
     The user's CMAKE_ARGS come last, and so win. A fallback goes without their GPUs, which may be what has failed.
+    pip would end with an error about the package of the embedded model, whose dependencies are left out on purpose.
     """
     arguments = [f"-D{backend.switch}=ON"] * bool(backend.switch) + ["-DLLAVA_BUILD=OFF"]
     given = os.environ.get("CMAKE_ARGS", "")
@@ -112,7 +113,7 @@ def recipe(backend: Backend, *, is_fallback: bool = False) -> tuple[dict[str, st
     variables = {name: os.environ.get(name, value) for name, value in variables.items()}
     variables = {"CMAKE_ARGS": " ".join([*arguments, given.strip()]).strip()} | variables
     again = ["--force-reinstall", "--no-deps"] * bool(importlib.util.find_spec("llama_cpp"))
-    pip = [sys.executable, "-P", "-m", "pip", "install", "--no-cache-dir"]
+    pip = [sys.executable, "-P", "-m", "pip", "install", "--no-cache-dir", "--no-warn-conflicts"]
     return variables, [*pip, *again, f"llama-cpp-python=={library.PINNED}"]
 
 

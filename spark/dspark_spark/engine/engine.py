@@ -153,7 +153,7 @@ class Engine:
             saved_bytes=saved_bytes,
         )
         self.scheduler = Scheduler(self.cache, settings.kv_cache_tokens, self._start, self._preempt)
-        self._prefill = PrefillPlanner(settings.prefill_chunk, own.cut_invariant, own.rollback or 0)
+        self._prefill = PrefillPlanner(settings.prefill_chunk, own.cuts_anywhere, own.rollback or 0)
         self._logprobs = LogprobReader(own.vocab_size)
         self._tap_layers = drafter.config.target_layer_ids if drafter else ()
         self._next_pump_s = 0.0

@@ -13,14 +13,14 @@ SMALL_CHUNKS = 4
 
 
 class PrefillPlanner:
-    """budget: prompt tokens of a turn. cut_invariant: see `Description`; without it a prompt is always cut at the
+    """budget: prompt tokens of a turn. cuts_anywhere: see `Description`; without it a prompt is always cut at the
     same places, because a text must not depend on its neighbours. A chunk that does not fit whole waits.
     rollback: the target's. A chunk ends at a mark, unless the state there can still be had after the whole chunk.
     """
 
-    def __init__(self, budget: int, cut_invariant: bool, rollback: int) -> None:
+    def __init__(self, budget: int, cuts_anywhere: bool, rollback: int) -> None:
         self._budget, self._rollback = budget, rollback
-        self._small = max(1, budget // SMALL_CHUNKS) if cut_invariant else budget
+        self._small = max(1, budget // SMALL_CHUNKS) if cuts_anywhere else budget
         self._passed_over: int | None = None  # the arrival of the oldest prompt, if the last turn had no room for it
 
     def chunks(self, running: list[Sequence]) -> list[tuple[Sequence, int]]:

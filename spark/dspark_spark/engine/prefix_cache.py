@@ -41,9 +41,9 @@ class PrefixCache:
         self._model, self._enabled, self._chunk, self._taps = model, enabled, chunk, taps
         self._running: dict[int, tuple[Sequence, Text]] = {}
         self._written = [0] * slots  # by earlier requests: these positions still take memory
-        self._cut_invariant = model.description.cut_invariant
+        self._cuts_anywhere = model.description.cuts_anywhere
         # Where the last bits of a row depend on its chunk, a hit must end where a fresh prompt is cut too.
-        self._grain = BLOCK if self._cut_invariant else math.lcm(BLOCK, chunk)
+        self._grain = BLOCK if self._cuts_anywhere else math.lcm(BLOCK, chunk)
         self._texts = HeldTexts(taps if enabled else None, model.description.saves_states)
         self._least = chunk // 4
         self._saved = SavedPrefixes(
@@ -161,7 +161,7 @@ class PrefixCache:
         """Catch up with the running requests, whose rounds do nothing for this cache."""
         for sequence, text in self._running.values() if self._enabled else ():
             text.ended = self._texts.started
-            count = sequence.computed if self._cut_invariant else min(sequence.computed, sequence.prompt_length)
+            count = sequence.computed if self._cuts_anywhere else min(sequence.computed, sequence.prompt_length)
             if (count := count - count % self._grain) > text.count:
                 self._texts.hold(text, count)
 

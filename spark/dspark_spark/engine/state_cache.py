@@ -35,7 +35,7 @@ class StateCache(PrefixCache):
     ) -> None:
         super().__init__(model, slots, length, **others)
         ends = frozenset(tokenizer.eos_ids), tokenizer.encode(THOUGHT_END)
-        self._marks = StateMarks(*ends, self._chunk, self._least, self._cut_invariant, self._saved.holds_states)
+        self._marks = StateMarks(*ends, self._chunk, self._least, self._cuts_anywhere, self._saved.holds_states)
         self._contexts = contexts
         self._hit: State | None = None  # within `take`
 
@@ -61,7 +61,7 @@ class StateCache(PrefixCache):
         slot, end = sequence.slot, sequence.computed
         super().release(sequence, keep)
         text, sequence.marks = self.free[slot], []
-        is_cached = end == text.count or (self._cut_invariant and text.count)
+        is_cached = end == text.count or (self._cuts_anywhere and text.count)
         if keep and is_cached and end > text.last_state and not sequence.lost_state:
             self._texts.give(text, State(end, slot, taps=sequence.last_taps), needed=True)
 

@@ -30,7 +30,7 @@ class StateMarks:
     thought_end: list[int]
     chunk: int
     least: int
-    cut_invariant: bool
+    cuts_anywhere: bool
     has_room: bool
 
     def places(self, text: Text, shared: dict[Text, int], hit: int) -> list[int]:
@@ -44,7 +44,7 @@ class StateMarks:
         places = message_ends(text.tokens[: length - 1], self.eos_ids)
         if length - max([hit, *places[:-1]]) > LONG_MESSAGE * self.chunk:
             places.append(length - self.chunk)
-        if not self.cut_invariant:
+        if not self.cuts_anywhere:
             places.append(length)  # else a last message that ends shortly before a cut would cost a whole chunk
         other = max(shared, key=lambda one: (shared[one], one.ended))
         if (left := other.prompt_length - text.known) > BLOCK:
@@ -59,13 +59,13 @@ class StateMarks:
     def notice(self, sequence: Sequence, new: int) -> None:
         """Mark the end of its thought, if that is among its last `new` tokens."""
         tokens, start = sequence.tokens, sequence.prompt_length
-        if new and self.cut_invariant and len(self.thought_end) == 1 and self.thought_end[0] in tokens[-new:]:
+        if new and self.cuts_anywhere and len(self.thought_end) == 1 and self.thought_end[0] in tokens[-new:]:
             at = tokens.index(self.thought_end[0], start)
             if at >= max(len(tokens) - new, start + BLOCK):
                 insort(sequence.marks, at)
 
     def extend(self, sequence: Sequence) -> None:
         """Give a request that has passed all its marks the next one, within its answer."""
-        if not sequence.marks and self.cut_invariant and self.has_room:
+        if not sequence.marks and self.cuts_anywhere and self.has_room:
             mark = max(sequence.computed, sequence.prompt_length) + ANSWER_STRETCH * self.chunk
             sequence.marks.append(BLOCK * math.ceil(mark / BLOCK))

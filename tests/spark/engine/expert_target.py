@@ -47,7 +47,7 @@ class ExpertTarget:
     def __init__(self, experts):
         self.experts, self.now_s, self.passes, self.scripts = experts, 0.0, [], {}
         self.description = Description(
-            1, VOCAB, 1, True, max_context=2048, even_passes=False, position_bytes=1, rollback=None, cut_invariant=True
+            1, VOCAB, 1, True, max_context=2048, even_passes=False, position_bytes=1, rollback=None, cuts_anywhere=True
         )
 
     def new_cache(self, slots, length):

@@ -20,9 +20,9 @@ def new(length):
 class Rows:
     """A target whose positions take one byte each."""
 
-    def __init__(self, cut_invariant):
+    def __init__(self, cuts_anywhere):
         sizes = {"max_context": 1 << 20, "even_passes": True, "position_bytes": 1}
-        self.description = Description(1, 1, 1, True, **sizes, saves_prefixes=True, cut_invariant=cut_invariant)
+        self.description = Description(1, 1, 1, True, **sizes, saves_prefixes=True, cuts_anywhere=cuts_anywhere)
         self.saves = 0
 
     def new_cache(self, slots, length):
@@ -46,8 +46,8 @@ class Rows:
 
 
 class Server:
-    def __init__(self, slots, saved=0, cut_invariant=True, thrifty=False):
-        self.model, self._saved, self._thrifty = Rows(cut_invariant), saved, thrifty
+    def __init__(self, slots, saved=0, cuts_anywhere=True, thrifty=False):
+        self.model, self._saved, self._thrifty = Rows(cuts_anywhere), saved, thrifty
         self.cache = PrefixCache(self.model, slots, 1 << 20, enabled=True, chunk=256, taps=None, saved_bytes=saved)
 
     def start(self, prompt, answer=(), salt=""):
@@ -71,15 +71,15 @@ class Server:
         return sum(bool(rows) for rows in self.cache.rows) + self.cache.counts().saved_texts
 
 
-@pytest.mark.parametrize("cut_invariant", [True, False])
+@pytest.mark.parametrize("cuts_anywhere", [True, False])
 @pytest.mark.parametrize(("system", "reminder", "thought"), [(32, 40, 0), (6000, 300, 200), (300, 0, 1500)])
-def test_one_conversation_takes_one_or_two_slots(cut_invariant, system, reminder, thought):
-    server, history, behind = Server(8, 1 << 20, cut_invariant), new(system), new(reminder + 2)
+def test_one_conversation_takes_one_or_two_slots(cuts_anywhere, system, reminder, thought):
+    server, history, behind = Server(8, 1 << 20, cuts_anywhere), new(system), new(reminder + 2)
     for turn in range(12):
         known = len(history) - 30
         history += new(60)
         hit = server.ask(history + behind, new(thought))
-        assert not turn or hit > known - (16 if cut_invariant else 256)
+        assert not turn or hit > known - (16 if cuts_anywhere else 256)
         history += new(30)
     assert server.texts() <= (2 if reminder else 1)
 
@@ -118,15 +118,15 @@ def test_a_chat_that_nobody_comes_back_to_gives_way_in_the_end():
     assert (hits[:10], hits[-4:]) == ([0] * 10, [192] * 4)
 
 
-@pytest.mark.parametrize("cut_invariant", [True, False])
+@pytest.mark.parametrize("cuts_anywhere", [True, False])
 @pytest.mark.parametrize("reminder", [0, 100])
-def test_three_agents_take_turns_in_two_slots_beside_short_requests(cut_invariant, reminder):
-    server, system, behind = Server(2, 30_000, cut_invariant), new(2000), new(reminder)
+def test_three_agents_take_turns_in_two_slots_beside_short_requests(cuts_anywhere, reminder):
+    server, system, behind = Server(2, 30_000, cuts_anywhere), new(2000), new(reminder)
     histories = [system + new(6000) for _ in range(3)]
     for turn in range(8):
         for history in histories:
             hit = server.ask(history + behind, answer := new(20))
-            assert not turn or hit >= (0.97 if cut_invariant else 0.95) * len(history + behind)
+            assert not turn or hit >= (0.97 if cuts_anywhere else 0.95) * len(history + behind)
             history += answer + new(40)
             for _ in range(3):
                 server.ask(new(100), new(200))

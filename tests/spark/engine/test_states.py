@@ -43,8 +43,8 @@ class Tokens:
 
 
 class Server(Rig):
-    def __init__(self, slots=2, memory=1 << 20, rollback=24, cut_invariant=True, depth=8, **others):
-        self.inner = Hashing(cut_invariant)
+    def __init__(self, slots=2, memory=1 << 20, rollback=24, cuts_anywhere=True, depth=8, **others):
+        self.inner = Hashing(cuts_anywhere)
         self.model, self.memory = self.inner if rollback is None else StrictStates(self.inner, STATE, rollback), memory
         settings = plain_settings(slots, 8192, enable_prefix_caching=True, prefix_cache_gib=memory / 2**30, **others)
         copies = CopySettings(depth=min(depth, rollback), own_text=False) if rollback else None
@@ -95,12 +95,12 @@ def test_the_next_turn_goes_on_from_an_answer_that_stops_among_accepted_drafts(r
         assert not server.model.copies
 
 
-@pytest.mark.parametrize("cut_invariant", [True, False])
+@pytest.mark.parametrize("cuts_anywhere", [True, False])
 @pytest.mark.parametrize("slots", [1, pytest.param(4, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("keeps_thoughts", [True, False])
-def test_three_agents_get_the_hits_that_a_target_without_a_state_gets(cut_invariant, slots, keeps_thoughts):
+def test_three_agents_get_the_hits_that_a_target_without_a_state_gets(cuts_anywhere, slots, keeps_thoughts):
     """Calls of tools follow each question. The next question drops their thoughts."""
-    server, stateless = (Server(slots, rollback=rollback, cut_invariant=cut_invariant) for rollback in (24, None))
+    server, stateless = (Server(slots, rollback=rollback, cuts_anywhere=cuts_anywhere) for rollback in (24, None))
     system = message(300)
     chats = [{"old": system, "new": [], "bare": []} for _ in range(3)]
     for step in range(6):
