@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psutil
 import pytest
+from safetensors.torch import load, save_file
 
 from dspark.app.launcher import probes
 from dspark.errors import UserError
@@ -89,6 +90,10 @@ def test_a_rolling_upgrade_loses_no_request_and_a_bad_one_is_taken_back(user):
     group, over = user.process("main"), threading.Event()
     new = str(write_drafter(user.home / "v2", user.pair.target, seed=7))
     unfit = str(write_drafter(user.home / "v3", write_target(user.home / "wide", hidden_size=128)))
+    weights = write_drafter(user.home / "v4", user.pair.target) / "model.safetensors"
+    tensors = load(weights.read_bytes())
+    del tensors["fc.weight"]  # only a worker that loads it can tell
+    save_file(tensors, weights)
     with ThreadPoolExecutor() as clients:
         asking = [clients.submit(ask) for _ in range(2)]
         try:
@@ -98,8 +103,10 @@ def test_a_rolling_upgrade_loses_no_request_and_a_bad_one_is_taken_back(user):
                 upgrade(drafter="nowhere")
             with pytest.raises(UserError, match="stop and launch"):
                 upgrade(port=7777)
-            with pytest.raises(UserError, match="pool-0 runs with its old settings"):
+            with pytest.raises(UserError, match=r"(?s)nothing was restarted.*hidden_size is 128"):
                 upgrade(drafter=unfit)
+            with pytest.raises(UserError, match="pool-0 runs with its old settings"):
+                upgrade(drafter=str(weights.parent))
         finally:
             over.set()
     texts = [text for client in asking for text in client.result()]
