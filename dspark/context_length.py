@@ -9,19 +9,19 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from dspark.drafter_kinds import mtp
-from dspark.drafter_kinds.draft_model import ModelSpec
-from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading
-from dspark.drafter_kinds.small_model.contexts import LINE_STATES
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.kind import DrafterSpec, Kind, Loading
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.mtp import network
+from dspark.drafters.small_model.contexts import LINE_STATES
+from dspark.drafters.small_model.kind import ModelSpec
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
-from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.drafters.mtp import network
 from dspark.models.engines import offload
-from dspark.models.engines.decoders import parameters
 from dspark.models.engines.engine import LLAMA, ModelEngine, Options
 from dspark.models.host_memory import free_bytes
+from dspark.models.shapes import target_shapes
 
 LEAST = 2048
 """Memory never makes the default shorter than this."""
@@ -289,3 +289,11 @@ def _share(device: str, cache_grows: bool) -> float:
     A cache that does not grow takes all its memory at once, from a host that has other uses.
     """
     return 0.25 if device == "cpu" and not cache_grows else 0.5
+
+
+def parameters(sizes: DecoderConfig | DrafterConfig) -> int:
+    """The numbers in its matrices."""
+    if isinstance(sizes, DecoderConfig):
+        return sum(math.prod(shape) for shape in target_shapes(sizes).values() if len(shape) == 2)
+    layer = 2 * (sizes.heads + sizes.kv_heads) * sizes.head_dim + 3 * sizes.intermediate_size
+    return sizes.hidden_size * (sizes.layers * layer + 2 * sizes.vocab_size)

@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from dspark.drafter_kinds import deepseek_v4, draft_model, mtp
-from dspark.drafter_kinds.kind import DrafterSpec
+from dspark.drafters.deepseek_v4 import kind as deepseek_v4
+from dspark.drafters.kind import DrafterSpec
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.mtp.stored import NoHeadError
+from dspark.drafters.small_model import kind as draft_model
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
-from dspark.models.drafters.mtp.stored import NoHeadError
 from dspark.models.files import hub
 from dspark.models.files.source import Admit, servable
 from dspark.models.outline import TargetOutline, open_outline

@@ -17,9 +17,11 @@ from typing import Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
-from dspark.drafter_kinds import deepseek_v4, dspark_checkpoint, mtp
-from dspark.drafter_kinds.kind import DrafterSpec, drafts_in_passes
-from dspark.drafter_kinds.register import METHODS, kind_of
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.deepseek_v4 import kind as deepseek_v4
+from dspark.drafters.kind import DrafterSpec, drafts_in_passes
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.register import METHODS, kind_of
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.outline import TargetOutline, open_outline

@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from dspark.drafter_kinds.blocks.drafter import BlockDrafter
-from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
-from dspark.drafter_kinds.kind import Chain
+from dspark.drafters.blocks.drafter import BlockDrafter
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.drafters.kind import Chain
 from dspark.identity import tokenizer_hash
 from dspark_workers.chain import ChainSampler, Draft
 

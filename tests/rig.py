@@ -15,12 +15,12 @@ import torch
 from torch import Tensor
 
 from dspark import speculative
-from dspark.drafter_kinds import draft_model
-from dspark.drafter_kinds.blocks.drafter import BlockDrafter
-from dspark.drafter_kinds.kind import Drafter, Loading
+from dspark.drafters.blocks.drafter import BlockDrafter
+from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
+from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.small_model import kind as draft_model
 from dspark.identity import tokenizer_hash
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.models.on_torch.loading import load_embedding, load_target
 from dspark.models.on_torch.target import TorchTarget
 from dspark.models.text.tokenizer import ChatTokenizer

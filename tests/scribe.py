@@ -5,8 +5,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dspark.drafter_kinds.foreign import ForeignSpec
-from dspark.drafter_kinds.kind import Outlook
+from dspark.drafters.foreign import ForeignSpec
+from dspark.drafters.kind import Outlook
 from dspark_proto import FINAL_NORM
 
 DRAFTS = 3

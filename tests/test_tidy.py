@@ -23,22 +23,22 @@ LONGEST_LINE, LONGEST_FUNCTION, MOST_METHODS = 120, 60, 25
 FORBIDDEN_IMPORTS = {"pickle", "marshal", "shelve", "dill", "cloudpickle"}
 ROOMS = {
     "dspark_proto": set(),
-    "dspark": {"dspark_proto", "dspark.models", "dspark.drafter_kinds"},
-    "dspark.drafter_kinds": {"dspark_proto", "dspark", "dspark.models", "dspark.parallel", "dspark.sampling"},
+    "dspark": {"dspark_proto", "dspark.models", "dspark.drafters"},
+    "dspark.drafters": {"dspark_proto", "dspark", "dspark.models", "dspark.parallel", "dspark.sampling"},
     "dspark.native": {"dspark"},
     "dspark.sampling": {"dspark_proto", "dspark.native"},
     "dspark.models": {"dspark", "dspark.native"},
     "dspark.parallel": {"dspark", "dspark.models"},
     "dspark.training": {"dspark_proto", "dspark", "dspark.models"},
     "dspark_workers": {
-        "dspark.drafter_kinds",
+        "dspark.drafters",
         "dspark_proto",
         "dspark",
         "dspark.sampling",
         "dspark.models",
         "dspark.parallel",
     },
-    "dspark_spark.drafting": {"dspark.drafter_kinds", "dspark_proto", "dspark", "dspark.sampling", "dspark.models"},
+    "dspark_spark.drafting": {"dspark.drafters", "dspark_proto", "dspark", "dspark.sampling", "dspark.models"},
     "dspark_spark.ranks": {
         "dspark_proto",
         "dspark",

@@ -20,9 +20,8 @@ EARLIER_NAME = "smollm2-135m-instruct"
 
 def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[str], bool]) -> tuple[Machine, Http]:
     """is_given: whether the command line or a file names a parameter."""
-    from dspark.drafter_kinds import dspark_checkpoint
-    from dspark.drafter_kinds.register import kind_of
-    from dspark.models.drafters import drafter_config
+    from dspark.drafters.blocks import drafter_config, dspark_checkpoint
+    from dspark.drafters.register import kind_of
     from dspark.models.files import hub
     from dspark.models.packed import step_library
     from dspark.speculative import DEFAULT_DRAFTER, parse

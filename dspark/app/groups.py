@@ -71,9 +71,9 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
         roles.run_worker(settings)
         return
     from dspark import context_length
-    from dspark.drafter_kinds import mtp
-    from dspark.drafter_kinds.draft_model import ModelSpec
-    from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
+    from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+    from dspark.drafters.mtp import kind as mtp
+    from dspark.drafters.small_model.kind import ModelSpec
     from dspark.identity import tokenizer_hash
     from dspark.models.shares import check_ranks
     from dspark_workers.server import find_drafter, follow

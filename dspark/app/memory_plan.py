@@ -41,7 +41,7 @@ def within_memory(machine: Machine, pair: Pair, speculative: str, place: Place |
 def _heads(machine: Machine, pair: Pair, count: int) -> Heads:
     """Of so many workers of this machine; nothing for other drafters."""
     from dspark import context_length
-    from dspark.drafter_kinds.mtp import MtpSpec
+    from dspark.drafters.mtp.kind import MtpSpec
 
     spec = pair.drafter and pair.drafter.config
     if not count or not isinstance(spec, MtpSpec):
@@ -131,7 +131,7 @@ def _offloaded_context(
 
 def draft_model(machine: Machine, drafter: ResolvedDrafter | None) -> ModelEngine | None:
     """The engine that a worker of this machine takes for a draft model; None for other drafters. Raises UserError."""
-    from dspark.drafter_kinds.draft_model import ModelSpec
+    from dspark.drafters.small_model.kind import ModelSpec
 
     spec = drafter and drafter.config
     options = binding.fill(Options, llama_options.of_local_worker(machine))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from dspark.app.doctor import Report, engine_options
+from dspark.drafters.blocks import phrases
 from dspark.errors import UserError
 from dspark.models.config import naming, read_json
-from dspark.models.drafters import phrases
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options

@@ -147,7 +147,7 @@ def local_workers(
 
     scheme: TCP by default, so that a benchmark can put a relay in between.
     """
-    from dspark.drafter_kinds.register import kind_of
+    from dspark.drafters.register import kind_of
 
     check_device(machine.device)
     if (resolved := pair.drafter) is None:

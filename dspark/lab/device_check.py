@@ -15,8 +15,8 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from dspark.drafter_kinds.kind import Loading
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters.kind import Loading
+from dspark.drafters.register import kind_of
 from dspark.lab import tiny_experts
 from dspark.lab.bench import random_v4
 from dspark.lab.drafted_rounds import DraftedRounds, distance

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from dspark.drafter_kinds.kind import Chain, Drafter, DrafterSpec, DraftPolicy, Loading
+from dspark.drafters.kind import Chain, Drafter, DrafterSpec, DraftPolicy, Loading
 from dspark.sampling.philox import Keys
 from dspark.sampling.row import MASS
 from dspark_proto import CONFIDENCE_MAX, Lane

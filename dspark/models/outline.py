@@ -18,7 +18,6 @@ from typing import Any, Protocol
 
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
-from dspark.models.deepseek_v4.config import has_drafter
 from dspark.models.engines.register import read_tokenizer
 from dspark.models.files import partial_model, safetensors_file
 from dspark.models.files.gguf_container import gguf_paths
@@ -30,7 +29,7 @@ from dspark.models.files.source import EMBEDDED, Admit, GgufSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS, unwrapped
-from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE
+from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE, has_drafter
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.models.text.tokenizer_files import stored_tokenizer
 

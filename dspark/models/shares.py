@@ -10,17 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeVar, runtime_checkable
 
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.stored_tensor import StoredTensor, as_floats, from_floats
 from dspark.models.packed.step_library import BLOCK
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-Config = TypeVar("Config", DecoderConfig, DrafterConfig)
 
 _ALL = slice(None)
 
@@ -51,9 +48,34 @@ class Shareable(Protocol):
     def head_dim(self) -> int: ...
 
 
+@runtime_checkable
+class DrafterSizes(Shareable, Protocol):
+    """Of a dense block drafter: a decoder's layers under a head of its own."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+    @property
+    def kv_heads(self) -> int: ...
+
+    @property
+    def hidden_size(self) -> int: ...
+
+    @property
+    def intermediate_size(self) -> int: ...
+
+    @property
+    def draft_vocab_size(self) -> int: ...
+
+    @property
+    def selector(self) -> object: ...
+
+
+Config = TypeVar("Config", bound=DecoderConfig | DrafterSizes)
+
+
 def check_ranks(config: Shareable, size: int) -> None:
     """Raises ModelConfigError unless `size` ranks can share this model."""
-    if size > 1 and isinstance(config, DrafterConfig) and config.selector:
+    if size > 1 and isinstance(config, DrafterSizes) and config.selector:
         raise ModelConfigError(
             f"--tensor-parallel-size {size}: DFlash 2's selector_top_k needs the whole head on one rank: give 1"
         )
@@ -90,7 +112,7 @@ def _bounds(width: int, size: int) -> list[int]:
     return [0, *(part_of(width, rank, size, unit).stop for rank in range(size))]
 
 
-def _heads(config: DecoderConfig | DrafterConfig, rank: int, size: int) -> tuple[range, range]:
+def _heads(config: DecoderConfig | DrafterSizes, rank: int, size: int) -> tuple[range, range]:
     """Query heads and KV heads: whole groups, or with more ranks than groups a copy of one KV head and some queries."""
     group = config.heads // config.kv_heads
     if size <= config.kv_heads:
@@ -101,7 +123,7 @@ def _heads(config: DecoderConfig | DrafterConfig, rank: int, size: int) -> tuple
     return range(head * group + queries.start, head * group + queries.stop), range(head, head + 1)
 
 
-def _all_bounds(config: DecoderConfig | DrafterConfig, size: int) -> list[list[int]]:
+def _all_bounds(config: DecoderConfig | DrafterSizes, size: int) -> list[list[int]]:
     heads = [0, *(_heads(config, rank, size)[0].stop * config.head_dim for rank in range(size))]
     return [heads, _bounds(config.intermediate_size, size), _bounds(config.hidden_size, size)]
 
@@ -131,23 +153,22 @@ class Share:
     bounds: list[list[int]]
 
     @classmethod
-    def of(cls, config: DecoderConfig | DrafterConfig, ranks: Ranks, *, whole_head: bool = False) -> Share:
+    def of(cls, config: DecoderConfig | DrafterSizes, ranks: Ranks, *, whole_head: bool = False) -> Share:
         """Raises ModelConfigError as `check_ranks` does."""
         rank, size = ranks.rank, ranks.size
         check_ranks(config, size)
-        vocabulary = config.draft_vocab_size if isinstance(config, DrafterConfig) else config.vocab_size
+        vocabulary = config.draft_vocab_size if isinstance(config, DrafterSizes) else config.vocab_size
         predicted = range(vocabulary) if whole_head else part_of(vocabulary, rank, size)
-        embedded = None if whole_head or isinstance(config, DrafterConfig) else predicted
+        embedded = None if whole_head or isinstance(config, DrafterSizes) else predicted
         bounds = _all_bounds(config, size)
         mlp = range(*bounds[1][rank : rank + 2])
         return cls(ranks, config.head_dim, *_heads(config, rank, size), mlp, predicted, embedded, bounds)
 
     def sizes(self, config: Config) -> Config:
         """The smaller decoder."""
-        own = replace(config, heads=len(self.heads), kv_heads=len(self.kv_heads), intermediate_size=len(self.mlp))
-        if isinstance(own, DrafterConfig):
-            return replace(own, draft_vocab_size=len(self.predicted))
-        return replace(own, vocab_size=len(self.predicted))
+        own: dict[str, Any] = {"heads": len(self.heads), "kv_heads": len(self.kv_heads)}
+        own["draft_vocab_size" if isinstance(config, DrafterSizes) else "vocab_size"] = len(self.predicted)
+        return replace(config, intermediate_size=len(self.mlp), **own)
 
     def packed(self, stored: Mapping[str, StoredTensor]) -> dict[str, StoredTensor]:
         """This rank's outputs of every tensor. Raises ModelConfigError where it gets no whole blocks."""

@@ -58,7 +58,7 @@ EXPORT int64_t dspark_chain(const Sampler *s, Outlook *outlook, int64_t depth, d
     return 0;
 }
 
-/* --- a block drafter: dspark/models/packed/block_outlook.py ----------------------------------------------- */
+/* --- a block drafter: dspark/drafters/blocks/block_outlook.py ----------------------------------------------- */
 
 /* What a packed drafter lends. markov: dspark_step_markov, whose product has its scratch and writes `logits`. */
 typedef struct {

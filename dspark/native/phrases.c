@@ -1,5 +1,5 @@
 /* Corrects a draft's logits by what followed the same tokens before: in the request's text, and in the target's answers
- * of the drafter's corpus. dspark/models/drafters/phrases.py says why, and owns all memory.
+ * of the drafter's corpus. dspark/drafters/blocks/phrases.py says why, and owns all memory.
  *
  * The candidates of a position are the network's best tokens and those that followed. Each gets a row of features, and
  * a perceptron turns that into a change of its logit. The trainer fits the perceptron on the rows that this file makes.

@@ -13,9 +13,10 @@ from dataclasses import dataclass, replace
 import torch
 from torch.nn import functional as F
 
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.models.config import DecoderConfig
-from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.shapes import HEAD, drafter_shapes, target_shapes
+from dspark.models.shapes import HEAD, target_shapes
 from dspark.training import shortlist
 from dspark.training.corpus import CorpusSettings
 from dspark.training.shards import BEST, SCALE_EVERY

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dspark.models.drafters.phrases import BREAK
+from dspark.drafters.blocks.phrases import BREAK
 from dspark.models.files.weight_files import PHRASES
 from dspark.training import losses
 from dspark.training.options import TrainOptions

@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
-from dspark.models.drafters import phrases as served
-from dspark.models.drafters.block_sizes import BlockSizes
-from dspark.models.drafters.phrases import BREAK, CANDIDATES, FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases
+from dspark.drafters.blocks import phrases as served
+from dspark.drafters.blocks.block_sizes import BlockSizes
+from dspark.drafters.blocks.phrases import BREAK, CANDIDATES, FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases
 from dspark.training.dataset import Batch, make_batch
 from dspark.training.losses import Teaching
 from dspark.training.shards import Conversation

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from dspark import plots, tables
-from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.training.whole_files import replace_text
 
 _OPENING = """<p>Held-out figures under teacher forcing: acceptance at T = 1 is the mean overlap with the target's

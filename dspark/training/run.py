@@ -20,16 +20,16 @@ import torch
 from rich.console import Console
 from torch import Tensor
 
+from dspark.drafters.blocks import phrases
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
+from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.drafters import phrases
-from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.drafters.stored_drafter import StoredDrafter, target_head
 from dspark.models.files import hub
 from dspark.models.files.source import open_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
 from dspark.models.packed import quantize
 from dspark.models.packed.native_support import obstacle

@@ -23,12 +23,13 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 from torch.nn import functional as F
 
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.errors import UserError
-from dspark.models.drafters.drafter_config import DrafterConfig
-from dspark.models.on_torch.drafter import DrafterNetwork
-from dspark.models.packed.blocks import PackedBlockAttention
-from dspark.models.shapes import EMBED, HEAD, drafter_shapes
+from dspark.models.shapes import EMBED, HEAD
 from dspark.training import shortlist, whitening
+from dspark.training.block_attention import PackedBlockAttention
 from dspark.training.corpus import SAVE_EVERY_S
 from dspark.training.dataset import Batch, Corpus, make_batch
 from dspark.training.evaluation import evaluate

@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
-from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.target_source import TargetSource
-from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.segments import Segment
 from dspark.models.serving import PACKED, load_for_serving
 from dspark.training.shards import Conversation

@@ -9,8 +9,8 @@ import pytest
 from dspark import context_length
 from dspark.app import memory_plan, roles
 from dspark.app.settings import Machine
-from dspark.drafter_kinds import dspark_checkpoint
-from dspark.drafter_kinds.kind import Loading
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.kind import Loading
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
 from dspark.models.files.source import open_target

@@ -20,9 +20,9 @@ import torch
 from safetensors.torch import load_file
 
 from dspark.app.cli import app
-from dspark.models.drafters import drafter_config, phrases
+from dspark.drafters.blocks import drafter_config, phrases
+from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.outline import open_outline
 from dspark.speculative import DEFAULT_DRAFTER, SpeculativeConfig
 from dspark.training.dataset import Corpus

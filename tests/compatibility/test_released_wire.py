@@ -10,7 +10,7 @@ import pytest
 
 from dspark.app.default_pair import TARGET
 from dspark.app.worker_check import check
-from dspark.models.drafters import drafter_config
+from dspark.drafters.blocks import drafter_config
 from dspark.models.files.source import open_target
 from dspark.refusals import ModelNames
 from dspark.sampling.audit import AuditPlan

@@ -11,10 +11,11 @@ import numpy as np
 from gguf import GGML_QUANT_SIZES, MODEL_ARCH, get_tensor_name_map
 from gguf import GGMLQuantizationType as Kind
 
+from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS
+from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.models.config import DecoderConfig, DeltaNet, Experts
-from dspark.models.drafters.phrases import FEATURES, HIDDEN, OUTPUTS
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
-from dspark.models.shapes import EMBED, drafter_shapes, target_shapes
+from dspark.models.shapes import EMBED, target_shapes
 from tests.damaged_files import containers
 from tests.damaged_files.containers import Tensor, bend_bytes, bend_json, bend_tensors, filled
 

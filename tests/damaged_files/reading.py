@@ -14,8 +14,8 @@ from pathlib import Path
 
 import numpy as np
 
-from dspark.drafter_kinds import dspark_checkpoint
-from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.errors import UserError
 from dspark.models.files.source import open_target
 from dspark.models.outline import open_outline

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from dspark.app import doctor
+from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.lab import device_check
 from dspark.models.on_torch.batched_attention import BatchedAttention
-from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.sampling import device_rows
 
 

@@ -8,8 +8,8 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from dspark.drafter_kinds.kind import Loading
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters.kind import Loading
+from dspark.drafters.register import kind_of
 from dspark.lab import device_check, tiny_experts
 from dspark.lab.drafted_rounds import GREEDY, DraftedRounds
 from dspark.lab.proof.tiny_pair import hf_config, write_target

@@ -11,14 +11,15 @@ from safetensors.torch import load_file, save_file
 
 from dspark.app import roles
 from dspark.app.settings import Machine
-from dspark.drafter_kinds import draft_model
-from dspark.drafter_kinds.kind import Loading
+from dspark.drafters.blocks.checkpoint_network import load_drafter
+from dspark.drafters.blocks.stored_drafter import StoredDrafter
+from dspark.drafters.kind import Loading
+from dspark.drafters.small_model import kind as draft_model
 from dspark.lab.proof import tiny_pair as tiny
 from dspark.models.config import ModelConfigError
-from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
-from dspark.models.serving import load_drafter, load_for_serving
+from dspark.models.serving import load_for_serving
 from dspark.models.shares import Share
 from dspark.training.export import write_checkpoint
 

@@ -12,12 +12,12 @@ import pytest
 import torch
 from tokenizers import Tokenizer
 
+from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.lab.chaos.processes import Child
 from dspark.lab.proof.tiny_pair import byte_tokenizer, hf_config, target_weights
-from dspark.models.deepseek_v4 import config, tensors
 from dspark.models.families import from_hf
 from tests.compatibility.record_wire import ROOT, started
-from tests.deepseek_v4.checkpoints import CODED, as_published, by_stage, raw, write_shards
+from tests.drafters.deepseek_v4.checkpoints import CODED, as_published, by_stage, raw, write_shards
 
 VOCABULARY, TOKENS = 129_280, 24
 ASK = {"prompt": "Longer than the window of the drafter.", "max_tokens": TOKENS, "ignore_eos": True, "seed": 1}

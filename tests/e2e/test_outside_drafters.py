@@ -8,8 +8,8 @@ from transformers import AutoModelForCausalLM
 
 from dspark.lab.proof.tiny_pair import LETTERS, write_drafter, write_packable_target
 from tests.conftest import TinyPair
+from tests.drafters.blocks.outside_drafters import SECOND, DFlash, Gemma4, rewrite
 from tests.e2e.roles import await_workers, drafted, verifier, worker
-from tests.models.outside_drafters import SECOND, DFlash, Gemma4, rewrite
 
 TOKENS, SHORT = 40, ("--max-context", "200")
 

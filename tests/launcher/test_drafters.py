@@ -8,8 +8,8 @@ from dspark.app.launcher import inspection
 from dspark.app.launcher.preflight import Preflight
 from dspark.models.files.source import open_target
 from dspark.siblings import Sibling
+from tests.drafters.blocks.outside_drafters import DFlash
 from tests.launcher.conftest import read
-from tests.models.outside_drafters import DFlash
 
 
 def found(user, service, **fields):

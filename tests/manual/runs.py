@@ -23,7 +23,7 @@ NOT_RUN = {
     r"(CMAKE_ARGS=.* )?pip install|make setup|deploy/setup.sh": "it installs into the environment of the running tests",
     r"cp tests/|mv requirements|python -m dspark_proto.(standard|conformance.case_list)": "it rewrites the checkout",
     r"make (ci|installed)|\.venv/bin/pytest": "it runs the tests, of which this is one",
-    r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/workers/test_new_kind.py serves with it",
+    r"dspark serve .*\"bigram\"": "the reader writes this kind; tests/drafters/test_new_kind.py serves with it",
     r"\(umask 077; .*~/link.secret|dspark (check|worker|spark) .*HuggingFaceTB/SmolLM2-360M.*10\.0\.0\.7"
     r"|dspark check .*SmolLM2-360M": "tests/e2e/test_two_machines.py runs it in the order of its guide",
     r"dspark worker .*-GGUF": "the check of the verifier that joins it runs it first",

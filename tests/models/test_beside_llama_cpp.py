@@ -20,8 +20,8 @@ from dspark.lab import tiny_hybrid
 from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
 from dspark.models.serving import load_for_serving
+from tests.drafters.blocks.outside_drafters import rewrite
 from tests.models.family_cases import CASES, WRAPPERS, YARN, in_mxfp4, random_model, wrapped_model
-from tests.models.outside_drafters import rewrite
 from tests.processes import wait_until
 
 SOURCES, SERVER = (os.environ.get(f"DSPARK_TEST_LLAMA_{name}") for name in ("CPP", "SERVER"))

@@ -4,16 +4,16 @@ import json
 
 import pytest
 
+from dspark.drafters.blocks.drafter_config import from_json
+from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
+from dspark.drafters.deepseek_v4 import config as v4_config
+from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.lab.proof.tiny_pair import drafter_config, hf_config
 from dspark.models.config import ModelConfigError
-from dspark.models.deepseek_v4 import config as v4_config
-from dspark.models.deepseek_v4.checkpoint import V4Checkpoint
-from dspark.models.drafters.drafter_config import from_json
 from dspark.models.families import from_hf
 from dspark.models.files.model_files import ModelFiles
-from dspark.models.shapes import check_drafter, drafter_shapes
 from tests.damaged_files.containers import filled
-from tests.deepseek_v4.checkpoints import CODED, as_published, write_shards
+from tests.drafters.deepseek_v4.checkpoints import CODED, as_published, write_shards
 
 SIZES = ("vocab_size", "hidden_size", "num_hidden_layers", "num_key_value_heads", "head_dim", "intermediate_size")
 DRAFTER = drafter_config(from_hf(hf_config()), confidence_head=False)

@@ -9,9 +9,11 @@ import socket
 import pytest
 
 from dspark import drafter_choice, siblings
-from dspark.drafter_kinds import draft_model, dspark_checkpoint, foreign
-from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters import foreign
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.register import kind_of
+from dspark.drafters.small_model import kind as draft_model
 from dspark.identity import token_map_hash, tokenizer_hash
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError, TargetSizes

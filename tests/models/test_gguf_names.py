@@ -7,8 +7,8 @@ import huggingface_hub
 import pytest
 
 from dspark.app import model_doctor
-from dspark.drafter_kinds import draft_model
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters.register import kind_of
+from dspark.drafters.small_model import kind as draft_model
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_names import pick
 from dspark.models.files.hub import locate, locate_drafter

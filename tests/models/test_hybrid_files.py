@@ -7,10 +7,11 @@ import numpy as np
 import pytest
 
 from dspark.app import model_doctor
+from dspark.drafters.mtp import mtp_tensors
 from dspark.lab import tiny_hybrid
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
-from dspark.models.files import mtp_tensors, safetensors_file
+from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats

@@ -21,9 +21,9 @@ from dspark import context_length
 from dspark.app import cli, roles
 from dspark.app.placement import place
 from dspark.app.settings import Machine, Ranks
-from dspark.drafter_kinds import draft_model
-from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
-from dspark.drafter_kinds.small_model.contexts import ModelContexts
+from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.small_model import kind as draft_model
+from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine

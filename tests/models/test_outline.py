@@ -8,9 +8,9 @@ from safetensors.torch import load_file, save_file
 from typer.testing import CliRunner
 
 from dspark.app.cli import app
+from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
 from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError, TargetSizes
-from dspark.models.drafters.stored_drafter import target_embedding, target_head
 from dspark.models.files.source import open_target
 from dspark.models.files.weight_files import INDEX
 from dspark.models.outline import open_outline

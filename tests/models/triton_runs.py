@@ -8,6 +8,7 @@ from pathlib import Path
 
 import torch
 
+from dspark.drafters.blocks.on_torch.drafter_contexts import ContextMemory, SlotAttention
 from dspark.lab import device_check
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof import tiny_pair
@@ -15,7 +16,6 @@ from dspark.models.coded import Experts, on_triton
 from dspark.models.coded.experts_on_torch import Gating, Stack, Together
 from dspark.models.families import from_hf
 from dspark.models.on_torch import split_kernels
-from dspark.models.on_torch.drafter_contexts import ContextMemory, SlotAttention
 from tests.models import coded_cases as cases
 
 CARDS = 89, 90, 121

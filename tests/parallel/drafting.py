@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from dspark.drafter_kinds.kind import DraftPolicy
+from dspark.drafters.kind import DraftPolicy
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane
 from tests.drafts import GivenBlocks

@@ -6,17 +6,17 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from dspark.drafter_kinds import draft_model
-from dspark.drafter_kinds.blocks.sharded import ShardedNetwork
-from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
-from dspark.drafter_kinds.small_model.contexts import ModelContexts
-from dspark.drafter_kinds.small_model.drafter import ModelDrafter
-from dspark.drafter_kinds.small_model.sharded import ShardedModel
+from dspark.drafters.blocks.checkpoint_network import load_drafter
+from dspark.drafters.blocks.sharded import ShardedNetwork
+from dspark.drafters.blocks.stored_drafter import StoredDrafter
+from dspark.drafters.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.small_model import kind as draft_model
+from dspark.drafters.small_model.contexts import ModelContexts
+from dspark.drafters.small_model.drafter import ModelDrafter
+from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.lab.proof.tiny_pair import drafter_weights, write_drafter, write_target
-from dspark.models.drafters.stored_drafter import StoredDrafter
 from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import from_floats
-from dspark.models.serving import load_drafter
 from dspark.models.shares import Share
 from dspark.parallel.heartbeats import STOPPED
 from dspark_proto import Lane

@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from dspark.drafter_kinds.small_model import drafter as small_drafter
+from dspark.drafters.small_model import drafter as small_drafter
 from dspark.models.packed import step_library
 from tests.drafts import passes
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, Runner

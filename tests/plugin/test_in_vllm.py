@@ -18,8 +18,8 @@ import torch
 from prometheus_client.parser import text_string_to_metric_families
 
 from dspark.app.local_worker import LocalWorker, free_port
-from dspark.drafter_kinds.blocks.drafter import BlockDrafter
-from dspark.drafter_kinds.mtp_head.drafter import MtpDrafter
+from dspark.drafters.blocks.drafter import BlockDrafter
+from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.lab.proof.chi_square import chi_square
 from dspark.lab.proof.tiny_pair import hf_config, write_drafter, write_target, write_target_with_head
 from dspark.models.files.source import open_target
@@ -29,7 +29,7 @@ from dspark.speculative import EMBEDDED_DRAFTER
 from dspark.training import portable
 from dspark_workers.server import WorkerSettings, build
 from tests.conftest import TinyPair, worker_arguments
-from tests.deepseek_v4.checkpoints import CODED, write_model
+from tests.drafters.deepseek_v4.checkpoints import CODED, write_model
 from tests.worker_thread import serving
 
 RIG = os.environ.get("DSPARK_VLLM_RIG")

@@ -15,7 +15,7 @@ from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
 from dspark_vllm.options import Options, field_names, parse
 from dspark_vllm.pair import find_pair
-from tests.models.outside_drafters import SECOND, DFlash
+from tests.drafters.blocks.outside_drafters import SECOND, DFlash
 
 ROOT = Path(__file__).parents[2]
 WORKER = "tcp://127.0.0.1:7777"

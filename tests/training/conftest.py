@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
+from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
-from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.source import open_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel

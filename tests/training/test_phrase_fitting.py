@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from dspark import native
-from dspark.drafter_kinds.kind import Outlook
-from dspark.models.drafters.phrases import BREAK, PhraseIndex
+from dspark.drafters.blocks.phrases import BREAK, PhraseIndex
+from dspark.drafters.kind import Outlook
 from dspark.training import phrase_fitting
 from dspark.training.losses import Teaching
 from dspark.training.phrase_fitting import corpus_text, fit

@@ -18,11 +18,11 @@ import pytest
 import torch
 
 from dspark import native
+from dspark.drafters.blocks import phrases
+from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
-from dspark.models.drafters import phrases
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.drafter import DrafterCheckpoint
 from dspark.models.on_torch.loading import load_embedding, read_weights
 from dspark.speculative import parse, resolve
 from dspark.training import phrase_fitting, run
@@ -33,10 +33,10 @@ from dspark.training.run import TrainOptions, parse_taps, train
 from dspark.training.trainer import Trainer, read_state
 from dspark.training.transfer import fitted_fc
 from dspark.training.vocabulary import renewed_ids, renewed_weights
+from tests.drafters.blocks.given_phrases import trusting
 from tests.models.family_cases import CASES, random_model
 from tests.training.conftest import no_head
 from tests.training.tiny_run import options_for
-from tests.workers.given_phrases import trusting
 
 
 @pytest.fixture(scope="module")

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from dspark.drafter_kinds.kind import DraftPolicy
+from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.drafters.kind import DraftPolicy
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
-from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.models.shapes import EMBED
 from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import MASS, draw, sparse_row

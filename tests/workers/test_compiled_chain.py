@@ -5,16 +5,16 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dspark.drafter_kinds import dspark_checkpoint
-from dspark.drafter_kinds.blocks.compiled import CompiledBlockDrafter
-from dspark.drafter_kinds.kind import Chain, DraftPolicy, Loading
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.blocks.compiled import CompiledBlockDrafter
+from dspark.drafters.blocks.packed_drafter import PackedDrafter
+from dspark.drafters.blocks.phrases import FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases, obstacle
+from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.lab.proof import tiny_pair
-from dspark.models.drafters.phrases import FEATURES, HIDDEN, OUTPUTS, PhraseIndex, Phrases, obstacle
 from dspark.models.families import from_hf
 from dspark.models.files.weight_files import PHRASES
 from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
-from dspark.models.packed.drafter import PackedDrafter
 from dspark.models.shapes import EMBED
 from dspark.sampling.dyadic import pack_rows
 from dspark.sampling.philox import Keys

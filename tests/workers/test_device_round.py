@@ -9,16 +9,17 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.drafter_kinds import dspark_checkpoint
-from dspark.drafter_kinds.blocks import loading as blocks
-from dspark.drafter_kinds.kind import DeviceDrafter, Loading
-from dspark.drafter_kinds.on_device import block_drafter, block_steps, model_drafter
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.blocks import loading as blocks
+from dspark.drafters.blocks.on_device import block_drafter, block_steps
+from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.drafters.kind import DeviceDrafter, Loading
+from dspark.drafters.register import kind_of
+from dspark.drafters.small_model import on_device as model_drafter
 from dspark.lab.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
 from dspark.models.files.source import open_target
-from dspark.models.on_torch.drafter import DrafterNetwork
 from dspark.models.on_torch.graphs import Graphs
 from dspark.models.shapes import EMBED
 from dspark.sampling.dyadic import RowError

@@ -6,13 +6,13 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from dspark.drafter_kinds.blocks.drafter import BlockDrafter
-from dspark.drafter_kinds.kind import Chain, DraftPolicy
+from dspark.drafters.blocks.drafter import BlockDrafter
+from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
 from dspark.models.families import from_hf
-from dspark.models.on_torch.drafter import DrafterNetwork
-from dspark.models.packed.blocks import PackedBlockAttention
 from dspark.models.shapes import EMBED
+from dspark.training.block_attention import PackedBlockAttention
 from dspark.training.dataset import Batch
 from dspark_proto import Lane
 from dspark_workers.slots import ContextFullError, DraftSlots

@@ -20,7 +20,7 @@ from math import prod
 
 import numpy as np
 
-from dspark.drafter_kinds.kind import HostDrafter, Outlook
+from dspark.drafters.kind import HostDrafter, Outlook
 from dspark_proto import CONFIDENCE_MAX
 from dspark_workers.chain import ChainSampler, Draft
 

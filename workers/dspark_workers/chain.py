@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf, tanh
 
-from dspark.drafter_kinds.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDrafter, Outlook
+from dspark.drafters.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDrafter, Outlook
 from dspark.models.packed import step_library
 from dspark.models.segments import Logits
 from dspark.sampling.dense import dense_row

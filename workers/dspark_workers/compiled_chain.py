@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dspark.drafter_kinds.kind import CompiledDrafter
+from dspark.drafters.kind import CompiledDrafter
 from dspark.sampling.chain_draws import ChainDraws
 from dspark.sampling.dyadic import CertainRows
 from dspark.sampling.philox import Domain

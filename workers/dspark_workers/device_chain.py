@@ -18,8 +18,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dspark.drafter_kinds.kind import MATCH_SUPPORT, DeviceDrafter, Shape
-from dspark.drafter_kinds.on_device.buffers import rounded_up
+from dspark.drafters.kind import MATCH_SUPPORT, DeviceDrafter, Shape
+from dspark.drafters.round_buffers import rounded_up
 from dspark.models.on_torch.graphs import Graphs, Mode
 from dspark.models.on_torch.staging import Staging, room
 from dspark.sampling import device_rows

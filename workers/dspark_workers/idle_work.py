@@ -8,7 +8,7 @@ from typing import Literal
 
 import numpy as np
 
-from dspark.drafter_kinds.kind import DrafterSlots
+from dspark.drafters.kind import DrafterSlots
 from dspark_proto import StepItem
 from dspark_workers.ahead import MOST_REQUESTS, Guesses, is_elsewhere
 from dspark_workers.chain import Draft

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dspark.drafter_kinds.kind import DraftPolicy
+from dspark.drafters.kind import DraftPolicy
 from dspark_proto import DrafterConnection
 from dspark_workers.ahead import Guesses
 

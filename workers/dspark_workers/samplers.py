@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dspark.drafter_kinds.kind import CompiledDrafter, DeviceDrafter, Drafter
+from dspark.drafters.kind import CompiledDrafter, DeviceDrafter, Drafter
 from dspark_workers.ahead import Guesses
 from dspark_workers.chain import ChainSampler, Draft
 from dspark_workers.compiled_chain import CompiledSampler

@@ -18,10 +18,10 @@ from pathlib import Path
 
 from dspark import certificates, context_length, device_health, garbage, logs
 from dspark.drafter_choice import usual_drafter
-from dspark.drafter_kinds import mtp
-from dspark.drafter_kinds.draft_model import ModelSpec
-from dspark.drafter_kinds.kind import DrafterSpec, Kind, Loading, drafts_in_passes
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters.kind import DrafterSpec, Kind, Loading, drafts_in_passes
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.register import kind_of
+from dspark.drafters.small_model.kind import ModelSpec
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
 from dspark.models.engines.engine import Options

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dspark.drafter_kinds.kind import DrafterSlots
+from dspark.drafters.kind import DrafterSlots
 from dspark.models.segments import Taps
 
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from dspark.drafter_kinds.kind import Chain, Drafter, DraftPolicy
+from dspark.drafters.kind import Chain, Drafter, DraftPolicy
 from dspark.sampling.dense import pack_dense_rows
 from dspark.sampling.dyadic import CertainRows, Row, pack_rows
 from dspark.sampling.philox import Keys

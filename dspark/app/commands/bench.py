@@ -166,7 +166,7 @@ def bench_step(
 ) -> None:
     """Time the target's passes from packed weights by batch size, beside a plain read of the weights."""
     machine = roles.prepare_machine(target, "cpu", dtype, threads, 1, 16, quantization)
-    from dspark.drafter_kinds.kind import Loading
+    from dspark.drafters.kind import Loading
     from dspark.lab.bench import mtp_round, step
     from dspark.lab.bench.perplexity import OWN_TEXT
     from dspark.models.files.source import open_target

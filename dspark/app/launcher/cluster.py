@@ -73,7 +73,7 @@ class Service:
         method, model = (self.speculative.get(name) for name in ("method", "model"))
         if not method and not model:
             return None
-        from dspark.drafter_kinds import mtp  # as in `is_copying`
+        from dspark.drafters.mtp import kind as mtp  # as in `is_copying`
 
         is_mtp = method in mtp.SPELLINGS if method else model == mtp.METHOD or str(model).startswith(mtp.PREFIX)
         return mtp.METHOD if is_mtp else method

@@ -29,13 +29,14 @@ from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
 from dspark.context_length import free_memory
 from dspark.drafter_choice import usual_drafter
-from dspark.drafter_kinds import deepseek_v4, draft_model, mtp
-from dspark.drafter_kinds.register import METHODS, kind_of
+from dspark.drafters.blocks import drafter_config
+from dspark.drafters.deepseek_v4 import kind as deepseek_v4
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.register import METHODS, kind_of
+from dspark.drafters.small_model import kind as draft_model
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
 from dspark.models.config import read_json
-from dspark.models.deepseek_v4.config import has_drafter
-from dspark.models.drafters import drafter_config
 from dspark.models.engines import llama_install
 from dspark.models.engines.decoders import parameters
 from dspark.models.files import hub
@@ -43,7 +44,7 @@ from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.source import GgufSource, open_target, servable
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
-from dspark.models.files.weight_files import weight_files
+from dspark.models.files.weight_files import has_drafter, weight_files
 from dspark.models.host_memory import memory_limits
 from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
 from dspark.models.shares import check_ranks

@@ -120,9 +120,9 @@ class Demands:
 
     def check_drafters(self, target: str, drafters: Sequence[str]) -> None:
         """Raises UserError."""
-        from dspark.drafter_kinds import mtp
-        from dspark.drafter_kinds.draft_model import ModelSpec
-        from dspark.drafter_kinds.register import METHODS, kind_of
+        from dspark.drafters.mtp import kind as mtp
+        from dspark.drafters.register import METHODS, kind_of
+        from dspark.drafters.small_model.kind import ModelSpec
         from dspark.identity import tokenizer_hash
         from dspark.models.outline import open_outline
         from dspark.models.shares import check_ranks
@@ -189,7 +189,7 @@ def _check_files(cluster: Cluster, service: Service, target: str | None) -> list
 
 def _here(cluster: Cluster, host: str, name: str) -> str | None:
     """What this machine calls a model of that host; None where it cannot know, or would have to download."""
-    from dspark.drafter_kinds import mtp
+    from dspark.drafters.mtp import kind as mtp
     from dspark.models.files import hub
     from dspark.models.files.gguf_source import embedded_gguf
     from dspark.models.files.source import EMBEDDED

@@ -22,13 +22,13 @@ import psutil
 import torch
 
 from dspark.app.local_worker import LocalWorker
+from dspark.drafters.deepseek_v4 import tensors
+from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
+from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.errors import UserError
 from dspark.lab.bench.random_v4 import bf16_bits, size_in_file
 from dspark.lab.bench.report import spread
 from dspark.models.coded import Experts
-from dspark.models.deepseek_v4 import tensors
-from dspark.models.deepseek_v4.checkpoint import V4Checkpoint
-from dspark.models.deepseek_v4.network import V4Network
 from dspark.models.files.model_files import ModelFiles
 from dspark.models.outline import open_outline
 from dspark.models.packed import step_library

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from dspark.drafter_kinds import dspark_checkpoint
-from dspark.drafter_kinds.kind import Loading
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.kind import Loading
 from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
 from dspark.lab.drafted_rounds import SPARSE, DraftedRounds
 from dspark.lab.fake_cuda import Counts, FakeCuda

@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import mean, median
 
-from dspark.drafter_kinds import mtp
-from dspark.drafter_kinds.kind import Chain, Loading
+from dspark.drafters.kind import Chain, Loading
+from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.lab.drafted_rounds import GREEDY
 from dspark.models.outline import TargetOutline

@@ -19,9 +19,9 @@ from typing import Any, cast
 import numpy as np
 import torch
 
-from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
+from dspark.drafters.blocks import drafter_config
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.lab.fake_vllm import input_batch, request_data
-from dspark.models.drafters import drafter_config
 from dspark.sampling.dyadic import MASS, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
 from dspark.speculative import EMBEDDED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter

@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
+from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.errors import UserError
-from dspark.models.deepseek_v4 import config, tensors
 from dspark.models.files import safetensors_file
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.weight_files import INDEX

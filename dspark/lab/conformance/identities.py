@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 
 from dspark import identity, speculative
-from dspark.drafter_kinds import deepseek_v4
-from dspark.drafter_kinds.foreign import ForeignSpec
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters.deepseek_v4 import kind as deepseek_v4
+from dspark.drafters.foreign import ForeignSpec
+from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.models.outline import TargetOutline
 from dspark_proto import FINAL_NORM, Compatibility, Dtype, LocalProtocolError

@@ -9,7 +9,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Protocol
 
-from dspark.drafter_kinds.blocks.drafter import BlockDrafter
+from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark_proto import HelloParameters, spoken_versions
 from dspark_proto.conformance import Facts, InProcess, Peer, Role, Testee
 from dspark_proto.conformance.facts import REFERENCE_SECRET
@@ -83,14 +83,14 @@ class _Tiny:
 @lru_cache(maxsize=1)
 def _tiny() -> tuple[_Tiny, _Tiny]:
     """A drafter that reads taps, and the tiny target as its own draft model."""
-    from dspark.drafter_kinds import draft_model
-    from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
-    from dspark.drafter_kinds.small_model.contexts import ModelContexts
-    from dspark.drafter_kinds.small_model.drafter import ModelDrafter
+    from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+    from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
+    from dspark.drafters.small_model import kind as draft_model
+    from dspark.drafters.small_model.contexts import ModelContexts
+    from dspark.drafters.small_model.drafter import ModelDrafter
     from dspark.identity import tokenizer_hash
     from dspark.lab.proof.tiny_pair import write_drafter, write_target
     from dspark.models.files.source import open_target
-    from dspark.models.on_torch.drafter import DrafterCheckpoint
     from dspark.models.on_torch.loading import load_embedding
     from dspark.models.serving import load_for_serving
 
@@ -118,8 +118,8 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
 @lru_cache(maxsize=1)
 def _tiny_head() -> _Tiny:
     """The MTP head of a tiny Qwen3.5."""
-    from dspark.drafter_kinds import mtp
-    from dspark.drafter_kinds.kind import Loading
+    from dspark.drafters.kind import Loading
+    from dspark.drafters.mtp import kind as mtp
     from dspark.identity import tokenizer_hash
     from dspark.lab import tiny_hybrid
     from dspark.models.outline import open_outline

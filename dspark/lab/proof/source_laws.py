@@ -23,9 +23,9 @@ from typing import TypeVar, cast
 
 import numpy as np
 
-from dspark.drafter_kinds.kind import Chain, DraftPolicy
-from dspark.drafter_kinds.small_model.contexts import ModelContexts
-from dspark.drafter_kinds.small_model.drafter import ModelDrafter
+from dspark.drafters.kind import Chain, DraftPolicy
+from dspark.drafters.small_model.contexts import ModelContexts
+from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.lab import oracle
 from dspark.lab.oracle import Prefix, SequenceLaw
 from dspark.lab.proof.admission_laws import CURVE, Depth

@@ -17,15 +17,15 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from torch import Tensor
 
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.lab import tiny_hybrid
 from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.config import DecoderConfig
-from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.families import from_hf
 from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
-from dspark.models.shapes import drafter_shapes
 from dspark.training.export import write_checkpoint
 
 CHAT_TEMPLATE = (

@@ -9,16 +9,16 @@ from typing import cast
 
 import numpy as np
 
-from dspark.drafter_kinds.draft_model import ModelSpec
-from dspark.drafter_kinds.dspark_checkpoint import CheckpointSpec
-from dspark.drafter_kinds.mtp import MtpSpec
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.drafters.mtp.kind import MtpSpec
+from dspark.drafters.small_model.kind import ModelSpec
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options, Source
 from dspark.lab.sim.oracle import Committed
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
 from dspark.models.description import Description
-from dspark.models.drafters.drafter_config import DrafterConfig
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import ForwardResult, Segment
 from dspark.models.shares import Share

@@ -8,8 +8,8 @@ from zlib import crc32
 
 from tokenizers import pre_tokenizers
 
-from dspark.drafter_kinds.translation.view import Translator, View
-from dspark.drafter_kinds.translation.vocabulary import Vocabulary
+from dspark.drafters.translation.view import Translator, View
+from dspark.drafters.translation.vocabulary import Vocabulary
 from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_proto import Buffer

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Mapping
 from typing import Any
 
 from dspark.models import families
-from dspark.models.config import DecoderConfig, ModelConfigError, naming
-from dspark.models.drafters.drafter_config import DrafterConfig
+from dspark.models.config import ModelConfigError, naming
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.stored_tensor import check_format
@@ -52,14 +50,6 @@ class DecoderEngine(ModelEngine):
         with naming(self.source.path):
             _check_for_zeros(self.source)
             return super().load(positions, share)
-
-
-def parameters(sizes: DecoderConfig | DrafterConfig) -> int:
-    """The numbers in its matrices."""
-    if isinstance(sizes, DecoderConfig):
-        return sum(math.prod(shape) for shape in target_shapes(sizes).values() if len(shape) == 2)
-    layer = 2 * (sizes.heads + sizes.kv_heads) * sizes.head_dim + 3 * sizes.intermediate_size
-    return sizes.hidden_size * (sizes.layers * layer + 2 * sizes.vocab_size)
 
 
 def _check_for_zeros(source: TargetSource) -> None:

@@ -15,8 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
+from dspark.drafters.blocks import drafter_config
 from dspark.models.config import ModelConfigError, read_json
-from dspark.models.drafters import drafter_config
 from dspark.models.engines.register import check_config
 from dspark.models.files import cache_digests, download, gguf_names, hub_api, hub_cache, shared_files
 from dspark.models.files.hollow_model import hollow_model

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
 
@@ -75,3 +77,11 @@ def weight_files(directory: Path) -> list[Path]:
         if not file.is_file():
             raise ModelConfigError(f"{file} is missing, and {INDEX} names it: fetch the file")
     return files
+
+
+V4_DRAFTER_MARK = "dspark_target_layer_ids"
+
+
+def has_drafter(raw: Mapping[str, Any]) -> bool:
+    """Whether a model's config.json announces one. An `mtp.0` without these fields is the older MTP layer."""
+    return any(isinstance(part, dict) and part.get(V4_DRAFTER_MARK) for part in (raw, raw.get("text_config")))

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from dspark.drafter_kinds.kind import DrafterSpec
-from dspark.drafter_kinds.register import kind_of
+from dspark.drafters.kind import DrafterSpec
+from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.identity import tokenizer_hash
 from dspark.models.outline import TargetOutline

@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 from gguf import GGMLQuantizationType as Format
 
+from dspark.drafters.mtp import mtp_tensors
 from dspark.errors import UserError
 from dspark.lab.bench import random_gguf
 from dspark.lab.bench.random_blocks import RandomBlocks
-from dspark.models.files import mtp_tensors
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.source import open_target
 from dspark.models.segments import Segment

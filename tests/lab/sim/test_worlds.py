@@ -11,8 +11,8 @@ from dataclasses import replace
 
 import pytest
 
-from dspark.drafter_kinds.translation import view
-from dspark.drafter_kinds.translation.view import Translator
+from dspark.drafters.translation import view
+from dspark.drafters.translation.view import Translator
 from dspark.lab.sim import campaign
 from dspark.lab.sim.faults import KINDS, RANK_KINDS
 from dspark.lab.sim.ledger import EXERCISED, SOURCES

@@ -9,8 +9,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark.drafter_kinds.kind import Chain, DraftPolicy
-from dspark.drafter_kinds.small_model import drafter as small_drafter
+from dspark.drafters.kind import Chain, DraftPolicy
+from dspark.drafters.small_model import drafter as small_drafter
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.files.source import open_target
 from dspark.models.packed import step_library

@@ -1,1 +1,0 @@
-"""How an MTP head drafts in a worker."""

@@ -1,0 +1,43 @@
+"""Loads the network of a DSpark or DFlash checkpoint: packed where that can be had, else on torch."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dspark.drafters.blocks import packed_drafter
+from dspark.drafters.blocks.packed_drafter import PackedDrafter
+from dspark.drafters.blocks.shapes import check_drafter
+from dspark.drafters.blocks.stored_drafter import StoredDrafter
+from dspark.models.config import naming
+from dspark.models.engines.decoders import DecoderEngine
+from dspark.models.engines.engine import Options
+from dspark.models.outline import TargetOutline
+from dspark.models.shares import Share
+
+if TYPE_CHECKING:
+    from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+
+
+def load_drafter(
+    checkpoint: StoredDrafter,
+    source: TargetOutline,
+    *,
+    device: str,
+    dtype: str,
+    max_positions: int | None = None,
+    share: Share | None = None,
+) -> DrafterNetwork | PackedDrafter:
+    """The drafter of a worker, with the target's embedding. share: load only this rank's part."""
+    DecoderEngine.check_options(options := Options(device=device, dtype=dtype))
+    config, stored = checkpoint.config_beside(source), checkpoint.with_embedding(source)
+    with naming(checkpoint.directory):
+        check_drafter(config, stored, embedding=True)
+    if options.packed and packed_drafter.is_supported(config, max_positions):
+        return PackedDrafter(config, stored, max_positions=max_positions, share=share)
+    from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+    from dspark.models.on_torch.loading import DTYPES, load_tensors
+
+    if share is not None:
+        config = share.sizes(config)
+    weights = load_tensors(stored, device, DTYPES[dtype], share)
+    return DrafterNetwork(config, weights, max_positions=max_positions, share=share)

@@ -1,0 +1,25 @@
+"""A packed block drafter with phrases, whose outlooks a sampler can also take in C."""
+
+from __future__ import annotations
+
+from numpy.typing import ArrayLike
+
+from dspark.drafters.blocks.block_outlook import BlockOutlook
+from dspark.drafters.blocks.drafter import BlockDrafter
+from dspark.drafters.blocks.packed_drafter import PackedDrafter
+from dspark.drafters.blocks.phrases import PhraseIndex
+from dspark.drafters.kind import Chain
+
+
+class CompiledBlockDrafter(BlockDrafter):
+    """A `CompiledDrafter`. Its network must have `native_heads`."""
+
+    def __init__(
+        self, network: PackedDrafter, draft_ids: ArrayLike, slots: int, length: int, phrases: PhraseIndex
+    ) -> None:
+        super().__init__(network, draft_ids, slots, length, phrases=phrases)
+        self._compiled = BlockOutlook(network, phrases)
+
+    def compiled_outlook(self, chain: Chain) -> int:
+        slot, cold = chain.slot, chain.policy.cold
+        return self._compiled.of(self._blocks[slot], self._histories[slot].tokens, self._ends[slot], cold=cold)

@@ -1,0 +1,24 @@
+"""The kind `dflash`: DFlash and DFlash 2. They are the dense DSpark network without a Markov head, and load like it."""
+
+from __future__ import annotations
+
+from dspark.drafters.blocks import dspark_checkpoint
+from dspark.drafters.blocks.drafter_layouts import is_dflash
+from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.files.model_files import described
+
+METHOD = "dflash"
+
+load, sizes, follow = dspark_checkpoint.load, dspark_checkpoint.sizes, dspark_checkpoint.follow
+
+
+def claims(where: str) -> bool:
+    try:
+        return is_dflash(described(where))
+    except ModelConfigError:
+        return False
+
+
+def read(where: str, target: DecoderConfig | TargetSizes) -> CheckpointSpec:
+    return dspark_checkpoint.read(where, target, METHOD)

@@ -1,0 +1,129 @@
+"""A `HostDrafter` whose network gives base logits for all positions of a round at once.
+
+The Markov head makes position j depend on the token drawn at j - 1, so the logits are finished left to right.
+
+Where the request's text repeats itself, the token that followed before gets a bonus in the logits (`history`): a large
+one in a cold text, a small one in a sampled text, which repeats itself less. Where the draft vocabulary lacks that
+token, as it does most names, a long match drafts it outright. For a checkpoint that has `phrases`, those take the place
+of these rules.
+
+Rollback is rewriting: what a block leaves after the context end is overwritten by the next context rows before it can
+be read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from math import log1p
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from dspark.drafters.blocks.history import LONGEST, TokenHistory
+from dspark.drafters.blocks.network import Block, BlockNetwork
+from dspark.drafters.blocks.phrases import COLD_COPY_BIAS, SAMPLED_COPY_BIAS, PhraseIndex
+from dspark.drafters.kind import Chain, Outlook
+from dspark.models.segments import Logits, Taps
+
+COLD_OFFSET, COLD_HEAD, COLD_LEAD = -1.4, 0.55, 1.5
+"""The confidence head is trained for temperature 1 and knows nothing of repetitions. In a cold text the lead of the
+best logit over the second says more: a logistic fit of both, on texts that the shipped drafter was not trained on."""
+OUTRIGHT_LOGIT = 1.0
+"""Of the confidence in a repetition that is drafted outright: three of four are accepted."""
+
+
+class BlockTexts:
+    """What the host knows of each slot: where its context ends, and its text. copy: continue what that has said."""
+
+    stop_below, works_ahead = 0.0, False
+    even_passes = True  # a block, with any experts in it, is computed before the first draw
+
+    def __init__(self, draft_ids: ArrayLike, slots: int, *, copy: bool) -> None:
+        self.draft_ids, self._copy = np.asarray(draft_ids, dtype=np.int32), copy
+        self._ends = [0] * slots
+        self._histories: dict[int, TokenHistory] = {}
+
+    def open(self, slot: int, scope: Hashable) -> None:
+        self._ends[slot] = 0
+        if self._copy:
+            self._histories[slot] = TokenHistory()
+
+    def close(self, slot: int) -> None:
+        self._histories.pop(slot, None)
+
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+        if (history := self._histories.get(slot)) is not None:
+            history.record(first, tokens)
+
+
+class BlockDrafter(BlockTexts):
+    """A `HostDrafter` with `slots` contexts of at most `length` rows."""
+
+    def __init__(
+        self,
+        network: BlockNetwork,
+        draft_ids: ArrayLike,
+        slots: int,
+        length: int,
+        *,
+        copy: bool = True,
+        phrases: PhraseIndex | None = None,
+    ) -> None:
+        super().__init__(draft_ids, slots, copy=copy)
+        self._phrases = phrases
+        self._network, self._contexts = network, network.new_contexts(slots, length)
+        self._places = {token: place for place, token in enumerate(self.draft_ids.tolist())}
+        self._blocks: dict[int, Block] = {}
+
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+        super().add_tokens(slot, first, tokens)
+        if self._phrases is None and slot in self._histories:
+            self._histories[slot].index()  # a prompt's runs now, and not in its first round
+
+    def add_taps(self, slot: int, first: int, taps: Taps) -> None:
+        self._contexts.extend(slot, first, taps)
+        self._ends[slot] = first + len(taps)
+
+    def catch_up(self) -> bool:
+        self._contexts.catch_up()
+        return False
+
+    def begin(self, chains: Sequence[Chain]) -> None:
+        places = [(chain.slot, self._ends[chain.slot], chain.tokens[0]) for chain in chains]
+        blocks = self._contexts.blocks(places, [chain.depth for chain in chains])
+        self._blocks = {chain.slot: block for chain, block in zip(chains, blocks, strict=True)}
+        for slot, end, anchor in places:
+            self.add_tokens(slot, end, [anchor])
+
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook]:
+        return map(self._outlook, chains)
+
+    def _outlook(self, chain: Chain) -> Outlook:
+        block, tokens, policy = self._blocks[chain.slot], chain.tokens, chain.policy
+        head = self._network.confidence_logit(block[1][len(tokens) - 1], tokens[-1])
+        if self._phrases is not None and (history := self._histories.get(chain.slot)) is not None:
+            logits, end = self._network.draft_logits(block, tokens), self._ends[chain.slot]
+            return Outlook(*self._phrases.outlook(logits, history.tokens, end, tokens, head or 0.0, cold=policy.cold))
+        repeated, matched = self._repetition(chain)
+        place = self._places.get(repeated, -1)
+        if matched == LONGEST and place < 0 and 0 <= repeated < self._network.config.vocab_size:
+            return Outlook(None, None if head is None else OUTRIGHT_LOGIT, repeated)
+        # `_cold_belief` reads the second best too.
+        logits = self._network.draft_logits(block, tokens, policy.entries + (policy.entries == 1), place)
+        if place >= 0:
+            logits[place] += (COLD_COPY_BIAS if policy.cold else SAMPLED_COPY_BIAS)[matched]
+        return Outlook(logits, _cold_belief(head, logits) if policy.cold and head is not None else head)
+
+    def _repetition(self, chain: Chain) -> tuple[int, int]:
+        """The token that followed the chain's end before, and how many tokens matched; (-1, 0) if none did."""
+        history = self._histories.get(chain.slot)
+        found = history and history.continuation([*history.tail(self._ends[chain.slot]), *chain.tokens])
+        return found or (-1, 0)
+
+
+def _cold_belief(head: float, logits: Logits) -> float:
+    """Logit of the confidence in the likeliest token."""
+    best = logits.argmax()
+    peak, logits[best] = float(logits[best]), -np.inf
+    lead, logits[best] = peak - float(logits[logits.argmax()]), peak
+    return COLD_OFFSET + COLD_HEAD * head + COLD_LEAD * log1p(lead)

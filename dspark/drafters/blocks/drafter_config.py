@@ -1,0 +1,366 @@
+"""What a DSpark or DFlash checkpoint says about itself, in the fields of the native Qwen3 layout (`drafter_layouts`).
+
+Source of the field names and rules: the published ``Qwen3DSparkModel`` checkpoints and their loaders. The writers of
+such files copy the target's whole config and override some fields, so fields not named here are noise and are not
+obeyed. A wrong guess about a convention does not crash a drafter, it halves its acceptance; so anything ambiguous is
+refused with the field's name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dspark.drafters.blocks.drafter_layouts import ARCHITECTURE, DFLASH, DFLASH2, GEMMA4, native_fields
+from dspark.models import rotary
+from dspark.models.config import (
+    DecoderConfig,
+    ModelConfigError,
+    RopeScaling,
+    TargetSizes,
+    check_sizes,
+    fields_of,
+    integer,
+    naming,
+    positive,
+    read_json,
+)
+
+MARKOV_HEADS = ("vanilla", "gated", "rnn")
+MAX_BLOCK = 32
+MASK_EMBEDDING = "mask_embedding.pt"
+"""Some DFlash checkpoints keep the mask token's embedding in this file, and draft badly without it."""
+
+
+class Convolution(NamedTuple):
+    """DFlash 2's, along a block: how many rows it mixes, and how many features share the part that depends on a row."""
+
+    rows: int
+    group: int
+
+
+class Selector(NamedTuple):
+    """DFlash 2's: only a row's best `candidates` can be drafted, and the token before scores them at this rank."""
+
+    rank: int
+    candidates: int
+
+
+@dataclass(frozen=True, slots=True)
+class DrafterConfig:
+    """Sizes and conventions of a drafter.
+
+    target_layer_ids: zero-based indices of the target layers whose outputs are the taps, strictly increasing.
+    num_target_layers: 0 where the checkpoint does not say. block_size: drafts per block, the largest depth.
+    draft_vocab_size: rows of lm_head and of Markov W2; `vocab_size` is the target's and indexes W1 and the embedding.
+    markov_rank: 0 without a Markov head, as in DFlash.
+    """
+
+    hidden_size: int
+    layers: int
+    heads: int
+    kv_heads: int
+    head_dim: int
+    intermediate_size: int
+    vocab_size: int
+    draft_vocab_size: int
+    rms_eps: float
+    rope_theta: float
+    max_context: int
+    target_layer_ids: tuple[int, ...]
+    num_target_layers: int
+    mask_token_id: int
+    block_size: int
+    markov_rank: int
+    confidence_head: bool
+    confidence_with_markov: bool
+    target_hidden_size: int | None = None
+    """Where it is not the drafter's own, which then brings its embedding and head."""
+    markov_head: str = "vanilla"
+    first_row: int = 0
+    """The row of a block that makes the first draft: the anchor's, or in "1+N" blocks the one behind it."""
+    windows: tuple[int, ...] = ()
+    """For each layer the context rows before the anchor that a block sees, or 0 for all. Empty where all are 0."""
+    causal: tuple[int, ...] = ()
+    """Layers in which a row of a block does not see the rows behind it."""
+    rope_scaling: RopeScaling | None = None
+    window_slides: bool = False
+    """A row sees only what is less than the window away from itself, instead of the window before the anchor."""
+    embedding_scale: float = 1.0
+    scales_like_target: bool = False
+    """No `embedding_scale` is stated, and the trainer calls the target's embedding module, which may have one."""
+    logit_multiplier: float = 1.0
+    logit_cap: float | None = None
+    convolution: Convolution | None = None
+    selector: Selector | None = None
+    gemma: bool = False
+    """Gemma 4's layer: norms behind attention and MLP too, normed values, unscaled scores, GELU, and a last factor."""
+    values_from_keys: bool = False
+
+    def __post_init__(self) -> None:
+        check_sizes(num_hidden_layers=self.layers)  # the others with the `DecoderConfig` of its rotation
+        taps = self.target_layer_ids
+        if not taps or list(taps) != sorted(set(taps)):
+            raise ModelConfigError(f"target_layer_ids {list(taps)} must be a non-empty strictly increasing list")
+        if taps[0] < 0:
+            raise ModelConfigError(f"target_layer_ids {list(taps)}: a tap of the target's embedding is not supported")
+        if self.num_target_layers and taps[-1] >= self.num_target_layers - 1:
+            raise ModelConfigError(
+                f"target_layer_ids {list(taps)} must lie in [0, {self.num_target_layers - 2}]: "
+                "the last layer's output is normed in some loaders and is refused"
+            )
+        if self.kv_heads < 1 or self.heads % self.kv_heads:
+            raise ModelConfigError(
+                f"num_attention_heads {self.heads} is not a multiple of num_key_value_heads {self.kv_heads}"
+            )
+        if not 1 <= self.block_size <= MAX_BLOCK:
+            raise ModelConfigError(f"block_size {self.block_size} must lie in [1, {MAX_BLOCK}]")
+        if self.markov_rank < (self.confidence_head and self.confidence_with_markov):
+            raise ModelConfigError(
+                f"markov_rank {self.markov_rank} must be positive, or 0 without confidence_head_with_markov"
+            )
+        if self.markov_head not in MARKOV_HEADS:
+            raise ModelConfigError(f"markov_head_type {self.markov_head!r} is none of {', '.join(MARKOV_HEADS)}")
+        if self.markov_head == "rnn" and self.first_row:
+            raise ModelConfigError("markov_head_type 'rnn' is supported only with sample_from_anchor true")
+        if not 0 <= self.mask_token_id < self.vocab_size:
+            raise ModelConfigError(f"mask_token_id {self.mask_token_id} is outside the vocabulary {self.vocab_size}")
+        if not 1 <= self.draft_vocab_size <= self.vocab_size:
+            raise ModelConfigError(f"draft_vocab_size {self.draft_vocab_size} must lie in [1, {self.vocab_size}]")
+        if self.convolution and self.hidden_size % self.convolution.group:
+            raise ModelConfigError(f"conv_group_size {self.convolution.group} must divide {self.hidden_size}")
+        if self.selector and self.draft_vocab_size != self.vocab_size:
+            raise ModelConfigError("draft_vocab_size is not supported with DFlash 2's selector: use one without it")
+        if self.selector and self.selector.candidates > self.vocab_size:
+            raise ModelConfigError(f"selector_top_k {self.selector.candidates} is more than {self.vocab_size} tokens")
+
+    @property
+    def tap_width(self) -> int:
+        """Features of one row of concatenated taps."""
+        return len(self.target_layer_ids) * self.tap_size
+
+    @property
+    def tap_size(self) -> int:
+        """Features of one tap."""
+        return self.target_hidden_size or self.hidden_size
+
+    @property
+    def block_rows(self) -> int:
+        """The anchor and the masks behind it."""
+        return self.first_row + self.block_size
+
+    @property
+    def tail(self) -> int | None:
+        """How many of the last context rows matter to a draft; None for all."""
+        return max(self.windows) if self.windows and all(self.windows) else None
+
+    @property
+    def qwen_arithmetic(self) -> bool:
+        """Whether layers, embedding and base logits are Qwen3's, without any addition."""
+        scaled = self.embedding_scale != 1 or self.logit_multiplier != 1 or self.logit_cap
+        return not (scaled or self.gemma or self.convolution or self.selector)
+
+    def check_plain(self, purpose: str) -> None:
+        """Refuse what workers serve, but training does not make. Raises ModelConfigError naming the field."""
+        for name, departs in (
+            ("architectures", not self.qwen_arithmetic),
+            ("markov_rank", not self.markov_rank),
+            ("markov_head_type", self.markov_head != "vanilla"),
+            ("sample_from_anchor", self.first_row),
+            ("sliding_window", self.windows),
+            ("is_causal", self.causal),
+            ("rope_type", self.rope_scaling),
+        ):
+            if departs:
+                raise ModelConfigError(f"{purpose} does not support this drafter's {name}: use one of `dspark train`")
+
+    def to_json(self) -> dict[str, Any]:
+        """The native config.json."""
+        self.check_plain("writing a checkpoint")
+        return {
+            "architectures": [ARCHITECTURE],
+            "model_type": "qwen3",
+            "hidden_size": self.hidden_size,
+            **({"target_hidden_size": self.target_hidden_size} if self.target_hidden_size else {}),
+            "num_hidden_layers": self.layers,
+            "num_attention_heads": self.heads,
+            "num_key_value_heads": self.kv_heads,
+            "head_dim": self.head_dim,
+            "intermediate_size": self.intermediate_size,
+            "hidden_act": "silu",
+            "vocab_size": self.vocab_size,
+            "draft_vocab_size": self.draft_vocab_size,
+            "max_position_embeddings": self.max_context,
+            "rms_norm_eps": self.rms_eps,
+            "rope_parameters": {"rope_theta": self.rope_theta, "rope_type": "default"},
+            "layer_types": ["full_attention"] * self.layers,
+            "attention_bias": False,
+            "tie_word_embeddings": False,
+            "num_target_layers": self.num_target_layers,
+            "target_layer_ids": list(self.target_layer_ids),
+            "mask_token_id": self.mask_token_id,
+            "block_size": self.block_size,
+            "num_anchors": 512,  # of DeepSpec's training; its loader insists on the field
+            "sample_from_anchor": True,
+            "markov_rank": self.markov_rank,
+            "markov_head_type": "vanilla",
+            "enable_confidence_head": self.confidence_head,
+            "confidence_head_with_markov": self.confidence_with_markov,
+            "dtype": "bfloat16",
+        }
+
+    @property
+    def decoder(self) -> DecoderConfig:
+        """A plain decoder of its sizes."""
+        sizes = self.vocab_size, self.hidden_size, self.layers, self.heads, self.kv_heads, self.head_dim
+        rest = self.intermediate_size, self.rms_eps, self.max_context
+        return DecoderConfig(*sizes, *rest, False, rope_theta=self.rope_theta, rope_scaling=self.rope_scaling)
+
+    def check_target(self, target: DecoderConfig | TargetSizes) -> None:
+        """Refuse a target that this drafter was not made for. Raises ModelConfigError naming the field."""
+        for name, mine, theirs in (
+            ("target_hidden_size" if self.target_hidden_size else "hidden_size", self.tap_size, target.hidden_size),
+            ("vocab_size", self.vocab_size, target.vocab_size),
+            ("num_target_layers", self.num_target_layers or target.layers, target.layers),
+        ):
+            if mine != theirs:
+                raise ModelConfigError(
+                    f"the drafter's {name} is {mine}, the target's is {theirs}: use a drafter trained for this target"
+                )
+        replace(self, num_target_layers=target.layers)  # checks the taps
+
+
+_ONLY = {
+    "attention_bias": False,
+    "mlp_bias": False,
+    "hidden_act": "silu",
+    "logit_scale": 1,
+    "rope_is_neox_style": True,
+    "final_logit_softcapping": None,
+    "attn_logit_softcapping": None,
+    "quantization_config": None,
+    "quantization": None,
+    "dspark_bonus_anchor": False,
+    "input_embedding_scale": 1,
+    "output_multiplier": 1,
+    "is_neox_style": True,
+    "attention_sink_bias": False,
+    "add_swa_attention_sink_bias": False,
+    "attention_value_scale": 1,
+    "use_aux_hidden_state": True,
+}
+"""Fields that change the arithmetic, and the one value of each that is computed."""
+_ONLY_IN_GEMMA = {
+    "hidden_activation": "gelu_pytorch_tanh",
+    "enable_moe_block": False,
+    "hidden_size_per_layer_input": 0,
+    "use_double_wide_mlp": False,
+}
+_SCALES = ("input_embedding_scale", "output_multiplier", "final_logit_softcapping")
+
+
+def from_json(raw: Mapping[str, Any]) -> DrafterConfig:
+    """Read a config.json of any layout. Raises ModelConfigError naming the missing or refused field."""
+    with fields_of("the drafter's config.json"):
+        if isinstance(layers := raw.get("num_hidden_layers"), int):
+            check_sizes(num_hidden_layers=layers)  # a layout makes lists of so many
+        fields = native_fields(raw)
+        architecture = (fields.get("architectures") or [""])[0]
+        obeyed = _SCALES if architecture in (DFLASH, DFLASH2, GEMMA4) else ()
+        for name, value in (_ONLY | _ONLY_IN_GEMMA if architecture == GEMMA4 else _ONLY).items():
+            if name not in obeyed and fields.get(name) not in (None, value):
+                remedy = "use one without it" if value is None else f"only {value!r} is"
+                raise ModelConfigError(f"{name} {fields[name]!r} is not supported in a drafter: {remedy}")
+        config = _with_additions(_sizes(fields), fields, architecture)
+        return _with_rotation(_with_attention(config, fields), fields)
+
+
+def _sizes(raw: Mapping[str, Any]) -> DrafterConfig:
+    from_anchor = raw.get("sample_from_anchor", True)
+    if not isinstance(from_anchor, bool):
+        raise ModelConfigError(f"sample_from_anchor must be true or false, it is {from_anchor!r}")
+    first_row = 0 if from_anchor else 1
+    as_wide = raw.get("target_hidden_size") in (None, raw["hidden_size"])
+    return DrafterConfig(
+        hidden_size=integer(raw, "hidden_size"),
+        layers=integer(raw, "num_hidden_layers"),
+        heads=integer(raw, "num_attention_heads"),
+        kv_heads=integer(raw, "num_key_value_heads"),
+        head_dim=integer(raw, "head_dim"),
+        intermediate_size=integer(raw, "intermediate_size"),
+        vocab_size=integer(raw, "vocab_size"),
+        draft_vocab_size=int(raw.get("draft_vocab_size") or raw["vocab_size"]),
+        rms_eps=float(raw["rms_norm_eps"]),
+        rope_theta=float((raw.get("rope_parameters") or {}).get("rope_theta") or raw["rope_theta"]),
+        max_context=integer(raw, "max_position_embeddings"),
+        target_layer_ids=tuple(int(i) for i in raw["target_layer_ids"]),
+        num_target_layers=integer(raw, "num_target_layers"),
+        mask_token_id=integer(raw, "mask_token_id"),
+        block_size=integer(raw, "block_size") - first_row,
+        markov_rank=integer(raw, "markov_rank"),
+        confidence_head=bool(raw.get("enable_confidence_head", True)),
+        confidence_with_markov=bool(raw.get("confidence_head_with_markov", True)),
+        target_hidden_size=None if as_wide else integer(raw, "target_hidden_size"),
+        markov_head=raw.get("markov_head_type", "vanilla"),
+        first_row=first_row,
+    )
+
+
+def _with_additions(config: DrafterConfig, raw: Mapping[str, Any], architecture: str) -> DrafterConfig:
+    """What DFlash, DFlash 2 and Gemma 4 add to Qwen3's arithmetic."""
+    config = replace(
+        config,
+        embedding_scale=positive(raw, "input_embedding_scale", 1.0),
+        scales_like_target=bool(raw.get("scales_like_target")),
+        logit_multiplier=positive(raw, "output_multiplier", 1.0),
+        logit_cap=positive(raw, "final_logit_softcapping") if raw.get("final_logit_softcapping") else None,
+    )
+    if architecture == GEMMA4:
+        return replace(config, gemma=True, values_from_keys=bool(raw.get("attention_k_eq_v")))
+    if architecture != DFLASH2:
+        return config
+    sizes = {name: integer(raw, name) for name in ("conv_kernel_size", "conv_group_size", "selector_rank")}
+    sizes["selector_top_k"] = integer(raw, "selector_top_k")
+    for name, size in sizes.items():
+        if size < 1:
+            raise ModelConfigError(f"{name} {size} must be positive")
+    rows, group, rank, candidates = sizes.values()
+    return replace(config, convolution=Convolution(rows, group), selector=Selector(rank, candidates))
+
+
+def _with_attention(config: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
+    """Without `is_causal`, layers with a window are causal and the others are not, as in vLLM and Speculators."""
+    kinds = raw.get("layer_types") or []
+    sliding = tuple(layer for layer, kind in enumerate(kinds) if kind == "sliding_attention")
+    if set(kinds) - {"full_attention", "sliding_attention"} or (sliding and len(kinds) != config.layers):
+        raise ModelConfigError(f"layer_types must say full_attention or sliding_attention for {config.layers} layers")
+    if sliding:
+        window = int(positive(raw, "sliding_window"))
+        windows = tuple(window if layer in sliding else 0 for layer in range(config.layers))
+        config = replace(config, windows=windows, window_slides=bool(raw.get("window_slides")))
+    if raw.get("is_causal") is None:
+        return replace(config, causal=sliding)
+    return replace(config, causal=tuple(range(config.layers)) if raw["is_causal"] else ())
+
+
+def _with_rotation(c: DrafterConfig, raw: Mapping[str, Any]) -> DrafterConfig:
+    """Scalings are a target's. `partial_rotary_factor` is left over from one: trainers rotate whole heads."""
+    proportional = c.gemma and raw["rope_parameters"].get("rope_type") == "proportional"
+    whole_heads = {**(raw.get("rope_scaling") or {}), "partial_rotary_factor": 1.0}
+    rotated = rotary.configured(c.decoder, {**raw, "rope_scaling": None if proportional else whole_heads})
+    return replace(c, rope_scaling=rotated.rope_scaling, max_context=rotated.max_context)
+
+
+def read(directory: Path) -> DrafterConfig:
+    """The config of a drafter directory."""
+    file = directory / "config.json"
+    if not file.is_file():
+        raise ModelConfigError(f"{directory} has no config.json: give a drafter directory written by `dspark train`")
+    if (directory / MASK_EMBEDDING).exists():
+        raise ModelConfigError(
+            f"{directory} has a {MASK_EMBEDDING}, a pickle, which is never loaded: use another drafter"
+        )
+    with naming(file):
+        return from_json(read_json(file))

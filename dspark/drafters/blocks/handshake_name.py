@@ -1,0 +1,68 @@
+"""What a checkpoint is called in HELLO: by its digests, unless `handshake` in its config.json gives a name.
+
+A verifier needs nothing of a drafter's weights or token map, since every proposal brings its distribution over the
+target's ids. HELLO compares them only to tell an operator of a worker that serves something else. So a checkpoint may
+answer to the name of the one that it replaces. Taps, target and tokenizer are compared whatever it is called.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from dspark.drafters.blocks.stored_drafter import StoredDrafter
+from dspark.identity import token_map_hash
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.files.weight_digests import file_digest
+from dspark_proto.limits import TEXT_BYTES_MAX
+
+FIELD = "handshake"
+_NAME = re.compile(f"[ -~]{{1,{TEXT_BYTES_MAX}}}"), f"1 to {TEXT_BYTES_MAX} printable ASCII characters"
+_HASH = re.compile("[0-9a-f]{64}"), "64 hex digits"
+
+_SHIPPED = Path(__file__).parents[2] / "checkpoints" / "smollm2-360m-instruct"
+_SHIPPED_WITHOUT_FIELD = "da344beba312f72aaff268c88f156c6fc9a1f27ff8895c74a8302a3ab0679279"
+"""Release 0.3.0 had that folder's name in its code, so copies from it lack the field. No later release needs this."""
+
+
+class HandshakeName(NamedTuple):
+    """The two fields of HELLO that say which checkpoint drafts."""
+
+    draft_identity: str
+    token_map_hash: bytes
+
+
+def handshake_name(stored: StoredDrafter, whole_files: bool) -> HandshakeName:
+    """Raises ModelConfigError naming the file and the field.
+
+    whole_files: the operator asks for the same bytes, so a name holds only for weights whose digest stands beside it.
+    """
+    digest = file_digest(stored.files, whole_files)
+    declared = _declared(stored.directory)
+    if declared is None and file_digest(stored.files) == _SHIPPED_WITHOUT_FIELD:
+        declared = _declared(_SHIPPED)
+    name = declared and (declared["whole_files"].get(digest) if whole_files else declared["draft_identity"])
+    if not declared or not name:
+        return HandshakeName(digest, token_map_hash(stored.draft_ids))
+    return HandshakeName(name, bytes.fromhex(declared["token_map_hash"]))
+
+
+def _declared(directory: Path) -> dict[str, Any] | None:
+    file = directory / "config.json"
+    if (field := read_json(file).get(FIELD)) is None:
+        return None
+    declared = {"whole_files": {}, **field} if isinstance(field, dict) else {}
+    if declared.keys() != {"whole_files", *HandshakeName._fields} or not isinstance(declared["whole_files"], dict):
+        raise ModelConfigError(
+            f"{file}: {FIELD} must be an object with draft_identity and token_map_hash, as `dspark check` prints them, "
+            "and may have an object whole_files"
+        )
+    for key, value, (form, words) in (
+        ("draft_identity", declared["draft_identity"], _NAME),
+        ("token_map_hash", declared["token_map_hash"], _HASH),
+        *(("whole_files", name, _NAME) for name in declared["whole_files"].values()),
+    ):
+        if not (isinstance(value, str) and form.fullmatch(value)):
+            raise ModelConfigError(f"{file}: {FIELD}.{key} has {value!r:.100}: give {words}")
+    return declared

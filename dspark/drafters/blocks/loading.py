@@ -1,0 +1,81 @@
+"""From a loaded block network to what a worker's ranks run."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.drafters.blocks import phrases
+from dspark.drafters.blocks.block_sizes import BlockSizes
+from dspark.drafters.blocks.compiled import CompiledBlockDrafter
+from dspark.drafters.blocks.drafter import BlockDrafter
+from dspark.drafters.blocks.history import LONGEST
+from dspark.drafters.blocks.network import BlockNetwork
+from dspark.drafters.blocks.packed_drafter import PackedDrafter
+from dspark.drafters.blocks.sharded import ShardedNetwork
+from dspark.drafters.kind import Drafter, Loading
+from dspark.models.files.weight_files import PHRASES
+
+if TYPE_CHECKING:
+    from dspark.drafters.blocks.on_device.block_steps import BlockSteps
+    from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
+
+logger = logging.getLogger(__name__)
+
+
+def lead(
+    network: BlockNetwork,
+    whole: BlockSizes,
+    draft_ids: NDArray[np.int32],
+    loading: Loading,
+    directory: Path | None = None,
+) -> Drafter:
+    """The drafter of a worker's only rank, or of its leader. network: this rank's part of one of the sizes `whole`.
+
+    directory: where it may have phrases.
+    """
+    index = _phrases(directory, draft_ids, whole.vocab_size, loading) if directory and loading.copy else None
+    if loading.device != "cpu":
+        from dspark.drafters.blocks.on_device.block_drafter import DeviceBlockDrafter
+
+        return DeviceBlockDrafter(_on_device(network, whole, draft_ids, loading), draft_ids, loading.length)
+    if loading.group is not None:
+        network = ShardedNetwork(loading.group, network, whole)
+    elif index is not None and isinstance(network, PackedDrafter) and network.native_heads is not None:
+        return CompiledBlockDrafter(network, draft_ids, loading.slots, loading.length, index)
+    return BlockDrafter(network, draft_ids, loading.slots, loading.length, copy=loading.copy, phrases=index)
+
+
+def follow(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> None:
+    """Compute for the leader until it stops. Raises GroupBrokenError."""
+    assert loading.group is not None
+    if loading.device != "cpu":
+        cast("ShardedSteps", _on_device(network, whole, draft_ids, loading)).follow()
+    else:
+        ShardedNetwork(loading.group, network, whole).follow()
+
+
+def _phrases(directory: Path, draft_ids: NDArray[np.int32], vocab: int, loading: Loading) -> phrases.PhraseIndex | None:
+    obstacle = phrases.obstacle() if loading.device == "cpu" else "only a worker on a CPU looks them up"
+    if obstacle is None:
+        found = phrases.read(directory, vocab)
+        return phrases.PhraseIndex(found, draft_ids, vocab) if found else None
+    if (directory / PHRASES).is_file():
+        logger.info("the drafter's phrases are left out, so fewer drafts will be accepted: %s", obstacle)
+    return None
+
+
+def _on_device(network: BlockNetwork, whole: BlockSizes, draft_ids: NDArray[np.int32], loading: Loading) -> BlockSteps:
+    """Imported late: a worker on a CPU does without torch."""
+    from dspark.drafters.blocks.on_device.block_steps import SEARCHED, BlockSteps
+    from dspark.drafters.blocks.on_device.sharded_steps import ShardedSteps
+    from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
+
+    assert isinstance(network, TorchBlockNetwork)
+    searched = min(SEARCHED, loading.length + LONGEST) if loading.copy else 0
+    arguments = network, whole, draft_ids, loading.slots, loading.length, searched
+    return ShardedSteps(loading.group, *arguments) if loading.group else BlockSteps(*arguments)

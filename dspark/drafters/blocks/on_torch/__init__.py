@@ -1,0 +1,1 @@
+"""The block drafters' networks on torch's operators: the reference, and what runs on GPUs."""

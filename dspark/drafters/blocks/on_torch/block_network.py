@@ -1,0 +1,118 @@
+"""What every network that drafts a block at once offers on torch: a few steps, each for all requests of a round.
+
+No step reads a tensor on the host or makes a shape that depends on data, so a round can stay on a GPU, inside a CUDA
+graph. On a CPU the same steps are taken for the host's sampler, by the methods of a `BlockNetwork` at the end.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any, Generic, TypeVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.drafters.blocks.block_sizes import BlockSizes
+
+Memory = TypeVar("Memory")
+
+
+class TorchBlockNetwork(ABC, Generic[Memory]):
+    """Without any state: the memory of the contexts belongs to the caller. Slots, positions and tokens are int64.
+
+    A batch may be padded with requests and context rows of a slot that nobody uses, so that slot may come many times.
+    """
+
+    config: BlockSizes
+    device: torch.device
+    dtype: torch.dtype
+
+    @abstractmethod
+    def new_memory(self, slots: int, length: int) -> Memory:
+        """Room for `slots` contexts of at most `length` rows."""
+
+    @abstractmethod
+    def clear(self, memory: Memory, slot: int) -> None:
+        """Zero the slot. A mask does not hide a NaN that an earlier request has left there."""
+
+    @abstractmethod
+    def write_context(self, memory: Memory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
+        """Context rows of any requests, from taps [rows, tap width]: at most `config.tail` of one slot, ascending."""
+
+    @abstractmethod
+    def blocks(self, memory: Memory, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
+        """Hidden rows [requests, block size, d]. Each anchor stands at the end of its context; no end exceeds span."""
+
+    @abstractmethod
+    def base_logits(self, hidden: Tensor) -> Tensor:
+        """hidden [..., d] -> [..., draft vocabulary], before any token is drawn."""
+
+    @abstractmethod
+    def steer(
+        self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
+    ) -> tuple[Tensor, Tensor | None]:
+        """One position's logits [requests, draft vocabulary] after the tokens `previous`, and `state_after` them."""
+
+    def state_after(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> Tensor | None:
+        """What a recurrent head hands to the next position. Before the first it is None, which stands for zeros."""
+        return None
+
+    @abstractmethod
+    def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor | None:
+        """Logit of the confidence that the draft at each row is accepted; None without a confidence head."""
+
+    def new_contexts(self, slots: int, length: int) -> HostContexts:
+        return HostContexts(self, slots, length)
+
+    @torch.inference_mode()
+    def draft_logits(
+        self, block: tuple[Tensor, Tensor], previous: Sequence[int], best: int = 0, also: int = -1
+    ) -> np.ndarray:
+        """Logits [draft vocabulary] of the draft after `previous`, the anchor and the drafts so far."""
+        (base, hidden), last = block, len(previous) - 1
+        tokens, state = torch.tensor(previous, device=self.device), None
+        for row in range(last):  # from the anchor each time, so that nothing is kept: these products are tiny
+            state = self.state_after(hidden[None, row], tokens[None, row], state)
+        logits, _ = self.steer(base[None, last], hidden[None, last], tokens[None, last], state)
+        return logits[0].to("cpu", torch.float32, copy=True).numpy()  # a copy: the caller writes to it
+
+    @torch.inference_mode()
+    def confidence_logit(self, hidden: Tensor, previous: int) -> float | None:
+        """`confidence_logits` of one row."""
+        logit = self.confidence_logits(hidden[None], torch.tensor([previous], device=self.device))
+        return None if logit is None else float(logit)
+
+
+class HostContexts:
+    """The `Contexts` of such a network, for a sampler on the host."""
+
+    def __init__(self, network: TorchBlockNetwork[Any], slots: int, length: int) -> None:
+        self._network, self._memory = network, network.new_memory(slots, length)
+
+    @torch.inference_mode()
+    def extend(self, slot: int, first: int, taps: np.ndarray | Tensor) -> None:
+        """Context rows at first, first + 1, ...: taps [rows, tap width], as floats or in bf16 as uint16."""
+        network, end = self._network, first + len(taps)
+        if first == 0:
+            network.clear(self._memory, slot)
+        taps = taps[-(network.config.tail or len(taps)) :]
+        if isinstance(taps, np.ndarray):  # a copy: torch wants memory that it might write to
+            taps = torch.from_numpy(taps.astype(np.int16)).view(torch.bfloat16)
+        positions = torch.arange(end - len(taps), end, device=network.device)
+        slots = torch.full_like(positions, slot)
+        network.write_context(self._memory, taps.to(network.device, network.dtype), slots, positions)
+
+    def catch_up(self) -> None:
+        """It puts nothing off."""
+
+    @torch.inference_mode()
+    def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[tuple[Tensor, Tensor]]:
+        """Base logits [depth, draft vocabulary] and hidden rows [depth, d] for each (slot, context end, anchor)."""
+        network = self._network
+        slots, ends, anchors = torch.tensor(places, device=network.device).unbind(1)
+        hidden = network.blocks(self._memory, slots, ends, anchors, max(end for _, end, _ in places))
+        wanted = [rows[:depth] for rows, depth in zip(hidden, depths, strict=True)]
+        base = network.base_logits(torch.cat(wanted))  # the head is read once for all
+        return list(zip(torch.split(base, list(depths)), wanted, strict=True))

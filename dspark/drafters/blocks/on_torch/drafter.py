@@ -1,0 +1,202 @@
+"""The DSpark drafter network: taps to context rows, a parallel block, a Markov head sampled left to right.
+
+    context  H = hidden_norm(fc(taps))                                one row per committed position below the anchor
+    block    [anchor, mask, mask, ...] at positions n, n+1, ...       the anchor sits at its own true position
+    layer    q from the block; k, v from [H ; block]                  H gets no input norm; the block is bidirectional
+    heads    U = lm_head(norm(h)); row j drafts the token after it    the anchor row already drafts the first token
+    Markov   logits_j = U_j + W2 W1[prev]                             prev in target ids, starting with the anchor
+      gated  W1[prev] times sigmoid(G [h_j ; W1[prev]])
+      rnn    tanh(o) for W1[prev]; g, c, o = J [s ; W1[prev] ; h_j]   s starts at 0, and g blends it with tanh(c)
+    conf.    c_j = sigmoid(w . [h_j ; W1[prev]])                      sees x_<j only
+
+DFlash has neither of these two heads. DFlash 2 keeps the best k of U_j, and adds to each of these candidates c the sum
+of P[prev] * (W h_j) * S[c]. `drafter_layers` has its convolutions, and Gemma 4's layer.
+
+Source: the DSpark paper (arXiv 2607.05147) and its published Qwen3 checkpoints. The same code trains (weights are
+parameters, plain products) and serves (weights in the machine's fastest layout): the caller passes the `linear`
+factory and the attention. Draft ids index lm_head and W2; `d2t` turns them into target ids.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
+from dspark.drafters.blocks.on_torch.drafter_contexts import BlockAttention, ContextMemory, SlotAttention
+from dspark.drafters.blocks.on_torch.drafter_layers import DraftLayer, Product
+from dspark.drafters.blocks.shapes import MARKOV_MIXERS, check_drafter
+from dspark.drafters.blocks.stored_drafter import StoredDrafter
+from dspark.models.on_torch.linear import Linear
+from dspark.models.on_torch.loading import as_tensor
+from dspark.models.on_torch.rotation import RopeTable
+from dspark.models.shapes import EMBED
+from dspark.models.shares import Share
+
+_SELECTOR = ("hidden_projection.weight", "predecessor_codebook", "successor_codebook")
+
+
+class DrafterNetwork(TorchBlockNetwork[ContextMemory]):
+    """The network without any state: contexts and caches belong to the caller.
+
+    weights: native names (``layers.0.self_attn.q_proj.weight``, ``fc.weight``, ``markov_head.markov_w1.weight`` ...)
+    plus ``embed_tokens.weight``, the target's. Raises ModelConfigError for a missing tensor or a wrong shape.
+    """
+
+    config: DrafterConfig
+
+    def __init__(
+        self,
+        config: DrafterConfig,
+        weights: Mapping[str, Tensor],
+        *,
+        linear: Callable[[Tensor], Product] = Linear,
+        max_positions: int | None = None,
+        share: Share | None = None,
+    ) -> None:
+        self.config = config
+        summed: Product = share.ranks.sum_tensor if share else lambda whole: whole
+        check_drafter(config, weights, embedding=True)
+        self.embed = weights[EMBED]
+        self.device, self.dtype = self.embed.device, self.embed.dtype
+        self.norm = weights["norm.weight"]
+        self.hidden_norm = weights["hidden_norm.weight"]
+        self._fc = linear(weights["fc.weight"])
+        self._layers = [
+            DraftLayer(config, _within(f"layers.{i}.", weights), linear, summed) for i in range(config.layers)
+        ]
+        self._lm_head = linear(weights["lm_head.weight"])
+        if config.markov_rank:
+            self.markov_w1 = weights["markov_head.markov_w1.weight"]
+            self._markov_w2 = linear(weights["markov_head.markov_w2.weight"])
+        self._selector = [weights[f"candidate_selector.{name}"] for name in _SELECTOR if config.selector]
+        self._confidence_weight = weights.get("confidence_head.proj.weight")
+        self._confidence_bias = weights.get("confidence_head.proj.bias")
+        mixer = MARKOV_MIXERS.get(config.markov_head)
+        self._mixer = [weights[f"{mixer}.{part}"] for part in ("weight", "bias") if mixer]
+        length = (max_positions or config.max_context) + config.block_rows
+        self._rope = RopeTable(
+            config.head_dim, config.rope_theta, length, self.embed.device, self.embed.dtype, config.rope_scaling
+        )
+
+    def context_rows(self, taps: Tensor) -> Tensor:
+        """taps [..., taps * d] -> H_ctx [..., d]."""
+        c = self.config
+        return F.rms_norm(self._fc(taps), (c.hidden_size,), self.hidden_norm, c.rms_eps)
+
+    def context_kv(self, layer: int, context: Tensor, positions: Tensor) -> tuple[Tensor, Tensor]:
+        """Keys (normed, rotated) and values [..., kv_heads, hd] of context rows [..., d] at int64 positions [...]."""
+        return self._layers[layer].kv(context, self._rope.at(positions))
+
+    def backbone(self, ids: Tensor, positions: Tensor, attention: BlockAttention) -> Tensor:
+        """Block ids and positions, both int64 [...], to normed hidden rows [..., d]."""
+        c = self.config
+        x, angles = self.embed[ids], self._rope.at(positions)
+        if c.embedding_scale != 1:
+            x = x * c.embedding_scale
+        for index, layer in enumerate(self._layers):
+            x = layer(x, angles, partial(attention, index))
+        return F.rms_norm(x, (c.hidden_size,), self.norm, c.rms_eps)
+
+    def new_memory(self, slots: int, length: int) -> ContextMemory:
+        return ContextMemory(self.config, slots, length, self.embed)
+
+    def clear(self, memory: ContextMemory, slot: int) -> None:
+        memory.clear(slot)
+
+    def write_context(self, memory: ContextMemory, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
+        context, angles = self.context_rows(taps), self._rope.at(positions)
+        for index, places in enumerate(memory.places(slots, positions)):
+            k, v = self._layers[index].kv(context, angles)
+            memory.keys[index][slots, :, places] = k
+            memory.values[index][slots, :, places] = v
+
+    def blocks(self, memory: ContextMemory, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
+        c = self.config
+        ids = F.pad(anchors[:, None], (0, c.block_rows - 1), value=c.mask_token_id)
+        positions = ends[:, None] + torch.arange(c.block_rows, device=self.device)
+        return self.backbone(ids, positions, SlotAttention(memory, slots, ends, span))[:, c.first_row :]
+
+    def steer(
+        self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None
+    ) -> tuple[Tensor, Tensor | None]:
+        if self.config.selector:
+            return self._selected(base, hidden, previous, self.config.selector.candidates), None
+        if not self.config.markov_rank:
+            return base, None
+        rows, state = self._mixed(hidden, previous, state)
+        return base + self._markov_w2(rows), state
+
+    def _selected(self, base: Tensor, hidden: Tensor, previous: Tensor, count: int) -> Tensor:
+        projection, predecessors, successors = self._selector
+        best, candidates = base.topk(count, sorted=False)
+        query = predecessors[previous] * F.linear(hidden, projection)
+        scores = best + (successors[candidates] @ query[..., None]).squeeze(-1)
+        return torch.full_like(base, -torch.inf).scatter_(-1, candidates, scores)
+
+    def state_after(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> Tensor | None:
+        return self._mixed(hidden, previous, state)[1] if self.config.markov_head == "rnn" else None
+
+    def _mixed(self, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, Tensor | None]:
+        """What the Markov head makes of the previous tokens, for its product with W2; and its state."""
+        rows = self.markov_w1[previous]
+        if self.config.markov_head == "vanilla":
+            return rows, None
+        if self.config.markov_head == "gated":
+            return rows * F.linear(torch.cat([hidden, rows], dim=-1), *self._mixer).sigmoid(), None
+        state = torch.zeros_like(rows) if state is None else state
+        gate, candidate, output = F.linear(torch.cat([state, rows, hidden], dim=-1), *self._mixer).chunk(3, dim=-1)
+        return output.tanh(), torch.lerp(candidate.tanh(), state, gate.sigmoid())
+
+    def base_logits(self, hidden: Tensor) -> Tensor:
+        """hidden [..., d] -> U [..., draft vocab], before the Markov bias and before temperature."""
+        c, logits = self.config, self._lm_head(hidden)
+        if c.logit_cap:
+            return (logits * (c.logit_multiplier / c.logit_cap)).tanh() * c.logit_cap
+        return logits if c.logit_multiplier == 1 else logits * c.logit_multiplier
+
+    def markov_bias(self, previous: Tensor) -> Tensor:
+        """Bias [..., draft vocab] for previous tokens (target ids, int64 [...])."""
+        return self._markov_w2(self.markov_w1[previous])
+
+    def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor | None:
+        """Logit of the confidence that the draft at this row is accepted [...]; None without a confidence head."""
+        if self._confidence_weight is None:
+            return None
+        features = hidden
+        if self.config.confidence_with_markov:
+            features = torch.cat([hidden, self.markov_w1[previous]], dim=-1)
+        return F.linear(features, self._confidence_weight, self._confidence_bias).squeeze(-1)
+
+
+def _within(prefix: str, weights: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name.removeprefix(prefix): weights[name] for name in weights if name.startswith(prefix)}
+
+
+class DrafterCheckpoint:
+    """A `StoredDrafter` as tensors of torch."""
+
+    def __init__(self, directory: Path) -> None:
+        stored = StoredDrafter(directory)
+        self.directory, self.config = directory, stored.config
+        self.tensors = {name: as_tensor(tensor) for name, tensor in stored.tensors().items()}
+        self.draft_ids = torch.from_numpy(stored.draft_ids)
+
+    def network(
+        self,
+        embedding: Tensor,
+        *,
+        device: str = "cpu",
+        dtype: torch.dtype = torch.float32,
+        max_positions: int | None = None,
+    ) -> DrafterNetwork:
+        """Build the network for serving; `embedding` is the target's, used unless the checkpoint brings its own."""
+        weights = {EMBED: embedding} | self.tensors
+        placed = {name: t.to(device=device, dtype=dtype) for name, t in weights.items()}
+        return DrafterNetwork(self.config, placed, max_positions=max_positions)

@@ -1,0 +1,99 @@
+"""The layers of a dense block drafter: Qwen3's, with DFlash 2's convolutions or without, and Gemma 4's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.drafters.blocks.drafter_config import Convolution, DrafterConfig
+from dspark.models.on_torch.rotation import rotate
+
+Product = Callable[[Tensor], Tensor]
+Angles = tuple[Tensor, Tensor]
+Attention = Callable[[Tensor, Tensor, Tensor], Tensor]
+
+
+class DraftLayer:
+    """weights: by their names within the layer. summed: adds the outputs of all ranks.
+
+    k and v are separate from q because context rows need them alone.
+    """
+
+    def __init__(
+        self, config: DrafterConfig, weights: Mapping[str, Tensor], linear: Callable[[Tensor], Product], summed: Product
+    ) -> None:
+        self._config, self._summed = config, summed
+        self._vectors = {name.removesuffix(".weight"): weight for name, weight in weights.items() if weight.ndim == 1}
+        self._q, self._k, self._out = (linear(weights[f"self_attn.{part}_proj.weight"]) for part in "qko")
+        self._v = None if config.values_from_keys else linear(weights["self_attn.v_proj.weight"])
+        self._gate, self._up, self._down = (
+            linear(weights[f"mlp.{part}_proj.weight"]) for part in ("gate", "up", "down")
+        )
+        self._convolutions = {
+            part: _Convolution(
+                sizes, weights[f"{part}.base_kernel"], linear(weights[f"{part}.kernel_projection.weight"])
+            )
+            for part in ("attention_conv", "mlp_conv")
+            if (sizes := config.convolution)
+        }
+
+    def kv(self, rows: Tensor, angles: Angles) -> tuple[Tensor, Tensor]:
+        """Keys (normed, rotated) and values [..., kv_heads, hd] of rows [..., d]."""
+        c = self._config
+        shape = (*rows.shape[:-1], c.kv_heads, c.head_dim)
+        k = self._k(rows).view(shape)
+        v = k if self._v is None else self._v(rows).view(shape)
+        if c.gemma:
+            v = F.rms_norm(v, (c.head_dim,), None, c.rms_eps)
+        return rotate(self._norm("self_attn.k_norm", k), *angles), v
+
+    def __call__(self, x: Tensor, angles: Angles, attention: Attention) -> Tensor:
+        def attend(h: Tensor) -> Tensor:
+            q = self._q(h).view(*h.shape[:-1], self._config.heads, self._config.head_dim)
+            q = rotate(self._norm("self_attn.q_norm", q), *angles)
+            return self._summed(self._out(attention(q, *self.kv(h, angles))))
+
+        h = self._norm("input_layernorm", x)
+        if self._config.gemma:
+            x = x + self._norm("post_attention_layernorm", attend(h))
+            x = x + self._norm("post_feedforward_layernorm", self._mlp(self._norm("pre_feedforward_layernorm", x)))
+            return x * self._vectors["layer_scalar"]
+        x = x + self._convolved("attention_conv", attend, h)
+        return x + self._convolved("mlp_conv", self._mlp, self._norm("post_attention_layernorm", x))
+
+    def _mlp(self, h: Tensor) -> Tensor:
+        gate = F.gelu(self._gate(h), approximate="tanh") if self._config.gemma else F.silu(self._gate(h))
+        return self._summed(self._down(gate * self._up(h)))
+
+    def _norm(self, name: str, x: Tensor) -> Tensor:
+        return F.rms_norm(x, x.shape[-1:], self._vectors[name], self._config.rms_eps)
+
+    def _convolved(self, name: str, part: Product, h: Tensor) -> Tensor:
+        return self._convolutions[name].around(part, h) if self._convolutions else part(h)
+
+
+class _Convolution:
+    """Mixes each row of a block with those before it, once before a part of a layer and once behind it.
+
+    The weight of the row t places back is base [2, t, d] plus, for each group of features, a product of the input row.
+    """
+
+    def __init__(self, sizes: Convolution, base: Tensor, projection: Product) -> None:
+        self._base, self._projection = base.view(2, sizes.rows, -1, sizes.group), projection
+
+    def around(self, part: Product, h: Tensor) -> Tensor:
+        """h [requests, block rows, d]."""
+        own = self._projection(h).view(*h.shape[:-1], *self._base.shape[:-1], 1)
+        before, behind = (self._base + own).unbind(2)
+        return _mixed(part(_mixed(h, before)), behind)
+
+
+def _mixed(rows: Tensor, weights: Tensor) -> Tensor:
+    """weights [requests, block rows, places back, groups, group]."""
+    weights = weights.flatten(3)
+    mixed = rows * weights[:, :, 0]
+    for back in range(1, min(weights.shape[2], rows.shape[1])):
+        mixed[:, back:].addcmul_(rows[:, :-back], weights[:, back:, back])
+    return mixed

@@ -1,0 +1,104 @@
+"""Which tensors a DSpark or DFlash checkpoint must have, and their shapes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.models.config import ModelConfigError
+from dspark.models.shapes import EMBED, REMEDY, Shaped
+
+MARKOV_MIXERS = {"gated": "markov_head.gate_proj", "rnn": "markov_head.joint_proj"}
+_COMPUTED = ("layers.", "markov_head.", "fc.", "candidate_selector.")
+"""A drafter's tensors that begin so would be left out of the arithmetic without a sign."""
+
+
+def _draft_layer_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
+    d, q_rows, kv_rows = c.hidden_size, c.heads * c.head_dim, c.kv_heads * c.head_dim
+    shapes: dict[str, tuple[int, ...]] = {
+        "input_layernorm.weight": (d,),
+        "post_attention_layernorm.weight": (d,),
+        "self_attn.q_proj.weight": (q_rows, d),
+        "self_attn.k_proj.weight": (kv_rows, d),
+        "self_attn.v_proj.weight": (kv_rows, d),
+        "self_attn.o_proj.weight": (d, q_rows),
+        "self_attn.q_norm.weight": (c.head_dim,),
+        "self_attn.k_norm.weight": (c.head_dim,),
+        "mlp.gate_proj.weight": (c.intermediate_size, d),
+        "mlp.up_proj.weight": (c.intermediate_size, d),
+        "mlp.down_proj.weight": (d, c.intermediate_size),
+    }
+    if c.values_from_keys:
+        del shapes["self_attn.v_proj.weight"]
+    if c.gemma:
+        shapes |= {f"{place}_feedforward_layernorm.weight": (d,) for place in ("pre", "post")} | {"layer_scalar": (1,)}
+    if c.convolution:
+        rows, group = c.convolution
+        for part in ("attention_conv", "mlp_conv"):
+            shapes[f"{part}.base_kernel"] = (2, rows, d)
+            shapes[f"{part}.kernel_projection.weight"] = (2 * rows * d // group, d)
+    return shapes
+
+
+def drafter_shapes(config: DrafterConfig) -> dict[str, tuple[int, ...]]:
+    """Every tensor of a native checkpoint (without the shared embedding) and its shape."""
+    c = config
+    shapes: dict[str, tuple[int, ...]] = {
+        "fc.weight": (c.hidden_size, c.tap_width),
+        "hidden_norm.weight": (c.hidden_size,),
+        "norm.weight": (c.hidden_size,),
+        "lm_head.weight": (c.draft_vocab_size, c.hidden_size),
+    }
+    if c.markov_rank:
+        shapes["markov_head.markov_w1.weight"] = (c.vocab_size, c.markov_rank)
+        shapes["markov_head.markov_w2.weight"] = (c.draft_vocab_size, c.markov_rank)
+    shapes |= {f"layers.{i}.{name}": shape for i in range(c.layers) for name, shape in _draft_layer_shapes(c).items()}
+    if c.selector:
+        shapes["candidate_selector.hidden_projection.weight"] = (c.selector.rank, c.hidden_size)
+        for book in ("predecessor", "successor"):
+            shapes[f"candidate_selector.{book}_codebook"] = (c.vocab_size, c.selector.rank)
+    if mixer := MARKOV_MIXERS.get(c.markov_head):
+        outputs, inputs = (ranks * c.markov_rank for ranks in ((3, 2) if c.markov_head == "rnn" else (1, 1)))
+        shapes |= {f"{mixer}.weight": (outputs, inputs + c.hidden_size), f"{mixer}.bias": (outputs,)}
+    return shapes | _confidence_shapes(c) if c.confidence_head else shapes
+
+
+def _confidence_shapes(c: DrafterConfig) -> dict[str, tuple[int, ...]]:
+    width = c.hidden_size + (c.markov_rank if c.confidence_with_markov else 0)
+    return {"confidence_head.proj.weight": (1, width), "confidence_head.proj.bias": (1,)}
+
+
+def check_drafter(config: DrafterConfig, weights: Mapping[str, Shaped], *, embedding: bool) -> None:
+    """Raise ModelConfigError naming the first tensor that is missing or has another shape than the config says."""
+    shapes = drafter_shapes(config)
+    # The networks use a confidence head that is there, also where the config has none.
+    shapes |= {name: shape for name, shape in _confidence_shapes(config).items() if name in weights}
+    if embedding:
+        shapes[EMBED] = (config.vocab_size, config.hidden_size)
+    for name, shape in shapes.items():
+        if name not in weights:
+            raise ModelConfigError(f"the drafter checkpoint lacks the tensor {name}: {REMEDY}")
+        if tuple(weights[name].shape) != shape:
+            raise ModelConfigError(
+                f"{name} has shape {tuple(weights[name].shape)}, config.json implies {shape}: {REMEDY}"
+            )
+    for name in weights:
+        if name.startswith(_COMPUTED) and name not in shapes and "rotary_emb" not in name:
+            raise ModelConfigError(f"the drafter checkpoint has the tensor {name}, which config.json does not imply")
+
+
+def draft_ids(config: DrafterConfig, offsets: np.ndarray | None) -> np.ndarray:
+    """Target id of every draft id, int64, strictly increasing. offsets: `d2t`, what to add to a draft id."""
+    identity = np.arange(config.draft_vocab_size, dtype=np.int64)
+    if offsets is None:
+        if config.draft_vocab_size != config.vocab_size:
+            raise ModelConfigError("draft_vocab_size is reduced but the checkpoint has no d2t tensor")
+        return identity
+    if offsets.shape != (config.draft_vocab_size,):
+        raise ModelConfigError(f"d2t has shape {offsets.shape}, draft_vocab_size is {config.draft_vocab_size}")
+    ids = identity + offsets.astype(np.int64)
+    if bool((ids[1:] <= ids[:-1]).any()) or int(ids[0]) < 0 or int(ids[-1]) >= config.vocab_size:
+        raise ModelConfigError("d2t is not an offset to strictly increasing target ids inside the vocabulary")
+    return np.asarray(ids)

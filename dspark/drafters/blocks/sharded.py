@@ -1,0 +1,115 @@
+"""One drafter on several ranks. The leader speaks the wire, makes the rows and draws; peers only compute.
+
+Each rank holds some heads, some of the MLP and a range of the draft vocabulary. For every Markov step the leader sends
+the tokens that it has chosen so far, and gets the best logits of each rank.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+from msgspec import Struct
+from msgspec.msgpack import Decoder
+
+from dspark.drafters.blocks.block_sizes import BlockSizes
+from dspark.drafters.blocks.network import Block, BlockNetwork, Contexts
+from dspark.parallel.group import RankGroup
+from dspark.sampling.draft_shards import merge_best
+from dspark.sampling.target_shards import Shards
+
+
+class _Plan(Struct, tag=True, array_like=True):
+    pass
+
+
+class _NewContexts(_Plan):
+    slots: int
+    length: int
+
+
+class _Extend(_Plan):
+    slot: int
+    first: int
+    taps: memoryview
+
+
+class _Blocks(_Plan):
+    places: list[tuple[int, int, int]]
+    depths: list[int]
+
+
+class _Step(_Plan):
+    block: int
+    previous: list[int]
+    count: int
+    also: int
+
+
+_AnyPlan: TypeAlias = _NewContexts | _Extend | _Blocks | _Step
+
+
+class ShardedNetwork:
+    """On the leader a `BlockNetwork` and its `Contexts`; a peer calls `follow`. share: this rank's part of the network.
+
+    An exception within a plan ends the group, so what a verifier has sent is checked before.
+    """
+
+    def __init__(self, group: RankGroup, share: BlockNetwork, config: BlockSizes) -> None:
+        self.config, self._group, self._share = config, group, share
+        self._shards = Shards.even(config.draft_vocab_size, group.size)
+        self._logits = np.empty(config.draft_vocab_size, np.float32)
+        self._contexts: Contexts
+        self._blocks: Sequence[Block] = ()
+        group.start()
+
+    def follow(self) -> None:
+        """Run the leader's plans until it stops. Raises GroupBrokenError."""
+        with self._group.following():
+            for plan in self._group.plans(Decoder(_AnyPlan)):
+                self._run(plan)
+
+    def new_contexts(self, slots: int, length: int) -> Contexts:
+        self._lead(_NewContexts(slots, length))
+        return self
+
+    def extend(self, slot: int, first: int, taps: np.ndarray) -> None:
+        if not len(taps) or taps.nbytes != 2 * self.config.tap_width * len(taps):
+            raise ValueError(f"taps {taps.shape} are not rows of {self.config.tap_width} values in bf16")
+        self._lead(_Extend(slot, first, np.ascontiguousarray(taps).data.cast("B")))
+
+    def catch_up(self) -> None:
+        """No plan is spent on it: a chunk of a prompt waits for the next one at most."""
+
+    def blocks(self, places: Sequence[tuple[int, int, int]], depths: Sequence[int]) -> list[Block]:
+        """The base logits stay on the ranks: the number of a block stands for them."""
+        if not all(0 <= anchor < self.config.vocab_size for _, _, anchor in places):
+            raise ValueError("a token id is outside the vocabulary")
+        self._lead(_Blocks(list(places), list(depths)))
+        return [(number, hidden) for number, (_, hidden) in enumerate(self._blocks)]
+
+    def draft_logits(self, block: Block, previous: Sequence[int], best: int = 0, also: int = -1) -> np.ndarray:
+        """See `draft_shards.merge_best`."""
+        self._lead(_Step(block[0], list(previous), best, also))
+        return self._logits
+
+    def confidence_logit(self, hidden: Any, previous: int) -> float | None:
+        return self._share.confidence_logit(hidden, previous)
+
+    def _lead(self, plan: _AnyPlan) -> None:
+        with self._group.together(plan):
+            self._run(plan)
+
+    def _run(self, plan: _AnyPlan) -> None:
+        match plan:
+            case _NewContexts(slots, length):
+                self._contexts = self._share.new_contexts(slots, length)
+            case _Extend(slot, first, taps):
+                rows = np.require(np.frombuffer(taps, np.uint16), requirements="A")  # a message aligns nothing
+                self._contexts.extend(slot, first, rows.reshape(-1, self.config.tap_width))
+            case _Blocks(places, depths):
+                self._blocks = self._contexts.blocks(places, depths)
+            case _Step(block, previous, count, also):
+                own = self._share.draft_logits(self._blocks[block], previous)
+                merge_best(self._group, self._shards, own, count, also, self._logits)

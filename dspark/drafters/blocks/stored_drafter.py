@@ -1,0 +1,77 @@
+"""A drafter's directory as its files have it: config, tensors and the vocabulary map."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from dspark.drafters.blocks import drafter_config
+from dspark.drafters.blocks.drafter_config import DrafterConfig
+from dspark.drafters.blocks.shapes import draft_ids
+from dspark.models.config import ModelConfigError, TargetSizes, naming
+from dspark.models.files import safetensors_file
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.weight_files import listed_weights
+from dspark.models.outline import TargetOutline, is_tied
+from dspark.models.shapes import EMBED, HEAD
+
+_TARGET_EMBEDDING = "model.embed_tokens.weight"
+_TOKEN_MAPS = frozenset({"d2t", "t2d"})
+
+
+class StoredDrafter:
+    """`draft_ids`: int64 [draft vocab], strictly increasing target ids (on disk: `d2t`, the offset to a draft id).
+
+    Raises ModelConfigError for a directory that is no drafter.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.config = drafter_config.read(directory)
+        self.files = [directory / name for name in listed_weights(directory)]
+        for file in self.files:
+            if not file.is_file():
+                raise ModelConfigError(f"{directory} has no {file.name}")
+        maps = (safetensors_file.integers(file, "d2t") for file in self.files)
+        with naming(directory):
+            self.draft_ids = draft_ids(self.config, next((offsets for offsets in maps if offsets is not None), None))
+
+    def tensors(self) -> dict[str, StoredTensor]:
+        """The checkpoint's own weights."""
+        return {
+            name.replace("_codebook.weight", "_codebook"): tensor  # published without the ending, saved with it
+            for file in self.files
+            for name, tensor in safetensors_file.stored(file, frozenset(safetensors_file.names(file)) - _TOKEN_MAPS)
+        }
+
+    def config_beside(self, source: TargetOutline) -> DrafterConfig:
+        """An embedding that is borrowed from a Gemma comes with Gemma's factor, the root of its width."""
+        target, root = source.config, source.config.hidden_size**0.5
+        gemma = target.gemma if isinstance(target, TargetSizes) else target.embedding_scale == root
+        if gemma and self.config.scales_like_target and EMBED not in self.tensors():
+            return replace(self.config, embedding_scale=root)
+        return self.config
+
+    def with_embedding(self, source: TargetOutline) -> dict[str, StoredTensor]:
+        """All weights: embedding and head are the target's, unless the checkpoint brings its own."""
+        tensors = self.tensors()
+        if EMBED not in tensors:
+            tensors[EMBED] = target_embedding(source)
+        if HEAD not in tensors and self.config.draft_vocab_size == self.config.vocab_size:
+            tensors[HEAD] = target_head(source)
+        return tensors
+
+
+def target_embedding(source: TargetOutline) -> StoredTensor:
+    return _of_target(source, _TARGET_EMBEDDING)
+
+
+def target_head(source: TargetOutline) -> StoredTensor:
+    return _of_target(source, _TARGET_EMBEDDING if is_tied(source) else HEAD)
+
+
+def _of_target(source: TargetOutline, name: str) -> StoredTensor:
+    tensor = dict(source.stored(frozenset({name}))).get(name)
+    if tensor is None:
+        raise ModelConfigError(f"the target {source.name} has no tensor {name}, and the drafter brings none")
+    return tensor

@@ -1,0 +1,81 @@
+"""The drafter among the files of its model, which may lie on the hub: only `tensors` downloads weights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
+from dspark.drafters.deepseek_v4 import config, tensors
+from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
+from dspark.models.config import ModelConfigError, naming, read_json
+from dspark.models.files import safetensors_file
+from dspark.models.files.model_files import ModelFiles
+from dspark.models.files.safetensors_file import FLOATS, RawTensor
+from dspark.models.files.weight_files import DRAFTER_PREFIX
+from dspark.models.outline import TargetOutline
+
+_REMEDY = "fetch the checkpoint as DeepSeek publishes it"
+_FOR_IMAGES = ".ffn.gate.bias_vl"
+"""The routing bias of image tokens. A block holds none: its anchor and its drafts are text."""
+
+
+class V4Checkpoint:
+    """Raises ModelConfigError for a config of no use, and for a tensor that the list of tensors lacks."""
+
+    def __init__(self, files: ModelFiles) -> None:
+        self.files, self._name = files, files.repository or files.directory
+        places = files.tensors()
+        with naming(file := files.directory / "config.json"):
+            self.config = config.from_json(read_json(file), tensors.stage_count(places))
+        self._table = tensors.table(self.config)
+        self._of_target: dict[str, Entry] = {}
+        if not {EMBEDDING, HEAD} & places.keys():  # then the target has them under other names
+            self._of_target = {name: self._table.pop(name) for name in (EMBEDDING, HEAD)}
+        known = {stored for name, entry in self._table.items() for stored in tensors.in_file(name, entry)}
+        if missing := next((name for name in self._table if name not in places), None):
+            raise ModelConfigError(f"{self._name} lacks the tensor {missing}: {_REMEDY}")
+        for name in places:
+            if name.startswith(DRAFTER_PREFIX) and name not in known and not name.endswith(_FOR_IMAGES):
+                raise ModelConfigError(
+                    f"{self._name} has the tensor {name}, which no stage computes with: use another drafter"
+                )
+        self._places = {name: file for name, file in places.items() if name in known}
+
+    def paths(self) -> list[Path]:
+        """The files that a worker reads, downloaded if need be."""
+        return self.files.fetch(sorted(set(self._places.values())))
+
+    def tensors(self) -> dict[str, RawTensor]:
+        """Where they lie in the files. Raises ModelConfigError for one that is missing or misshapen."""
+        found = {name: raw for path in self.paths() for name, raw in safetensors_file.raw(path).items()}
+        found = {name: raw for name, raw in found.items() if name in self._places}
+        for name, entry in self._table.items():
+            self._check(name, entry, found)
+        return found
+
+    def with_embedding(self, target: TargetOutline) -> dict[str, RawTensor]:
+        """`tensors`, with the target's embedding and head where the checkpoint brings none."""
+        found = self.tensors()
+        for name, entry in self._of_target.items():
+            found[name] = RawTensor.of((target_head if name == HEAD else target_embedding)(target))
+            self._check(name, entry, found)
+        return found
+
+    def _check(self, name: str, entry: Entry, found: Mapping[str, RawTensor]) -> None:
+        """One entry of the table, in its published format or in floats."""
+        wanted = tensors.in_file(name, entry)
+        if name in found and found[name].dtype in FLOATS:
+            if tensors.scale_of(name) in found:
+                raise ModelConfigError(f"{self._name}: {name} is stored in floats and has scales too: {_REMEDY}")
+            wanted = {name: (found[name].dtype, entry.shape)}
+        elif entry.format == "FP4" and entry.shape[1] % tensors.FP4_RUN:
+            raise ModelConfigError(f"{self._name}: {name} in FP4 cannot have {entry.shape[1]} inputs: {_REMEDY}")
+        for part, (dtype, shape) in wanted.items():
+            if part not in found:
+                raise ModelConfigError(f"{self._name} lacks the tensor {part}: {_REMEDY}")
+            if (found[part].dtype, found[part].shape) != (dtype, shape):
+                raise ModelConfigError(
+                    f"{self._name}: {part} is {found[part].dtype} {list(found[part].shape)}, and config.json calls for "
+                    f"{dtype} {list(shape)}: {_REMEDY}"
+                )

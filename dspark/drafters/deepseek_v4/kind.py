@@ -1,0 +1,122 @@
+"""The kind `dspark` in DeepSeek-V4's layout: the drafter lies in its target's checkpoint, and has the target's name.
+
+A verifier downloads none of its weights, and a worker only the shards that hold them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from dspark.drafters.blocks import loading as blocks
+from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
+from dspark.drafters.deepseek_v4.config import V4Config
+from dspark.drafters.kind import Drafter, Loading
+from dspark.identity import token_map_hash
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.files.model_files import described, find_files
+from dspark.models.files.source import EMBEDDED
+from dspark.models.files.weight_files import has_drafter
+from dspark.models.outline import TargetOutline, weights_identity
+from dspark_proto import Compatibility, Dtype
+
+if TYPE_CHECKING:
+    from dspark.drafters.deepseek_v4.network import V4Network
+
+METHOD = "dspark"
+LONGER_BLOCK = 7
+"""Servers also run the published weights on blocks of this length. Its rows see each other, so all drafts change."""
+
+
+@dataclass(frozen=True, slots=True)
+class V4Spec:
+    """A `DrafterSpec`."""
+
+    location: Path
+    checkpoint: V4Checkpoint
+    vocab_size: int
+    target_layer_ids: tuple[int, ...]
+    tap_width: int
+    max_depth: int
+    usual_depth: int
+    tail: int
+    max_context: int
+    usual_support: None = None
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        return Compatibility(
+            vocab_size=self.vocab_size,
+            token_map_hash=token_map_hash(np.arange(self.vocab_size)),
+            draft_identity=weights_identity(self.checkpoint.files, target.digest_whole_files, of_drafter=True),
+            target_identity=target.identity(),
+            tokenizer_hash=tokenizer_hash,
+            tap_layers=self.target_layer_ids,
+            tap_dtype=Dtype.BF16,
+            tap_width=self.checkpoint.config.hidden_size,
+        )
+
+
+def inside(target_name: str, revision: str | None = None) -> str | None:
+    """What to call the drafter that a target brings; None where it brings none. revision: of a model on the hub."""
+    where = f"{target_name}@{revision}" if revision and not Path(target_name).expanduser().exists() else target_name
+    return where if target_name != EMBEDDED and claims(where) else None
+
+
+def claims(where: str) -> bool:
+    try:
+        return has_drafter(described(*_name_and_revision(where)))
+    except ModelConfigError:
+        return False
+
+
+def read(where: str, target: DecoderConfig | TargetSizes) -> V4Spec:
+    checkpoint = _checkpoint(where)
+    c = checkpoint.config
+    c.check_target(target)
+    depths = max(c.block_size, LONGER_BLOCK), c.block_size
+    return V4Spec(
+        Path(where), checkpoint, c.vocab_size, c.target_layer_ids, c.tap_width, *depths, c.tail, c.max_context
+    )
+
+
+def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+    network, whole = _network(location, target, loading)
+    return blocks.lead(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
+
+
+def sizes(location: Path) -> V4Config:
+    """Downloads and checks the weights too: whoever asks is about to start processes that have a deadline to load."""
+    checkpoint = _checkpoint(str(location))
+    checkpoint.tensors()
+    return checkpoint.config
+
+
+def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+    network, whole = _network(location, target, loading)
+    blocks.follow(network, whole, np.arange(whole.vocab_size, dtype=np.int32), loading)
+
+
+def _name_and_revision(where: str) -> tuple[str, str | None]:
+    name, _, revision = where.partition("@")
+    return (where, None) if Path(where).expanduser().exists() else (name, revision or None)
+
+
+def _checkpoint(where: str) -> V4Checkpoint:
+    files = find_files(*_name_and_revision(where))
+    if files is None:
+        raise ModelConfigError(f"{where} has no config.json: name the model that holds the drafter")
+    return V4Checkpoint(files)
+
+
+def _network(location: Path, target: TargetOutline, loading: Loading) -> tuple[V4Network, V4Config]:
+    """This rank's part, and the sizes of the whole."""
+    checkpoint = _checkpoint(str(location))
+    stored = checkpoint.with_embedding(target)
+    whole = replace(checkpoint.config, block_size=loading.block_size or checkpoint.config.block_size)
+    from dspark.drafters.deepseek_v4.network import V4Network
+    from dspark.models.on_torch.loading import DTYPES
+
+    return V4Network(whole, stored, loading.device, DTYPES[loading.dtype], loading.group), whole

@@ -1,0 +1,111 @@
+"""The DSpark drafter of DeepSeek-V4, for all requests of a round at once.
+
+    context  c = main_norm(main_proj(taps))             every stage keeps a key of c for the last `tail` positions
+    block    [anchor, noise, ...] at n, n + 1, ...      every row sees the same context and the whole block
+    heads    h = the streams, weighed                   row j drafts position n + 1 + j
+             logits = head(norm(h)) + W2 W1[prev]       prev starts as the anchor
+             confidence = sigmoid(w . [h ; W1[prev]])   of h before the norm
+
+Source: `inference/model.py` of DeepSeek-V4-Flash-0731. Ranks split the routed experts and the vocabulary, which are
+19 of 20 bytes; each computes the rest whole, so a round has one sum for each stage and one for the anchors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.drafters.blocks.on_torch.block_network import TorchBlockNetwork
+from dspark.drafters.deepseek_v4.config import V4Config
+from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, normed
+from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD
+from dspark.drafters.deepseek_v4.weights import Weights
+from dspark.models.config import ModelConfigError
+from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.shares import Ranks, part_of
+
+
+class V4Network(TorchBlockNetwork[Tensor]):
+    """Its memory is a ring of keys [stages, slots, tail, head_dim]: they carry their position, so any order will do.
+
+    stored: the tensors of `tensors.table`. ranks: where given, this is one rank's part.
+    """
+
+    config: V4Config
+
+    def __init__(
+        self,
+        config: V4Config,
+        stored: Mapping[str, RawTensor],
+        device: str = "cpu",
+        dtype: torch.dtype = torch.float32,
+        ranks: Ranks | None = None,
+    ) -> None:
+        c, (rank, size) = config, (ranks.rank, ranks.size) if ranks else (0, 1)
+        if size > c.experts:
+            raise ModelConfigError(f"--tensor-parallel-size {size}: each rank needs one of the {c.experts} experts")
+        self._tokens, held = part_of(c.vocab_size, rank, size), part_of(c.experts, rank, size)
+        self.config = replace(c, draft_vocab_size=len(self._tokens))
+        self.device, self.dtype = torch.device(device), dtype
+        self._summed = ranks.sum_tensor if ranks else lambda whole: whole
+        weights, last = Weights(stored, self.device, dtype), f"mtp.{c.stages - 1}."
+        self._embedding = weights.table(EMBEDDING, self._tokens)
+        self._noise = weights.floats(EMBEDDING, range(c.noise_token_id, c.noise_token_id + 1))
+        self._main, self._main_norm = weights.matrix("mtp.0.main_proj.weight"), weights.floats("mtp.0.main_norm.weight")
+        self._stages = [Stage(c, weights, f"mtp.{number}.", held, self._summed) for number in range(c.stages)]
+        self._last_mixer, self._norm = StreamMixer(c, weights, f"{last}hc_head"), weights.floats(f"{last}norm.weight")
+        self._head = weights.matrix(HEAD, self._tokens)
+        self._markov_w1 = weights.table(f"{last}markov_head.markov_w1.weight")
+        self._markov_w2 = weights.matrix(f"{last}markov_head.markov_w2.weight", self._tokens)
+        self._confidence = weights.floats(f"{last}confidence_head.proj.weight")
+        self._frequencies = (c.rope_theta ** (-torch.arange(0, c.rotated, 2) / c.rotated)).to(self.device)
+        self._rows = torch.arange(c.block_size, device=self.device)
+        self._places = torch.arange(c.tail, device=self.device)
+
+    def new_memory(self, slots: int, length: int) -> Tensor:
+        c = self.config
+        return torch.zeros(c.stages, slots, c.tail, c.head_dim, device=self.device, dtype=self.dtype)
+
+    def clear(self, memory: Tensor, slot: int) -> None:
+        memory[:, slot].zero_()
+
+    def write_context(self, memory: Tensor, taps: Tensor, slots: Tensor, positions: Tensor) -> None:
+        context = normed(self._main(taps), self.config, self._main_norm)
+        rotation, places = self._rotation(positions), positions % self.config.tail
+        for stage, ring in zip(self._stages, memory.unbind(), strict=True):
+            ring[slots, places] = stage.attention.keys(context, rotation).to(self.dtype)
+
+    def blocks(self, memory: Tensor, slots: Tensor, ends: Tensor, anchors: Tensor, span: int) -> Tensor:
+        c = self.config
+        rows = torch.cat((self._embedded(anchors)[:, None], self._noise.expand(len(slots), c.block_size - 1, -1)), 1)
+        streams = rows[:, :, None].expand(-1, -1, c.streams, -1)
+        rotation = self._rotation(ends[:, None] + self._rows)
+        unseen = F.pad(self._places >= ends[:, None], (0, c.block_size))[:, None, None]
+        for stage, ring in zip(self._stages, memory.unbind(), strict=True):
+            streams = stage(streams, rotation, ring[slots], unseen)
+        return self._last_mixer.read(streams)[0]
+
+    def base_logits(self, hidden: Tensor) -> Tensor:
+        return self._head(normed(hidden, self.config, self._norm))
+
+    def steer(self, base: Tensor, hidden: Tensor, previous: Tensor, state: Tensor | None) -> tuple[Tensor, None]:
+        return base + self._markov_w2(self._markov_w1[previous].float()), None
+
+    def confidence_logits(self, hidden: Tensor, previous: Tensor) -> Tensor:
+        return F.linear(torch.cat((hidden, self._markov_w1[previous].float()), -1), self._confidence).squeeze(-1)
+
+    def _embedded(self, tokens: Tensor) -> Tensor:
+        """Each row comes from the rank that has it."""
+        if len(self._tokens) == self.config.vocab_size:
+            return self._embedding[tokens].float()
+        places = tokens - self._tokens.start
+        own = places.clamp(0, len(self._tokens) - 1)
+        return self._summed(self._embedding[own].float() * (own == places)[:, None])
+
+    def _rotation(self, positions: Tensor) -> Rotation:
+        angles = positions[..., None, None] * self._frequencies
+        return Rotation(angles.cos(), angles.sin())

@@ -1,0 +1,104 @@
+"""The tensors of the drafter: names, shapes and the formats in which DeepSeek publishes them.
+
+    FP8  NAME.weight F8_E4M3 [out, in]    NAME.scale F8_E8M0, one for each tile of 128 x 128
+    FP4  NAME.weight I8 [out, in / 2]     NAME.scale F8_E8M0, one for 32 inputs of a row
+
+Any tensor may come as plain floats instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from math import ceil
+from typing import Literal, NamedTuple
+
+from dspark.drafters.deepseek_v4.config import TILE, V4Config
+from dspark.models.files.weight_files import DRAFTER_PREFIX
+
+EMBEDDING, HEAD = "embed.weight", "head.weight"
+"""The target's, which the drafter shares."""
+FP4_RUN = 32
+EXPERT_MATRICES = ("w1", "w3", "w2")
+"""Gate, up and down."""
+
+Shape = tuple[int, ...]
+
+
+class Entry(NamedTuple):
+    """shape: of the values, a matrix as [out, in]."""
+
+    shape: Shape
+    format: Literal["F32", "BF16", "FP8", "FP4"]
+
+
+def stage_count(names: Iterable[str]) -> int:
+    """Of a checkpoint with these tensors."""
+    numbers = {name.split(".")[1] for name in names if name.startswith(DRAFTER_PREFIX)}
+    return sum(number.isdecimal() for number in numbers)
+
+
+def table(c: V4Config) -> dict[str, Entry]:
+    """Every tensor that the network reads, scales apart."""
+    d, last = c.hidden_size, f"mtp.{c.stages - 1}."
+    entries = {
+        EMBEDDING: Entry((c.vocab_size, d), "BF16"),
+        HEAD: Entry((c.vocab_size, d), "BF16"),
+        "mtp.0.main_proj.weight": Entry((d, c.tap_width), "FP8"),
+        "mtp.0.main_norm.weight": Entry((d,), "BF16"),
+    }
+    stage = _stage(c)
+    for number in range(c.stages):
+        entries |= {f"mtp.{number}.{name}": entry for name, entry in stage.items()}
+    return entries | {
+        f"{last}norm.weight": Entry((d,), "BF16"),
+        **_mixer(c, f"{last}hc_head", c.streams, scales=1),
+        f"{last}markov_head.markov_w1.weight": Entry((c.vocab_size, c.markov_rank), "BF16"),
+        f"{last}markov_head.markov_w2.weight": Entry((c.vocab_size, c.markov_rank), "BF16"),
+        f"{last}confidence_head.proj.weight": Entry((1, d + c.markov_rank), "BF16"),
+    }
+
+
+def in_file(name: str, entry: Entry) -> dict[str, tuple[str, Shape]]:
+    """What a safetensors file has for an entry: dtype and shape of the tensor, and of its scales."""
+    if entry.format in ("F32", "BF16"):
+        return {name: (entry.format, entry.shape)}
+    rows, columns = entry.shape
+    if entry.format == "FP8":
+        tiles = ceil(rows / TILE), ceil(columns / TILE)
+        return {name: ("F8_E4M3", entry.shape), scale_of(name): ("F8_E8M0", tiles)}
+    return {name: ("I8", (rows, columns // 2)), scale_of(name): ("F8_E8M0", (rows, ceil(columns / FP4_RUN)))}
+
+
+def scale_of(name: str) -> str:
+    return name.removesuffix("weight") + "scale"
+
+
+def _stage(c: V4Config) -> dict[str, Entry]:
+    d, all_heads, all_groups = c.hidden_size, c.heads * c.head_dim, c.groups * c.group_rank
+    expert = dict(zip(EXPERT_MATRICES, ((c.expert_size, d), (c.expert_size, d), (d, c.expert_size)), strict=True))
+    return {
+        **_mixer(c, "hc_attn", (2 + c.streams) * c.streams, scales=3),
+        "attn_norm.weight": Entry((d,), "BF16"),
+        "attn.wq_a.weight": Entry((c.query_rank, d), "FP8"),
+        "attn.q_norm.weight": Entry((c.query_rank,), "BF16"),
+        "attn.wq_b.weight": Entry((all_heads, c.query_rank), "FP8"),
+        "attn.wkv.weight": Entry((c.head_dim, d), "FP8"),
+        "attn.kv_norm.weight": Entry((c.head_dim,), "BF16"),
+        "attn.attn_sink": Entry((c.heads,), "F32"),
+        "attn.wo_a.weight": Entry((all_groups, all_heads // c.groups), "FP8"),
+        "attn.wo_b.weight": Entry((d, all_groups), "FP8"),
+        **_mixer(c, "hc_ffn", (2 + c.streams) * c.streams, scales=3),
+        "ffn_norm.weight": Entry((d,), "BF16"),
+        "ffn.gate.weight": Entry((c.experts, d), "BF16"),
+        "ffn.gate.bias": Entry((c.experts,), "F32"),
+        **{f"ffn.shared_experts.{w}.weight": Entry(shape, "FP8") for w, shape in expert.items()},
+        **{f"ffn.experts.{n}.{w}.weight": Entry(shape, "FP4") for n in range(c.experts) for w, shape in expert.items()},
+    }
+
+
+def _mixer(c: V4Config, name: str, outputs: int, scales: int) -> dict[str, Entry]:
+    return {
+        f"{name}_fn": Entry((outputs, c.streams * c.hidden_size), "F32"),
+        f"{name}_base": Entry((outputs,), "F32"),
+        f"{name}_scale": Entry((scales,), "F32"),
+    }

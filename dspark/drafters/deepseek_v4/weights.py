@@ -1,0 +1,71 @@
+"""From the tensors in the files to what a device computes with. On a CPU nothing large is copied or widened."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from dspark.drafters.deepseek_v4.config import TILE
+from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES, scale_of
+from dspark.models.coded import Experts, bf16_linear, fp8_linear
+from dspark.models.coded.experts import RoutedSum
+from dspark.models.coded.experts_on_torch import Gating, Stack, Together
+from dspark.models.coded.linear import Product
+from dspark.models.config import ModelConfigError
+from dspark.models.files.safetensors_file import FLOATS, RawTensor
+from dspark.models.on_torch.linear import Linear
+
+_DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
+
+
+class Weights:
+    """stored: as `V4Checkpoint` has checked them. dtype: of the activations that meet large matrices."""
+
+    def __init__(self, stored: Mapping[str, RawTensor], device: torch.device, dtype: torch.dtype) -> None:
+        self._stored, self.device, self.dtype = stored, device, dtype
+
+    def floats(self, name: str, rows: range | None = None) -> Tensor:
+        """A small tensor, in fp32."""
+        return self._mapped(name, rows).to(self.device, torch.float32, copy=True)
+
+    def table(self, name: str, rows: range | None = None) -> Tensor:
+        """Rows to look up, in their stored type. On a CPU only those that are used ever leave the disk."""
+        return self._mapped(name, rows).to(self.device)
+
+    def matrix(self, name: str, rows: range | None = None) -> Product:
+        """The product with a matrix, or with some of its rows. It takes and gives fp32."""
+        product, dtype = self._product(name, rows or range(self._stored[name].shape[0])), self.dtype
+        return product if dtype is torch.float32 else lambda x: product(x.to(dtype)).float()
+
+    def experts(self, prefix: str, held: range, limit: float) -> RoutedSum:
+        """The experts `prefix`N of this rank."""
+        names = [[f"{prefix}{number}.{matrix}.weight" for matrix in EXPERT_MATRICES] for number in held]
+        in_floats = [name for expert in names for name in expert if self._stored[name].dtype in FLOATS]
+        if len(in_floats) == len(EXPERT_MATRICES) * len(held):
+            columns = zip(*names, strict=True)
+            stacks = [torch.stack([self.table(name).to(self.dtype) for name in column]) for column in columns]
+            return Together([Stack(stack) for stack in stacks], held.start, Gating(limit))
+        if in_floats:
+            raise ModelConfigError(f"{in_floats[0]} is stored in floats, and other experts in FP4: they must be alike")
+        coded = [[(self._stored[name].data, self._stored[scale_of(name)].data) for name in expert] for expert in names]
+        return Experts(coded, held.start, limit, self.device, self.dtype)
+
+    def _product(self, name: str, rows: range) -> Product:
+        part = self._stored[name].rows(rows)
+        if part.dtype == "BF16":
+            return bf16_linear(part.data, self.device, self.dtype)
+        if part.dtype in FLOATS:
+            return Linear(self._mapped(name, rows).to(self.device, self.dtype, copy=True))
+        if rows.start % TILE:
+            raise ModelConfigError(f"{name} is in FP8, whose tiles have {TILE} rows: o_lora_rank must be a multiple")
+        scales = self._stored[scale_of(name)].data[rows.start // TILE : -(-rows.stop // TILE)]
+        return fp8_linear(part.data, scales, self.device, self.dtype)
+
+    def _mapped(self, name: str, rows: range | None) -> Tensor:
+        raw = self._stored[name] if rows is None else self._stored[name].rows(rows)
+        with warnings.catch_warnings():  # torch has no read-only tensors, and nobody writes to these
+            warnings.filterwarnings("ignore", "The given buffer is not writable")
+            return torch.frombuffer(raw.data, dtype=_DTYPES[raw.dtype]).view(raw.shape)

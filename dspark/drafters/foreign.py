@@ -1,0 +1,99 @@
+"""A drafter of another make, which the verifier knows from a facts file instead of a checkpoint.
+
+The file says who the drafter is and which taps it wants. What it says about the target is compared with the real
+target, so that the verifier never claims in HELLO to be a model that it is not.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from dspark.drafters.kind import Loading
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.outline import TargetOutline
+from dspark_proto import FINAL_NORM, Compatibility, Dtype
+from dspark_proto.facts_file import facts_from_file
+from dspark_proto.limits import DEPTH_MAX, POSITION_MAX
+from dspark_proto.prefix import MAJOR
+
+METHOD = None
+
+
+@dataclass(frozen=True, slots=True)
+class ForeignSpec:
+    """A `DrafterSpec`. The drafter tells its limits in ACCEPT, and rows wider than it offers get no drafts: so the
+    usual depth and support are modest.
+    """
+
+    location: Path
+    declared: Compatibility
+    max_depth: int = DEPTH_MAX
+    usual_depth: int = 5
+    usual_support: int = 32
+    tail: None = None
+    max_context: int = POSITION_MAX
+
+    @property
+    def vocab_size(self) -> int:
+        return self.declared.vocab_size
+
+    @property
+    def target_layer_ids(self) -> tuple[int, ...]:
+        return self.declared.tap_layers
+
+    @property
+    def tap_width(self) -> int:
+        return len(self.declared.tap_layers) * self.declared.tap_width
+
+    def check_target(self, target: DecoderConfig | TargetSizes) -> None:
+        """Raises ModelConfigError for a vocabulary or taps that this verifier cannot give."""
+        taps = list(self.target_layer_ids)
+        width = target.hidden_size if taps else 0
+        self._expect(vocab_size=target.vocab_size, tap_width=width, tap_dtype=Dtype.BF16, wire_major=MAJOR)
+        if taps != sorted(set(taps)) or any(target.layers <= layer != FINAL_NORM for layer in taps):
+            raise ModelConfigError(
+                f"{self.location}: tap_layers {taps}: give ascending layer numbers from 0 to {target.layers - 1}, "
+                f"or {FINAL_NORM} for the tap behind the final norm"
+            )
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        self._expect(target_identity=target.identity(), tokenizer_hash=tokenizer_hash)
+        return self.declared
+
+    def _expect(self, **own: object) -> None:
+        for name, value in own.items():
+            declared = getattr(self.declared, name)
+            if declared != value:
+                theirs, ours = (one.hex() if isinstance(one, bytes) else one for one in (declared, value))
+                raise ModelConfigError(
+                    f"{self.location}: compatibility.{name} is {theirs}, this verifier's is {ours}: "
+                    "`dspark conformance facts` prints a file that fits the target"
+                )
+
+
+def claims(where: str) -> bool:
+    path = Path(where).expanduser()
+    return not path.is_dir() and path.suffix != ".gguf" and (path.is_file() or path.suffix == ".json")
+
+
+def read(where: str, target: DecoderConfig | TargetSizes) -> ForeignSpec:
+    path = Path(where).expanduser()
+    try:
+        spec = ForeignSpec(path, facts_from_file(path).compatibility)
+    except ValueError as error:
+        raise ModelConfigError(str(error)) from None
+    spec.check_target(target)
+    return spec
+
+
+def sizes(location: Path) -> NoReturn:
+    raise ModelConfigError(f"{location} has no weights: start the drafter, then `dspark spark --worker ADDRESS`")
+
+
+def load(location: Path, target: TargetOutline, loading: Loading) -> NoReturn:
+    sizes(location)
+
+
+follow = load

@@ -1,0 +1,125 @@
+"""The kind `mtp`: the head for multi-token prediction that a model brings, in Qwen's layout.
+
+`mtp:MODEL` names the head of a model, since the model's own name stands for all of it as a draft model.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.mtp import companion, network
+from dspark.drafters.mtp.drafter import MtpDrafter
+from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, with_ends
+from dspark.identity import token_map_hash
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.outline import TargetOutline, open_outline
+from dspark.models.segments import FINAL_NORM
+from dspark_proto import Compatibility, Dtype
+
+METHOD = "mtp"
+PREFIX = f"{METHOD}:"
+SPELLINGS = ("qwen3_5_mtp", "qwen3_next_mtp")
+"""vLLM's names for this method."""
+OTHER_LAYOUT = f"{KNOWN}, and not those of DeepSeek, GLM or other families: for Qwen's use {METHOD}"
+MAX_DEPTH = 16
+STOP_BELOW = 0.3
+"""Less than a draft model's, since a pass of one layer costs less."""
+ONE_RANK = "an MTP head is one layer, and runs on one rank: give its worker --tensor-parallel-size 1"
+
+
+@dataclass(frozen=True, slots=True)
+class MtpSpec:
+    """A `DrafterSpec`. place: where in its model the head lies, in words. digest: of the ends of its files."""
+
+    location: Path
+    place: str
+    vocab_size: int
+    tap_width: int
+    max_context: int
+    digest: str
+    target_layer_ids: tuple[int, ...] = (FINAL_NORM,)
+    max_depth: int = MAX_DEPTH
+    usual_depth: int = 3
+    usual_support: None = None
+    tail: None = None
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        """A shortlist is the worker's own affair, so the token map is that of the whole vocabulary."""
+        whole = target.digest_whole_files
+        return Compatibility(
+            vocab_size=self.vocab_size,
+            token_map_hash=token_map_hash(np.arange(self.vocab_size)),
+            draft_identity=_head(str(self.location), in_parts=False).identity(True) if whole else self.digest,
+            target_identity=target.identity(),
+            tokenizer_hash=tokenizer_hash,
+            tap_layers=self.target_layer_ids,
+            tap_dtype=Dtype.BF16,
+            tap_width=self.tap_width,
+        )
+
+
+def name_of(target_name: str, revision: str | None = None) -> str:
+    """What to call the head of a target. revision: of a model on the hub."""
+    is_local = Path(target_name).expanduser().exists()
+    return PREFIX + (f"{target_name}@{revision}" if revision and not is_local else target_name)
+
+
+def inside(target_name: str, target: TargetOutline, revision: str | None = None) -> MtpSpec:
+    """The head that a target brings. Raises NoHeadError, and ModelConfigError for one that cannot be used."""
+    return _spec(name_of(target_name, revision), head_of(target), target.config)
+
+
+def claims(where: str) -> bool:
+    path = Path(where).expanduser()
+    if companion.MARK in path.name and path.suffix == ".gguf" and path.is_file():
+        with suppress(ModelConfigError):
+            return companion.is_one(path)
+    return where.startswith(PREFIX)
+
+
+def read(where: str, target: DecoderConfig | TargetSizes) -> MtpSpec:
+    return _spec(PREFIX + where.removeprefix(PREFIX), _head(where), target)
+
+
+def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+    if loading.group is not None:
+        raise ModelConfigError(ONE_RANK)
+    head = _head(str(location))
+    room = min(loading.length + MAX_DEPTH, head.config.max_context)
+    loaded = network.load(head.config, with_ends(head, target), loading.options, room)
+    stop_below = STOP_BELOW if loading.stop_below is None else loading.stop_below
+    return MtpDrafter(loaded, head.config, loading.slots, room, stop_below, loading.shortlist)
+
+
+def sizes(location: Path) -> DecoderConfig:
+    return _head(str(location)).config
+
+
+def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+    raise ModelConfigError(ONE_RANK)
+
+
+def _head(where: str, *, in_parts: bool = True) -> StoredHead:
+    name = where.removeprefix(PREFIX)
+    model, _, revision = (name, "", "") if Path(name).expanduser().exists() else name.partition("@")
+    try:
+        outline = open_outline(model, revision=revision or None, in_parts=in_parts)
+    except ModelConfigError as error:
+        raise ModelConfigError(f"the MTP head's model {str(error).removeprefix('--target ')}") from None
+    return head_of(outline)
+
+
+def _spec(where: str, head: StoredHead, target: DecoderConfig | TargetSizes) -> MtpSpec:
+    own = head.config
+    for field in ("hidden_size", "vocab_size"):
+        if getattr(own, field) != getattr(target, field):
+            raise ModelConfigError(
+                f"the MTP head of {head.model.name} has {field} {getattr(own, field)}, and the target "
+                f"{getattr(target, field)}: a head drafts only for its own model and for fine-tunes of that"
+            )
+    return MtpSpec(Path(where), head.place, own.vocab_size, own.hidden_size, own.max_context, head.identity(False))

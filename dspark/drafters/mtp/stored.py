@@ -1,0 +1,147 @@
+"""The MTP head of a model, in its checkpoint, in its GGUF or in a file beside that. Finding it reads no weights."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from dspark.drafters.mtp import companion, mtp_tensors
+from dspark.models import families
+from dspark.models.config import DecoderConfig, ModelConfigError, naming, read_json
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.model_files import CONFIGS, ModelFiles
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.weight_digests import file_digest
+from dspark.models.files.weight_files import DRAFTER_PREFIX
+from dspark.models.outline import DirectoryOutline, SourceOutline, TargetOutline, is_tied, weights_identity
+from dspark.models.shapes import HEAD
+
+EMBEDDING = "model.embed_tokens.weight"
+KNOWN = "dspark runs the heads of Qwen3.5 and its successors"
+_LAYER_COUNTS = ("num_nextn_predict_layers", "mtp_num_hidden_layers")
+_QUANTISED = re.compile(r"scale|qweight|weight_packed")
+
+
+class NoHeadError(ModelConfigError):
+    """A model has no MTP head, or one whose layout dspark does not know."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointHead:
+    """model: the one that it lies in. stated: its config.json. config: of the head's one layer."""
+
+    model: TargetOutline
+    files: ModelFiles
+    stated: Mapping[str, Any]
+    config: DecoderConfig
+    place = "checkpoint"
+
+    def identity(self, whole_files: bool) -> str:
+        return weights_identity(self.files, whole_files, of_drafter=True)
+
+    def tensors(self) -> dict[str, StoredTensor]:
+        names = [name for name in self.files.tensors() if name.startswith(DRAFTER_PREFIX)]
+        with naming(self.files.directory):
+            return mtp_tensors.in_checkpoint(self.stated, self.files.holding(names))
+
+
+@dataclass(frozen=True, slots=True)
+class GgufHead:
+    """model: the one that it belongs to. file: that model's own, or its companion. place: that in words."""
+
+    model: SourceOutline
+    file: GgufFile
+    config: DecoderConfig
+    place: str
+
+    def identity(self, whole_files: bool) -> str:
+        return file_digest(gguf_paths(self.file.path), whole_files)
+
+    def tensors(self) -> dict[str, StoredTensor]:
+        if self.file is self.model.gguf:
+            self.model.fetch(("output_norm.", f"blk.{self.file.sizes().layers}."))
+        with naming(self.file.path):
+            return mtp_tensors.in_gguf(self.file)
+
+
+StoredHead = CheckpointHead | GgufHead
+
+
+def head_of(model: TargetOutline) -> StoredHead:
+    """May download a companion file. Raises NoHeadError, and ModelConfigError for a head that cannot be used."""
+    if isinstance(model, DirectoryOutline):
+        return _in_checkpoint(model, model.files)
+    assert isinstance(model, SourceOutline)
+    return _in_gguf(model, model.gguf) if model.gguf else _in_checkpoint(model, ModelFiles(model.path))
+
+
+def with_ends(head: StoredHead, target: TargetOutline) -> dict[str, StoredTensor]:
+    """All that the network reads. Embedding and last matrix are the target's, unless the head has its own.
+
+    Where the target's are quantised in a way that only another engine reads, they come from the head's model.
+    """
+    tensors, shape = head.tensors(), (head.config.vocab_size, head.config.hidden_size)
+    tied = is_tied(target)
+    one_matrix = tied and EMBEDDING not in tensors
+    for name in (name for name in (EMBEDDING, HEAD) if name not in tensors and not (name == HEAD and one_matrix)):
+        wanted = EMBEDDING if tied else name
+        found = _matrix(target, wanted, shape) or _matrix(head.model, wanted, shape)
+        if found is None:
+            raise ModelConfigError(
+                f"the MTP head needs {wanted} {list(shape)} in floats or in a GGUF's format, which {target.name} "
+                "lacks: name the model that it was made from, as in --drafter mtp:ORG/NAME"
+            )
+        tensors[name] = found
+    return tensors
+
+
+def _matrix(model: TargetOutline, name: str, shape: tuple[int, int]) -> StoredTensor | None:
+    return next((tensor for _, tensor in model.stored(frozenset({name})) if tensor.shape == shape), None)
+
+
+def _in_checkpoint(model: TargetOutline, files: ModelFiles) -> CheckpointHead:
+    file = files.first_of(CONFIGS)
+    stated = read_json(file)
+    if not families.has_mtp(families.architecture_of(stated)):
+        parts = (part for part in (stated, stated.get("text_config")) if isinstance(part, dict))
+        has_head = any(part.get(field) for part in parts for field in _LAYER_COUNTS)
+        raise _other_family(model.name, families.architecture_of(stated), has_head)
+    names = [name for name in files.tensors() if name.startswith(DRAFTER_PREFIX)]
+    if not names:
+        raise NoHeadError(
+            f"{model.name} has no MTP head, since its files lack the tensors {DRAFTER_PREFIX}*: name the model that "
+            "it was made from, as in --drafter mtp:ORG/NAME"
+        )
+    if quantised := next(filter(_QUANTISED.search, names), None):
+        raise ModelConfigError(
+            f"the MTP head of {model.name} is quantised ({quantised}): name the model in bf16 that it was made from, "
+            "as in --drafter mtp:ORG/NAME"
+        )
+    if any(name.startswith(f"{DRAFTER_PREFIX}layers.1.") for name in names):
+        raise ModelConfigError(f"the MTP head of {model.name} has several layers, and dspark runs heads of one")
+    stated = {**stated, "quantization_config": None}  # it speaks of the target's layers
+    with naming(file):
+        return CheckpointHead(model, files, stated, mtp_tensors.head_config(families.from_hf(stated)))
+
+
+def _in_gguf(model: SourceOutline, own: GgufFile) -> GgufHead:
+    architecture = str(own.container.required("general.architecture"))
+    if not families.has_mtp(architecture):
+        raise _other_family(model.name, architecture, companion.has_head(own))
+    file = own if companion.has_head(own) else companion.of(model)
+    if file is None:
+        raise NoHeadError(
+            f"{model.name} has no MTP head, neither in its GGUF nor in a file mtp-*.gguf beside it: make one with "
+            "llama.cpp's `convert_hf_to_gguf.py --mtp`, or name the original, as in --drafter mtp:ORG/NAME"
+        )
+    with naming(file.path):
+        config = mtp_tensors.head_config(file.config())
+    return GgufHead(model, file, config, "GGUF" if file is own else f"companion file {file.path.name}")
+
+
+def _other_family(name: str, architecture: str, has_head: bool) -> NoHeadError:
+    what = f"an MTP head in the layout of {architecture}" if has_head else f"no MTP head ({architecture})"
+    return NoHeadError(f'{name} has {what}, and {KNOWN}: leave "method" and --drafter out, or name another drafter')

@@ -1,0 +1,27 @@
+"""The register of the kinds of drafters. A new kind is a module that is a `Kind`, and a line here."""
+
+from __future__ import annotations
+
+from dspark.drafters import foreign
+from dspark.drafters.blocks import dflash, dspark_checkpoint
+from dspark.drafters.deepseek_v4 import kind as deepseek_v4
+from dspark.drafters.kind import Kind
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.small_model import kind as draft_model
+
+KINDS: tuple[Kind, ...] = (
+    foreign,
+    mtp,
+    deepseek_v4,
+    draft_model,
+    dflash,
+    dspark_checkpoint,
+)
+"""In the order in which they are asked."""
+METHODS = tuple(sorted({kind.METHOD for kind in KINDS if kind.METHOD}))
+
+
+def kind_of(where: str, method: str | None = None) -> Kind:
+    """The first kind of that method that claims the drafter. The last takes the rest, and says what is wrong."""
+    *others, last = (kind for kind in KINDS if method is None or kind.METHOD in (method, None))
+    return next((kind for kind in others if kind.claims(where)), last)

@@ -1,0 +1,145 @@
+"""A `HostDrafter` that is a language model: the logits after a chain are a function of the text alone.
+
+That is why it can work ahead. Whatever it computed for a text that was only guessed is what it would compute for the
+same text once it is committed, so it remembers logits by their text, and a reply is drawn from them as from new ones.
+
+A prompt is taken in by slices between the worker's turns. A round never waits for a long one: it gets no drafts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import dataclass, field
+from math import log
+from typing import Generic, TypeVar
+
+import numpy as np
+
+from dspark.drafters.kind import Chain, DraftPolicy, Outlook
+from dspark.drafters.small_model.contexts import ModelContexts
+from dspark.models.segments import Logits, Taps
+
+ROUND_BACKLOG = 384
+"""The most committed tokens that a round takes in before it drafts, for all its requests together."""
+GPU_SLICE = 512
+"""`slice_tokens` on a GPU."""
+COLD_BELIEF, SAMPLED_BELIEF = (0.35, 1.35), (0.25, 0.76)
+"""Offset and slope from the log-odds of the likeliest token to those of acceptance: a logistic fit for SmolLM2-135M
+drafting for the 1.7B, on prompts of no benchmark."""
+SUREST = 8.0
+"""Log-odds beyond this, either way, say no more; and a confidence of 0 would mark a filler."""
+Known = TypeVar("Known")
+
+
+@dataclass(slots=True)
+class _Remembered(Generic[Known]):
+    """Outlooks by the tokens after the first `base` of a slot's text."""
+
+    base: int = 0
+    outlooks: dict[tuple[int, ...], Known] = field(default_factory=dict)
+
+    def move_to(self, text: list[int]) -> None:
+        """Keep what may still follow this text."""
+        new = tuple(text[self.base :]) if self.outlooks else ()
+        self.outlooks = {key[len(new) :]: value for key, value in self.outlooks.items() if key[: len(new)] == new}
+        self.base = len(text)
+
+
+class ModelSlots(Generic[Known]):
+    """When the texts of a model's slots are computed, and what it remembers after each."""
+
+    works_ahead = True
+    slice_tokens = 32
+    """Of a prompt in one pass: enough for the products to run at full speed, and few enough not to hold up a STEP."""
+
+    def __init__(self, contexts: ModelContexts) -> None:
+        self._contexts = contexts
+        self._remembered: dict[int, _Remembered[Known]] = {}
+        self._behind: dict[int, None] = {}  # slots that may have a backlog, in turn
+        self._unready: set[int] = set()  # of this round
+
+    def open(self, slot: int, scope: Hashable) -> None:
+        self.close(slot)
+        self._contexts.open(slot, scope)
+        self._remembered[slot] = _Remembered()
+
+    def close(self, slot: int) -> None:
+        self._contexts.close(slot)
+        self._remembered.pop(slot, None)
+        self._behind.pop(slot, None)
+        self._unready.discard(slot)
+
+    def add_taps(self, slot: int, first: int, taps: Taps) -> None:
+        """It reads none."""
+
+    def catch_up(self) -> bool:
+        while self._behind:
+            slot = next(iter(self._behind))
+            del self._behind[slot]
+            if self._contexts.backlog(slot):
+                self._contexts.compute(slot, self.slice_tokens)
+                self._behind[slot] = None
+                return True
+        return False
+
+    def begin(self, chains: Sequence[Chain]) -> None:
+        left = ROUND_BACKLOG
+        for backlog, slot in sorted((self._backlog(chain.slot), chain.slot) for chain in chains):
+            self._remembered[slot].move_to(self._contexts.text(slot))
+            left -= backlog
+            if left >= 0:
+                self._unready.discard(slot)
+                self._behind.pop(slot, None)  # the round's next pass takes it in
+            else:
+                self._unready.add(slot)
+
+    def _backlog(self, slot: int) -> int:
+        return self._contexts.backlog(slot)
+
+
+class ModelDrafter(ModelSlots[Outlook]):
+    """vocab_size: the model's. drafted: how many of the first ids it may draft. The others: see `DrafterSlots`."""
+
+    def __init__(
+        self, contexts: ModelContexts, vocab_size: int, drafted: int, stop_below: float, *, even_passes: bool = True
+    ) -> None:
+        super().__init__(contexts)
+        self.draft_ids, self.stop_below, self.even_passes = np.arange(drafted, dtype=np.int32), stop_below, even_passes
+        self._vocab_size, self._scratch = vocab_size, np.empty(drafted, np.float32)
+
+    def add_tokens(self, slot: int, first: int, tokens: Sequence[int]) -> None:
+        text = self._contexts.text(slot)
+        text += self._known(tokens[len(text) - first :])
+        self._behind[slot] = None
+
+    def next_logits(self, chains: Sequence[Chain]) -> Iterator[Outlook | None]:
+        known = [self._recalled(chain) for chain in chains]
+        new = [chain for chain, outlook in zip(chains, known, strict=True) if outlook is None and self._fits(chain)]
+        rows = self._contexts.logits([(chain.slot, self._known(chain.tokens)) for chain in new]).logits if new else ()
+        computed = {chain.slot: row[: len(self.draft_ids)] for chain, row in zip(new, rows, strict=True)}
+        for chain, outlook in zip(chains, known, strict=True):
+            if (logits := computed.get(chain.slot)) is not None:
+                outlook = Outlook(logits, belief(logits, chain.policy, self._scratch))
+                if chain.remember:  # a copy, since the next pass writes over the model's rows
+                    self._remembered[chain.slot].outlooks[tuple(chain.tokens)] = outlook._replace(logits=logits.copy())
+            yield outlook
+
+    def _recalled(self, chain: Chain) -> Outlook | None:
+        return None if chain.settled else self._remembered[chain.slot].outlooks.get(tuple(chain.tokens))
+
+    def _fits(self, chain: Chain) -> bool:
+        length = len(self._contexts.text(chain.slot)) + len(chain.tokens)
+        can_take_back = len(chain.tokens) - 1 <= self._contexts.rollback
+        return chain.slot not in self._unready and length <= self._contexts.room and can_take_back
+
+    def _known(self, tokens: Sequence[int]) -> list[int]:
+        """Ids that only pad the target's vocabulary have no embedding here."""
+        return [token if token < self._vocab_size else 0 for token in tokens]
+
+
+def belief(logits: Logits, policy: DraftPolicy, scratch: Logits) -> float:
+    """That of an `Outlook`, by how sure the logits are. scratch: as long as they."""
+    np.exp(np.subtract(logits, logits.max(), out=scratch), out=scratch)
+    others = float(scratch.sum()) - 1
+    offset, slope = COLD_BELIEF if policy.cold else SAMPLED_BELIEF
+    return offset + slope * max(min(-log(max(others, 1e-9)), SUREST), -SUREST)

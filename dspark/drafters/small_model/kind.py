@@ -1,0 +1,200 @@
+"""The kind `draft_model`: any model that dspark can serve, drafting for a target with the same tokens or others."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+
+from dspark import identity
+from dspark.drafters.blocks.drafter_layouts import LAYOUTS
+from dspark.drafters.kind import Drafter, Loading
+from dspark.drafters.small_model.contexts import Model, ModelContexts
+from dspark.drafters.small_model.drafter import GPU_SLICE, ModelDrafter
+from dspark.drafters.small_model.sharded import ShardedModel
+from dspark.drafters.translation.drafter import TranslatingDrafter
+from dspark.drafters.translation.view import Translator
+from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.models import families
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
+from dspark.models.engines import register
+from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.files.model_files import OnlyGgufError, described
+from dspark.models.files.source import EMBEDDED, open_target
+from dspark.models.files.target_source import TargetSource
+from dspark.models.outline import TargetOutline
+from dspark.models.shares import Share
+from dspark.models.text.tokenizer import ChatTokenizer
+from dspark_proto import Compatibility, Dtype
+
+if TYPE_CHECKING:
+    from dspark.models.on_torch.target import TorchTarget
+
+METHOD = "draft_model"
+MAX_DEPTH = 16
+STOP_BELOW = 0.4
+"""A further draft takes a pass, which pays only while the chain so far is likely to be accepted."""
+TRANSLATED_STOP_BELOW = 0.55
+"""With another tokenizer a draft takes more passes, and is less often accepted."""
+_FILLER_PIECE = re.compile(rb"(\[PAD\d+\]|<unused\d+>)?")
+"""How converters spell the ids that pad a vocabulary; control tokens have no bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class ModelSpec:
+    """A `DrafterSpec`. drafted: how many of the first ids both models have."""
+
+    location: Path
+    source: TargetSource
+    vocab_size: int
+    max_context: int
+    drafted: int = 0
+    target_layer_ids: tuple[int, ...] = ()
+    tap_width: int = 0
+    max_depth: int = MAX_DEPTH
+    usual_depth: int = 8
+    usual_support: None = None
+    tail: None = None
+
+    def compatibility(self, target: TargetOutline, tokenizer_hash: bytes) -> Compatibility:
+        with _as_drafter(self.location):
+            own = register.read_tokenizer(self.source)
+        is_same = identity.tokenizer_hash(own) == tokenizer_hash or not _other_tokens(self.location, own, target)
+        self.source.digest_whole_files = target.digest_whole_files
+        return Compatibility(
+            vocab_size=self.vocab_size,
+            token_map_hash=identity.token_map_hash(np.arange(self.drafted if is_same else self.vocab_size)),
+            draft_identity=self.source.identity(),
+            target_identity=target.identity(),
+            tokenizer_hash=tokenizer_hash,
+            tap_layers=(),
+            tap_dtype=Dtype.BF16,
+            tap_width=0,
+        )
+
+    def engine(self, options: Options) -> ModelEngine:
+        """The one that a worker with these options takes. Raises ModelConfigError."""
+        return _engine(self.source, options)
+
+
+def claims(where: str) -> bool:
+    path = Path(where).expanduser()
+    if where == EMBEDDED or path.suffix == ".gguf" or (":" in where and not path.exists()):
+        return True
+    try:
+        raw = described(where)
+    except ModelConfigError as error:
+        return isinstance(error, OnlyGgufError)
+    # A model of a known family is claimed even where every engine refuses it, so that `read` gives their reasons.
+    for check in (families.of_directory, register.check_config):
+        with suppress(ModelConfigError):
+            check(raw)
+            return not LAYOUTS.keys() & raw.keys()
+    return False
+
+
+def read(where: str, target: DecoderConfig | TargetSizes) -> ModelSpec:
+    with _as_drafter(where):
+        source = open_target(where)
+        own = register.choose(source, Options()).description
+    return ModelSpec(Path(where), source, target.vocab_size, own.max_context, min(own.vocab_size, target.vocab_size))
+
+
+def load(location: Path, target: TargetOutline, loading: Loading) -> Drafter:
+    engine = _engine(open_target(str(location)), loading.options)
+    own, room = engine.description, _room(engine, loading)
+    with _as_drafter(location):
+        tokenizer = register.read_tokenizer(engine.source)
+    translator = _translator(location, engine, tokenizer, target)
+    usual = TRANSLATED_STOP_BELOW if translator else STOP_BELOW
+    stop_below = usual if loading.stop_below is None else loading.stop_below
+    model, drafted = _model(engine, loading), min(own.vocab_size, target.config.vocab_size)
+    is_on_gpu = engine.name == "torch" and loading.device != "cpu"
+    if loading.group is not None:
+        model = ShardedModel(loading.group, model, own.vocab_size)
+    elif is_on_gpu and not (loading.work_ahead or translator or own.saves_states):  # these need the host at each pass
+        from dspark.drafters.small_model.on_device import DeviceModelDrafter
+
+        return DeviceModelDrafter(cast("TorchTarget", model), drafted, loading.slots, room, stop_below, MAX_DEPTH)
+    eos_ids = (*own.eos_ids, *tokenizer.eos_ids) if own.saves_states else None
+    contexts = ModelContexts(
+        model, loading.slots, room, rollback=own.rollback, copies_prefixes=own.copies_prefixes, eos_ids=eos_ids
+    )
+    drafter = (
+        TranslatingDrafter(contexts, translator, stop_below)
+        if translator
+        else ModelDrafter(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
+    )
+    drafter.works_ahead = own.rollback is None  # a wrong guess is taken back together with the round before it
+    if is_on_gpu:
+        drafter.slice_tokens = GPU_SLICE
+    return drafter
+
+
+def sizes(location: Path) -> DecoderConfig:
+    return open_target(str(location)).config
+
+
+def follow(location: Path, target: TargetOutline, loading: Loading) -> None:
+    assert loading.group is not None
+    engine = _engine(open_target(str(location)), loading.options)
+    ShardedModel(loading.group, _model(engine, loading), engine.description.vocab_size).follow()
+
+
+def _translator(location: Path, engine: ModelEngine, own: ChatTokenizer, target: TargetOutline) -> Translator | None:
+    """None where both have the same tokens."""
+    if (theirs := _other_tokens(location, own, target)) is None:
+        return None
+    return Translator(Vocabulary(theirs, target.config.vocab_size), Vocabulary(own, engine.description.vocab_size))
+
+
+def _other_tokens(location: Path, own: ChatTokenizer, target: TargetOutline) -> ChatTokenizer | None:
+    """The target's tokenizer, unless the drafter has the same. Raises ModelConfigError.
+
+    Sizes of one family pad their vocabularies differently, and later releases add a few tokens at the end.
+    """
+    theirs = target.tokenizer()
+    if identity.tokenizer_hash(own) == identity.tokenizer_hash(theirs):
+        return None
+    if not isinstance(theirs, bytes):
+        differing = ((mine, other) for mine, other in zip(own.pieces, theirs.pieces, strict=False) if mine != other)
+        if all(_FILLER_PIECE.fullmatch(mine) or _FILLER_PIECE.fullmatch(other) for mine, other in differing):
+            return None
+        if theirs.file_digest is None:  # else a worker would know that digest only
+            return theirs
+    raise ModelConfigError(
+        f"the draft model {location} has another tokenizer than the target {target.name}, which has no tokenizer.json "
+        'to translate its drafts with: name a model of the target\'s family, or use {"method": "suffix"}'
+    )
+
+
+def _engine(source: TargetSource, options: Options) -> ModelEngine:
+    """`--quantization` and `--kv-cache-dtype` are the target's."""
+    with _as_drafter(source.path):
+        return register.choose(source, replace(options, quantization="none", kv_cache_dtype="auto", role="draft model"))
+
+
+def _room(engine: ModelEngine, loading: Loading) -> int:
+    """Positions of a slot: its context, a round, and the round after a guess at the outcome."""
+    return min(loading.length + 2 * (MAX_DEPTH + 1), engine.description.max_context)
+
+
+def _model(engine: ModelEngine, loading: Loading) -> Model:
+    """This rank's part."""
+    return engine.load(_room(engine, loading), Share.of(engine.source.config, loading.group) if loading.group else None)
+
+
+@contextmanager
+def _as_drafter(where: object) -> Iterator[None]:
+    """Loaders speak of `--target`."""
+    try:
+        yield
+    except ModelConfigError as error:
+        text = str(error).removeprefix("--target ").replace("give --target ", "name ")
+        named = text if str(where) in text else f"{where}: {text}"
+        raise ModelConfigError(f"the draft model {named}") from None

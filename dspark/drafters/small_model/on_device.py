@@ -1,0 +1,93 @@
+"""A draft model whose chains stay on a GPU: one pass for each position, on the tokens that the device has drawn.
+
+The host cannot see where a chain becomes unlikely, so all passes of the depth run, and it cuts the chain afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.drafters.kind import Chain, Shape
+from dspark.drafters.round_buffers import SHORTEST_SPAN, RoundBuffers, doublings, rounded_up
+from dspark.drafters.small_model import drafter as rules
+from dspark.drafters.small_model.contexts import ModelContexts
+from dspark.models.on_torch.attention import even_attention
+from dspark.models.on_torch.kv_cache import KVCache
+from dspark.models.on_torch.target import TorchTarget
+
+LINE, END, LAST, ANCHOR, COLD, DEPTH, WORDS = range(7)
+"""Words of a request's record. END: the anchor's position. LAST: the token before it, which no pass may have seen."""
+
+
+class DeviceModelDrafter(rules.ModelDrafter):
+    """A `DeviceDrafter`. Line `slots` of the cache takes the padding."""
+
+    works_ahead, eager_because, slice_tokens = False, None, rules.GPU_SLICE
+
+    def __init__(self, model: TorchTarget, drafted: int, slots: int, room: int, stop_below: float, depth: int) -> None:
+        contexts, own = ModelContexts(model, slots, room, spare=1), model.description
+        super().__init__(contexts, own.vocab_size, drafted, stop_below, even_passes=own.even_passes)
+        self._network, self._spare = model.network, slots
+        self._cache: KVCache = self._contexts.cache
+        self.buffers = RoundBuffers(model.network.device, slots, depth, drafted, WORDS)
+        self.spans = doublings(SHORTEST_SPAN, room)
+        self._fits_of_belief = torch.tensor([rules.SAMPLED_BELIEF, rules.COLD_BELIEF], device=self.buffers.device)
+
+    def ready(self, chains: Sequence[Chain]) -> list[bool]:
+        self.begin(chains)
+        return list(map(self._fits, chains))
+
+    def stage(self, chains: Sequence[Chain], batch: int) -> int:
+        lines = self._contexts.rewind([chain.slot for chain in chains])
+        _, records = self.buffers.host_records(batch)
+        records[:] = self._spare, 0, 0, 0, 0, 1
+        for record, chain, line in zip(records, chains, lines, strict=False):
+            text, (anchor,) = self._contexts.text(chain.slot), self._known(chain.tokens)
+            depth = min(chain.depth, self._contexts.room - len(text))
+            record[:] = line, len(text), text[-1] if text else anchor, anchor, chain.policy.cold, depth
+        return rounded_up(int((records[:, END] + records[:, DEPTH]).max()), self.spans)
+
+    def rehearse(self, shape: Shape, random: np.random.Generator) -> None:
+        self._cache.clear(slice(shape.batch), slice(shape.span))
+        _, records = self.buffers.host_records(shape.batch)
+        records[:] = random.integers(0, len(self.draft_ids), records.shape)
+        records[:, LINE], records[:, DEPTH] = range(shape.batch), min(self.buffers.depth, shape.span - 1)
+        records[:, END] = random.integers(1, shape.span - records[:, DEPTH] + 1)
+        records[:, COLD] %= 2
+
+    def upload(self, batch: int) -> None:
+        self.buffers.upload(batch)
+
+    def first(self, shape: Shape) -> None:
+        _, records = self.buffers.records(shape.batch)
+        positions = torch.stack([(records[:, END] - 1).clamp(min=0), records[:, END]], dim=1)
+        self._pass(shape, records[:, LINE], records[:, LAST : ANCHOR + 1], positions)
+
+    def next(self, shape: Shape) -> None:
+        """A chain that is shorter than the batch's longest goes on as padding."""
+        buffers, (_, records) = self.buffers, self.buffers.records(shape.batch)
+        grows = buffers.position < records[:, DEPTH]
+        positions = (records[:, END] + buffers.position) * grows
+        self._pass(
+            shape, records[:, LINE].where(grows, self._spare), buffers.previous[: shape.batch], positions[:, None]
+        )
+
+    def took(self, chain: Chain, drafts: Sequence[int]) -> int:
+        count = min(chain.depth, self._contexts.room - len(self._contexts.text(chain.slot)))
+        self._contexts.claim(chain.slot, self._known([*chain.tokens, *drafts][:count]))
+        return count
+
+    def _pass(self, shape: Shape, lines: Tensor, tokens: Tensor, positions: Tensor) -> None:
+        """positions [requests, rows of each]; the last row gives the outlook."""
+        network, buffers, width = self._network, self.buffers, positions.shape[1]
+        attention = even_attention(self._cache, lines, positions, shape.span)
+        x = network.run_layers(tokens.flatten(), positions.flatten(), attention, ())[0][width - 1 :: width]
+        logits = buffers.logits[: shape.batch].copy_(network.head(x)[0][:, : len(self.draft_ids)])
+        others = (logits - logits.amax(1, keepdim=True)).exp_().sum(1) - 1
+        odds = -others.clamp(min=1e-9).log().clamp(-rules.SUREST, rules.SUREST)
+        offset, slope = self._fits_of_belief[buffers.records(shape.batch)[1][:, COLD]].unbind(1)
+        buffers.beliefs[: shape.batch].copy_(offset + slope * odds)

@@ -1,1 +1,0 @@
-"""DSpark checkpoints: their config in each trainer's layout, and their tensors."""

@@ -1,1 +1,0 @@
-"""The MTP head that a target brings: where its files are, and its network on either engine."""

@@ -1,0 +1,172 @@
+"""The drafter in native passes against torch's network on the same weights, and the independence of its blocks."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+
+from dspark.drafters.blocks import packed_drafter as packed_drafter
+from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
+from dspark.drafters.blocks.packed_drafter import PackedDrafter
+from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights
+from dspark.models.families import from_hf
+from dspark.models.packed import step_library
+from dspark.models.shapes import EMBED
+from tests.models.stored import from_tensor
+
+pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")
+TARGET = from_hf(hf_config(head_dim=32))
+CONFIG = drafter_config(TARGET, markov_rank=32)
+WEIGHTS = drafter_weights(CONFIG) | {EMBED: target_weights(TARGET)["model.embed_tokens.weight"]}
+TAPS = torch.randn(40, CONFIG.tap_width, generator=torch.Generator().manual_seed(2)).to(torch.bfloat16)
+ROWS = TAPS.view(torch.int16).numpy().view(np.uint16)
+CODED = 0.06
+"""Root mean square of what weights and activations of 8 bits may move logits by, relative to their spread."""
+
+
+def packed(weights: dict[str, torch.Tensor] = WEIGHTS, **changes: object) -> PackedDrafter:
+    config = drafter_config(TARGET, markov_rank=32, **changes)
+    return PackedDrafter(config, {name: from_tensor(tensor) for name, tensor in weights.items()}, max_positions=64)
+
+
+@pytest.fixture(scope="module")
+def drafter() -> PackedDrafter:
+    return packed()
+
+
+@pytest.fixture(scope="module")
+def network() -> DrafterNetwork:
+    return DrafterNetwork(CONFIG, WEIGHTS, max_positions=64)
+
+
+def close(found: np.ndarray, wanted: np.ndarray) -> bool:
+    return bool(np.sqrt(np.mean((found - wanted) ** 2)) < CODED * wanted.std())
+
+
+def test_blocks_are_those_of_the_network(drafter: PackedDrafter, network: DrafterNetwork) -> None:
+    answers = []
+    for model in (drafter, network):
+        contexts = model.new_contexts(3, 48)
+        contexts.extend(2, 0, ROWS[:30])
+        contexts.extend(2, 30, ROWS[30:37])
+        contexts.extend(0, 0, ROWS[9:11])
+        blocks = contexts.blocks([(2, 37, 77), (1, 0, 5), (0, 2, 200)], [4, 1, 3])
+        answers.append([(np.asarray(base).copy(), np.asarray(hidden).copy()) for base, hidden in blocks])
+    for (base, hidden), (wanted_base, wanted_hidden), depth in zip(*answers, (4, 1, 3), strict=True):
+        assert base.shape == (depth, CONFIG.draft_vocab_size)
+        assert close(base, wanted_base)
+        assert close(hidden, wanted_hidden)
+
+
+@pytest.mark.parametrize("instructions", step_library.usable_instructions() if step_library.library() else ())
+@pytest.mark.parametrize("rank", [32, 128, 160])
+def test_a_markov_head_of_any_rank_has_the_bits_of_the_general_product(instructions, rank) -> None:
+    config = drafter_config(TARGET, markov_rank=rank)
+    stored = {name: from_tensor(tensor) for name, tensor in (WEIGHTS | drafter_weights(config)).items()}
+    head = PackedDrafter(config, stored, max_positions=64, instructions=instructions)._markov
+    base = np.random.default_rng(rank).normal(size=config.draft_vocab_size).astype(np.float32)
+    for threads in (1, 2, 3):
+        head._threads = threads
+        found = head.logits(base, threads)
+        assert np.array_equal(found, base + head._panels.product(head._work.weight, head._row.array[None])[0])
+
+
+def test_the_markov_head_and_the_confidence_are_those_of_the_network(
+    drafter: PackedDrafter, network: DrafterNetwork
+) -> None:
+    generator = np.random.default_rng(4)
+    base = generator.normal(size=CONFIG.draft_vocab_size).astype(np.float32)
+    hidden = generator.normal(size=CONFIG.hidden_size).astype(np.float32)
+    for previous in (0, 7, TARGET.vocab_size - 1):
+        wanted = network.draft_logits((torch.from_numpy(base)[None],) * 2, [previous])
+        assert np.abs(drafter.draft_logits((base[None],) * 2, [previous]) - wanted).max() < 0.05
+        assert drafter.confidence_logit(hidden, previous) == pytest.approx(
+            network.confidence_logit(torch.from_numpy(hidden), previous), abs=0.01
+        )
+
+
+def test_a_block_has_the_same_bits_in_any_company_and_whatever_lay_there(drafter: PackedDrafter) -> None:
+    alone = drafter.new_contexts(1, 48)
+    alone.extend(0, 0, ROWS[:20])
+    ((base, hidden),) = alone.blocks([(0, 20, 3)], [4])
+    wanted = base.copy(), hidden.copy()
+    shared = drafter.new_contexts(3, 48)
+    for slot in range(3):
+        shared.extend(slot, 0, ROWS[: 18 - slot])
+    shared.blocks([(0, 18, 9), (1, 17, 9)], [4, 2])  # leaves rows where the next context rows belong
+    shared.extend(0, 18, ROWS[18:20])
+    _, (base, hidden) = shared.blocks([(2, 16, 8), (0, 20, 3)], [3, 4])
+    assert np.array_equal(base, wanted[0])
+    assert np.array_equal(hidden, wanted[1])
+
+
+@pytest.mark.parametrize(("room", "calls"), [(256, [[0, 1, 2]]), (30, [[0, 1], [2]]), (0, [[0], [1], [2]])])
+def test_prompts_wait_as_far_as_there_is_room(drafter: PackedDrafter, monkeypatch, room, calls) -> None:
+    alone = drafter.new_contexts(1, 48)
+    alone.extend(0, 0, ROWS[2:22])
+    wanted = alone.blocks([(0, 20, 3)], [4])[0][0].copy()
+    monkeypatch.setattr("dspark.drafters.blocks.packed_drafter.WAITING_PROMPT_ROWS", room)
+    monkeypatch.setattr(drafter, "extend", Mock(wraps=drafter.extend))
+    contexts = drafter.new_contexts(3, 48)
+    for slot in range(3):
+        contexts.extend(slot, 0, ROWS[slot : slot + 20])
+    assert np.array_equal(contexts.blocks([(2, 20, 3)], [4])[0][0], wanted)
+    assert [[slot for slot, _, _ in call.args[1]] for call in drafter.extend.call_args_list] == calls
+
+
+def test_the_rows_of_a_round_are_taken_in_together_with_the_same_bits(drafter: PackedDrafter, monkeypatch) -> None:
+    at_once, by_rounds = drafter.new_contexts(2, 48), drafter.new_contexts(2, 48)
+    places = [(0, 23, 3), (1, 22, 4)]
+    for slot, end, _ in places:
+        at_once.extend(slot, 0, ROWS[slot : slot + end])
+        by_rounds.extend(slot, 0, ROWS[slot : slot + 20])
+    wanted = [base.copy() for base, _ in at_once.blocks(places, [4, 4])]
+    by_rounds.catch_up()
+    monkeypatch.setattr(drafter, "extend", Mock(wraps=drafter.extend))
+    by_rounds.extend(0, 20, ROWS[:2])  # of a request that has left the slot
+    for slot, end, _ in places:
+        by_rounds.extend(slot, 20, taps := ROWS[slot + 20 : slot + end].copy())
+        taps[:] = 0  # a frame's memory is used again
+    assert all(map(np.array_equal, (base for base, _ in by_rounds.blocks(places, [4, 4])), wanted))
+    assert [call.args[1] for call in drafter.extend.call_args_list] == [[(0, 20, 2)], [(0, 20, 3), (1, 20, 2)]]
+
+
+def test_the_block_sees_itself_in_both_directions(drafter: PackedDrafter) -> None:
+    """The first row of a block must change with a later one: here with the mask token behind the anchor."""
+    other = packed(mask_token_id=5)
+    rows = []
+    for model in (drafter, other):
+        contexts = model.new_contexts(1, 48)
+        contexts.extend(0, 0, ROWS[:6])
+        ((base, _),) = contexts.blocks([(0, 6, 3)], [1])
+        rows.append(base.copy())
+    assert not np.allclose(rows[0], rows[1], atol=1e-3)
+
+
+def test_without_a_confidence_head_there_is_no_opinion() -> None:
+    headless = {name: tensor for name, tensor in WEIGHTS.items() if not name.startswith("confidence")}
+    drafter = packed(headless, confidence_head=False)
+    assert drafter.confidence_logit(np.zeros(CONFIG.hidden_size, np.float32), 3) is None
+
+
+def test_what_does_not_fit_the_slot_is_refused(drafter: PackedDrafter) -> None:
+    """Native code writes where it is told."""
+    contexts = drafter.new_contexts(1, 16)
+    with pytest.raises(ValueError, match="do not fit"):
+        contexts.extend(0, 30, ROWS[:20])
+    for slot, first, taps in ((1, 0, ROWS[:2]), (0, 47, ROWS[:2]), (0, -1, ROWS[:2]), (0, 0, ROWS[:2, :32])):
+        with pytest.raises(ValueError, match=r"do not fit|a row of taps"):  # at once, not with everybody's blocks
+            contexts.extend(slot, first, taps)
+    with pytest.raises(ValueError, match="do not fit"):
+        contexts.blocks([(1, 0, 3)], [4])
+    with pytest.raises(ValueError, match="outside the vocabulary"):
+        contexts.blocks([(0, 0, TARGET.vocab_size)], [4])
+
+
+def test_sizes_without_code_are_left_to_torch() -> None:
+    assert packed_drafter.is_supported(CONFIG)
+    assert not packed_drafter.is_supported(drafter_config(TARGET, markov_rank=8))
+    assert not packed_drafter.is_supported(drafter_config(from_hf(hf_config())))

@@ -1,0 +1,133 @@
+"""Small checkpoints in DeepSeek-V4's layout."""
+
+import json
+import zlib
+
+import numpy as np
+import torch
+
+from dspark.drafters.deepseek_v4 import config, tensors
+from dspark.models.coded import decode_fp4, decode_fp8
+from dspark.models.files import safetensors_file
+from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.weight_files import INDEX
+
+KNOWN = {
+    "architectures": ["DeepseekV4ForCausalLM"],
+    "model_type": "deepseek_v4",
+    "vocab_size": 96,
+    "hidden_size": 32,
+    "num_hidden_layers": 4,
+    "max_position_embeddings": 4096,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 1,
+    "head_dim": 80,
+    "qk_rope_head_dim": 16,
+    "q_lora_rank": 24,
+    "o_groups": 2,
+    "o_lora_rank": 12,
+    "sliding_window": 8,
+    "n_routed_experts": 8,
+    "num_experts_per_tok": 3,
+    "n_shared_experts": 1,
+    "moe_intermediate_size": 16,
+    "routed_scaling_factor": 1.5,
+    "scoring_func": "sqrtsoftplus",
+    "swiglu_limit": 1.0,
+    "rms_norm_eps": 1e-6,
+    "rope_theta": 10000.0,
+    "hc_mult": 4,
+    "hc_sinkhorn_iters": 20,
+    "hc_eps": 1e-6,
+    "dtype": "bfloat16",
+    "num_nextn_predict_layers": 1,
+    "compress_ratios": [0, 0, 4, 128, 0, 0, 0],
+    "rope_scaling": {"type": "yarn", "factor": 16, "original_max_position_embeddings": 256},
+    "dspark_target_layer_ids": [1, 2, 3],
+    "dspark_block_size": 5,
+    "dspark_markov_rank": 8,
+    "dspark_noise_token_id": 95,
+    "dspark_round_keys": False,
+}
+"""The sizes of the known answers, with the target's fields that must not be obeyed."""
+CODED = KNOWN | {"hidden_size": 160, "q_lora_rank": 136, "o_lora_rank": 128, "moe_intermediate_size": 64}
+"""Its FP8 matrices have several tiles, the last of them cut."""
+
+
+def generator(name):
+    return np.random.RandomState(zlib.crc32(name.encode()))
+
+
+def values(name, shape):
+    noise = generator(name).standard_normal(shape)
+    return noise / np.sqrt(shape[1]) if len(shape) == 2 else 1 + noise / 4 if "norm" in name else noise / 2
+
+
+def raw(array, dtype="F32"):
+    tensor = torch.as_tensor(array).to({"F32": torch.float32, "BF16": torch.bfloat16}[dtype]).contiguous()
+    return RawTensor(dtype, tuple(tensor.shape), tensor.view(torch.uint8).numpy().reshape(len(tensor), -1))
+
+
+def in_floats(c):
+    """Each tensor is a function of its name."""
+    return {name: raw(values(name, entry.shape)) for name, entry in tensors.table(c).items()}
+
+
+def as_published(c, without=()):
+    """Random codes and scales, which give matrices of the size of `values`."""
+    stored = {}
+    for name, entry in tensors.table(c).items():
+        if name in without:
+            continue
+        if entry.format in ("F32", "BF16"):
+            stored[name] = raw(values(name, entry.shape), entry.format)
+            continue
+        (_, (dtype, shape)), (scale, (scale_dtype, tiles)) = tensors.in_file(name, entry).items()
+        codes = generator(name).randint(0, 256, shape, np.uint8)
+        if entry.format == "FP8":
+            codes &= 0xBF  # below 2, and no NaN
+        power = 127 - round(np.log2(entry.shape[1]) / 2) - 2 * (entry.format == "FP4")
+        stored[name] = RawTensor(dtype, shape, codes)
+        stored[scale] = RawTensor(scale_dtype, tiles, generator(scale).randint(power - 1, power + 2, tiles, np.uint8))
+    return stored
+
+
+def decoded(stored):
+    """The same values in fp32."""
+
+    def floats(name, tensor):
+        if tensor.dtype in ("F32", "BF16"):
+            dtype = torch.float32 if tensor.dtype == "F32" else torch.bfloat16
+            return torch.from_numpy(tensor.data.copy()).view(dtype).view(tensor.shape).float()
+        return (decode_fp4 if tensor.dtype == "I8" else decode_fp8)(tensor.data, stored[tensors.scale_of(name)].data)
+
+    return {name: floats(name, tensor) for name, tensor in stored.items() if not name.endswith(".scale")}
+
+
+def write_shards(directory, shards):
+    directory.mkdir(parents=True, exist_ok=True)
+    places = {}
+    for number, shard in enumerate(shards, 1):
+        file = f"model-{number:05}-of-{len(shards):05}.safetensors"
+        safetensors_file.write(directory / file, shard)
+        places |= dict.fromkeys(shard, file)
+    (directory / INDEX).write_text(json.dumps({"weight_map": places}))
+
+
+def by_stage(stored):
+    return [{name: one for name, one in stored.items() if name.startswith(f"mtp.{stage}.")} for stage in range(3)]
+
+
+def write_model(directory, fields=CODED, edit=lambda stored: None, layer_bytes=64):
+    """A target that no family of ours computes, in the order of DeepSeek's shards: 1, 5, 6, 7 and 8 are a worker's."""
+    stored = as_published(config.from_json(CODED, 3))
+    edit(stored)
+    layers = [
+        {f"layers.{n}.ffn.gate.tid2eid": RawTensor("I8", (layer_bytes,), np.full((layer_bytes, 1), n, np.uint8))}
+        for n in range(3)
+    ]
+    first, last = ({name: stored[name]} if name in stored else {} for name in (tensors.EMBEDDING, tensors.HEAD))
+    write_shards(directory, [first, *layers, last | {"norm.weight": raw(np.ones(160))}, *by_stage(stored)])
+    (directory / "config.json").write_text(json.dumps(fields))
+    (directory / "tiktoken.model").write_text("IQ== 0\n")
+    return directory

@@ -1,0 +1,233 @@
+"""DeepSeek-V4's drafter against DeepSeek's own code and against transformers, whole and on ranks."""
+
+import importlib.util
+import inspect
+import sys
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from torch.nn import functional as F
+
+from dspark.drafters.deepseek_v4 import config, network, stage, weights
+from dspark.drafters.deepseek_v4.network import V4Network
+from dspark.lab.fake_cuda import FakeCuda
+from tests.drafters.deepseek_v4.checkpoints import CODED, KNOWN, as_published, decoded, in_floats, raw
+
+SMALL, LARGER = config.from_json(KNOWN, 3), config.from_json(CODED, 3)
+FLOATS = in_floats(SMALL)
+ANSWERS = {
+    (3, False): (
+        "66 89 89 89 69",
+        "-1.4799 -1.9253 -0.5531 -0.4421 -0.6062",
+        "-0.0875 -1.3327 -1.1247 -1.1075 -1.6193",
+    ),
+    (8, False): (
+        "35 82 62 89 82",
+        "-0.4135 -1.0921 -1.3127 -1.0381 -0.3797",
+        "-0.3495 -3.9383 -3.6267 -3.0215 -3.4996",
+    ),
+    (20, False): ("65 80 82 80 82", "0.1118 1.0591 0.1928 -0.6646 0.1726", "0.7453 -0.7900 -0.0030 -0.4175 -0.9351"),
+    (20, True): ("65 80 82 80 82", "0.1491 1.0742 0.2126 -0.6349 0.2168", "0.9283 -0.6387 0.1758 -0.2564 -0.7753"),
+}
+"""By context length and rounding of keys, from DeepSeek's `inference/model.py` in fp32 with these weights and anchor 7:
+the greedy drafts, the logit of token 0 in each row, and the confidence logits."""
+
+
+def taps_for(c, rows=20, seed=0):
+    return torch.from_numpy(np.round(8 * np.random.RandomState(seed).standard_normal((rows, c.tap_width))) / 8).float()
+
+
+def block_after(net, length, piece=None):
+    contexts, taps, piece = net.new_contexts(2, 64), taps_for(net.config)[:length], piece or length
+    for first in range(0, length, piece):
+        contexts.extend(1, first, taps[first : first + piece])
+    return contexts.blocks([(1, length, 7)], [net.config.block_size])[0]
+
+
+def distance_from_the_answer(net, length, piece=None):
+    """Along the known drafts; infinite where a greedy draft is another."""
+    drafts, *wanted = (np.array(text.split(), float) for text in ANSWERS[length, net.config.rounds_keys])
+    block, tokens = block_after(net, length, piece), [7, *map(int, drafts)]
+    logits = np.array([net.draft_logits(block, tokens[: row + 1]) for row in range(5)])
+    beliefs = [net.confidence_logit(block[1][row], tokens[row]) for row in range(5)]
+    return np.abs(np.array([logits[:, 0], beliefs]) - wanted).max() if (logits.argmax(1) == drafts).all() else np.inf
+
+
+@pytest.mark.parametrize("piece", [None, 3], ids=["seeded", "round the ring"])
+@pytest.mark.parametrize(("length", "rounds_keys"), ANSWERS)
+def test_the_answers_of_deepseeks_code(length, rounds_keys, piece):
+    assert distance_from_the_answer(V4Network(replace(SMALL, rounds_keys=rounds_keys), FLOATS), length, piece) < 1e-4
+
+
+MISTAKES = {
+    "a causal block": (
+        stage,
+        "masked_fill(unseen,",
+        "masked_fill(unseen | torch.ones(5, 13).triu(9).bool()[:, None],",
+    ),
+    "no limit": (weights, "Gating(limit)", "Gating()"),
+    "rotating halves": (stage, "(-1, 2)).unbind(-1)", "(2, -1)).unbind(-2)", "cos), -1)", "cos), -2)"),
+    "a window of 7": (network, "self._places >= ends[:, None]", "self._places == ends[:, None] % c.tail"),
+    "no inverse rotation": (stage, "Rotation(self.cos, -self.sin)(heads)", "heads"),
+    "the block one position late": (network, "ends[:, None] + self._rows", "ends[:, None] + self._rows + 1"),
+    "no second norm on q": (stage, "rotation(normed(q, c))", "rotation(q)"),
+    "no sink": (stage, "self._sink.expand(", "(self._sink - torch.inf).expand("),
+    "the bias in the routing weights": (stage, "affinity.gather(", "(affinity + self._bias).gather("),
+    "the mixing transposed": (stage, "self._balanced(mixing).mT", "self._balanced(mixing)"),
+}
+"""The module, then pairs of its text and what replaces it."""
+
+
+@pytest.mark.parametrize("mistake", [*MISTAKES, "none"])
+def test_the_answers_catch_a_planted_mistake(mistake, tmp_path, monkeypatch):
+    wrong, *edits = MISTAKES.get(mistake, [None])
+    for module in (weights, stage, network):  # each imports the copies before it
+        text, file = inspect.getsource(module), tmp_path / f"{module.__name__}.py"
+        for old, new in zip(edits[::2], edits[1::2], strict=True) if module is wrong else ():
+            assert text.count(old) == 1, f"plant the mistake anew: {old!r} has changed"
+            text = text.replace(old, new)
+        file.write_text(text)
+        spec = importlib.util.spec_from_file_location(module.__name__, file)
+        copy = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, module.__name__, copy)
+        spec.loader.exec_module(copy)
+    distance = distance_from_the_answer(copy.V4Network(SMALL, FLOATS), 20)
+    assert distance > 1e-3 if wrong else distance < 1e-4
+
+
+RENAMED = {
+    "attn_norm.": "input_layernorm.",
+    "ffn_norm.": "post_attention_layernorm.",
+    "attn.wq_a.": "self_attn.q_a_proj.",
+    "attn.wq_b.": "self_attn.q_b_proj.",
+    "attn.wkv.": "self_attn.kv_proj.",
+    "attn.wo_a.": "self_attn.o_a_proj.",
+    "attn.wo_b.": "self_attn.o_b_proj.",
+    "attn.q_norm.": "self_attn.q_a_norm.",
+    "attn.kv_norm.": "self_attn.kv_norm.",
+    "attn.attn_sink": "self_attn.sinks",
+    "hc_attn_": "attn_hc.",
+    "hc_ffn_": "ffn_hc.",
+    "ffn.gate.weight": "mlp.gate.weight",
+    "ffn.gate.bias": "mlp.gate.e_score_correction_bias",
+    "ffn.shared_experts.w1.": "mlp.shared_experts.gate_proj.",
+    "ffn.shared_experts.w3.": "mlp.shared_experts.up_proj.",
+    "ffn.shared_experts.w2.": "mlp.shared_experts.down_proj.",
+}
+
+
+def stages_in_transformers(fields, w):
+    """It skips `mtp.*`, but a stage is one of its layers."""
+    transformers = pytest.importorskip("transformers")
+    if not hasattr(transformers, "DeepseekV4Model"):
+        pytest.skip("this release of transformers has no DeepSeek-V4")
+    of_target = ("architectures", "model_type", "dtype", "compress_ratios", "rope_scaling", "num_hidden_layers")
+    sizes = {name: value for name, value in fields.items() if name not in of_target}
+    kinds = {"layer_types": ["sliding_attention"] * 3, "mlp_layer_types": ["moe"] * 3, "num_hidden_layers": 3}
+    eager = {"attn_implementation": "eager", "experts_implementation": "eager"}
+    model = transformers.DeepseekV4Model(transformers.DeepseekV4Config(**sizes, **kinds, **eager)).eval()
+    state = {"embed_tokens.weight": w["embed.weight"], "norm.weight": w["mtp.2.norm.weight"]}
+    state |= {f"hc_head.hc_{part}": w[f"mtp.2.hc_head_{part}"] for part in ("fn", "base", "scale")}
+    for n in range(3):
+        for ours, theirs in RENAMED.items():
+            found = (name for name in w if name.startswith(f"mtp.{n}.{ours}"))
+            state |= {name.replace(f"mtp.{n}.{ours}", f"layers.{n}.{theirs}"): w[name] for name in found}
+        w1, w3, w2 = (torch.stack([w[f"mtp.{n}.ffn.experts.{e}.w{m}.weight"] for e in range(8)]) for m in (1, 3, 2))
+        state[f"layers.{n}.mlp.experts.gate_up_proj"] = torch.cat([w1, w3], 1)
+        state[f"layers.{n}.mlp.experts.down_proj"] = w2
+    model.load_state_dict(state)
+    return model
+
+
+@pytest.fixture(scope="module")
+def published():
+    stored = as_published(LARGER)
+    return stored, decoded(stored)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("rows", [5, 7])
+@pytest.mark.parametrize("length", [3, 8, 9, 20])
+@torch.inference_mode()
+def test_coded_weights_give_the_logits_of_transformers(published, length, rows):
+    """Dummy tokens stand for the context: in every layer, their normed rows are overwritten."""
+    stored, w = published
+    model, kept = stages_in_transformers(CODED, w), min(length, 8)
+    mixed = taps_for(LARGER)[length - kept : length] @ w["mtp.0.main_proj.weight"].T
+    context = F.rms_norm(mixed, (160,), w["mtp.0.main_norm.weight"], 1e-6)
+    for layer in model.layers:
+        layer.input_layernorm.register_forward_hook(lambda _, __, out: torch.cat([context[None], out[:, kept:]], 1))
+    hidden = model(
+        torch.tensor([[0] * kept + [7] + [95] * (rows - 1)]),
+        position_ids=torch.arange(length - kept, length + rows)[None],
+        attention_mask={"sliding_attention": torch.zeros(1, 1, kept + rows, kept + rows)},
+        use_cache=False,
+    ).last_hidden_state[0, kept:]
+    base, _ = block_after(V4Network(replace(LARGER, block_size=rows), stored), length)
+    torch.testing.assert_close(base, hidden @ w["head.weight"].T, rtol=0, atol=5e-5)
+
+
+def test_keys_are_rounded_as_torch_rounds_to_fp8():
+    x = torch.randn(64, 128, generator=torch.Generator().manual_seed(0)) * 10.0 ** torch.linspace(-8, 4, 64)[:, None]
+    x *= 10.0 ** torch.linspace(-6, 0, 128)  # subnormal codes too
+    x[0], x[1, :4] = 0, torch.tensor([448, 17, 19, 2.0**-10])  # the largest code, and ties
+    runs = x.view(64, 2, 64)
+    scale = 2 ** (runs.abs().amax(-1, keepdim=True).clamp(min=1e-4) / 448).log2().ceil()
+    assert torch.equal(stage.through_fp8(x), ((runs / scale).to(torch.float8_e4m3fn).float() * scale).view(x.shape))
+
+
+def test_requests_of_a_batch_and_of_a_used_slot_do_not_touch_each_other():
+    net, taps = V4Network(SMALL, FLOATS), taps_for(SMALL)
+    contexts = net.new_contexts(3, 64)
+    contexts.extend(2, 0, taps * torch.nan)
+    for slot, length in ((2, 3), (0, 20), (1, 8)):
+        contexts.extend(slot, 0, taps[:length])
+    together = contexts.blocks([(2, 3, 7), (0, 20, 7), (1, 8, 7)], [5, 2, 5])
+    for (base, _), length in zip(together, (3, 20, 8), strict=True):
+        torch.testing.assert_close(base, block_after(net, length)[0][: len(base)], rtol=0, atol=1e-5)
+
+
+def test_bf16_stays_near_fp32(published):
+    exact, near = (
+        block_after(V4Network(LARGER, published[0], dtype=d), 20)[0] for d in (torch.float32, torch.bfloat16)
+    )
+    errors = (near - exact).norm(dim=1) / exact.norm(dim=1)
+    assert 0 < errors.median() < 0.03  # a single row may choose another expert
+
+
+@torch.inference_mode()
+def a_round(net, memory, taps, slots, positions, ends):
+    net.write_context(memory, taps, slots, positions)
+    hidden = net.blocks(memory, slots, ends, slots, 8)
+    logits, _ = net.steer(net.base_logits(hidden)[:, 0], hidden[:, 0], slots, None)
+    return torch.cat([logits, net.confidence_logits(hidden[:, 0], slots)[:, None]], 1)
+
+
+def test_on_a_gpu_a_round_never_waits_and_its_launches_do_not_grow_with_the_batch(published):
+    def inputs(net, requests):
+        slots = torch.arange(requests)
+        parts = taps_for(LARGER, requests), slots, slots, slots + 1
+        return net, net.new_memory(requests, 64), *(part.to(net.device) for part in parts)
+
+    c, launches = replace(LARGER, rounds_keys=True), set()
+    wanted = a_round(*inputs(V4Network(c, published[0]), 9))
+    with FakeCuda() as gpu:
+        net = V4Network(c, published[0], "cuda")
+        for requests in (1, 2, 9):
+            given = inputs(net, requests)
+            gpu.reset()
+            found = a_round(*given)
+            assert (gpu.counts.blocking, gpu.counts.uploads, gpu.counts.downloads) == (0, 0, 0)
+            launches.add(gpu.counts.launches)
+        found = found.cpu()
+    assert len(launches) == 1
+    torch.testing.assert_close(found, wanted, rtol=0, atol=0.02)  # a last bit can round a key the other way
+
+
+def test_experts_are_all_in_fp4_or_all_in_floats(published):
+    stored, floats = published
+    name = "mtp.1.ffn.experts.5.w3.weight"
+    with pytest.raises(config.ModelConfigError, match=f"{name} is stored in floats"):
+        V4Network(LARGER, stored | {name: raw(floats[name])})

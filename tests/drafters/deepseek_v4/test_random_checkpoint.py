@@ -1,0 +1,26 @@
+"""The checkpoint that `dspark bench deepseek-v4` writes."""
+
+import pytest
+
+from dspark.drafters.deepseek_v4 import config, tensors
+from dspark.errors import UserError
+from dspark.lab.bench import random_v4
+
+
+def test_the_full_size_is_that_of_the_published_shards():
+    table = tensors.table(config.from_json(random_v4.FLASH, random_v4.STAGES))
+    size = sum(random_v4.size_in_file(name, entry) for name, entry in table.items())
+    assert 0 < 12_981_736_760 - size < 1_000_000  # their headers
+
+
+def test_other_files_are_kept_and_an_interrupt_leaves_none(tmp_path):
+    def interrupt(line):
+        if "00003" in line:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        random_v4.write(tmp_path, random_v4.SMALL, interrupt)
+    assert not list(tmp_path.iterdir())
+    (tmp_path / "notes").touch()
+    with pytest.raises(UserError, match="name a new or empty directory"):
+        random_v4.write(tmp_path, random_v4.SMALL, print)

@@ -1,0 +1,81 @@
+"""The heads that `dspark serve` starts count in its memory."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from dspark import context_length
+from dspark.app import memory_plan, roles
+from dspark.app.settings import Machine
+from dspark.drafters.mtp import kind as mtp
+from dspark.drafters.mtp import network
+from dspark.drafters.mtp.stored import head_of, with_ends
+from dspark.models.engines import offload
+from dspark.models.engines.engine import Options
+from dspark.models.llama_cpp.device import Device
+from dspark.models.outline import open_outline
+from tests.app.large_model import GIB, LLAMA_8B, engine
+
+
+@pytest.fixture
+def planned(dense, monkeypatch, capsys):
+    """For a target of 15 GiB whose head has 2.4 GiB in bf16: its machine, its pair, and what was said."""
+    real = roles.open_pair(Machine(str(dense), dtype="fp32"), "{}", lambda line: None)
+    monkeypatch.setattr(memory_plan, "check_device", lambda device: None)
+    monkeypatch.setattr(mtp, "sizes", lambda location: replace(LLAMA_8B, layers=1))
+
+    def plan(gib, speculative="{}", workers=1, gpu_gib=0, **options):
+        monkeypatch.setattr(context_length, "free_memory", lambda device: gib * GIB)
+        machine = Machine(**{"dtype": "bf16", "device": "cuda", "slots": 8} | options)
+        pair = replace(real, engine=engine(LLAMA_8B, machine.device))
+        if gpu_gib:  # as llama.cpp has it
+            pair.engine.gpus = [Device("CUDA0", "a card", "gpu", gpu_gib * GIB, gpu_gib * GIB, "CUDA")]
+            parts = [offload.Part(n, n / 33 * pair.engine.weight_bytes(), n / 33) for n in range(34)]
+            monkeypatch.setattr(offload, "parts", lambda engine: parts)
+        pair = memory_plan.within_memory(machine, pair, speculative, workers=workers)
+        return SimpleNamespace(
+            machine=memory_plan.with_context(machine, pair, workers=workers), pair=pair, said=capsys.readouterr().out
+        )
+
+    return plan
+
+
+@pytest.mark.parametrize(
+    ("gib", "options"), [(33, {}), (50, {"device": "cpu"}), (13, {"device": "cpu", "gpu_gib": 24})]
+)
+def test_each_local_head_shortens_the_context(planned, gib, options):
+    alone, beside = (planned(gib, workers=workers, **options) for workers in (0, 4 if "gpu_gib" in options else 1))
+    assert beside.pair.drafter
+    assert beside.machine.max_context < alone.machine.max_context
+
+
+def test_a_head_on_llama_cpps_gpu_leaves_it_fewer_layers(planned):
+    plans = [planned(20, '{"method": "mtp"}', workers, gpu_gib=20) for workers in (0, 1)]
+    assert plans[0].pair.engine.options.n_gpu_layers == 33 > plans[1].pair.engine.options.n_gpu_layers
+
+
+@pytest.mark.parametrize(
+    ("gib", "options", "has_room"),
+    [
+        (24, {}, True),
+        (21, {}, False),
+        (24, {"workers": 2}, False),
+        (24, {"max_context": 8192}, False),
+        (17, {"device": "cpu"}, False),
+        (20, {"gpu_gib": 20}, False),
+        (8, {"device": "cpu", "gpu_gib": 24}, True),
+        (2, {"device": "cpu", "gpu_gib": 24}, False),
+    ],
+)
+def test_a_head_that_nobody_named_is_left_out_where_it_has_no_room(planned, gib, options, has_room):
+    plan = planned(gib, **options)
+    assert (plan.pair.drafter is not None, plan.pair.speculative.copies_only) == (has_room, not has_room)
+    assert ("no room for the MTP head" in plan.said) != has_room
+    assert planned(gib, '{"method": "mtp"}', **options).pair.drafter
+
+
+def test_the_count_is_that_of_the_tensors_that_a_worker_loads(dense):
+    head = head_of(outline := open_outline(str(dense)))
+    stored = sum(one.data.nbytes for one in with_ends(head, outline).values())
+    assert network.footprint(head.config, Options(dtype="bf16"))[0] == pytest.approx(stored, rel=0.02)
