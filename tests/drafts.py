@@ -10,7 +10,7 @@ import numpy as np
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.drafters.kind import Chain
-from dspark.identity import tokenizer_hash
+from dspark.targets.identity import tokenizer_hash
 from dspark_workers.chain import ChainSampler, Draft
 
 

@@ -8,8 +8,8 @@ import subprocess
 
 import torch
 
-from dspark import device_health
 from dspark.lab import fake_cuda
+from dspark.process import device_health
 
 ILLEGAL = "CUDA error: an illegal memory access was encountered"
 

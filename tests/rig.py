@@ -14,17 +14,17 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from dspark import speculative
 from dspark.drafters.blocks.drafter import BlockDrafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.drafters.kind import Drafter, Loading
 from dspark.drafters.small_model import kind as draft_model
-from dspark.identity import tokenizer_hash
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import load_embedding, load_target
 from dspark.models.on_torch.target import TorchTarget
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.speculative import CopySettings, ResolvedDrafter
+from dspark.startup import speculative
+from dspark.startup.speculative import CopySettings, ResolvedDrafter
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.source import open_target
 from dspark_proto import Buffer, Compatibility, HelloParameters, MessageType, spoken_versions
 from dspark_proto.placement import Place
 from dspark_proto.transports.base import PeerFrame

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import typer
 
-from dspark import __version__, garbage, logs
+from dspark import __version__
 from dspark.app import help_pages, interrupts
 from dspark.app.commands import (
     bench,
@@ -36,6 +36,7 @@ from dspark.app.commands import (
 )
 from dspark.app.options import DEFAULT_URL, Engine, Json, known_device
 from dspark.app.wrong_usage import ConformanceGroup
+from dspark.process import garbage, logs
 
 app = typer.Typer(
     cls=help_pages.Group,
@@ -102,8 +103,8 @@ def chat(
     ] = False,
 ) -> None:
     """Chat in the terminal; accepted draft tokens are shown in green."""
-    from dspark.api_keys import key_to_send
     from dspark.app import chat as terminal
+    from dspark.process.api_keys import key_to_send
 
     if compare and prompt is None:
         raise typer.BadParameter("give --prompt too, or type /compare in the chat", param_hint="--compare")
@@ -164,8 +165,8 @@ help_pages.use_for_commands(app, bench_app, conformance_app)
 
 def main() -> None:
     """Entry point: configuration errors are one clear line, not a traceback."""
-    from dspark.device_health import memory_explained
     from dspark.errors import DeviceFailedError, GroupBrokenError, UserError
+    from dspark.process.device_health import memory_explained
 
     try:
         with garbage.whole_process(), memory_explained():

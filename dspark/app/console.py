@@ -7,7 +7,7 @@ import sys
 import textwrap
 from typing import TYPE_CHECKING
 
-from dspark import logs
+from dspark.process import logs
 
 if TYPE_CHECKING:
     pass

@@ -24,7 +24,7 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
     from dspark.drafters.register import kind_of
     from dspark.models.files import hub
     from dspark.models.packed import step_library
-    from dspark.speculative import DEFAULT_DRAFTER, parse
+    from dspark.startup.speculative import DEFAULT_DRAFTER, parse
 
     if is_given("target") or is_given("model"):
         return machine, http

@@ -139,8 +139,8 @@ def _check_transports(report: Report) -> None:
 
 
 def _check_device(report: Report, device: str) -> None:
-    from dspark.device_health import check_device
     from dspark.lab import device_check
+    from dspark.process.device_health import check_device
 
     try:
         check_device(device)

@@ -13,14 +13,15 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import __version__, certificates, device_health, garbage
-from dspark.api_keys import check_api_key, read_api_keys
+from dspark import __version__
 from dspark.app import binding, interrupts, ports
 from dspark.app.console import say
 from dspark.app.options import DEFAULT_URL
 from dspark.app.settings import Http
 from dspark.errors import UserError
-from dspark.origins import origin_pattern
+from dspark.process import certificates, device_health, garbage
+from dspark.process.api_keys import check_api_key, read_api_keys
+from dspark.process.origins import origin_pattern
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -73,7 +74,7 @@ def typed_defaults(override: str) -> dict[str, object]:
 
 def read_sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
     """What requests get that leave sampling parameters out. Raises UserError for a wrong file or value."""
-    from dspark.models.files.generation_config import generation_config as recommended
+    from dspark.targets.generation_config import generation_config as recommended
     from dspark_spark.http import defaults
 
     typed, config = typed_defaults(override), recommended(generation_config, target)

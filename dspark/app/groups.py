@@ -12,11 +12,12 @@ from importlib import metadata
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import __version__, device_health, logs
+from dspark import __version__
 from dspark.app import binding, endpoints, ports, roles
 from dspark.app.placement import Place
 from dspark.app.settings import Machine
 from dspark.errors import GroupBrokenError, UserError
+from dspark.process import device_health, logs
 
 if TYPE_CHECKING:
     from dspark.app.rank_process import RankProcess
@@ -70,12 +71,12 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     if place.size == 1:
         roles.run_worker(settings)
         return
-    from dspark import context_length
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
     from dspark.drafters.mtp import kind as mtp
     from dspark.drafters.small_model.kind import ModelSpec
-    from dspark.identity import tokenizer_hash
     from dspark.models.shares import check_ranks
+    from dspark.startup import context_length
+    from dspark.targets.identity import tokenizer_hash
     from dspark_workers.server import find_drafter, follow
 
     source, kind, spec, loading = find_drafter(settings)

@@ -12,9 +12,9 @@ import sys
 from dspark.errors import UserError
 from dspark.models.engines import llama_install
 from dspark.models.engines.llama_install import CPU, GUIDE, Backend
-from dspark.models.files.source import GgufSource, open_target, servable
 from dspark.models.files.target_source import TargetSource
 from dspark.models.llama_cpp.library import SWITCH
+from dspark.targets.source import GgufSource, open_target, servable
 
 
 class _Judged(Exception):

@@ -17,8 +17,8 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from dspark import logs
 from dspark.errors import UserError
+from dspark.process import logs
 
 READY_PREFIX = "worker ready "
 START_TIMEOUT_S = 120.0

@@ -14,11 +14,11 @@ from dspark.models.engines.engine import AUTO, Options
 from dspark.models.files import cache_digests, hub, hub_cache, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.models.files.source import EMBEDDED, open_target
 from dspark.models.files.weight_files import PHRASES, gguf_files, listed_weights
 from dspark.models.files.zeroed import zeroed
 from dspark.models.shapes import check_target
 from dspark.models.text.tokenizer_files import chat_template, stored_tokenizer, tokenizer_config
+from dspark.targets.source import EMBEDDED, open_target
 from dspark_proto.limits import VOCAB_MAX
 
 _EDITED = "its digest is not the hub's, but it parses, so it counts as edited and is used as it is"

@@ -15,13 +15,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
-from dspark import device_health, logs
 from dspark.app import binding, console, interrupts
 from dspark.app.placement import Place
 from dspark.errors import GroupBrokenError, UserError
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
 from dspark.parallel.heartbeats import STOPPED
+from dspark.process import device_health, logs
 from dspark_proto.transports import memlock
 
 logger = logging.getLogger(__name__)

@@ -12,19 +12,20 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from dspark import logs
-from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker, memory_plan
+from dspark.app import binding, cores, interrupts, link_keys, llama_options, local_worker
 from dspark.app.console import say
 from dspark.app.settings import Decoding, Drafting, Link, Machine, WorkerHttp
-from dspark.device_health import check_device
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, ModelEngine, Options
+from dspark.process import logs
+from dspark.process.device_health import check_device
+from dspark.startup import memory_plan
 
 if TYPE_CHECKING:
     from dspark.app.placement import Place
-    from dspark.models.files.source import Admit
-    from dspark.pair import Pair
-    from dspark.speculative import ResolvedDrafter
+    from dspark.startup.pair import Pair
+    from dspark.startup.speculative import ResolvedDrafter
+    from dspark.targets.source import Admit
     from dspark_spark.build import Spark
     from dspark_workers.server import WorkerSettings
 
@@ -56,10 +57,10 @@ def prepare(machine: Machine) -> Machine:
 
 def admission(machine: Machine, place: Place | None = None) -> Admit:
     """What the target of a prepared machine must pass before it is downloaded."""
-    from dspark.admission import for_verifier
+    from dspark.startup.admission import for_verifier
 
     def memory() -> float:
-        from dspark import context_length
+        from dspark.startup import context_length
 
         check_device(machine.device)
         memories = place.memories(machine.device) if place else 1
@@ -74,7 +75,7 @@ def _verifier_options(machine: Machine, place: Place | None) -> Options:
 
 def open_engine(machine: Machine, place: Place | None = None) -> ModelEngine:
     """Open the target of a prepared machine, and choose its engine. May download; raises UserError."""
-    from dspark.models.files.source import open_target
+    from dspark.targets.source import open_target
 
     source = open_target(machine.target, machine.digest_whole_files, admission(machine, place))
     return register.choose(source, _verifier_options(machine, place))
@@ -89,8 +90,8 @@ def open_pair(
     has_workers: bool | None = None,
 ) -> Pair:
     """`open_engine`, and the drafter that a --speculative-config names or leaves open."""
-    from dspark.pair import find_pair
-    from dspark.speculative import parse
+    from dspark.startup.pair import find_pair
+    from dspark.startup.speculative import parse
 
     wanted = parse(speculative)
     return find_pair(machine.target, open_engine(machine, place), wanted, log, has_workers=has_workers)

@@ -15,11 +15,11 @@ from typing import Annotated, ClassVar, Literal
 
 from typer import Option
 
-from dspark import logs
 from dspark.app import options
-from dspark.capacity import VERIFIER_SLOTS
 from dspark.errors import UserError
 from dspark.models.llama_cpp.setup import CACHE_TYPES
+from dspark.process import logs
+from dspark.startup.capacity import VERIFIER_SLOTS
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +124,7 @@ class LogFormat(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Logs:
-    """For `dspark.logs`."""
+    """For `dspark.process.logs`."""
 
     TITLE: ClassVar[str] = "Logs and monitoring"
 
@@ -226,7 +226,7 @@ class Shorthands:
 
     def added_to(self, speculative: str) -> str:
         """Raises UserError for a field that has another value there."""
-        from dspark.speculative import parse
+        from dspark.startup.speculative import parse
 
         given = {"model": self.drafter, "num_speculative_tokens": self.num_speculative_tokens}
         if not (given := {name: value for name, value in given.items() if value is not None}):

@@ -8,7 +8,7 @@ from dspark.app.launcher import gpus
 from dspark.app.settings import Machine
 from dspark.models.engines import llama_install
 from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine
-from dspark.models.files.source import GgufSource
+from dspark.targets.source import GgufSource
 
 
 def remark(machine: Machine, engine: ModelEngine | None) -> str | None:

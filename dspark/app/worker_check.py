@@ -15,9 +15,9 @@ from enum import Enum
 from statistics import median
 from typing import Any
 
-from dspark import certificates
 from dspark.errors import UserError
-from dspark.refusals import NO_ANSWER, NO_CONNECTION, PROBE_VOCABULARY, ModelNames, explain
+from dspark.process import certificates
+from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, PROBE_VOCABULARY, ModelNames, explain
 from dspark_proto import (
     FINAL_NORM,
     Accepted,

@@ -12,7 +12,7 @@ from typing import NoReturn
 
 from dspark.drafters.kind import Loading
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.outline import TargetOutline
+from dspark.targets.outline import TargetOutline
 from dspark_proto import FINAL_NORM, Compatibility, Dtype
 from dspark_proto.facts_file import facts_from_file
 from dspark_proto.limits import DEPTH_MAX, POSITION_MAX

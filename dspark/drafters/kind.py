@@ -16,9 +16,9 @@ from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
 from dspark.models.engines.engine import AUTO, Options
-from dspark.models.outline import TargetOutline
 from dspark.models.segments import FINAL_NORM, Logits, Taps
 from dspark.models.shares import Shareable
+from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Lane
 
 if TYPE_CHECKING:

@@ -22,17 +22,17 @@ from dspark.lab.bench import random_v4
 from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_target
 from dspark.models.config import DecoderConfig
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.attention import lay_out
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.ragged_attention import RaggedAttention
 from dspark.models.on_torch.staging import Staging
-from dspark.models.outline import open_outline
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, draw, sparse_row
+from dspark.targets.loading import load_for_serving
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from dspark_workers.device_chain import DeviceSampler
 
 CLOSE = 1e-3

@@ -10,12 +10,12 @@ from dataclasses import replace
 from functools import cached_property, partial
 from zlib import crc32
 
-from dspark.capacity import Setup
 from dspark.lab.sim.clock import MS
 from dspark.lab.sim.host import Host
 from dspark.lab.sim.options import draw_options
 from dspark.lab.sim.worker import ToyWorker
 from dspark.lab.sim.world import World
+from dspark.startup.capacity import Setup
 from dspark_proto import DrafterConnection, StepItem, SupportPolicy
 
 WARM_UP_ROUNDS, ROUNDS = 4, 8

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 from dspark.lab.bench import random_gguf
 from dspark.models.engines import register
 from dspark.models.engines.engine import ALL_LAYERS, LLAMA, Options
-from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
+from dspark.targets.source import open_target
 
 Rows = NDArray[np.float32]
 CLOSE = 0.1

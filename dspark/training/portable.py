@@ -18,9 +18,9 @@ from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.errors import UserError
 from dspark.models.on_torch.loading import as_tensor
-from dspark.models.outline import TargetOutline
 from dspark.models.packed.step_library import padded
 from dspark.models.shapes import EMBED, HEAD
+from dspark.targets.outline import TargetOutline
 from dspark.training.export import write_checkpoint
 
 NEVER = -1e4

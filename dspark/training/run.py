@@ -27,7 +27,6 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.files import hub
-from dspark.models.files.source import open_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
@@ -35,7 +34,8 @@ from dspark.models.packed import quantize
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
 from dspark.models.shapes import EMBED, target_shapes
-from dspark.speculative import shipped_drafter
+from dspark.startup.speculative import shipped_drafter
+from dspark.targets.source import open_target
 from dspark.training import phrase_fitting, portable, transfer, vocabulary
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter, check_prompts, read_progress
 from dspark.training.dataset import Batch, Corpus

@@ -20,7 +20,7 @@ from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment
-from dspark.models.serving import PACKED, load_for_serving
+from dspark.targets.loading import PACKED, load_for_serving
 from dspark.training.shards import Conversation
 
 ROWS_PER_FEATURE = 12

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from importlib import metadata
 from pathlib import Path
 
-from dspark import context_length
-from dspark.models.outline import TargetOutline
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.pair import Pair
 from dspark.parallel.group import RankGroup
-from dspark.speculative import ResolvedDrafter
+from dspark.startup import context_length
+from dspark.startup.pair import Pair
+from dspark.startup.speculative import ResolvedDrafter
+from dspark.targets.outline import TargetOutline
 from dspark_proto.transports import Security
 from dspark_proto.transports.security import NO_SECURITY
 from dspark_spark.drafting.connect import open_links

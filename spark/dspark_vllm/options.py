@@ -11,8 +11,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, ValidationError
 
-from dspark.capacity import WORKER_SLOTS
 from dspark.errors import UserError
+from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.limits import DEADLINE_MS_MAX
 from dspark_proto.transports import CurveFiles, Security, TlsFiles, TransportError
 from dspark_proto.transports.curve import read_public_keys, read_secret_key

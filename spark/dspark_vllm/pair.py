@@ -8,11 +8,11 @@ from typing import Any
 
 from torch import Tensor
 
-from dspark.drafter_choice import usual_drafter
 from dspark.errors import UserError
-from dspark.models.outline import TargetOutline, open_outline
 from dspark.models.segments import FINAL_NORM
-from dspark.speculative import COPY_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
+from dspark.startup.drafter_choice import usual_drafter
+from dspark.startup.speculative import COPY_METHODS, ResolvedDrafter, SpeculativeConfig, resolve
+from dspark.targets.outline import TargetOutline, open_outline
 from dspark_vllm.options import Options, field_names, parse
 
 _OTHERWISE = '"drafter" in speculator_options (copies need no worker: they are vLLM\'s own "method": "ngram")'

@@ -7,10 +7,10 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from dspark import speculative
 from dspark.app import cli, command_line, endpoints, familiar_words
 from dspark.app.settings import Http, Shorthands
 from dspark.errors import UserError
+from dspark.startup import speculative
 from tests.app.offered import walk
 
 ROOT = typer.main.get_command(cli.app)

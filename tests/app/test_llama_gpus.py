@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from dspark import context_length
-from dspark.app import binding, doctor, llama_options, memory_plan, roles
+from dspark.app import binding, doctor, llama_options, roles
 from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
 from dspark.errors import UserError
 from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import llama_install, offload, register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
-from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library
 from dspark.models.llama_cpp.device import Device
+from dspark.startup import context_length, memory_plan
+from dspark.targets.source import open_target
 from dspark_workers import server
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]

@@ -16,8 +16,8 @@ from dspark.errors import UserError
 from dspark.lab.tiny_gguf import write_gguf
 from dspark.models.engines import llama_install, register
 from dspark.models.engines.engine import AUTO_LAYERS, Options
-from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library
+from dspark.targets.source import open_target
 from tests.processes import ROOT
 
 AMD, INTEL, VIRTUAL = "0x1002", "0x8086", "0x1af4"

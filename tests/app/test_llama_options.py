@@ -35,7 +35,7 @@ def machine_of(commands, monkeypatch):
 
     monkeypatch.setattr(roles, "prepare", stop)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
-    monkeypatch.setattr("dspark.logs.configure", lambda *_: None)
+    monkeypatch.setattr("dspark.process.logs.configure", lambda *_: None)
     return run
 
 

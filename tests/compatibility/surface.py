@@ -6,8 +6,8 @@ import re
 import dspark_proto
 import dspark_proto.transports
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
-from dspark.identity import tokenizer_hash
-from dspark.models.files.source import open_target
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.source import open_target
 from dspark_spark.http import schema
 from tests.drafts import compatibility
 

@@ -22,9 +22,9 @@ from safetensors.torch import load_file
 from dspark.app.cli import app
 from dspark.drafters.blocks import drafter_config, phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
-from dspark.speculative import DEFAULT_DRAFTER, SpeculativeConfig
+from dspark.startup.speculative import DEFAULT_DRAFTER, SpeculativeConfig
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from dspark.training.dataset import Corpus
 from dspark_proto import Lane
 from dspark_proto.conformance import facts_from_file, facts_to_json

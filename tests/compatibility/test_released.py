@@ -10,8 +10,8 @@ import httpx
 import pytest
 import zmq
 
-from dspark.api_keys import read_key_digests
 from dspark.app.local_worker import LocalWorker
+from dspark.process.api_keys import read_key_digests
 from dspark_proto.capture import OwnDrafter, read_frames, replay
 from dspark_proto.codec_pipe.runner import run_vectors
 from dspark_proto.transports.curve import read_public_keys, read_secret_key

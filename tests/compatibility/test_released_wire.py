@@ -11,11 +11,11 @@ import pytest
 from dspark.app.default_pair import TARGET
 from dspark.app.worker_check import check
 from dspark.drafters.blocks import drafter_config
-from dspark.models.files.source import open_target
-from dspark.refusals import ModelNames
+from dspark.process.refusals import ModelNames
 from dspark.sampling.audit import AuditPlan
 from dspark.sampling.philox import Keys
-from dspark.speculative import DEFAULT_DRAFTER
+from dspark.startup.speculative import DEFAULT_DRAFTER
+from dspark.targets.source import open_target
 from dspark_proto import FINAL_NORM, HelloParameters, ProposalReady, VerifierConnection, WireVersion, decode_frame
 from dspark_proto.capture import Direction, LiveDrafter, OwnDrafter, read_frames, replay
 from dspark_proto.hello import CAPACITIES, Hello

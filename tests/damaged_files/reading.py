@@ -17,12 +17,12 @@ import numpy as np
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.errors import UserError
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
 from dspark.models.packed import native_support, step_library, weights
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
 from dspark.sampling.philox import Keys
+from dspark.targets.loading import load_for_serving
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from dspark_proto import Lane
 from dspark_workers.chain import Draft
 from dspark_workers.samplers import sampler_for

@@ -19,15 +19,15 @@ from dspark.models.config import Experts
 from dspark.models.engines.engine import Options
 from dspark.models.engines.on_torch import TorchEngine
 from dspark.models.families import from_hf
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.attention import even_attention
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.graphs import Graphs
 from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.on_torch.target import TorchTarget
-from dspark.models.outline import open_outline
 from dspark.models.segments import Segment
 from dspark.models.shapes import target_shapes
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from tests.models import coded_cases
 
 each_model = pytest.mark.parametrize("config", tiny_experts.MODELS.values(), ids=tiny_experts.MODELS)

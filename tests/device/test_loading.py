@@ -17,10 +17,10 @@ from dspark.drafters.kind import Loading
 from dspark.drafters.small_model import kind as draft_model
 from dspark.lab.proof import tiny_pair as tiny
 from dspark.models.config import ModelConfigError
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
-from dspark.models.serving import load_for_serving
 from dspark.models.shares import Share
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint
 
 ON_GPU = {"device": "cuda", "dtype": "bf16", "max_positions": 16}

@@ -11,12 +11,12 @@ from safetensors.torch import load_file, save_file
 from dspark.lab import tiny_hybrid
 from dspark.lab.bench import device_verifier
 from dspark.lab.proof.tiny_pair import write_drafter
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.device_logits import TorchLogits
 from dspark.models.on_torch.staging import Staging
-from dspark.models.serving import load_for_serving
 from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import LogitsError
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from dspark_spark.engine.device_rows import DeviceRows
 from dspark_spark.ranks import group_target
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES

@@ -13,11 +13,11 @@ from typing import NamedTuple, NoReturn
 import numpy as np
 
 from dspark.drafters.kind import Chain, Drafter, Loading, Outlook
-from dspark.identity import token_map_hash
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.files.weight_digests import file_digest
-from dspark.models.outline import TargetOutline
 from dspark.models.segments import Logits, Taps
+from dspark.targets.identity import token_map_hash
+from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Dtype
 from dspark_proto.limits import POSITION_MAX
 

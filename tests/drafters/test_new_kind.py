@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from dspark import speculative
 from dspark.drafters import register
-from dspark.identity import tokenizer_hash
-from dspark.models.outline import open_outline
+from dspark.startup import speculative
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import open_outline
 from dspark_workers import server
 from tests.drafters import bigram_kind
 from tests.rig import build_rig, load_parts

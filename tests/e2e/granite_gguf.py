@@ -5,7 +5,7 @@ import json
 import gguf
 import numpy as np
 
-from dspark.models.files.source import open_target
+from dspark.targets.source import open_target
 
 
 def write_granite(path):

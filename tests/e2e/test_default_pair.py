@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 from dspark.app import cli, console, endpoints, roles
 from dspark.app.default_pair import EARLIER_NAME, TARGET, choose
 from dspark.app.settings import Http, Machine
-from dspark.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
+from dspark.startup.speculative import DEFAULT_DRAFTER, EMBEDDED_DRAFTER
 from tests.e2e.served_model import serving
 
 

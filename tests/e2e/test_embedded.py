@@ -14,9 +14,9 @@ import pytest
 
 from dspark.app.cores import choose_dtype
 from dspark.lab.bench.held_out import PROMPTS
-from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from tests.e2e.served_model import Served, serving
 
 MODEL = "smollm2-135m-instruct"

@@ -72,8 +72,8 @@ def test_a_verifier_reads_a_facts_file_without_the_conformance_harness(packed_pa
     verifier = """
 import sys
 from dspark.app import roles
-from dspark.models.files.source import open_target
-from dspark.speculative import parse, resolve
+from dspark.targets.source import open_target
+from dspark.startup.speculative import parse, resolve
 import dspark_spark.drafting.connect
 drafter = resolve(parse(sys.argv[1]), "tiny", open_target(sys.argv[2]).config)
 print(drafter.config.target_layer_ids, [name for name in sys.modules if "conformance" in name])

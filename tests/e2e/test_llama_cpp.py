@@ -14,9 +14,9 @@ from dspark.lab.proof.target_law import Sampling, target_law
 from dspark.lab.tiny_gguf import UNROUNDED, write_gguf
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
-from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
 from dspark.sampling.processors import SamplingPolicy
+from dspark.targets.source import open_target
 from tests.compatibility.record_wire import ROOT, started
 from tests.e2e.granite_gguf import write_granite
 from tests.llama_cpp_models import write_qwen

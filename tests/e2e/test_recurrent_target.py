@@ -15,10 +15,10 @@ import pytest
 
 from dspark.lab import tiny_hybrid
 from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_stranger, write_target_with_head
-from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
-from dspark.models.serving import load_for_serving
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from tests.processes import child
 from tests.rig import LENGTH, build_rig, load_parts, plain_settings, with_draft_model
 

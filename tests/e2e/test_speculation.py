@@ -14,12 +14,12 @@ import pytest
 import torch
 
 from dspark.app.local_worker import LocalWorker
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from dspark.sampling.block_verification import Branch
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL, pick
+from dspark.targets.source import open_target
 from tests.conftest import RunningEndpoint, TinyPair, run_endpoint, worker_arguments
 from tests.processes import child
 

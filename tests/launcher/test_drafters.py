@@ -3,11 +3,11 @@
 import httpx
 import pytest
 
-from dspark import drafter_choice
 from dspark.app.launcher import inspection
 from dspark.app.launcher.preflight import Preflight
-from dspark.models.files.source import open_target
-from dspark.siblings import Sibling
+from dspark.startup import drafter_choice
+from dspark.startup.siblings import Sibling
+from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import DFlash
 from tests.launcher.conftest import read
 

@@ -9,10 +9,10 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from dspark import capacity
 from dspark.app.cli import app
 from dspark.lab.bench.plan import FLEETS, compared
 from dspark.lab.fleet import simulate
+from dspark.startup import capacity
 
 ONE = "plan --step-ms 20 --row-ms 1 --draft-ms 2 --acceptance 0.5 --depth 2 --rtt-ms 1 --gbit-s 1e9 --tap-bytes 1000"
 

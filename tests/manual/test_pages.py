@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import typer
 
-from dspark import speculative
 from dspark.app.cli import app
+from dspark.startup import speculative
 from tests.manual.blocks import DOCUMENTS, commands_in, printed
 from tests.manual.runs import NOT_RUN, RUN, commands_for, pattern_of
 from tests.manual.terminal import value_of

@@ -17,9 +17,9 @@ import transformers
 
 from dspark.app.local_worker import free_port
 from dspark.lab import tiny_hybrid
-from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from tests.drafters.blocks.outside_drafters import rewrite
 from tests.models.family_cases import CASES, WRAPPERS, YARN, in_mxfp4, random_model, wrapped_model
 from tests.processes import wait_until

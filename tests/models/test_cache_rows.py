@@ -4,11 +4,11 @@ import numpy as np
 import pytest
 
 from dspark.lab.proof.tiny_pair import write_target
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.target import TorchTarget
 from dspark.models.packed import step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
+from dspark.targets.source import open_target
 
 TOKENS = list(range(10, 110))
 

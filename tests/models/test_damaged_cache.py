@@ -14,9 +14,9 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.models.config import ModelConfigError
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
-from dspark.models.serving import load_for_serving
+from dspark.targets.loading import load_for_serving
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 
 WEIGHTS = "model.safetensors"
 DAMAGES = {"cut": lambda data: data[: len(data) // 2], "zeroed": lambda data: data[:-9000].ljust(len(data), b"\0")}

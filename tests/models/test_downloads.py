@@ -21,7 +21,7 @@ from dspark.models.config import ModelConfigError
 from dspark.models.files import cache_digests, download, hub_api
 from dspark.models.files.hub import locate
 from dspark.models.files.weight_files import INDEX, SINGLE
-from dspark.models.outline import open_outline
+from dspark.targets.outline import open_outline
 from tests.models.local_hub import Hub, digest_of
 
 SHARDS = {"1.safetensors": b"1" * 1000, "2.safetensors": b"2" * (3 << 20)}

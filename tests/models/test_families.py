@@ -8,15 +8,15 @@ import torch
 
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.families import FAMILIES, from_hf
-from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.on_torch.loading import load_target, read_weights
-from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
 from dspark.models.packed.native_support import obstacle
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
+from dspark.targets.loading import load_for_serving
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from dspark.training.writing_targets import TorchWriting
 from tests.models.family_cases import CASES, published_config, random_model
 from tests.models.gguf_files import convert

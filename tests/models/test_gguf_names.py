@@ -12,9 +12,9 @@ from dspark.drafters.small_model import kind as draft_model
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_names import pick
 from dspark.models.files.hub import locate, locate_drafter
-from dspark.models.files.source import open_target
 from dspark.models.files.weight_files import INDEX, SINGLE
-from dspark.models.outline import open_outline
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from tests.models.gguf_files import write_gguf
 
 BESIDE = ["dflash-m-Q8_0.gguf", "dspark-m-Q8_0.gguf", "eagle3-m-Q8_0.gguf", "mmproj-Q8_0.gguf", "mtp-m-Q8_0.gguf"]

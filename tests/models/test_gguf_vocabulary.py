@@ -9,13 +9,13 @@ import gguf
 import pytest
 from tokenizers import pre_tokenizers
 
-from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufFile, GgufTokenizer
-from dspark.models.outline import open_outline
 from dspark.models.text import gguf_vocabulary
 from dspark.models.text.splits import SPLITS
 from dspark.models.text.tokenizer import from_directory, from_gguf
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import open_outline
 from tests.models.conversations import tokenizer_with_control_tokens, write_tokenizer
 from tests.models.gguf_files import finish
 

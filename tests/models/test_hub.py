@@ -9,12 +9,12 @@ from dspark.lab import tiny_hybrid
 from dspark.lab.proof.tiny_pair import hf_config, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files import cache_digests, hub_api, safetensors_file
-from dspark.models.files.generation_config import generation_config
 from dspark.models.files.hub import locate, locate_drafter
 from dspark.models.files.hub_cache import cached_snapshot
-from dspark.models.files.source import open_target
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
-from dspark.models.outline import open_outline
+from dspark.targets.generation_config import generation_config
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from tests.models.local_hub import COMMIT
 
 INDEX_OF_TWO = json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode()

@@ -13,13 +13,13 @@ from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
 from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats
-from dspark.models.outline import open_outline
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
 from dspark.models.shapes import mtp_shapes
 from dspark.models.shares import check_ranks
+from dspark.targets.loading import load_for_serving
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from tests.models.hybrid_files import write_gguf
 
 TOKENS = [(37 * n * n + 11) % 288 for n in range(12)]

@@ -8,7 +8,6 @@ import torch
 import transformers
 
 from dspark.lab import tiny_hybrid
-from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.loading import as_tensor
@@ -16,6 +15,7 @@ from dspark.models.on_torch.target import TorchTarget
 from dspark.models.packed import step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import FINAL_NORM, Segment
+from dspark.targets.source import open_target
 
 pytestmark = pytest.mark.system
 TOKENS = [(37 * n * n + 11) % 288 for n in range(230)]

@@ -12,18 +12,18 @@ import gguf
 import numpy as np
 import pytest
 
-from dspark import huge_pages
 from dspark.errors import DeviceFailedError
 from dspark.lab.tiny_gguf import HIDDEN, VOCAB, write_gguf
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library, messages, probe
 from dspark.models.llama_cpp.setup import Setup
-from dspark.models.outline import open_outline
 from dspark.models.segments import Segment
+from dspark.process import huge_pages
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 
 ON_CPU = Options(threads=1, n_gpu_layers=0)
 
@@ -144,7 +144,7 @@ class TestWithTheLibrary:
     def test_weights_are_read_into_huge_pages_unless_memory_is_short(self, files_free, is_read):
         program = (
             "import sys; from dspark.models import host_memory; from dspark.models.engines import engine, register\n"
-            "from dspark.models.files.source import open_target\n"
+            "from dspark.targets.source import open_target\n"
             "host_memory.free_bytes = lambda: float(sys.argv[2])\n"
             "model = register.choose(open_target(sys.argv[1]), engine.Options('llama.cpp', n_gpu_layers=0)).load(32)\n"
             "print(open('/proc/self/smaps').read())"

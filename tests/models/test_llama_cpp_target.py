@@ -10,9 +10,9 @@ from dspark.lab.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYERS, VOCAB,
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
-from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library, target
 from dspark.models.segments import FINAL_NORM, Segment
+from dspark.targets.source import open_target
 from dspark_spark.engine.pacing.step_times import forward_timer
 from tests.llama_cpp_models import write_qwen
 

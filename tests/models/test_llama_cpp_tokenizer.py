@@ -7,14 +7,14 @@ import gguf
 import pytest
 from gguf import TokenType
 
-from dspark.identity import tokenizer_hash
 from dspark.lab.tiny_gguf import CONTROL, TEMPLATE, USER_DEFINED, write_gguf
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.register import read_tokenizer
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.models.files.source import open_target
 from dspark.models.llama_cpp import library
 from dspark.models.llama_cpp.tokenizer import LlamaCppTokenizer
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.source import open_target
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
 PARTS = [*CONTROL, *USER_DEFINED, "the", " ", "  ", "\n", "think", "<", "é", "你好", "12345", "a"]

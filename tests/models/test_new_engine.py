@@ -17,7 +17,6 @@ import pytest
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from typer.testing import CliRunner
 
-from dspark import context_length
 from dspark.app import cli, roles
 from dspark.app.placement import place
 from dspark.app.settings import Machine, Ranks
@@ -28,9 +27,10 @@ from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.engine import ModelEngine
 from dspark.models.engines.register import ENGINES
-from dspark.models.files.source import GgufSource, open_target
 from dspark.models.segments import ForwardResult
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.startup import context_length
+from dspark.targets.source import GgufSource, open_target
 from dspark_proto import Lane
 
 ROLLBACK = 3
@@ -249,7 +249,7 @@ def test_a_drafter_that_needs_taps_is_refused_if_named_and_else_replaced(reciter
     machine, said = Machine(reciter, dtype="packed"), []
     with pytest.raises(ModelConfigError, match="the engine toy gives no taps: name a draft model"):
         roles.open_pair(machine, json.dumps({"model": str(tmp_path)}))
-    monkeypatch.setattr("dspark.drafter_choice._usual", lambda *_, **__: (str(tmp_path), None))
+    monkeypatch.setattr("dspark.startup.drafter_choice._usual", lambda *_, **__: (str(tmp_path), None))
     with pytest.raises(ModelConfigError, match="gives no taps"):
         roles.open_pair(machine, "{}", has_workers=True)
     pair = roles.open_pair(machine, "{}", said.append)

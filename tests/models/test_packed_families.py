@@ -5,12 +5,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from dspark.models.files.source import open_target
 from dspark.models.files.stored_tensor import as_floats, from_floats
 from dspark.models.packed import quantize, step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.shapes import target_shapes
+from dspark.targets.source import open_target
 from tests.models.family_cases import CASES, random_model
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")

@@ -16,7 +16,6 @@ from dspark.lab.bench import step
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.files.source import GgufSource, open_target
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
@@ -25,7 +24,8 @@ from dspark.models.on_torch.target import TorchTarget
 from dspark.models.packed import step_library
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
-from dspark.models.serving import PACKED, PACKED16, load_for_serving
+from dspark.targets.loading import PACKED, PACKED16, load_for_serving
+from dspark.targets.source import GgufSource, open_target
 from tests.models.stored import from_tensor
 
 pytestmark = pytest.mark.skipif(step_library.library() is None, reason="the compiled pass is not built")

@@ -9,11 +9,11 @@ from safetensors.torch import load_file, save_file
 
 from dspark.models.config import ModelConfigError
 from dspark.models.families import from_hf
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
 from dspark.models.shares import check_ranks
+from dspark.targets.loading import load_for_serving
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from tests.models.family_cases import CASES, WRAPPERS, in_mxfp4, published_config, random_model, wrapped_model
 
 TOKENS = list(range(20, 50))

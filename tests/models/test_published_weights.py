@@ -5,9 +5,9 @@ import torch
 import transformers
 
 from dspark.lab.bench.held_out import PROMPTS
-from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 
 MODELS = ("ibm-granite/granite-4.0-350m", "ibm-granite/granite-3.1-1b-a400m-instruct", "HuggingFaceTB/SmolLM3-3B")
 TOKENS = 24

@@ -13,14 +13,14 @@ from dspark.app import roles
 from dspark.app.settings import Decoding, Machine
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError
-from dspark.models.files.source import GgufSource, open_target
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
 from dspark.models.files.target_source import TargetSource
 from dspark.models.packed import quantize, step_library
 from dspark.models.packed.quantize import rows_in
 from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
-from dspark.models.serving import PACKED, PACKED16, load_for_serving
+from dspark.targets.loading import PACKED, PACKED16, load_for_serving
+from dspark.targets.source import GgufSource, open_target
 from dspark_spark.http import fingerprint
 from tests.models.stored import from_tensor
 

@@ -3,10 +3,10 @@
 import pytest
 from gguf import TokenType
 
-from dspark.identity import tokenizer_hash
 from dspark.lab.tiny_gguf import TEMPLATE, USER_DEFINED, write_gguf
 from dspark.models.engines.register import read_tokenizer
-from dspark.models.files.source import open_target
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.source import open_target
 
 MARKS = (*USER_DEFINED, "<tool_call>", "<tool_response>", "</tool_response>", "[THINK]", "<unused1>", "<unused12>")
 ORDINARY = ("   ", "<table>", "</td>", "<h1>", "/nothink")

@@ -9,10 +9,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from dspark import certificates
 from dspark.app.worker_check import check
-from dspark.models.files.source import open_target
-from dspark.refusals import ModelNames
+from dspark.process import certificates
+from dspark.process.refusals import ModelNames
+from dspark.targets.source import open_target
 from dspark_proto import spoken_versions
 from dspark_proto.transports import Security, open_client, open_server, zmq, zmq_monitor
 from dspark_spark.drafting.draft_link import DraftLink

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark import logs
+from dspark.process import logs
 from tests.pool_helpers import kill, silence, start
 from tests.rig import build_pool_rig
 

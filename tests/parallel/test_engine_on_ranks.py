@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from dspark.errors import GroupBrokenError
-from dspark.models.files.source import open_target
-from dspark.models.serving import load_for_serving
 from dspark.parallel.heartbeats import STOPPED
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from dspark_spark.http.thinking import Phase, Place, Thinking, ThinkingTokens
 from dspark_spark.http.thought_budget import thought_budget
 from dspark_spark.ranks import group_target, judging

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark import drafter_choice
 from dspark.errors import UserError
 from dspark.lab import tiny_hybrid
-from dspark.siblings import Sibling
+from dspark.startup import drafter_choice
+from dspark.startup.siblings import Sibling
 from dspark_spark.drafting.connect import connect
 from dspark_vllm import versions
 from dspark_vllm.options import Options, field_names, parse

@@ -20,7 +20,7 @@ import pytest
 from wire_pairs import VOCAB, compatibility, parameters, taps, tokens_bytes
 
 from dspark.app.worker_check import check
-from dspark.refusals import ModelNames
+from dspark.process.refusals import ModelNames
 from dspark.sampling.dyadic import draw, validate_reply
 from dspark.sampling.philox import Domain, Keys
 from dspark_proto import (

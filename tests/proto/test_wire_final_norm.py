@@ -18,7 +18,7 @@ from wire_pairs import (
 )
 
 from dspark.models import segments
-from dspark.refusals import ModelNames, explain
+from dspark.process.refusals import ModelNames, explain
 from dspark_proto import (
     FINAL_NORM,
     Checksum,

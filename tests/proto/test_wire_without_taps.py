@@ -20,7 +20,7 @@ from wire_pairs import (
     tokens_bytes,
 )
 
-from dspark.refusals import ModelNames, explain
+from dspark.process.refusals import ModelNames, explain
 from dspark_proto import (
     Cause,
     Checksum,

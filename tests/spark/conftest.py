@@ -9,9 +9,9 @@ import pytest
 from dspark.drafters.blocks.checkpoint_network import load_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
-from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
-from dspark.models.serving import load_for_serving
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from dspark_spark.drafting.link import handshake
 from tests.conftest import TinyPair
 from tests.rig import Parts, Rig, build_rig, load_parts

@@ -11,11 +11,11 @@ import torch
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
-from dspark.models.files.source import open_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.targets.source import open_target
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter
 from dspark.training.dataset import Corpus
 from dspark.training.instructions import ModelWritten

@@ -22,9 +22,9 @@ from dspark.drafters.blocks import phrases
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.errors import UserError
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.loading import load_embedding, read_weights
-from dspark.speculative import parse, resolve
+from dspark.startup.speculative import parse, resolve
+from dspark.targets.source import open_target
 from dspark.training import phrase_fitting, run
 from dspark.training.corpus import CorpusProgress, CorpusWriter, read_progress
 from dspark.training.dataset import Corpus

@@ -19,10 +19,10 @@ from dspark.drafters.small_model import on_device as model_drafter
 from dspark.lab.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.graphs import Graphs
 from dspark.models.shapes import EMBED
 from dspark.sampling.dyadic import RowError
+from dspark.targets.source import open_target
 from dspark_workers.device_chain import DeviceSampler
 from tests.failing_cuda import out_of_memory
 from tests.parallel.threads import groups_of, on_all

@@ -62,7 +62,7 @@ def test_a_worker_on_native_passes_does_without_torch() -> None:
     """Importing it takes longer than all the rest of a start, and 200 MB."""
     script = (
         "import sys\n"
-        "from dspark.speculative import EMBEDDED_DRAFTER\n"
+        "from dspark.startup.speculative import EMBEDDED_DRAFTER\n"
         "from dspark_workers.server import WorkerSettings, build\n"
         "build(WorkerSettings('tcp://127.0.0.1:0', 'embedded', EMBEDDED_DRAFTER, dtype='packed'))\n"
         "print('torch' in sys.modules)"

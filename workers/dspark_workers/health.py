@@ -20,9 +20,10 @@ from typing import Any
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from dspark import __version__, logs
-from dspark.alarms import Alarms
+from dspark import __version__
 from dspark.errors import UserError
+from dspark.process import logs
+from dspark.process.alarms import Alarms
 from dspark_workers.worker import Worker
 
 logger = logging.getLogger(__name__)

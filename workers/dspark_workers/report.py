@@ -8,8 +8,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from dspark import logs
-from dspark.refusals import PROBE_VOCABULARY, ModelNames, explain_to_worker, introduced, remark
+from dspark.process import logs
+from dspark.process.refusals import PROBE_VOCABULARY, ModelNames, explain_to_worker, introduced, remark
 from dspark_proto import ErrorCode, RemoteProtocolError
 from dspark_proto.hello import Hello
 from dspark_proto.negotiation import Mismatch, compatibility_of

@@ -16,18 +16,19 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from dspark import certificates, context_length, device_health, garbage, logs
-from dspark.drafter_choice import usual_drafter
 from dspark.drafters.kind import DrafterSpec, Kind, Loading, drafts_in_passes
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model.kind import ModelSpec
 from dspark.errors import UserError
-from dspark.identity import tokenizer_hash
 from dspark.models.engines.engine import Options
-from dspark.models.outline import TargetOutline, open_outline
 from dspark.parallel.group import RankGroup
-from dspark.refusals import ModelNames
+from dspark.process import certificates, device_health, garbage, logs
+from dspark.process.refusals import ModelNames
+from dspark.startup import context_length
+from dspark.startup.drafter_choice import usual_drafter
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import HelloParameters, LocalProtocolError, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import DEADLINE_MS_MAX, IN_FLIGHT_MIN

@@ -117,7 +117,7 @@ def bench_spec(
     from dspark.lab.bench import against as two_builds
     from dspark.lab.bench import speculation, speculation_report
     from dspark.lab.bench.cases import named_case
-    from dspark.speculative import parse
+    from dspark.startup.speculative import parse
 
     cases, delays_ms = [named_case(name) for name in dict.fromkeys(case or ())], _delays_ms(link_ms)
     if against and delays_ms:
@@ -169,9 +169,9 @@ def bench_step(
     from dspark.drafters.kind import Loading
     from dspark.lab.bench import mtp_round, step
     from dspark.lab.bench.perplexity import OWN_TEXT
-    from dspark.models.files.source import open_target
-    from dspark.models.outline import SourceOutline
-    from dspark.models.serving import load_for_serving
+    from dspark.targets.loading import load_for_serving
+    from dspark.targets.outline import SourceOutline
+    from dspark.targets.source import open_target
 
     source, room = open_target(target), mtp_round.positions(context, turns) if mtp else context + max(step.ROWS)
     text = source.tokenizer().encode(OWN_TEXT.read_text("utf-8"))

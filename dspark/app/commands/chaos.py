@@ -126,8 +126,8 @@ def chaos(
 
 
 def _judged_again(report: Path | None, plot: Path | None) -> dict[str, Any]:
-    from dspark import plots
     from dspark.lab.chaos import folder
+    from dspark.reports import plots
 
     if report is None:
         raise UserError(f"--plot needs --judge FOLDER: a run draws itself into {folder.PLOT} of its --report")

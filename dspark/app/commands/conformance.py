@@ -131,7 +131,7 @@ def conformance_facts(
     if taps and draft_identity is None:
         raise typer.BadParameter("--taps needs --draft-identity: a checkpoint names its own taps")
     from dspark.lab.conformance import identities
-    from dspark.models.outline import open_outline
+    from dspark.targets.outline import open_outline
 
     source = open_outline(target, digest_whole_files)
     if draft_identity is None:

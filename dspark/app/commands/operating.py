@@ -14,7 +14,7 @@ from dspark.app.settings import Link
 from dspark.errors import UserError
 
 if TYPE_CHECKING:
-    from dspark.refusals import ModelNames
+    from dspark.process.refusals import ModelNames
     from dspark_proto import Compatibility
 
 
@@ -54,11 +54,11 @@ def check(
 
 
 def _expected(target: str, drafter: str | None, digest_whole_files: bool) -> tuple[Compatibility, ModelNames]:
-    from dspark.drafter_choice import usual_drafter
-    from dspark.identity import tokenizer_hash
-    from dspark.models.outline import open_outline
-    from dspark.refusals import ModelNames
-    from dspark.speculative import SpeculativeConfig, resolve
+    from dspark.process.refusals import ModelNames
+    from dspark.startup.drafter_choice import usual_drafter
+    from dspark.startup.speculative import SpeculativeConfig, resolve
+    from dspark.targets.identity import tokenizer_hash
+    from dspark.targets.outline import open_outline
 
     source = open_outline(target, digest_whole_files)
     found = resolve(
@@ -89,9 +89,9 @@ def soak(
 
     The exit code is 0 if memory and acceptance stay flat and no request fails.
     """
-    from dspark.api_keys import key_to_send
     from dspark.lab.chaos import soak as soaks
     from dspark.lab.chaos import soak_report
+    from dspark.process.api_keys import key_to_send
 
     key = key_to_send(api_key_file) if api_key_file else None
     directory = report or Path("runs") / time.strftime("soak-%Y%m%d-%H%M%S")

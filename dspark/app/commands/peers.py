@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
-from dspark import plots
 from dspark.app.commands.bench import Cases, Prompts, PromptSet
 from dspark.app.commands.serving_bench import progress
 from dspark.app.options import DEFAULT_SPECULATIVE, Json, Speculative
+from dspark.reports import plots
 
 _PeerModels = Annotated[
     list[Path] | None,

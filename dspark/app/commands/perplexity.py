@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from dspark import device_health
 from dspark.app import roles
 from dspark.app.options import Device, Dtype, Json, KvCacheDtype, Quantization, Target, Threads
+from dspark.process import device_health
 
 
 def perplexity(

@@ -70,7 +70,7 @@ def plan(
 
     The default times are an example. `dspark bench plan` measures those of your model and machine.
     """
-    from dspark import capacity
+    from dspark.startup import capacity
 
     values = {field.name: context.params[field.name] for field in fields(capacity.Setup)}
     if target is not None:
@@ -85,9 +85,9 @@ def plan(
 
 def _of_drafter(context: typer.Context, target: str) -> tuple[int, int]:
     """--tap-bytes and --depth. The weights of a drafter inside the target are not downloaded."""
-    from dspark.drafter_choice import usual_drafter
-    from dspark.models.outline import open_outline
-    from dspark.speculative import SpeculativeConfig, resolve
+    from dspark.startup.drafter_choice import usual_drafter
+    from dspark.startup.speculative import SpeculativeConfig, resolve
+    from dspark.targets.outline import open_outline
 
     named = SpeculativeConfig(model=usual_drafter(target, "--tap-bytes in place of --target"))
     drafter = resolve(named, target, open_outline(target).config)

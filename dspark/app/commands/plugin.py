@@ -28,7 +28,7 @@ def outline(
     ] = False,
 ) -> None:
     """Copy the little that a worker needs of a large target: embedding, head and identities."""
-    from dspark.models.outline import DirectoryOutline, open_outline
+    from dspark.targets.outline import DirectoryOutline, open_outline
 
     source = open_outline(target, digest_whole_files)
     if not isinstance(source, DirectoryOutline):

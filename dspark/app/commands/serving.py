@@ -18,14 +18,14 @@ from dspark.app import (
     groups,
     link_keys,
     llama_options,
-    memory_plan,
     options,
     placement,
     roles,
 )
 from dspark.app.local_worker import QUICKEST_SCHEME
 from dspark.app.settings import Decoding, Drafting, Http, Link, Logs, Machine, Ranks, Shorthands, WorkerHttp
-from dspark.capacity import WORKER_SLOTS
+from dspark.startup import memory_plan
+from dspark.startup.capacity import WORKER_SLOTS
 
 if TYPE_CHECKING:
     from dspark_spark.build import Spark
@@ -170,8 +170,8 @@ def spark(
 
 
 def _check_workers(machine: Machine, place: placement.Place, decoding: Decoding, options_given: int) -> None:
-    from dspark.drafter_choice import needs_worker
-    from dspark.speculative import parse
+    from dspark.startup.drafter_choice import needs_worker
+    from dspark.startup.speculative import parse
 
     admit = roles.admission(machine, place)
     if options_given > 1 or (not options_given and needs_worker(parse(decoding.speculative), machine.target, admit)):

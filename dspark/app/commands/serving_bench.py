@@ -44,7 +44,7 @@ def bench_features(
 ) -> None:
     """Measure what grammars and logprobs cost, what the prefix cache gains, and memory under abandoned requests."""
     from dspark.lab.bench import features
-    from dspark.speculative import parse
+    from dspark.startup.speculative import parse
 
     if not parse(speculative).enabled:
         raise typer.BadParameter("without a drafter there is nothing to compare")

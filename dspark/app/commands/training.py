@@ -8,9 +8,9 @@ from typing import Annotated, ClassVar
 
 import typer
 
-from dspark import device_health
 from dspark.app import binding, console, roles
 from dspark.app.options import Device, Quantization, Target, Threads
+from dspark.process import device_health
 
 
 def register(app: typer.Typer) -> None:
@@ -126,7 +126,7 @@ def export(
     target: Target = "embedded",
 ) -> None:
     """Write a drafter in the form that vLLM and DeepSpec's evaluator load."""
-    from dspark.models.outline import open_outline
+    from dspark.targets.outline import open_outline
     from dspark.training import portable
 
     size = portable.export(checkpoint, open_outline(target), output)

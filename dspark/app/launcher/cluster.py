@@ -22,7 +22,7 @@ def is_copying(fields: Mapping[str, Any]) -> bool:
     """Of a --speculative-config, in which `model` may name the method too."""
     if not (named := fields.get("method") or fields.get("model")):
         return False
-    from dspark.speculative import COPY_METHODS  # it brings numpy, which a launcher does without otherwise
+    from dspark.startup.speculative import COPY_METHODS  # it brings numpy, which a launcher does without otherwise
 
     return named in COPY_METHODS
 

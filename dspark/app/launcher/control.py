@@ -10,7 +10,7 @@ from dspark.app import pool_table
 from dspark.app.launcher import slurm, state, tools
 from dspark.app.launcher.log_view import LogView
 from dspark.errors import UserError
-from dspark.tables import as_columns
+from dspark.reports.tables import as_columns
 
 ENDED = ("stopped", "failed")
 SQUEUE_S = 2.0

@@ -20,35 +20,35 @@ from typing import Any
 import psutil
 
 from dspark import __version__
-from dspark.admission import for_verifier
-from dspark.api_keys import read_api_keys
 from dspark.app import cores
 from dspark.app.launcher import gpus as host_gpus
 from dspark.app.launcher.cluster import PRIVATE_FILES, SPARK, VLLM, WORKER
 from dspark.app.launcher.probes import clear_key
 from dspark.app.launcher.start_checks import NO_SUCH_FILE, Demands, check_generation_config, check_key_files
-from dspark.context_length import free_memory
-from dspark.drafter_choice import usual_drafter
 from dspark.drafters.blocks import drafter_config
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import METHODS, kind_of
 from dspark.drafters.small_model import kind as draft_model
 from dspark.errors import UserError
-from dspark.identity import tokenizer_hash
 from dspark.models.config import read_json
 from dspark.models.engines import llama_install
 from dspark.models.engines.decoders import parameters
 from dspark.models.files import hub
 from dspark.models.files.model_files import ModelFiles
-from dspark.models.files.source import GgufSource, open_target, servable
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import has_drafter, weight_files
-from dspark.models.host_memory import memory_limits
-from dspark.models.outline import DirectoryOutline, open_outline, weights_identity
 from dspark.models.shares import check_ranks
-from dspark.speculative import SHIPPED
+from dspark.process.api_keys import read_api_keys
+from dspark.process.host_memory import memory_limits
+from dspark.startup.admission import for_verifier
+from dspark.startup.context_length import free_memory
+from dspark.startup.drafter_choice import usual_drafter
+from dspark.startup.speculative import SHIPPED
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import DirectoryOutline, open_outline, weights_identity
+from dspark.targets.source import GgufSource, open_target, servable
 from dspark_proto.transports import memlock
 from dspark_proto.transports.security import read_private, read_secret
 

@@ -18,7 +18,7 @@ from dspark.app.launcher.role_commands import Layout, Site
 from dspark.app.launcher.room import FAIL, OK, WARN
 from dspark.app.launcher.start_checks import Demands, open_contexts
 from dspark.errors import UserError
-from dspark.tables import as_columns
+from dspark.reports.tables import as_columns
 
 CLOCK_WARN_S, CLOCK_FAIL_S = 1.0, 60.0
 

@@ -31,7 +31,7 @@ def look(url: str, route: str, timeout_s: float) -> tuple[int, Any]:
 
 def clear_key(file: str) -> str | None:
     """The file's first API key that is not a hash."""
-    from dspark.api_keys import read_api_keys
+    from dspark.process.api_keys import read_api_keys
 
     keys = read_api_keys(Path(file).expanduser(), "file")
     return next((key for key in keys if not key.startswith("sha256:")), None)

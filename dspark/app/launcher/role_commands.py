@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 
 from dspark.app.launcher import gpus
 from dspark.app.launcher.cluster import KEY_FILES, VLLM, WORKER, Cluster, Replica, Service
-from dspark.capacity import WORKER_SLOTS
 from dspark.errors import UserError
+from dspark.startup.capacity import WORKER_SLOTS
 from dspark_proto.transports.endpoint import Address
 
 USUAL_PORTS = {"port": 7777, "http_port": 8100, "master_port": 29500}

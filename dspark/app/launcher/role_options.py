@@ -114,7 +114,7 @@ class RoleOptions:
 
 
 def _check_speculative(text: str, value: Value, kind: str) -> None:
-    from dspark import speculative
+    from dspark.startup import speculative
 
     try:
         fields = {**json.loads(text)}

@@ -10,13 +10,13 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from dspark.api_keys import read_api_keys
 from dspark.app import binding, endpoints, link_keys, llama_options
 from dspark.app.launcher.cluster import KEY_FILES, SPARK, VLLM, WORKER, Cluster, Service
 from dspark.app.settings import Link, Machine
 from dspark.errors import UserError
 from dspark.models.engines import register
 from dspark.models.engines.engine import PACKED, Options
+from dspark.process.api_keys import read_api_keys
 
 NO_SUCH_FILE = "no such file on this host: give the path of a file, never the secret itself"
 """Without the name: somebody may have written the secret itself in its place."""
@@ -70,7 +70,7 @@ def check_key_files(names: Mapping[str, str], directory: Path = Path()) -> None:
 
 def check_generation_config(choice: str, target: str | None, directory: Path, override: str | None) -> None:
     """target: None where it is not on this machine. Raises UserError."""
-    from dspark.models.files.generation_config import AUTO, NOTHING, generation_config
+    from dspark.targets.generation_config import AUTO, NOTHING, generation_config
 
     if choice not in (AUTO, NOTHING):
         choice = str(directory / Path(choice).expanduser())
@@ -112,8 +112,8 @@ class Demands:
 
     def check_target(self, target: str) -> None:
         """Raises UserError. Workers and vLLM take targets of any family."""
-        from dspark import context_length
-        from dspark.models.files.source import open_target
+        from dspark.startup import context_length
+        from dspark.targets.source import open_target
 
         if self.kind == SPARK:
             context_length.check(self.context, register.choose(open_target(target), self.engine_options()).description)
@@ -123,10 +123,10 @@ class Demands:
         from dspark.drafters.mtp import kind as mtp
         from dspark.drafters.register import METHODS, kind_of
         from dspark.drafters.small_model.kind import ModelSpec
-        from dspark.identity import tokenizer_hash
-        from dspark.models.outline import open_outline
         from dspark.models.shares import check_ranks
-        from dspark.speculative import SpeculativeConfig, resolve
+        from dspark.startup.speculative import SpeculativeConfig, resolve
+        from dspark.targets.identity import tokenizer_hash
+        from dspark.targets.outline import open_outline
 
         outline, method = open_outline(target), self.method if self.method in METHODS else None
         for drafter in drafters:
@@ -148,10 +148,10 @@ def check_here(cluster: Cluster, service: Service) -> list[str]:
 
     Nothing is downloaded. Raises UserError.
     """
-    from dspark.drafter_choice import brings_head, cached_name, usual_drafter
-    from dspark.models.outline import open_outline
-    from dspark.siblings import small_models
-    from dspark.speculative import SHIPPED, model_mark
+    from dspark.startup.drafter_choice import brings_head, cached_name, usual_drafter
+    from dspark.startup.siblings import small_models
+    from dspark.startup.speculative import SHIPPED, model_mark
+    from dspark.targets.outline import open_outline
 
     host, demands = service.placements[0][0], Demands.of(service)
     name = cluster.target(service, host)
@@ -192,7 +192,7 @@ def _here(cluster: Cluster, host: str, name: str) -> str | None:
     from dspark.drafters.mtp import kind as mtp
     from dspark.models.files import hub
     from dspark.models.files.gguf_source import embedded_gguf
-    from dspark.models.files.source import EMBEDDED
+    from dspark.targets.source import EMBEDDED
 
     if name == mtp.METHOD:
         return name

@@ -11,8 +11,8 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.models.config import naming
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import Options
-from dspark.models.outline import TargetOutline
 from dspark.models.shares import Share
+from dspark.targets.outline import TargetOutline
 
 if TYPE_CHECKING:
     from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork

@@ -16,8 +16,8 @@ from dspark.drafters.kind import Drafter, Loading
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, naming
 from dspark.models.files.hub import locate_drafter
 from dspark.models.files.weight_digests import file_digest
-from dspark.models.outline import TargetOutline
 from dspark.models.shares import Share
+from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Dtype
 
 METHOD = "dspark"

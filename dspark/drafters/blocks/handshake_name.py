@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.identity import token_map_hash
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.files.weight_digests import file_digest
+from dspark.targets.identity import token_map_hash
 from dspark_proto.limits import TEXT_BYTES_MAX
 
 FIELD = "handshake"

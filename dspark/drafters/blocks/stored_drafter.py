@@ -12,8 +12,8 @@ from dspark.models.config import ModelConfigError, TargetSizes, naming
 from dspark.models.files import safetensors_file
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_files import listed_weights
-from dspark.models.outline import TargetOutline, is_tied
 from dspark.models.shapes import EMBED, HEAD
+from dspark.targets.outline import TargetOutline, is_tied
 
 _TARGET_EMBEDDING = "model.embed_tokens.weight"
 _TOKEN_MAPS = frozenset({"d2t", "t2d"})

@@ -13,7 +13,7 @@ from dspark.models.files import safetensors_file
 from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
 from dspark.models.files.weight_files import DRAFTER_PREFIX
-from dspark.models.outline import TargetOutline
+from dspark.targets.outline import TargetOutline
 
 _REMEDY = "fetch the checkpoint as DeepSeek publishes it"
 _FOR_IMAGES = ".ffn.gate.bias_vl"

@@ -15,12 +15,12 @@ from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.kind import Drafter, Loading
-from dspark.identity import token_map_hash
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.files.model_files import described, find_files
-from dspark.models.files.source import EMBEDDED
 from dspark.models.files.weight_files import has_drafter
-from dspark.models.outline import TargetOutline, weights_identity
+from dspark.targets.identity import token_map_hash
+from dspark.targets.outline import TargetOutline, weights_identity
+from dspark.targets.source import EMBEDDED
 from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:

@@ -15,11 +15,12 @@ from pathlib import Path, PurePosixPath
 import numpy as np
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files import hub, hub_api, hub_cache, shared_files
+from dspark.models.files import hub, hub_api, hub_cache
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.files.weight_files import GGUF_PART, gguf_files
-from dspark.models.outline import SourceOutline
+from dspark.process import shared_files
+from dspark.targets.outline import SourceOutline
 
 MARK = "mtp-"
 _NORM = frozenset({"model.norm.weight"})

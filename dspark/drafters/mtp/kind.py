@@ -15,10 +15,10 @@ from dspark.drafters.kind import Drafter, Loading
 from dspark.drafters.mtp import companion, network
 from dspark.drafters.mtp.drafter import MtpDrafter
 from dspark.drafters.mtp.stored import KNOWN, StoredHead, head_of, with_ends
-from dspark.identity import token_map_hash
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.outline import TargetOutline, open_outline
 from dspark.models.segments import FINAL_NORM
+from dspark.targets.identity import token_map_hash
+from dspark.targets.outline import TargetOutline, open_outline
 from dspark_proto import Compatibility, Dtype
 
 METHOD = "mtp"

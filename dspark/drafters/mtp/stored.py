@@ -16,8 +16,8 @@ from dspark.models.files.model_files import CONFIGS, ModelFiles
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX
-from dspark.models.outline import DirectoryOutline, SourceOutline, TargetOutline, is_tied, weights_identity
 from dspark.models.shapes import HEAD
+from dspark.targets.outline import DirectoryOutline, SourceOutline, TargetOutline, is_tied, weights_identity
 
 EMBEDDING = "model.embed_tokens.weight"
 KNOWN = "dspark runs the heads of Qwen3.5 and its successors"

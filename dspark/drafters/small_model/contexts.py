@@ -14,10 +14,10 @@ from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
-from dspark.device_health import is_out_of_memory
 from dspark.models.message_ends import message_ends
 from dspark.models.segments import ForwardResult, RecurrentTarget, Segment
 from dspark.models.settling import Settling
+from dspark.process.device_health import is_out_of_memory
 
 LINE_STATES = 3
 """The most states that a line saves."""

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
-from dspark import identity
 from dspark.drafters.blocks.drafter_layouts import LAYOUTS
 from dspark.drafters.kind import Drafter, Loading
 from dspark.drafters.small_model.contexts import Model, ModelContexts
@@ -25,11 +24,12 @@ from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.files.model_files import OnlyGgufError, described
-from dspark.models.files.source import EMBEDDED, open_target
 from dspark.models.files.target_source import TargetSource
-from dspark.models.outline import TargetOutline
 from dspark.models.shares import Share
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.targets import identity
+from dspark.targets.outline import TargetOutline
+from dspark.targets.source import EMBEDDED, open_target
 from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:

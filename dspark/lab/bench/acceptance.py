@@ -23,13 +23,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dspark import speculative
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNetwork
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.lab.bench.held_out import PROMPT_SETS
-from dspark.models.files.source import open_target
 from dspark.models.on_torch.decoder import TargetModel
 from dspark.models.on_torch.kv_cache import KVCache
 from dspark.models.on_torch.loading import load_embedding, load_target
@@ -42,6 +40,8 @@ from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.row import MASS, Float32s, Float64s, Row
 from dspark.sampling.tickets import TOTAL
 from dspark.sampling.verify import sample_target_only
+from dspark.startup import speculative
+from dspark.targets.source import open_target
 from dspark.training.block_attention import PackedBlockAttention
 from dspark_proto import ReplyLayout
 from dspark_spark.engine.lanes import MATCH_DRAFT_TEMPERATURE

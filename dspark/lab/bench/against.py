@@ -12,12 +12,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dspark import tables
 from dspark.errors import UserError
 from dspark.lab.bench.peer_servers import DsparkServer
 from dspark.lab.bench.record import Turn, pooled, pooled_ratio, remarks, shown
 from dspark.lab.bench.speculation import BenchOptions
 from dspark.lab.bench.turns import Arm, Turns
+from dspark.reports import tables
 
 THIS, OTHER = "this", "other"
 _FIGURES: dict[str, tuple[str, Callable[[Turn], tuple[float, float]]]] = {

@@ -30,10 +30,10 @@ from dspark.lab.bench.random_v4 import bf16_bits, size_in_file
 from dspark.lab.bench.report import spread
 from dspark.models.coded import Experts
 from dspark.models.files.model_files import ModelFiles
-from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
 from dspark.models.packed.weights import best_instructions
-from dspark.speculative import SpeculativeConfig, resolve
+from dspark.startup.speculative import SpeculativeConfig, resolve
+from dspark.targets.outline import open_outline
 from dspark_spark.drafting.client import Ask
 from dspark_spark.drafting.connect import connect
 from dspark_spark.drafting.leases import DraftLease

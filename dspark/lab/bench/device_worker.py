@@ -11,7 +11,7 @@ from dspark.lab.bench.device import DEPTH, REQUESTS, Figure
 from dspark.lab.drafted_rounds import SPARSE, DraftedRounds
 from dspark.lab.fake_cuda import Counts, FakeCuda
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
-from dspark.models.outline import open_outline
+from dspark.targets.outline import open_outline
 from dspark_workers.device_chain import DeviceSampler
 
 

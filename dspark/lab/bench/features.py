@@ -14,8 +14,6 @@ from functools import partial
 from itertools import cycle, islice
 from typing import Any
 
-from dspark import tables
-from dspark.capacity import VERIFIER_SLOTS
 from dspark.lab.bench.cases import TARGET_ONLY, Case, Prompts, Request
 from dspark.lab.bench.held_out import PROMPTS, SELF_WRITTEN
 from dspark.lab.bench.peer_servers import DsparkServer, Room
@@ -23,6 +21,8 @@ from dspark.lab.bench.record import Turn, median, ratios
 from dspark.lab.bench.report import three_quartiles
 from dspark.lab.bench.streamed_completions import abandon
 from dspark.lab.bench.turns import Arm, Turns
+from dspark.reports import tables
+from dspark.startup.capacity import VERIFIER_SLOTS
 
 _PROPERTIES = {
     "title": {"type": "string", "maxLength": 40},

@@ -16,9 +16,9 @@ from dspark.drafters.kind import Chain, Loading
 from dspark.drafters.mtp import kind as mtp
 from dspark.errors import UserError
 from dspark.lab.drafted_rounds import GREEDY
-from dspark.models.outline import TargetOutline
 from dspark.models.segments import FINAL_NORM, Segment, Target
 from dspark.sampling.philox import Keys
+from dspark.targets.outline import TargetOutline
 from dspark_workers.chain import Draft
 from dspark_workers.samplers import sampler_for
 from dspark_workers.slots import DraftSlots

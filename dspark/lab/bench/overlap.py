@@ -19,9 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from dspark import tables
 from dspark.errors import UserError
-from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark.lab.bench.cases import Case, Prompts
 from dspark.lab.bench.held_out import SELF_WRITTEN
 from dspark.lab.bench.peer_servers import Server
@@ -29,8 +27,10 @@ from dspark.lab.bench.record import Turn, median, ratios, remarks
 from dspark.lab.bench.streamed_completions import Answer, Body, RequestFailed
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.relay import DelayedLink
+from dspark.reports import tables
 from dspark_spark.build import Spark
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
+from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 
 LINK_TIMEOUT_S = 30.0
 ARRANGEMENTS: dict[str, int | None] = {"1_group": 1, "2_groups": 2, "auto": None}

@@ -21,7 +21,7 @@ from dspark.lab.bench.peers_report import OWN, OWN_ALONE, OWN_PREDICTED, result_
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import embedded_gguf
-from dspark.models.files.source import EMBEDDED
+from dspark.targets.source import EMBEDDED
 
 INSTRUCTION_SETS = (
     "avx2",

@@ -14,13 +14,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dspark import plots
 from dspark.errors import UserError
 from dspark.lab.bench.llama_servers import IK, LLAMA, Kind
 from dspark.lab.bench.peers import chosen_cases
 from dspark.lab.bench.peers_report import OWN, OWN_ALONE, peer_builds
 from dspark.lab.bench.record import NOTABLE_CORES
 from dspark.lab.bench.report import three_quartiles
+from dspark.reports import plots
 
 _OURS, _THEIRS, _SLOWER, _INK, _FAINT = plots.BLUE, plots.GREY, "#d1d9e0", "#1f2328", "#59636e"
 _WIDTH, _LABELS, _ROW, _TITLE, _HEAD, _LINE = 9.0, 1.75, 0.52, 0.5, 0.5, 0.19

@@ -21,10 +21,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dspark.errors import UserError
-from dspark.models.files.source import open_target
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Segment, Target
-from dspark.models.serving import load_for_serving
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 
 OWN_TEXT = Path(__file__).with_name("perplexity.txt")
 """Written for this purpose by a language model, so that no target has it by heart."""

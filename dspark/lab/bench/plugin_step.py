@@ -24,7 +24,7 @@ from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
 from dspark.lab.fake_vllm import input_batch, request_data
 from dspark.sampling.dyadic import MASS, Row, draw
 from dspark.sampling.philox import Domain, Keys, upper24
-from dspark.speculative import EMBEDDED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter
+from dspark.startup.speculative import EMBEDDED_DRAFTER, USUAL_SUPPORT, ResolvedDrafter
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.leases import DraftRequest, DraftRound, DraftSource
 from dspark_spark.drafting.tap_store import BLOCK, TapStore

@@ -9,7 +9,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from dspark import tables
 from dspark.errors import UserError
 from dspark.lab.bench.cases import Case, Prompts
 from dspark.lab.bench.held_out import PROMPTS
@@ -18,6 +17,7 @@ from dspark.lab.bench.record import median, ratios
 from dspark.lab.bench.streamed_completions import SILENCE_S, RequestFailed, call
 from dspark.lab.bench.turns import Arm, Turns
 from dspark.lab.chaos.processes import family
+from dspark.reports import tables
 
 CASES = (Case("greedy", 1), Case("seeded", 1, temperature=0.8, seeded=True))
 _FAULTS = {"killed": signal.SIGKILL, "stopped": signal.SIGSTOP}

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from itertools import groupby, pairwise
 from typing import Any
 
-from dspark import plots
 from dspark.lab.chaos.acceptance import acceptance
 from dspark.lab.chaos.endurance import ENDPOINT, usual_files, warm_up_s
 from dspark.lab.chaos.timeline import Moment, Timeline
+from dspark.reports import plots
 
 POINTS, ACCEPTANCE_POINTS = 120, 24
 """Acceptance needs hundreds of proposals for a point."""

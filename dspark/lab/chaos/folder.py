@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from dspark import plots
 from dspark.errors import UserError
 from dspark.lab.chaos.endurance import judge_endurance
 from dspark.lab.chaos.endurance_plot import draw
 from dspark.lab.chaos.timeline import read_timeline
+from dspark.reports import plots
 
 HISTORY, RESULT, PLOT = "history.ndjson", "result.json", "endurance.svg"
 _MARK = "endurance: "

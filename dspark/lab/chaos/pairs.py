@@ -77,7 +77,7 @@ def _write_hybrid(directory: Path) -> Path:
 def embedded_pair(directory: Path, method: str = DSPARK) -> Pair:
     """Real weights; the second version has the same ones in another file. Raises UserError without a download."""
     from dspark.models.files import hub
-    from dspark.speculative import EMBEDDED_DRAFTER
+    from dspark.startup.speculative import EMBEDDED_DRAFTER
 
     target, first = (
         (str(hub.locate(LARGER)), hub.locate(SIBLING)) if method == DRAFT_MODEL else ("embedded", EMBEDDED_DRAFTER)

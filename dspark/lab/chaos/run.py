@@ -21,7 +21,6 @@ from pathlib import Path
 from random import Random
 from typing import Any, cast
 
-from dspark import plots
 from dspark.errors import UserError
 from dspark.lab.chaos import report as reports
 from dspark.lab.chaos.catalogue import LETTERS, Case, Lane, fixed_cases, predicting
@@ -41,6 +40,7 @@ from dspark.lab.chaos.programs import ENDURANCE, LEAD_S, PROGRAMS, Program
 from dspark.lab.chaos.quiesce import leaks
 from dspark.lab.chaos.sampler import Sampler
 from dspark.lab.chaos.schedule import Planned
+from dspark.reports import plots
 
 MOST_SLOTS = 16
 Say = Callable[[str], None]

@@ -6,12 +6,13 @@ from pathlib import Path
 
 import numpy as np
 
-from dspark import identity, speculative
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.foreign import ForeignSpec
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.models.outline import TargetOutline
+from dspark.startup import speculative
+from dspark.targets import identity
+from dspark.targets.outline import TargetOutline
 from dspark_proto import FINAL_NORM, Compatibility, Dtype, LocalProtocolError
 from dspark_proto.conformance import Facts, facts_to_json
 

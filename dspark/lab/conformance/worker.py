@@ -88,11 +88,11 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
     from dspark.drafters.small_model import kind as draft_model
     from dspark.drafters.small_model.contexts import ModelContexts
     from dspark.drafters.small_model.drafter import ModelDrafter
-    from dspark.identity import tokenizer_hash
     from dspark.lab.proof.tiny_pair import write_drafter, write_target
-    from dspark.models.files.source import open_target
     from dspark.models.on_torch.loading import load_embedding
-    from dspark.models.serving import load_for_serving
+    from dspark.targets.identity import tokenizer_hash
+    from dspark.targets.loading import load_for_serving
+    from dspark.targets.source import open_target
 
     with tempfile.TemporaryDirectory(prefix="dspark-conformance-") as folder:
         root = Path(folder)
@@ -120,9 +120,9 @@ def _tiny_head() -> _Tiny:
     """The MTP head of a tiny Qwen3.5."""
     from dspark.drafters.kind import Loading
     from dspark.drafters.mtp import kind as mtp
-    from dspark.identity import tokenizer_hash
     from dspark.lab import tiny_hybrid
-    from dspark.models.outline import open_outline
+    from dspark.targets.identity import tokenizer_hash
+    from dspark.targets.outline import open_outline
 
     folder = tempfile.TemporaryDirectory(prefix="dspark-conformance-")  # it lasts as long as `load`
     target = open_outline(str(tiny_hybrid.write(Path(folder.name))))

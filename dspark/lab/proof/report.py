@@ -10,8 +10,8 @@ import html
 from pathlib import Path
 from typing import Any
 
-from dspark import plots, tables
 from dspark.lab.proof.verdicts import ALPHA, Proof
+from dspark.reports import plots, tables
 
 MARKDOWN, PAGE = "losslessness.md", "losslessness.html"
 Rows = list[tuple[str, ...]]

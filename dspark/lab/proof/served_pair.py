@@ -169,8 +169,8 @@ class Served:
             return list(pool.map(lambda seed: self._in_lane(lane, seed, length, top_k), seeds))
 
     def _in_lane(self, lane: str, seed: int, length: int, top_k: int) -> tuple[int, ...]:
-        from dspark.finish_reasons import FINISH_LENGTH
         from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
+        from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
 
         deltas: queue.Queue[Delta] = queue.Queue()
         params = SamplingParams(temperature=1.0, top_k=top_k, seed=seed, max_tokens=length, ignore_eos=True)

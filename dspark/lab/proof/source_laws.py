@@ -33,7 +33,7 @@ from dspark.lab.proof.toys import Case, Step, Toy, proposals, verdict_law
 from dspark.models.segments import ForwardResult, Segment
 from dspark.sampling.dyadic import MASS, Row, greedy_row
 from dspark.sampling.philox import Domain, Keys
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_proto import CONFIDENCE_MAX, Lane
 from dspark_spark.engine.copies import choice
 from dspark_spark.engine.copies.copier import Copier, Prediction

@@ -13,12 +13,12 @@ from pathlib import Path
 import numpy as np
 
 from dspark.app.cores import choose_dtype
-from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
-from dspark.models.serving import PACKED, load_for_serving
 from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.processors import SamplingPolicy, target_row
 from dspark.sampling.tickets import TOTAL
+from dspark.targets.loading import PACKED, load_for_serving
+from dspark.targets.source import open_target
 
 Tokens = tuple[int, ...]
 TokenLaw = dict[Tokens, float]

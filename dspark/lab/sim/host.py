@@ -13,7 +13,6 @@ from functools import partial
 from random import Random
 
 from dspark.errors import GroupBrokenError
-from dspark.finish_reasons import FINISH_ERROR
 from dspark.lab.sim.client import SimClient, poison
 from dspark.lab.sim.clock import MS, VirtualClock
 from dspark.lab.sim.faults import Fault
@@ -28,11 +27,12 @@ from dspark.lab.sim.toy_states import StrictStates
 from dspark.lab.sim.toy_target import ToyTarget, ToyTokenizer, toy_drafter
 from dspark.lab.sim.trace import Trace
 from dspark.lab.sim.traffic import Traffic
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_spark.drafting.leases import DraftLease, DraftSource
 from dspark_spark.engine.api import Delta
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.events import Event, Stage, StepOutput
+from dspark_spark.monitoring.finish_reasons import FINISH_ERROR
 
 SESSIONS_PER_HOST = 10_000_000
 LONGEST_IDLE = 64

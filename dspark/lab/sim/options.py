@@ -12,7 +12,7 @@ from random import Random
 from dspark.lab.sim import faults
 from dspark.lab.sim.randomness import branch
 from dspark.models.config import REPLAYED_ROWS
-from dspark.speculative import RejectionMethod
+from dspark.startup.speculative import RejectionMethod
 from dspark_proto import SupportPolicy
 from dspark_spark.ranks.rank import REPLICATED, REQUESTS, VOCABULARY
 

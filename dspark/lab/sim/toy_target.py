@@ -23,7 +23,7 @@ from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import ForwardResult, Segment
 from dspark.models.shares import Share
 from dspark.parallel.group import RankGroup
-from dspark.speculative import ResolvedDrafter
+from dspark.startup.speculative import ResolvedDrafter
 
 _LAYERS = max(TAP_LAYERS) + 2
 _EMPTY = (-1, -1)

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from functools import partial
 from random import Random
 
-from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH
 from dspark.lab.sim.ledger import Ledger
 from dspark.lab.sim.options import Options
 from dspark.lab.sim.oracle import Committed, Consumed, Oracle
@@ -17,6 +16,7 @@ from dspark_proto import Lane
 from dspark_spark.engine.api import Delta, GenerateRequest, SamplingParams
 from dspark_spark.engine.events import Cancel, Event, Submit
 from dspark_spark.engine.sequence import NO_SLOT, Sequence
+from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH
 
 _LANES = ("ratio",) * 8 + ("match", "greedy")
 _SALTS = (0,) * 7 + (1,)

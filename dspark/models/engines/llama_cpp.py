@@ -5,8 +5,6 @@ from __future__ import annotations
 import logging
 from pathlib import Path
 
-from dspark import huge_pages
-from dspark.models import host_memory
 from dspark.models.config import REPLAYED_ROWS, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines.decoders import DecoderEngine
@@ -24,6 +22,7 @@ from dspark.models.packed import step_library
 from dspark.models.segments import FINAL_NORM
 from dspark.models.shares import Share
 from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.process import host_memory, huge_pages
 
 logger = logging.getLogger(__name__)
 

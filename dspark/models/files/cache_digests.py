@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.shared_files import put_bytes
+from dspark.process.shared_files import put_bytes
 
 DIGEST = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 LARGEST_IN_GIT = 10 << 20

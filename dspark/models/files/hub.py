@@ -18,11 +18,12 @@ from typing import Any, NamedTuple, cast
 from dspark.drafters.blocks import drafter_config
 from dspark.models.config import ModelConfigError, read_json
 from dspark.models.engines.register import check_config
-from dspark.models.files import cache_digests, download, gguf_names, hub_api, hub_cache, shared_files
+from dspark.models.files import cache_digests, download, gguf_names, hub_api, hub_cache
 from dspark.models.files.hollow_model import hollow_model
 from dspark.models.files.hub_api import HubError, Listing
 from dspark.models.files.hub_cache import absence, cached_snapshot
 from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE, for_text, gguf_files, listed_weights, shards
+from dspark.process import shared_files
 
 NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
 DESCRIPTIONS = [

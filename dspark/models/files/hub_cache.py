@@ -9,9 +9,10 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from dspark.models.files import gguf_names, shared_files
+from dspark.models.files import gguf_names
 from dspark.models.files.hub_api import Listing, folder_of
 from dspark.models.files.weight_files import gguf_files
+from dspark.process import shared_files
 
 
 def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:

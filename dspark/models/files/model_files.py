@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError, read_json
-from dspark.models.files import download, gguf_names, hub, hub_api, hub_cache, safetensors_file, shared_files
+from dspark.models.files import download, gguf_names, hub, hub_api, hub_cache, safetensors_file
 from dspark.models.files.partial_model import PartialModel
 from dspark.models.files.weight_digests import END_BYTES, ends_digest, file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, is_single_in_cache, listed_weights
+from dspark.process import shared_files
 
 logger = logging.getLogger(__name__)
 

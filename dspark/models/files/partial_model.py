@@ -15,12 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from dspark.models import families
-from dspark.models.files import gguf_names, hub, hub_api, hub_cache, safetensors_file, shared_files
+from dspark.models.files import gguf_names, hub, hub_api, hub_cache, safetensors_file
 from dspark.models.files.gguf_container import GgufContainer, places_in_header
 from dspark.models.files.hollow_model import hollow_model
 from dspark.models.files.hub_api import Listing
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.models.files.weight_files import gguf_files
+from dspark.process import shared_files
 
 logger = logging.getLogger(__name__)
 

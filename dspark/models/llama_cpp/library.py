@@ -21,13 +21,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from dspark import huge_pages
 from dspark.errors import DeviceFailedError
 from dspark.models.config import ModelConfigError
 from dspark.models.llama_cpp import messages
 from dspark.models.llama_cpp.device import Device
 from dspark.models.llama_cpp.setup import CACHE_TYPES, FLASH_ATTENTION, MOST_DEVICES, Setup
 from dspark.models.segments import FINAL_NORM
+from dspark.process import huge_pages
 
 PINNED = "0.3.38"
 SWITCH = "DSPARK_LLAMA_CPP"

@@ -9,8 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NoReturn
 
-from dspark import logs
 from dspark.errors import DeviceFailedError
+from dspark.process import logs
 
 logger = logging.getLogger(__name__)
 

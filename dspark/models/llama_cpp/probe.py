@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.shared_files import put_bytes
 from dspark.models.llama_cpp import library, messages
 from dspark.models.llama_cpp.setup import Setup
+from dspark.process.shared_files import put_bytes
 
 PATIENCE_S = 300
 _RELEASE = 1

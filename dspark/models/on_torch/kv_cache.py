@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import DecoderConfig
-from dspark.models.host_memory import own_mapping
 from dspark.models.on_torch.recurrent_cache import RecurrentCache
 from dspark.models.on_torch.split_keys import SplitKeys
+from dspark.process.host_memory import own_mapping
 
 
 class Kind(NamedTuple):

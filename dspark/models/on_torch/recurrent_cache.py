@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from dspark.models.config import REPLAYED_ROWS, DeltaNet
-from dspark.models.host_memory import own_mapping
 from dspark.models.segments import Segment
 from dspark.models.settling import Settling
+from dspark.process.host_memory import own_mapping
 
 
 class Stretch(NamedTuple):

@@ -7,11 +7,11 @@ from itertools import groupby
 import numpy as np
 
 from dspark.models.config import DecoderConfig
-from dspark.models.host_memory import own_mapping
 from dspark.models.packed import step_library
 from dspark.models.packed.states import PackedStates
 from dspark.models.packed.step_library import padded
 from dspark.models.packed.weights import address_of, anonymous_memory, give_back
+from dspark.process.host_memory import own_mapping
 
 
 class PackedCache:

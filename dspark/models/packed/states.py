@@ -7,10 +7,10 @@ from typing import NamedTuple
 import numpy as np
 
 from dspark.models.config import REPLAYED_ROWS, DeltaNet
-from dspark.models.host_memory import own_mapping
 from dspark.models.packed.step_library import KeyValues
 from dspark.models.packed.weights import address_of, anonymous_memory, give_back
 from dspark.models.settling import Settling
+from dspark.process.host_memory import own_mapping
 
 
 class SavedState(NamedTuple):

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from dspark.models.segments import FINAL_NORM, Taps
-from dspark.speculative import ResolvedDrafter
+from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from dspark_spark.drafting.leases import DraftLease, DraftRequest, DraftRound, DraftSource, make_request

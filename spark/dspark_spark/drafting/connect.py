@@ -9,8 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from dspark.errors import UserError
-from dspark.models.outline import TargetOutline
-from dspark.speculative import ResolvedDrafter
+from dspark.startup.speculative import ResolvedDrafter
+from dspark.targets.outline import TargetOutline
 from dspark_proto.limits import SLOTS_MAX
 from dspark_proto.transports import Security, TransportError
 from dspark_proto.transports.security import NO_SECURITY

@@ -15,10 +15,10 @@ from pathlib import Path
 from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
-from dspark.identity import tokenizer_hash
-from dspark.models.outline import TargetOutline
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.speculative import ResolvedDrafter
+from dspark.startup.speculative import ResolvedDrafter
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import TargetOutline
 from dspark_proto import HelloParameters, spoken_versions
 from dspark_proto.auth import Authentication
 from dspark_proto.limits import IN_FLIGHT_MIN

@@ -18,7 +18,7 @@ from dspark.sampling.logit_edits import BlockStates
 from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token, target_row
 from dspark.sampling.tickets import one_hot_tickets
 from dspark.sampling.verify import sample_target_only, verify_greedy, verify_match, verify_ratio
-from dspark.speculative import RejectionMethod
+from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence

@@ -21,7 +21,7 @@ from dspark.sampling.logit_edits import BlockStates, EditState
 from dspark.sampling.logprobs import LOWEST, LogprobReader, TokenLogprob
 from dspark.sampling.processors import LogitsError, NothingLeftError, greedy_token
 from dspark.sampling.verify import Verdict, verify_greedy
-from dspark.speculative import RejectionMethod
+from dspark.startup.speculative import RejectionMethod
 from dspark_spark.engine.batch import width
 from dspark_spark.engine.sequence import Sequence
 from dspark_spark.engine.split_logits import Round, SplitLogits

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable
 
 from dspark.models.segments import Taps
-from dspark.speculative import ResolvedDrafter
+from dspark.startup.speculative import ResolvedDrafter
 from dspark_proto import Lane
 from dspark_spark.drafting.client import DraftClient
 from dspark_spark.drafting.leases import DraftSource

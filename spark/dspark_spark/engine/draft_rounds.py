@@ -8,7 +8,7 @@ Sources and depths are chosen before anything is drawn, and from nothing that de
 
 from __future__ import annotations
 
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_spark.drafting.client import Ask, DraftClient, Pending
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.batch import Batch

@@ -22,16 +22,15 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from dspark.device_health import is_out_of_memory
 from dspark.errors import UserError
-from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark.models.description import Description
 from dspark.models.segments import Target
+from dspark.process.device_health import is_out_of_memory
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logprobs import LogprobReader
 from dspark.sampling.processors import NothingLeftError, PolicyError
 from dspark.sampling.tickets import ResidualIdentityError
-from dspark.speculative import CopySettings, ResolvedDrafter
+from dspark.startup.speculative import CopySettings, ResolvedDrafter
 from dspark_spark.drafting.leases import NS, DraftSource
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.api import Delta
@@ -54,6 +53,7 @@ from dspark_spark.engine.state_cache import StateCache
 from dspark_spark.engine.stopwatch import Stopwatch
 from dspark_spark.engine.text import EngineTokenizer
 from dspark_spark.engine.turn import Outcome, Turn
+from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.tally import Tally
 
 logger = logging.getLogger(__name__)

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from dspark.errors import DeviceFailedError, GroupBrokenError
-from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.engine.api import Delta, GenerateRequest
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.events import Event, Sink, Stage, StepOutput, Submit
 from dspark_spark.engine.request_queue import RequestQueue
+from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics, RoundRecord
 from dspark_spark.monitoring.round_trace import RoundTrace
 from dspark_spark.monitoring.tally import LinkReporter

@@ -11,9 +11,9 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any, cast
 
-from dspark.device_health import is_out_of_memory
 from dspark.errors import GroupBrokenError
 from dspark.models.segments import RecurrentTarget, SavingTarget, Target
+from dspark.process.device_health import is_out_of_memory
 from dspark_spark.drafting.tap_store import BLOCK
 from dspark_spark.engine.held_texts import HeldTexts, State, Text
 

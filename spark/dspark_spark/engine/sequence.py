@@ -12,7 +12,7 @@ from dspark.sampling.logit_edits import EditState, LogitEdits, first_state
 from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.philox import Keys
 from dspark.sampling.processors import SamplingPolicy
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_proto import Lane
 from dspark_proto.native import maker
 from dspark_spark.drafting.leases import DraftLease

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from dspark.models.segments import Logits
 from dspark.sampling.verify import Verdict
-from dspark.speculative import RejectionMethod
+from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.sequence import Sequence
 

@@ -13,8 +13,8 @@ import codecs
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from dspark.finish_reasons import FINISH_LENGTH, FINISH_STOP
 from dspark_spark.engine.api import SamplingParams
+from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH, FINISH_STOP
 
 
 class ByteTokenizer(Protocol):

@@ -14,7 +14,7 @@ from dspark.sampling.logprobs import TokenLogprob
 from dspark.sampling.processors import LogitsError
 from dspark.sampling.tickets import ResidualIdentityError
 from dspark.sampling.verify import Verdict, verify_greedy
-from dspark.speculative import RejectionMethod
+from dspark.startup.speculative import RejectionMethod
 from dspark_spark.drafting.leases import DraftRound
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine.acceptance import judge, sample

@@ -14,8 +14,8 @@ from starlette.middleware import Middleware
 from starlette.requests import ClientDisconnect
 from starlette.routing import Route
 
-from dspark.api_keys import KeyFile, key_digests
-from dspark.origins import origin_pattern
+from dspark.process.api_keys import KeyFile, key_digests
+from dspark.process.origins import origin_pattern
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import time
 
-from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.engine.api import Delta, EngineBusyError
+from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics
 
 

@@ -21,8 +21,8 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dspark import logs
-from dspark.api_keys import KeyFile, digest
+from dspark.process import logs
+from dspark.process.api_keys import KeyFile, digest
 from dspark_spark.http.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
 
 logger = logging.getLogger("dspark_spark.http.access")

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from dspark.origins import origin_pattern
+from dspark.process.origins import origin_pattern
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
 from dspark_spark.http.errors import json_response, unavailable
 from dspark_spark.http.server import make_server

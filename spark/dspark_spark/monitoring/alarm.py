@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from dspark import logs
-from dspark.alarms import Alarms
+from dspark.process import logs
+from dspark.process.alarms import Alarms
 from dspark_spark.drafting.leases import WorkerStatus
 
 logger = logging.getLogger(__name__)

@@ -26,10 +26,10 @@ from prometheus_client import (
 )
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
-from dspark.alarms import Alarms
-from dspark.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
+from dspark.process.alarms import Alarms
 from dspark_spark.drafting.leases import WorkerState, WorkerStatus
 from dspark_spark.monitoring.alarm import AlarmRules
+from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR, FINISH_LENGTH, FINISH_STOP
 
 # A `_created` series beside every counter would double the page and tell when the process started.
 disable_created_metrics()  # type: ignore[no-untyped-call]

@@ -17,7 +17,7 @@ from dspark.parallel.group import RankGroup
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates
 from dspark.sampling.verify import Verdict, verify_greedy
-from dspark.speculative import RejectionMethod
+from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.engine.split_logits import Round, SplitLogits
 from dspark_spark.ranks import judging

@@ -23,13 +23,13 @@ from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
 from dspark.models.packed import step_library
 from dspark.models.shares import Share, check_ranks
-from dspark.pair import find_pair
 from dspark.sampling.philox import Keys
-from dspark.speculative import SpeculativeConfig, resolve
+from dspark.startup.pair import find_pair
+from dspark.startup.speculative import SpeculativeConfig, resolve
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from dspark.training import portable
 from dspark_proto import Lane
 from tests.drafters.blocks.drafter_rounds import TAPS, difference, rounds

@@ -18,7 +18,7 @@ from dspark.drafters.kind import Chain, DraftPolicy, Loading, Outlook
 from dspark.lab.proof.tiny_pair import write_drafter, write_target
 from dspark.models.config import ModelConfigError
 from dspark.models.files.weight_files import PHRASES
-from dspark.models.outline import open_outline
+from dspark.targets.outline import open_outline
 from dspark_proto import Lane
 from tests.drafters.blocks.given_phrases import FOUND, KINSHIP, MATCH, SAID, VOTES, trusting
 

@@ -14,18 +14,18 @@ from typer.testing import CliRunner
 from dspark.app import roles
 from dspark.app.cli import app
 from dspark.app.launcher import inspection
-from dspark.drafter_choice import choose, needs_worker
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.errors import UserError
-from dspark.identity import tokenizer_hash
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.models.files.hub import locate_drafter
 from dspark.models.files.weight_digests import END_BYTES
-from dspark.models.outline import open_outline
-from dspark.speculative import SpeculativeConfig, resolve
+from dspark.startup.drafter_choice import choose, needs_worker
+from dspark.startup.speculative import SpeculativeConfig, resolve
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import open_outline
 from dspark_proto import Lane
 from dspark_vllm.pair import find_pair
 from dspark_workers.server import WorkerSettings, build, find_drafter

@@ -9,14 +9,14 @@ import numpy as np
 import torch
 from safetensors.torch import load_file, save_file
 
-from dspark import speculative
 from dspark.drafters.kind import Loading
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.drafter import MtpDrafter
-from dspark.identity import tokenizer_hash
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
-from dspark.models.serving import load_for_serving
+from dspark.startup import speculative
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.loading import load_for_serving
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from tests.rig import Parts
 
 MISTAKES = ("shift", "order of the concatenation", "norms without 1 + w")

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from safetensors.torch import load_file, save_file
 
-from dspark import drafter_choice
 from dspark.app import roles
 from dspark.app.launcher import inspection
 from dspark.app.launcher.cluster import WORKER
@@ -22,9 +21,10 @@ from dspark.lab import tiny_hybrid
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.files import hollow_model, hub_api, partial_model
-from dspark.models.files.source import open_target
-from dspark.models.outline import SourceOutline, open_outline
-from dspark.speculative import SpeculativeConfig, parse, resolve
+from dspark.startup import drafter_choice
+from dspark.startup.speculative import SpeculativeConfig, parse, resolve
+from dspark.targets.outline import SourceOutline, open_outline
+from dspark.targets.source import open_target
 from dspark_workers import server
 from tests.models.hybrid_files import write_gguf
 from tests.models.local_hub import COMMIT, hub  # noqa: F401

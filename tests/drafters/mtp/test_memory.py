@@ -5,8 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark import context_length
-from dspark.app import memory_plan, roles
+from dspark.app import roles
 from dspark.app.settings import Machine
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp import network
@@ -14,8 +13,9 @@ from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.models.engines import offload
 from dspark.models.engines.engine import Options
 from dspark.models.llama_cpp.device import Device
-from dspark.models.outline import open_outline
-from tests.app.large_model import GIB, LLAMA_8B, engine
+from dspark.startup import context_length, memory_plan
+from dspark.targets.outline import open_outline
+from tests.startup.large_model import GIB, LLAMA_8B, engine
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from dspark.drafters.kind import Loading
 from dspark.errors import UserError
 from dspark.lab.bench import mtp_round
 from dspark.lab.proof.tiny_pair import write_target_with_head
-from dspark.models.outline import open_outline
+from dspark.targets.outline import open_outline
 from dspark_spark.drafting.kept_contexts import KeptContexts
 from tests.drafters.mtp.heads import Named, parts_of
 from tests.e2e.roles import await_workers, drafted, role, verifier

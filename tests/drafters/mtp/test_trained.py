@@ -19,10 +19,10 @@ import pytest
 from dspark.app.local_worker import free_port
 from dspark.drafters.kind import Chain
 from dspark.lab.drafted_rounds import GREEDY
-from dspark.models.files.source import open_target
 from dspark.models.segments import FINAL_NORM, Segment
-from dspark.models.serving import load_for_serving
 from dspark.sampling.philox import Keys
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from dspark_workers.chain import ChainSampler, Draft
 from dspark_workers.slots import DraftSlots
 from tests.drafters.mtp import training

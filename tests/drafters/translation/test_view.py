@@ -7,7 +7,7 @@ import pytest
 from dspark.drafters.translation import view as views
 from dspark.drafters.translation.view import Translator, View
 from dspark.drafters.translation.vocabulary import Vocabulary
-from dspark.models.files.source import open_target
+from dspark.targets.source import open_target
 from tests.drafters.translation.vocabularies import PAIRS, TEXT, translator, vocabulary
 
 

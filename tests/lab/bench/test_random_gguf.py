@@ -17,10 +17,10 @@ from dspark.errors import UserError
 from dspark.lab.bench import random_gguf
 from dspark.lab.bench.random_blocks import RandomBlocks
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.files.source import open_target
 from dspark.models.segments import Segment
-from dspark.models.serving import load_for_serving
 from dspark.models.text.tokenizer import from_gguf
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 
 REAL = random_gguf.named("Qwen3-30B-A3B", None)
 _SIZES = {"block_count": 2, "embedding_length": 256, "expert_feed_forward_length": 256, "expert_count": 16}

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from dspark.models.files.source import open_target
-from dspark.speculative import SpeculativeConfig, parse, resolve
+from dspark.startup.speculative import SpeculativeConfig, parse, resolve
+from dspark.targets.source import open_target
 from dspark_proto import ProposalReady
 from dspark_spark.build import SparkSettings, _drafts
 from dspark_spark.drafting.draft_link import DraftLink

@@ -12,11 +12,11 @@ from safetensors.torch import load_file, save_file
 from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.drafters.small_model import drafter as small_drafter
 from dspark.lab.proof.tiny_pair import write_target
-from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
-from dspark.models.serving import load_for_serving
 from dspark.sampling.philox import Keys
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
+from dspark.targets.loading import load_for_serving
+from dspark.targets.source import open_target
 from dspark_proto import Lane, MessageType
 from dspark_workers.ahead import Guesses, is_elsewhere
 from dspark_workers.chain import ChainSampler, Draft

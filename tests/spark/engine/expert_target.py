@@ -11,7 +11,7 @@ import numpy as np
 
 from dspark.models.description import Description
 from dspark.models.segments import ForwardResult
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_spark.engine.api import GenerateRequest, SamplingParams
 from dspark_spark.engine.engine import Engine, EngineSettings
 from dspark_spark.engine.events import Submit

@@ -10,7 +10,7 @@ import pytest
 
 from dspark.models.segments import Segment
 from dspark.sampling.stopping_rules import StepCurve
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_spark.engine.copies import copier as copiers
 from dspark_spark.engine.copies.choice import Plan, by_gain
 from dspark_spark.engine.copies.copier import LOOKS_AFTER_A_COPY, Copier, Offer, Prediction

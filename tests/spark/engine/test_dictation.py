@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_spark.http.thinking import Phase, Place, Thinking, ThinkingTokens
 from dspark_spark.http.thought_budget import thought_budget
 from tests.rig import build_rig

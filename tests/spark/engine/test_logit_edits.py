@@ -15,7 +15,7 @@ from dspark.sampling.grammar import TokenAutomaton
 from dspark.sampling.philox import Domain
 from dspark.sampling.processors import LogitsError, process
 from dspark.sampling.tickets import STANDARD, TOTAL, target_tickets
-from dspark.speculative import RejectionMethod
+from dspark.startup.speculative import RejectionMethod
 from dspark_proto import Lane
 from dspark_spark.drafting.proposals import Proposal
 from dspark_spark.engine import acceptance

@@ -9,7 +9,7 @@ import pytest
 
 from dspark.lab.sim.toy_states import StrictStates
 from dspark.sampling.grammar import GrammarSpec
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_spark.engine.async_engine import EngineBridge
 from dspark_spark.engine.engine import Engine
 from dspark_spark.engine.runner import EngineRunner

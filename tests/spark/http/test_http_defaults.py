@@ -12,7 +12,7 @@ import pytest
 
 from dspark.app import endpoints
 from dspark.errors import UserError
-from dspark.models.files.generation_config import generation_config
+from dspark.targets.generation_config import generation_config
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.defaults import SamplingDefaults, read_defaults
 

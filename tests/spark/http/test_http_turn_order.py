@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from dspark.models.files.source import open_target
+from dspark.targets.source import open_target
 from dspark_spark.http.anthropic.request import CountRequest
 from dspark_spark.http.conversation import chat_conversation
 from dspark_spark.http.responses.request import ResponseRequest

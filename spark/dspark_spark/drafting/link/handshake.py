@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from dspark.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction
+from dspark.process.refusals import NO_ANSWER, NO_CONNECTION, ModelNames, explain, introduction
 from dspark_proto import (
     ErrorCode,
     Rejected,

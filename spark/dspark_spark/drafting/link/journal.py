@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from dspark import logs
+from dspark.process import logs
 from dspark_proto import Negotiated
 from dspark_spark.drafting.leases import NS
 

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from dspark.speculative import CopySettings
+from dspark.startup.speculative import CopySettings
 from dspark_spark.engine.copies.matches import TRUSTED, Place, Substrings
 
 WORTHS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)

@@ -7,7 +7,6 @@ from typing import Any
 
 from msgspec import UNSET, Struct, UnsetType, field
 
-from dspark.finish_reasons import FINISH_LENGTH
 from dspark_spark.engine.api import Delta
 from dspark_spark.http.chunks import RequestMetrics, Speculation
 from dspark_spark.http.errors import ApiError
@@ -17,6 +16,7 @@ from dspark_spark.http.reading import AnswerParser, Reading
 from dspark_spark.http.reply import ReplyHead
 from dspark_spark.http.stream import event
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
+from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
 
 
 class TextBlock(Struct, tag="text"):

@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 from msgspec import UNSET
 
-from dspark.finish_reasons import FINISH_LENGTH
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http.errors import OVERFLOW, ApiError, ContextOverflowError
 from dspark_spark.http.generation import ChoiceState
@@ -33,6 +32,7 @@ from dspark_spark.http.stream import event
 from dspark_spark.http.thinking import Phase
 from dspark_spark.http.tools.parser import CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
+from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
 
 
 class ResponseReply:

@@ -8,18 +8,18 @@ import socket
 
 import pytest
 
-from dspark import drafter_choice, siblings
 from dspark.drafters import foreign
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import kind as draft_model
-from dspark.identity import token_map_hash, tokenizer_hash
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.config import ModelConfigError, TargetSizes
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
-from dspark.speculative import EMBEDDED_DRAFTER, CopySettings, copy_settings, parse, resolve
+from dspark.startup import drafter_choice, siblings
+from dspark.startup.speculative import EMBEDDED_DRAFTER, CopySettings, copy_settings, parse, resolve
+from dspark.targets.identity import token_map_hash, tokenizer_hash
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from dspark_proto import Lane
 
 

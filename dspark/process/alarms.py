@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from prometheus_client import CollectorRegistry, Gauge
 
-from dspark import logs
+from dspark.process import logs
 
 logger = logging.getLogger(__name__)
 

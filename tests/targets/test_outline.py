@@ -9,11 +9,11 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
-from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError, TargetSizes
-from dspark.models.files.source import open_target
 from dspark.models.files.weight_files import INDEX
-from dspark.models.outline import open_outline
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from dspark_workers.server import WorkerSettings, build
 
 SIZES = {"hidden_size": 64, "vocab_size": 288, "num_hidden_layers": 4}

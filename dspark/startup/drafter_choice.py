@@ -14,15 +14,15 @@ from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.small_model import kind as draft_model
-from dspark.identity import tokenizer_hash
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
 from dspark.models.files import hub
-from dspark.models.files.source import Admit, servable
-from dspark.models.outline import TargetOutline, open_outline
 from dspark.models.segments import FINAL_NORM
-from dspark.siblings import Sibling, sibling_of, small_models
-from dspark.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark
+from dspark.startup.siblings import Sibling, sibling_of, small_models
+from dspark.startup.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark
+from dspark.targets.identity import tokenizer_hash
+from dspark.targets.outline import TargetOutline, open_outline
+from dspark.targets.source import Admit, servable
 
 _OTHERWISE = "--drafter ORG/NAME (or --num-speculative-tokens 0 for none)"
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import chain
 
-from dspark import huge_pages
+from dspark.process import huge_pages
 
 _USUAL_THRESHOLD = gc.get_threshold()
 _LOADING_THRESHOLD = 20_000

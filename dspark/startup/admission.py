@@ -9,13 +9,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from dspark.context_length import free_memory
 from dspark.models.config import ModelConfigError
 from dspark.models.engines import offload, register
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.files.hub import TooLargeError
-from dspark.models.files.source import Admit, servable
 from dspark.models.files.target_source import TargetSource
+from dspark.startup.context_length import free_memory
+from dspark.targets.source import Admit, servable
 
 _SMALLER = (("dtype", "bf16"), ("quantization", "int8"), ("quantization", "int4"))
 """Options that may shrink the weights, the least lossy first."""

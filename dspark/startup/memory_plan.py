@@ -8,20 +8,20 @@ from typing import TYPE_CHECKING
 from dspark.app import binding, llama_options
 from dspark.app.console import say
 from dspark.app.settings import Machine
-from dspark.device_health import check_device
 from dspark.models.engines.engine import ModelEngine, Options
+from dspark.process.device_health import check_device
 
 if TYPE_CHECKING:
     from dspark.app.placement import Place
-    from dspark.context_length import Context, Heads
-    from dspark.pair import Pair
-    from dspark.speculative import ResolvedDrafter
+    from dspark.startup.context_length import Context, Heads
+    from dspark.startup.pair import Pair
+    from dspark.startup.speculative import ResolvedDrafter
 
 
 def within_memory(machine: Machine, pair: Pair, speculative: str, place: Place | None = None, workers: int = 0) -> Pair:
     """The pair with copies in place of an MTP head that nobody has named and that local workers have no room for."""
-    from dspark import context_length
-    from dspark.speculative import SUFFIX, parse
+    from dspark.startup import context_length
+    from dspark.startup.speculative import SUFFIX, parse
 
     wanted, memories = parse(speculative), place.memories(machine.device) if place else 1
     if wanted.method or wanted.model or not (heads := _heads(machine, pair, workers * memories)).fixed_bytes:
@@ -40,8 +40,8 @@ def within_memory(machine: Machine, pair: Pair, speculative: str, place: Place |
 
 def _heads(machine: Machine, pair: Pair, count: int) -> Heads:
     """Of so many workers of this machine; nothing for other drafters."""
-    from dspark import context_length
     from dspark.drafters.mtp.kind import MtpSpec
+    from dspark.startup import context_length
 
     spec = pair.drafter and pair.drafter.config
     if not count or not isinstance(spec, MtpSpec):
@@ -56,7 +56,7 @@ def with_context(machine: Machine, pair: Pair, place: Place | None = None, worke
 
     workers: how many will run the drafter on the same device, with the same context.
     """
-    from dspark import context_length
+    from dspark.startup import context_length
 
     own = pair.engine.description
     context_length.check(machine.max_context, own)
@@ -113,7 +113,7 @@ def _offloaded_context(
     machine: Machine, pair: Pair, beside: list[ModelEngine], heads: Heads, saved_gib: float
 ) -> Context:
     """Where llama.cpp uses GPUs. This also settles, in each engine's options, how many layers `auto` means."""
-    from dspark import context_length
+    from dspark.startup import context_length
 
     host = context_length.free_memory("cpu")
     context_length.check_saved(saved_gib if machine.prefix_cache_gib else 0.0, host)

@@ -20,8 +20,8 @@ from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
 from dspark.models.engines import offload
 from dspark.models.engines.engine import LLAMA, ModelEngine, Options
-from dspark.models.host_memory import free_bytes
 from dspark.models.shapes import target_shapes
+from dspark.process.host_memory import free_bytes
 
 LEAST = 2048
 """Memory never makes the default shorter than this."""

@@ -4,9 +4,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from dspark import device_health
 from dspark.app import cli
 from dspark.errors import DeviceFailedError, UserError
+from dspark.process import device_health
 from tests.failing_cuda import ILLEGAL, FailingCuda, out_of_memory
 
 

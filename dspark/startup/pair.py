@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from dspark import drafter_choice
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngine
-from dspark.models.outline import SourceOutline
 from dspark.models.segments import FINAL_NORM
 from dspark.models.text.tokenizer import ChatTokenizer
-from dspark.speculative import (
+from dspark.startup import drafter_choice
+from dspark.startup.speculative import (
     SUFFIX,
     CopySettings,
     NoDrafterError,
@@ -20,6 +19,7 @@ from dspark.speculative import (
     copy_settings,
     resolve,
 )
+from dspark.targets.outline import SourceOutline
 from dspark_proto.limits import DEPTH_MAX
 
 

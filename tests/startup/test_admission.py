@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from dspark import context_length
 from dspark.app import cli, endpoints, roles
 from dspark.app.launcher import inspection
 from dspark.app.placement import place
@@ -17,8 +16,9 @@ from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.register import ENGINES
 from dspark.models.files import download, hollow_model
-from dspark.models.files.source import open_target
-from dspark.models.outline import open_outline
+from dspark.startup import context_length
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
 from tests.models.gguf_files import write_gguf
 
 GIB = 1 << 30

@@ -6,16 +6,16 @@ from types import SimpleNamespace
 
 import pytest
 
-from dspark import context_length
-from dspark.app import memory_plan, roles
+from dspark.app import roles
 from dspark.app.settings import Machine
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Loading
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
-from dspark.models.files.source import open_target
 from dspark.models.packed import step_library
-from tests.app.large_model import GIB, LLAMA_8B, engine
+from dspark.startup import context_length, memory_plan
+from dspark.targets.source import open_target
+from tests.startup.large_model import GIB, LLAMA_8B, engine
 
 compiled = pytest.mark.skipif(step_library.library() is None, reason="no compiled pass")
 
@@ -63,7 +63,7 @@ def test_fp32_has_more_room_in_the_compiled_pass_than_on_torch():
 
 
 def test_a_containers_limit_counts(monkeypatch):
-    monkeypatch.setattr("dspark.models.host_memory.memory_limits", lambda: [12345])
+    monkeypatch.setattr("dspark.process.host_memory.memory_limits", lambda: [12345])
     assert context_length.free_memory("cpu") == 12345
 
 
@@ -79,7 +79,7 @@ def test_a_server_takes_the_models_own_and_says_so(tiny_pair, capsys):
 
 
 def test_a_worker_takes_the_drafters_own():
-    from dspark.speculative import EMBEDDED_DRAFTER
+    from dspark.startup.speculative import EMBEDDED_DRAFTER
 
     spec = dspark_checkpoint.read(str(EMBEDDED_DRAFTER), open_target("embedded").config)
     loading = Loading("cpu", "packed", 16, 0)

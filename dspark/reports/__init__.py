@@ -1,0 +1,1 @@
+"""Tables and plots, for the reports of training, launcher and laboratory."""

@@ -1,0 +1,248 @@
+"""What drafting needs of a target of any family: three sizes, its identities, and its embedding and head.
+
+Workers and the vLLM plugin never compute the target, so they take models that `families` does not know. For those that
+it knows, the identities are those of `source`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import shutil
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Protocol
+
+from dspark.models import families
+from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
+from dspark.models.engines.register import read_tokenizer
+from dspark.models.files import partial_model, safetensors_file
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_source import GgufFile
+from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
+from dspark.models.files.partial_model import PartialModel
+from dspark.models.files.safetensors_file import RawTensor
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.target_source import TargetSource
+from dspark.models.files.tensor_names import OUTSIDE_LAYERS, unwrapped
+from dspark.models.files.weight_files import DRAFTER_PREFIX, SINGLE, has_drafter
+from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.models.text.tokenizer_files import stored_tokenizer
+from dspark.targets.source import EMBEDDED, Admit, GgufSource, open_target
+
+IDENTITY = "dspark-outline.json"
+_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+_TENSORS = {
+    _EMBEDDING: "embed_tokens|tok_embeddings|wte|word_embeddings|embed_in|embeddings?|embed",
+    _HEAD: "lm_head|embed_out|output_layer|output|head",
+    "model.norm.weight": "norm",
+}
+"""By Llama's name, what other families call the tensor."""
+_TEXT_MODEL = r"((model|language_model|text_model|llm|thinker|transformer|decoder|gpt_neox|backbone|embedding)\.)*"
+_TEXT_CONFIGS = ("thinker_config", "text_config", "llm_config", "language_config")
+_SIZES = (
+    ("hidden_size", "n_embd", "d_model", "dim"),
+    ("vocab_size", "padded_vocab_size"),
+    ("num_hidden_layers", "n_layer", "num_layers", "n_layers"),
+)
+
+
+class TargetOutline(Protocol):
+    """Every `TargetSource` is one."""
+
+    name: str
+    digest_whole_files: bool
+
+    @property
+    def config(self) -> DecoderConfig | TargetSizes: ...
+
+    def tokenizer(self) -> ChatTokenizer | bytes:
+        """The tokenizer, or the digest of one that cannot be read."""
+        ...
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]: ...
+
+    def identity(self) -> str: ...
+
+
+class SourceOutline:
+    """Of a target whose files are open already. Its tokenizer is read once, and may be an engine's.
+
+    parts: where the source is such a model's GGUF.
+    """
+
+    def __init__(self, source: TargetSource, config: TargetSizes, parts: PartialModel | None = None) -> None:
+        self.name, self.digest_whole_files, self.config = source.name, source.digest_whole_files, config
+        self.path, self._source, self._parts = source.path, source, parts
+        self._tokenizer: ChatTokenizer | None = None
+
+    @property
+    def gguf(self) -> GgufFile | None:
+        return self._source.file if isinstance(self._source, GgufSource) else None
+
+    def fetch(self, prefixes: tuple[str, ...]) -> None:
+        """Before a GGUF's tensors are read whose names begin so."""
+        if self._parts is not None:
+            self._parts.fetch(gguf_paths(self.path), lambda name: name.startswith(prefixes))
+
+    def tokenizer(self) -> ChatTokenizer:
+        self._tokenizer = self._tokenizer or read_tokenizer(self._source)
+        return self._tokenizer
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        if self.gguf is not None:
+            self.fetch(tuple(own for own, name in OUTSIDE_LAYERS.items() if only is None or name in only))
+            return self.gguf.outside_layers(only)
+        return DirectoryOutline(self.name, ModelFiles(self._source.path)).stored(only)
+
+    def identity(self) -> str:
+        return self._source.identity()
+
+
+@dataclass
+class DirectoryOutline:
+    """Of a Hugging Face directory, of a model on the hub, or of what `write` has made."""
+
+    name: str
+    files: ModelFiles
+    digest_whole_files: bool = False
+
+    @cached_property
+    def config(self) -> TargetSizes:
+        file = self.files.first_of(CONFIGS)
+        raw = stated = read_json(file)
+        gemma = "gemma" in f"{raw.get('architectures')} {raw.get('model_type')}".lower()
+        for part in _TEXT_CONFIGS:
+            if isinstance(raw.get(part), dict):
+                raw = {key: raw[key] for key in raw.keys() & {"tie_word_embeddings"}} | raw[part]
+        raw = {**families.defaults_of(stated), **raw}
+        with naming(file):
+            hidden, vocab, layers = (_size(raw, names, file) for names in _SIZES)
+            return TargetSizes(hidden, vocab, layers, bool(raw.get("tie_word_embeddings")), gemma)
+
+    def tokenizer(self) -> ChatTokenizer | bytes:
+        return self._tokenizer
+
+    @cached_property
+    def _tokenizer(self) -> ChatTokenizer | bytes:
+        file = self.files.first_of(VOCABULARIES)
+        if file.name == "tokenizer.json":
+            return ChatTokenizer(stored_tokenizer(file.parent), "", special_tokens={}, eos_ids=())
+        return hashlib.sha256(file.read_bytes()).digest()
+
+    def stored(self, only: frozenset[str] | None = None) -> Iterator[tuple[str, StoredTensor]]:
+        """Embedding, head and last norm, under Llama's names."""
+        places = self.files.tensors()
+        for name in sorted(_TENSORS.keys() & (only or _TENSORS)):
+            found = _find(name, places)
+            # Many families tie their embeddings without saying so. A quantised head has tensors of other names.
+            if found is None and name == _HEAD and not any("lm_head" in other for other in places):
+                found = _find(_EMBEDDING, places)
+            if found is not None:
+                (file,) = self.files.holding([found]) if self.files.parts else [self.files.path(places[found])]
+                yield name, dict(safetensors_file.stored(file, frozenset({found})))[found]
+
+    def identity(self) -> str:
+        return weights_identity(self.files, self.digest_whole_files)
+
+    def write(self, directory: Path) -> None:
+        """A small directory that stands for the target on a worker's machine, with the target's own drafter if it has
+        one. Raises ModelConfigError, OSError.
+        """
+        if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
+            raise ModelConfigError(f"{directory} exists already: name a new or empty directory")
+        descriptions = [self.files.first_of(CONFIGS), self.files.first_of(VOCABULARIES)]
+        stated = read_json(descriptions[0])
+        may_draft = has_drafter(stated) or families.has_mtp(families.architecture_of(stated))
+        drafter = self.files.drafter_weights() if may_draft else []
+        identities = {
+            _record_key(whole, of_drafter): weights_identity(self.files, whole, of_drafter=of_drafter)
+            for whole in sorted({False, self.digest_whole_files})
+            for of_drafter in sorted({False, bool(drafter)})
+        }
+        tensors: dict[str, StoredTensor | RawTensor] = {}
+        for path in self.files.fetch(drafter):
+            tensors |= {
+                name: raw for name, raw in safetensors_file.raw(path).items() if name.startswith(DRAFTER_PREFIX)
+            }
+        tensors |= self.stored(frozenset(_TENSORS) - ({_HEAD} if is_tied(self) else set()))
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / IDENTITY).write_text(json.dumps(identities, indent=2) + "\n")
+        safetensors_file.write(directory / SINGLE, tensors)
+        for file in descriptions:
+            shutil.copyfile(file, directory / file.name)
+
+
+def is_tied(target: TargetOutline) -> bool:
+    """Whether the verifier takes the embedding for the head. In a wrapper it goes by the tensors, whatever is stated.
+
+    An outline's `config` has only what is stated, since a list of the tensors may cost a download.
+    """
+    if isinstance(target, DirectoryOutline) and families.is_wrapper(read_json(target.files.first_of(CONFIGS))):
+        return not any((unwrapped(name) or "").startswith("lm_head.") for name in target.files.tensors())
+    return target.config.tied_embeddings
+
+
+def weights_identity(files: ModelFiles, whole: bool, *, of_drafter: bool = False) -> str:
+    """The digest of a model's files, or of those that hold its drafter. An outline has a record of both."""
+    record = files.directory / IDENTITY
+    if not record.is_file():
+        return files.digest(whole, files.drafter_weights() if of_drafter else None)
+    identity = read_json(record).get(_record_key(whole, of_drafter))
+    if not isinstance(identity, str):
+        raise ModelConfigError(f"{record} lacks this digest: run `dspark outline --digest-whole-files` again")
+    return identity
+
+
+def _record_key(whole: bool, of_drafter: bool) -> str:
+    return ("drafter_" if of_drafter else "") + ("whole_files" if whole else "ends")
+
+
+def _size(raw: Mapping[str, Any], names: tuple[str, ...], file: Path) -> int:
+    for name in names:
+        if name in raw:
+            return integer(raw, name)
+    raise ModelConfigError(f"{file} does not state the text model's {names[0]}: add the field")
+
+
+def _find(name: str, places: Mapping[str, str]) -> str | None:
+    pattern = re.compile(rf"{_TEXT_MODEL}({_TENSORS[name]})\.weight")
+    return name if name in places else min(filter(pattern.fullmatch, places), default=None)
+
+
+def open_outline(
+    where: str,
+    digest_whole_files: bool = False,
+    revision: str | None = None,
+    admit: Admit = read_tokenizer,
+    *,
+    in_parts: bool = False,
+) -> TargetOutline:
+    """Takes the names that `open_target` takes. Raises ModelConfigError.
+
+    revision: of a model on the hub. admit: is asked about a GGUF, which is downloaded whole. in_parts: of a model
+    on the hub that may have an MTP head, only the tensors that are read are downloaded, unless all must be digested.
+    """
+    files = None if where == EMBEDDED else find_files(where, revision)
+    if in_parts and not digest_whole_files and (partial := _in_parts(where, files)) is not None:
+        return partial
+    if files is None:
+        source = open_target(where, digest_whole_files, admit)
+        assert isinstance(source, GgufSource)
+        return SourceOutline(source, source.file.sizes())
+    return DirectoryOutline(files.repository or files.directory.resolve().name.lower(), files, digest_whole_files)
+
+
+def _in_parts(where: str, files: ModelFiles | None) -> TargetOutline | None:
+    if files is None:
+        if (found := partial_model.of_gguf(where)) is None:
+            return None
+        source = GgufSource(where, found[1])
+        return SourceOutline(source, source.file.sizes(), found[0])
+    if not files.repository or not families.has_mtp(families.architecture_of(read_json(files.first_of(CONFIGS)))):
+        return None
+    parts = partial_model.of_checkpoint(files.repository, files.directory, files.weights)
+    return DirectoryOutline(files.repository, ModelFiles(parts.folder, parts=parts)) if parts else None
