@@ -22,8 +22,8 @@ def choose(machine: Machine, http: Http, speculative: str, is_given: Callable[[s
     """is_given: whether the command line or a file names a parameter."""
     from dspark.drafters.blocks import drafter_config, dspark_checkpoint
     from dspark.drafters.register import kind_of
-    from dspark.models.files import hub
-    from dspark.models.packed import step_library
+    from dspark.hub import hub
+    from dspark.native import step_library
     from dspark.startup.speculative import DEFAULT_DRAFTER, parse
 
     if is_given("target") or is_given("model"):

@@ -16,8 +16,9 @@ from dataclasses import asdict, dataclass, field
 from dspark import __version__, native
 from dspark.app import cores
 from dspark.errors import UserError
-from dspark.models.engines import llama_install, register
+from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, AUTO_LAYERS, Options
+from dspark.models.engines.llama_cpp import llama_install
 from dspark_proto.native import codec
 
 _PACKAGES = {
@@ -104,9 +105,9 @@ def _check_packages(report: Report) -> None:
 def _check_torch(report: Report) -> None:
     import torch
 
-    from dspark.models.on_torch import fp32_products
-    from dspark.models.packed import step_library
-    from dspark.models.packed.weights import best_instructions
+    from dspark.models.engines.on_torch import fp32_products
+    from dspark.models.engines.packed.weights import best_instructions
+    from dspark.native import step_library
 
     cuda = torch.cuda.is_available()
     report.facts |= {
@@ -159,7 +160,7 @@ def _check_device(report: Report, device: str) -> None:
 def _check_llama(report: Report, gpu: int) -> None:
     """Its devices, and one of its GPUs against the CPU. It is optional, so only a GPU that goes unused is a finding."""
     from dspark.app.unused_gpu import why_none
-    from dspark.models.llama_cpp import library
+    from dspark.models.engines.llama_cpp import library
 
     has_gpu, facts = llama_install.backend_here() is not llama_install.CPU, report.llama_cpp
     if obstacle := llama_install.obstacle():

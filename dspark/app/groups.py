@@ -37,7 +37,7 @@ def _process(
     place: Place, machine: Machine, secret_file: Path | None, command: list[str], facts: dict[str, str]
 ) -> RankProcess:
     from dspark.app.rank_process import RankProcess
-    from dspark.models.packed import step_library
+    from dspark.native import step_library
     from dspark_proto.transports import TransportError
     from dspark_proto.transports.security import read_secret
 
@@ -74,7 +74,7 @@ def draft(place: Place, machine: Machine, secret_file: Path | None, settings: Wo
     from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
     from dspark.drafters.mtp import kind as mtp
     from dspark.drafters.small_model.kind import ModelSpec
-    from dspark.models.shares import check_ranks
+    from dspark.models.engines.shares import check_ranks
     from dspark.startup import context_length
     from dspark.targets.identity import tokenizer_hash
     from dspark_workers.server import find_drafter, follow

@@ -10,10 +10,10 @@ import subprocess
 import sys
 
 from dspark.errors import UserError
-from dspark.models.engines import llama_install
-from dspark.models.engines.llama_install import CPU, GUIDE, Backend
+from dspark.models.engines.llama_cpp import llama_install
+from dspark.models.engines.llama_cpp.library import SWITCH
+from dspark.models.engines.llama_cpp.llama_install import CPU, GUIDE, Backend
 from dspark.models.files.target_source import TargetSource
-from dspark.models.llama_cpp.library import SWITCH
 from dspark.targets.source import GgufSource, open_target, servable
 
 

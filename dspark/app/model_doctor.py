@@ -7,11 +7,12 @@ from pathlib import Path
 from dspark.app.doctor import Report, engine_options
 from dspark.drafters.blocks import phrases
 from dspark.errors import UserError
+from dspark.hub import cache_digests, hub, hub_cache
 from dspark.models.config import naming, read_json
 from dspark.models.engines import register
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import AUTO, Options
-from dspark.models.files import cache_digests, hub, hub_cache, safetensors_file
+from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.weight_files import PHRASES, gguf_files, listed_weights

@@ -9,8 +9,8 @@ import typer
 
 from dspark.errors import UserError
 from dspark.models.engines.engine import ALL_LAYERS, AUTO, AUTO_LAYERS, Options
+from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, Setup
 from dspark.models.engines.register import ENGINES
-from dspark.models.llama_cpp.setup import CACHE_TYPES, Setup
 
 DEFAULT_SPECULATIVE = "{}"
 DEFAULT_URL = "http://127.0.0.1:8000"

@@ -99,7 +99,7 @@ def open_pair(
 
 def announce_loading(machine: Machine, engine: ModelEngine) -> None:
     """Say what will compute the target, and how."""
-    from dspark.models.engines.offload import whereabouts
+    from dspark.models.engines.llama_cpp.offload import whereabouts
 
     how = f"--engine {engine.name}, {engine.dtype}, {whereabouts(engine)}, {machine.threads} threads"
     how += "" if machine.quantization == "none" else f", --quantization {machine.quantization}"

@@ -17,7 +17,7 @@ from typer import Option
 
 from dspark.app import options
 from dspark.errors import UserError
-from dspark.models.llama_cpp.setup import CACHE_TYPES
+from dspark.models.engines.llama_cpp.setup import CACHE_TYPES
 from dspark.process import logs
 from dspark.startup.capacity import VERIFIER_SLOTS
 

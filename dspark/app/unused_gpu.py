@@ -6,8 +6,8 @@ from importlib import metadata
 
 from dspark.app.launcher import gpus
 from dspark.app.settings import Machine
-from dspark.models.engines import llama_install
 from dspark.models.engines.engine import AUTO_LAYERS, LLAMA, ModelEngine
+from dspark.models.engines.llama_cpp import llama_install
 from dspark.targets.source import GgufSource
 
 

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig, TargetSizes
 from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.shares import Shareable
 from dspark.models.segments import FINAL_NORM, Logits, Taps
-from dspark.models.shares import Shareable
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Lane
 

@@ -22,11 +22,11 @@ from dspark.lab.bench import random_v4
 from dspark.lab.drafted_rounds import DraftedRounds, distance
 from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_target
 from dspark.models.config import DecoderConfig
-from dspark.models.on_torch.attention import lay_out
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.kv_cache import KVCache
-from dspark.models.on_torch.ragged_attention import RaggedAttention
-from dspark.models.on_torch.staging import Staging
+from dspark.models.engines.on_torch.attention import lay_out
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
+from dspark.models.engines.on_torch.staging import Staging
 from dspark.models.segments import Segment
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, draw, sparse_row

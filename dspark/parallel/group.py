@@ -19,7 +19,7 @@ from msgspec.msgpack import Decoder
 from numpy.typing import NDArray
 
 from dspark.errors import GroupBrokenError, UserError
-from dspark.models.packed import step_library
+from dspark.native import step_library
 from dspark.parallel import shared_memory
 from dspark.parallel.connection import Connection, OutOfStepError
 from dspark.parallel.heartbeats import STOPPED, Heartbeats

@@ -8,7 +8,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from dspark.models.packed import step_library
+from dspark.native import step_library
 
 ENDED, LATE, DIVERGED = 1, 2, 3
 

@@ -9,10 +9,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from dspark.hub.hub import TooLargeError
 from dspark.models.config import ModelConfigError
-from dspark.models.engines import offload, register
+from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.files.hub import TooLargeError
+from dspark.models.engines.llama_cpp import offload
 from dspark.models.files.target_source import TargetSource
 from dspark.startup.context_length import free_memory
 from dspark.targets.source import Admit, servable

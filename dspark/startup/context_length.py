@@ -18,8 +18,8 @@ from dspark.drafters.small_model.kind import ModelSpec
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig, ModelConfigError
 from dspark.models.description import Description
-from dspark.models.engines import offload
 from dspark.models.engines.engine import LLAMA, ModelEngine, Options
+from dspark.models.engines.llama_cpp import offload
 from dspark.models.shapes import target_shapes
 from dspark.process.host_memory import free_bytes
 

@@ -14,9 +14,9 @@ from dspark.drafters.kind import DrafterSpec
 from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.mtp.stored import NoHeadError
 from dspark.drafters.small_model import kind as draft_model
+from dspark.hub import hub
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
-from dspark.models.files import hub
 from dspark.models.segments import FINAL_NORM
 from dspark.startup.siblings import Sibling, sibling_of, small_models
 from dspark.startup.speculative import SHIPPED, SUFFIX, TRAINING, NoDrafterError, SpeculativeConfig, model_mark

@@ -9,8 +9,8 @@ from typing import Any, Final
 import numpy as np
 
 from dspark.errors import UserError
+from dspark.hub import hub
 from dspark.models.config import read_json
-from dspark.models.files import hub
 from dspark.models.files.gguf_container import GgufContainer
 
 AUTO: Final = "auto"

@@ -6,9 +6,9 @@ from dspark.models.engines import register
 from dspark.models.engines.engine import AUTO, Options
 from dspark.models.engines.engine import PACKED as PACKED
 from dspark.models.engines.engine import PACKED16 as PACKED16
+from dspark.models.engines.shares import Share
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import Target
-from dspark.models.shares import Share
 
 
 def load_for_serving(

@@ -16,14 +16,15 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Protocol
 
+from dspark.hub import partial_model
+from dspark.hub.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
+from dspark.hub.partial_model import PartialModel
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, integer, naming, read_json
 from dspark.models.engines.register import read_tokenizer
-from dspark.models.files import partial_model, safetensors_file
+from dspark.models.files import safetensors_file
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.files.model_files import CONFIGS, VOCABULARIES, ModelFiles, find_files
-from dspark.models.files.partial_model import PartialModel
 from dspark.models.files.safetensors_file import RawTensor
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource

@@ -11,15 +11,16 @@ from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from pathlib import Path
 
+from dspark.hub import hub, hub_cache
+from dspark.hub.model_files import ModelFiles
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, merged_ids, naming, read_json
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.families.family import Family, Fields
-from dspark.models.files import checkpoint_tensors, hub, hub_cache, safetensors_file, tensor_names
+from dspark.models.files import checkpoint_tensors, safetensors_file, tensor_names
 from dspark.models.files.gguf_source import embedded_gguf
 from dspark.models.files.gguf_target import GgufSource as GgufSource
-from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest

@@ -20,8 +20,8 @@ from torch import Tensor
 
 from dspark.errors import UserError
 from dspark.models.config import DecoderConfig
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.packed.target import PackedTarget
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer
 from dspark.training.scripts import Request, Script, Scripts, is_held_out, whole_sentences

@@ -18,11 +18,11 @@ from torch import Tensor
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.phrases import Phrases
 from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
+from dspark.models.engines.packed.quantize import rows_in
 from dspark.models.files.stored_tensor import from_floats
 from dspark.models.files.weight_files import PHRASES
-from dspark.models.packed.quantize import rows_in
-from dspark.models.packed.step_library import BLOCK
 from dspark.models.shapes import EMBED
+from dspark.native.step_library import BLOCK
 from dspark.training.whole_files import replace_text, replacing
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from dspark.models.packed import quantize
+from dspark.models.engines.packed import quantize
 
 
 @dataclass(frozen=True, slots=True)

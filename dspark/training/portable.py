@@ -17,9 +17,9 @@ from torch.nn import functional as F
 from dspark.drafters.blocks.shapes import check_drafter, drafter_shapes
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.errors import UserError
-from dspark.models.on_torch.loading import as_tensor
-from dspark.models.packed.step_library import padded
+from dspark.models.engines.on_torch.loading import as_tensor
 from dspark.models.shapes import EMBED, HEAD
+from dspark.native.step_library import padded
 from dspark.targets.outline import TargetOutline
 from dspark.training.export import write_checkpoint
 

@@ -25,14 +25,14 @@ from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.drafters.blocks.stored_drafter import StoredDrafter, target_head
 from dspark.errors import UserError
+from dspark.hub import hub
 from dspark.models.config import DecoderConfig, ModelConfigError
-from dspark.models.files import hub
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
+from dspark.models.engines.packed import quantize
+from dspark.models.engines.packed.native_support import obstacle
+from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.target_source import TargetSource
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
-from dspark.models.packed import quantize
-from dspark.models.packed.native_support import obstacle
-from dspark.models.packed.target import PackedTarget
 from dspark.models.shapes import EMBED, target_shapes
 from dspark.startup.speculative import shipped_drafter
 from dspark.targets.source import open_target

@@ -8,9 +8,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from dspark.models.on_torch.attention import even_attention
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.packed.target import PackedTarget
+from dspark.models.engines.on_torch.attention import even_attention
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.segments import Segment
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dspark.models.on_torch.staging import Staging, room
+from dspark.models.engines.on_torch.staging import Staging, room
 from dspark_vllm.requests import Computed
 
 _NUMBERS = 5

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from dspark.app import cores
-from dspark.models.packed import step_library
+from dspark.native import step_library
 
 
 @pytest.mark.parametrize(

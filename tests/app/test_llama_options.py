@@ -8,8 +8,8 @@ from dspark.app import binding, cli, cores, default_pair, endpoints, groups, lla
 from dspark.app.settings import Http, Machine
 from dspark.errors import UserError
 from dspark.models.engines.engine import ALL_LAYERS, AUTO_LAYERS, Options
-from dspark.models.llama_cpp import library
-from dspark.models.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp import library
+from dspark.models.engines.llama_cpp.setup import Setup
 from dspark_workers.server import find_drafter
 
 EVERYTHING = "-ngl 20 -ts 3/1 -ncmoe 4 -ctk q8_0 -ctv q4_0 -fa on"

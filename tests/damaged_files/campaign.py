@@ -8,7 +8,7 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
-from dspark.models.packed.step_library import usable_instructions
+from dspark.native.step_library import usable_instructions
 from tests.damaged_files import sanitizers
 from tests.damaged_files.cases import READERS, Case
 from tests.damaged_files.reading import NEEDS_TORCH, RAN, REFUSED, write

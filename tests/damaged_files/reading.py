@@ -17,8 +17,9 @@ import numpy as np
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.errors import UserError
-from dspark.models.packed import native_support, step_library, weights
+from dspark.models.engines.packed import native_support, weights
 from dspark.models.segments import Segment
+from dspark.native import step_library
 from dspark.sampling.philox import Keys
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline

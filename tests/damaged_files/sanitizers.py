@@ -8,7 +8,8 @@ import weakref
 import numpy as np
 
 from dspark import native
-from dspark.models.packed import cache, step_library, weights
+from dspark.models.engines.packed import cache, weights
+from dspark.native import step_library
 from tests.native.compiler import COMPILER, ROOT, extension
 
 _FLAGS = [

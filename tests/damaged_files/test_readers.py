@@ -2,7 +2,7 @@
 
 import pytest
 
-from dspark.models.packed.step_library import usable_instructions
+from dspark.native.step_library import usable_instructions
 from tests.damaged_files import sanitizers
 from tests.damaged_files.campaign import outcomes, summary
 from tests.damaged_files.cases import READERS, Case

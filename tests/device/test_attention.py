@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from dspark.lab.proof.tiny_pair import hf_config, target_weights
+from dspark.models.engines.on_torch.batched_attention import BatchedAttention, blocks_of
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.families import from_hf
-from dspark.models.on_torch.batched_attention import BatchedAttention, blocks_of
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.target import TorchTarget
 from dspark.models.segments import Segment
 
 PLAIN = from_hf(hf_config(num_hidden_layers=2, max_position_embeddings=20_000))

@@ -6,7 +6,7 @@ import torch
 from dspark.app import doctor
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.lab import device_check
-from dspark.models.on_torch.batched_attention import BatchedAttention
+from dspark.models.engines.on_torch.batched_attention import BatchedAttention
 from dspark.sampling import device_rows
 
 

@@ -13,22 +13,22 @@ from dspark.drafters.register import kind_of
 from dspark.lab import device_check, tiny_experts
 from dspark.lab.drafted_rounds import GREEDY, DraftedRounds
 from dspark.lab.proof.tiny_pair import hf_config, write_target
-from dspark.models.coded import decode_fp4
-from dspark.models.coded.experts_on_torch import Stack
 from dspark.models.config import Experts
 from dspark.models.engines.engine import Options
-from dspark.models.engines.on_torch import TorchEngine
+from dspark.models.engines.on_torch.attention import even_attention
+from dspark.models.engines.on_torch.coded import decode_fp4
+from dspark.models.engines.on_torch.coded.experts_on_torch import Stack
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.engine import TorchEngine
+from dspark.models.engines.on_torch.graphs import Graphs
+from dspark.models.engines.on_torch.loading import load_target, read_weights
+from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.families import from_hf
-from dspark.models.on_torch.attention import even_attention
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.graphs import Graphs
-from dspark.models.on_torch.loading import load_target, read_weights
-from dspark.models.on_torch.target import TorchTarget
 from dspark.models.segments import Segment
 from dspark.models.shapes import target_shapes
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target
-from tests.models import coded_cases
+from tests.models.engines.on_torch import coded_cases
 
 each_model = pytest.mark.parametrize("config", tiny_experts.MODELS.values(), ids=tiny_experts.MODELS)
 

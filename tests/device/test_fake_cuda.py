@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from dspark.lab.fake_cuda import Counts, FakeCuda
-from dspark.models.on_torch.staging import Staging, room
+from dspark.models.engines.on_torch.staging import Staging, room
 
 
 @pytest.mark.parametrize(

@@ -17,8 +17,8 @@ from dspark.drafters.kind import Loading
 from dspark.drafters.small_model import kind as draft_model
 from dspark.lab.proof import tiny_pair as tiny
 from dspark.models.config import ModelConfigError
-from dspark.models.on_torch.loading import as_tensor, load_target, read_weights
-from dspark.models.shares import Share
+from dspark.models.engines.on_torch.loading import as_tensor, load_target, read_weights
+from dspark.models.engines.shares import Share
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint
@@ -36,7 +36,7 @@ def test_a_target_passes_through_the_host_tensor_by_tensor(gpu, tiny_pair, ranks
         return tensor
 
     share = Share.of(source.config, SimpleNamespace(rank=0, size=2)) if ranks > 1 else None
-    monkeypatch.setattr("dspark.models.on_torch.loading.as_tensor", watched)
+    monkeypatch.setattr("dspark.models.engines.on_torch.loading.as_tensor", watched)
     model = load_target(source, device="cuda", dtype=torch.bfloat16, max_positions=16, share=share)
     assert max(most) <= 2
     assert model.embed.is_cuda

@@ -8,9 +8,9 @@ import torch
 
 from dspark.lab import device_check, tiny_experts
 from dspark.models.config import REPLAYED_ROWS
-from dspark.models.on_torch import recurrence
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.target import TorchTarget
+from dspark.models.engines.on_torch import recurrence
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.target import TorchTarget
 from dspark.models.segments import FINAL_NORM, Segment
 
 CONFIG = replace(tiny_experts.LIKE_QWEN_3_5, max_context=160)

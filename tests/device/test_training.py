@@ -12,8 +12,8 @@ import torch
 from dspark.errors import UserError
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, write_target
+from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.families import from_hf
-from dspark.models.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from dspark.targets.source import open_target
 from dspark.training import run

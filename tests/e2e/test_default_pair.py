@@ -40,7 +40,7 @@ def test_only_a_model_that_nobody_named_is_quantised(words, target, quantization
     (tmp_path / "options.yaml").write_text("target: filed")
     monkeypatch.setattr("dspark.app.settings.Logs.start", lambda *_: None)
     monkeypatch.setattr(endpoints, "open_endpoint", lambda http: endpoints.Endpoint(http, []))
-    monkeypatch.setattr("dspark.models.files.hub._cached", lambda *_: tmp_path)
+    monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: tmp_path)
     monkeypatch.setattr(roles, "prepare", prepare)
     CliRunner().invoke(cli.app, ["serve", *words])
     assert seen == [(target, quantization)]
@@ -52,8 +52,8 @@ def test_without_a_hub_the_embedded_model_serves(monkeypatch):
 
     said = []
     monkeypatch.setattr(console, "say", said.append)
-    monkeypatch.setattr("dspark.models.files.hub._cached", lambda *_: None)
-    monkeypatch.setattr("dspark.models.files.hub._download", unreachable)
+    monkeypatch.setattr("dspark.hub.hub._cached", lambda *_: None)
+    monkeypatch.setattr("dspark.hub.hub._download", unreachable)
     assert choose(Machine(TARGET), Http(), '{"method": "dspark"}', lambda _: False) == (Machine("embedded"), Http())
     assert f"hf download {TARGET}" in said[0]
 

@@ -15,7 +15,7 @@ import pytest
 
 from dspark.lab import tiny_hybrid
 from dspark.lab.proof.tiny_pair import write_drafter, write_sibling, write_stranger, write_target_with_head
-from dspark.models.packed import step_library
+from dspark.native import step_library
 from dspark.startup.speculative import CopySettings
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target

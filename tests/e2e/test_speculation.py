@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from dspark.app.local_worker import LocalWorker
-from dspark.models.on_torch.loading import load_target
+from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.segments import Segment
 from dspark.sampling.block_verification import Branch
 from dspark.sampling.processors import SamplingPolicy, target_row

@@ -12,7 +12,7 @@ from dspark.app import rank_process
 from dspark.app.launcher import gpus, inspection, room, systemd, vllm_role
 from dspark.app.launcher.preflight import Preflight
 from dspark.app.launcher.role_commands import Layout, Site, fixed_ports
-from dspark.models.on_torch.loading import read_weights
+from dspark.models.engines.on_torch.loading import read_weights
 from dspark.process.host_memory import memory_limits
 from dspark.targets.source import open_target
 from dspark_proto.transports import memlock

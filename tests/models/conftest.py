@@ -11,12 +11,12 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM, PreTrainedModel
 
 from dspark.lab.proof.tiny_pair import write_target
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.loading import load_target
 from dspark.models.files.target_source import TargetSource
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.loading import load_target
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets.source import GgufSource, open_target
-from tests.models.local_hub import hub  # noqa: F401 (a fixture)
+from tests.hub.local_hub import hub  # noqa: F401 (a fixture)
 
 
 @dataclass(frozen=True)

@@ -15,8 +15,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from dspark.lab.bench.held_out import PROMPTS
 from dspark.models.config import DecoderConfig
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.loading import load_embedding, read_weights
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.loading import load_embedding, read_weights
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets.source import GgufSource

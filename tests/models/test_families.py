@@ -7,13 +7,13 @@ import pytest
 import torch
 
 from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.engines.on_torch.loading import load_target, read_weights
+from dspark.models.engines.packed.native_support import obstacle
+from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.families import FAMILIES, from_hf
 from dspark.models.files.stored_tensor import as_floats
-from dspark.models.on_torch.loading import load_target, read_weights
-from dspark.models.packed import step_library
-from dspark.models.packed.native_support import obstacle
-from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import Segment
+from dspark.native import step_library
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

@@ -10,8 +10,9 @@ import pytest
 from tokenizers import pre_tokenizers
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.gguf_source import GgufFile, GgufTokenizer
+from dspark.models.files.gguf_source import GgufFile
 from dspark.models.text import gguf_vocabulary
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.splits import SPLITS
 from dspark.models.text.tokenizer import from_directory, from_gguf
 from dspark.targets.identity import tokenizer_hash

@@ -8,13 +8,13 @@ import torch
 import transformers
 
 from dspark.lab import tiny_hybrid
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.loading import as_tensor
+from dspark.models.engines.on_torch.target import TorchTarget
+from dspark.models.engines.packed.target import PackedTarget
 from dspark.models.files.stored_tensor import as_floats, from_floats
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.loading import as_tensor
-from dspark.models.on_torch.target import TorchTarget
-from dspark.models.packed import step_library
-from dspark.models.packed.target import PackedTarget
 from dspark.models.segments import FINAL_NORM, Segment
+from dspark.native import step_library
 from dspark.targets.source import open_target
 
 pytestmark = pytest.mark.system

@@ -8,9 +8,9 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.shares import check_ranks
 from dspark.models.families import from_hf
 from dspark.models.segments import Segment
-from dspark.models.shares import check_ranks
 from dspark.targets.loading import load_for_serving
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

@@ -18,7 +18,7 @@ from transformers import AutoTokenizer
 
 from dspark.lab.proof.tiny_pair import byte_tokenizer, write_target
 from dspark.models.config import ModelConfigError
-from dspark.models.files.gguf_source import GgufTokenizer
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.tokenizer import ChatTemplateError, ChatTokenizer, from_directory, from_gguf
 from dspark.targets.source import GgufSource, open_target
 

@@ -8,7 +8,7 @@ import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
-from dspark.models.packed.step_library import INSTRUCTIONS
+from dspark.native.step_library import INSTRUCTIONS
 
 ROOT = Path(__file__).resolve().parents[2]
 NATIVE = ROOT / "dspark" / "native"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.models.packed.step_library import STEP, usable_instructions
+from dspark.native.step_library import STEP, usable_instructions
 from tests.native.compiler import NATIVE, ROOT, digests, extension
 
 pytestmark = [

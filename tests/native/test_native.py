@@ -9,8 +9,7 @@ import pytest
 import torch
 
 from dspark import native
-from dspark.models.packed import step_library
-from dspark.native import kernels
+from dspark.native import kernels, step_library
 from dspark.sampling.apportionment import allocate_rows, softmax64, top_indices_rows
 from dspark.sampling.audit import AuditPlan, audit_rows
 from dspark.sampling.block_verification import Branch

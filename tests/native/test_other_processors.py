@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dspark.models.packed.step_library import usable_instructions
+from dspark.native.step_library import usable_instructions
 from tests.native.compiler import NATIVE, digests
 
 pytestmark = pytest.mark.slow

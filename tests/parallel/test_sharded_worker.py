@@ -15,8 +15,8 @@ from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.small_model.drafter import ModelDrafter
 from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.lab.proof.tiny_pair import drafter_weights, write_drafter, write_target
+from dspark.models.engines.shares import Share
 from dspark.models.files.stored_tensor import from_floats
-from dspark.models.shares import Share
 from dspark.parallel.heartbeats import STOPPED
 from dspark.targets.source import open_target
 from dspark_proto import Lane

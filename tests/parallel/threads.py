@@ -8,8 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dspark.models.packed import step_library
-from dspark.native import loader
+from dspark.native import loader, step_library
 from dspark.parallel import rendezvous
 from dspark.parallel.group import RankGroup
 

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from dspark.drafters.small_model import drafter as small_drafter
-from dspark.models.packed import step_library
+from dspark.native import step_library
 from tests.drafts import passes
 from tests.plugin.runner import DEPTH, FILLERS, PROMPT, SLOTS, Runner
 from tests.rig import load_parts, with_draft_model

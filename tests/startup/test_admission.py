@@ -11,11 +11,11 @@ from dspark.app import cli, endpoints, roles
 from dspark.app.launcher import inspection
 from dspark.app.placement import place
 from dspark.app.settings import Machine, Ranks
+from dspark.hub import download, hollow_model
 from dspark.lab.proof.tiny_pair import write_packable_target
 from dspark.models.config import ModelConfigError
 from dspark.models.engines.engine import ModelEngine, Options
 from dspark.models.engines.register import ENGINES
-from dspark.models.files import download, hollow_model
 from dspark.startup import context_length
 from dspark.targets.outline import open_outline
 from dspark.targets.source import open_target

@@ -12,7 +12,7 @@ from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.kind import Loading
 from dspark.errors import UserError
 from dspark.models.config import ModelConfigError
-from dspark.models.packed import step_library
+from dspark.native import step_library
 from dspark.startup import context_length, memory_plan
 from dspark.targets.source import open_target
 from tests.startup.large_model import GIB, LLAMA_8B, engine

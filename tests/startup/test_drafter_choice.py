@@ -185,13 +185,13 @@ def test_a_refusal_is_remembered_until(tiny_pair, gated, monkeypatch, change):
     if change == "a login":
         monkeypatch.setenv("HF_TOKEN", "made up")
     elif change == "a day":
-        monkeypatch.setattr("dspark.models.files.hub.REMEMBERED_S", 0)
+        monkeypatch.setattr("dspark.hub.hub.REMEMBERED_S", 0)
     config, _ = drafter_choice.choose(parse("{}"), str(tiny_pair.target), print, has_workers=change == "a worker")
     assert config.model == "maker/Small"
 
 
 def test_a_silent_hub_is_waited_for_once(tiny_pair, gated, monkeypatch):
-    monkeypatch.setattr("dspark.models.files.hub_api.TIMEOUT_S", 0.01)
+    monkeypatch.setattr("dspark.hub.hub_api.TIMEOUT_S", 0.01)
     waited = []
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setattr(socket, "create_connection", lambda *_, **__: waited.append(1) or connected(silent))

@@ -11,9 +11,9 @@ import torch
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.lab.proof.tiny_pair import drafter_config, write_target
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.files.target_source import TargetSource
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets.source import open_target
 from dspark.training.corpus import CorpusProgress, CorpusSettings, CorpusWriter

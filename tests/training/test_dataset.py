@@ -11,7 +11,7 @@ import torch
 from safetensors.torch import load_file
 
 from dspark.errors import UserError
-from dspark.models.on_torch.loading import read_weights
+from dspark.models.engines.on_torch.loading import read_weights
 from dspark.targets.source import open_target
 from dspark.training.dataset import Batch, Corpus, make_batch
 from dspark.training.shards import Answered, Best, Conversation, shard_path, write_shard

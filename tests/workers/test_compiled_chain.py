@@ -13,8 +13,8 @@ from dspark.drafters.kind import Chain, DraftPolicy, Loading
 from dspark.lab.proof import tiny_pair
 from dspark.models.families import from_hf
 from dspark.models.files.weight_files import PHRASES
-from dspark.models.packed import step_library
 from dspark.models.shapes import EMBED
+from dspark.native import step_library
 from dspark.sampling.dyadic import pack_rows
 from dspark.sampling.philox import Keys
 from dspark.targets.outline import open_outline

@@ -19,7 +19,7 @@ from dspark.drafters.small_model import on_device as model_drafter
 from dspark.lab.drafted_rounds import GREEDY, POLICIES, SPARSE, DraftedRounds, distance
 from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import draft_ids, drafter_config, drafter_weights, write_sibling
-from dspark.models.on_torch.graphs import Graphs
+from dspark.models.engines.on_torch.graphs import Graphs
 from dspark.models.shapes import EMBED
 from dspark.sampling.dyadic import RowError
 from dspark.targets.source import open_target

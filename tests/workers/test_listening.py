@@ -12,7 +12,7 @@ import pytest
 
 from dspark.app.endpoints import announce
 from dspark.app.settings import Http
-from dspark.models.packed import step_library
+from dspark.native import step_library
 from dspark_proto.transports import Security
 from dspark_workers.server import WorkerSettings, _listen
 

@@ -20,8 +20,8 @@ from dataclasses import dataclass, field
 from math import inf, tanh
 
 from dspark.drafters.kind import MATCH_SUPPORT, Chain, DraftPolicy, HostDrafter, Outlook
-from dspark.models.packed import step_library
 from dspark.models.segments import Logits
+from dspark.native import step_library
 from dspark.sampling.dense import dense_row
 from dspark.sampling.dyadic import MASS, CertainRows, Int32s, Row, draw, greedy_row, sparse_row
 from dspark.sampling.philox import Domain, Keys

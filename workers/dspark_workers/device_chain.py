@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 
 from dspark.drafters.kind import MATCH_SUPPORT, DeviceDrafter, Shape
 from dspark.drafters.round_buffers import rounded_up
-from dspark.models.on_torch.graphs import Graphs, Mode
-from dspark.models.on_torch.staging import Staging, room
+from dspark.models.engines.on_torch.graphs import Graphs, Mode
+from dspark.models.engines.on_torch.staging import Staging, room
 from dspark.sampling import device_rows
 from dspark.sampling.dyadic import MASS, Row, RowError, RowFault
 from dspark_workers.chain import Draft

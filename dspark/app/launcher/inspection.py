@@ -31,15 +31,15 @@ from dspark.drafters.mtp import kind as mtp
 from dspark.drafters.register import METHODS, kind_of
 from dspark.drafters.small_model import kind as draft_model
 from dspark.errors import UserError
+from dspark.hub import hub
+from dspark.hub.model_files import ModelFiles
 from dspark.models.config import read_json
-from dspark.models.engines import llama_install
 from dspark.models.engines.decoders import parameters
-from dspark.models.files import hub
-from dspark.models.files.model_files import ModelFiles
+from dspark.models.engines.llama_cpp import llama_install
+from dspark.models.engines.shares import check_ranks
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import has_drafter, weight_files
-from dspark.models.shares import check_ranks
 from dspark.process.api_keys import read_api_keys
 from dspark.process.host_memory import memory_limits
 from dspark.startup.admission import for_verifier

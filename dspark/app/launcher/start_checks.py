@@ -123,7 +123,7 @@ class Demands:
         from dspark.drafters.mtp import kind as mtp
         from dspark.drafters.register import METHODS, kind_of
         from dspark.drafters.small_model.kind import ModelSpec
-        from dspark.models.shares import check_ranks
+        from dspark.models.engines.shares import check_ranks
         from dspark.startup.speculative import SpeculativeConfig, resolve
         from dspark.targets.identity import tokenizer_hash
         from dspark.targets.outline import open_outline
@@ -190,7 +190,7 @@ def _check_files(cluster: Cluster, service: Service, target: str | None) -> list
 def _here(cluster: Cluster, host: str, name: str) -> str | None:
     """What this machine calls a model of that host; None where it cannot know, or would have to download."""
     from dspark.drafters.mtp import kind as mtp
-    from dspark.models.files import hub
+    from dspark.hub import hub
     from dspark.models.files.gguf_source import embedded_gguf
     from dspark.targets.source import EMBEDDED
 

@@ -11,7 +11,7 @@ from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.models.config import naming
 from dspark.models.engines.decoders import DecoderEngine
 from dspark.models.engines.engine import Options
-from dspark.models.shares import Share
+from dspark.models.engines.shares import Share
 from dspark.targets.outline import TargetOutline
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ def load_drafter(
     if options.packed and packed_drafter.is_supported(config, max_positions):
         return PackedDrafter(config, stored, max_positions=max_positions, share=share)
     from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
-    from dspark.models.on_torch.loading import DTYPES, load_tensors
+    from dspark.models.engines.on_torch.loading import DTYPES, load_tensors
 
     if share is not None:
         config = share.sizes(config)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dspark.drafters.blocks import dspark_checkpoint
 from dspark.drafters.blocks.drafter_layouts import is_dflash
 from dspark.drafters.blocks.dspark_checkpoint import CheckpointSpec
+from dspark.hub.model_files import described
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.files.model_files import described
 
 METHOD = "dflash"
 

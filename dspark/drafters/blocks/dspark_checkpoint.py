@@ -13,10 +13,10 @@ from dspark.drafters.blocks.handshake_name import handshake_name
 from dspark.drafters.blocks.network import BlockNetwork
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
 from dspark.drafters.kind import Drafter, Loading
+from dspark.hub.hub import locate_drafter
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes, naming
-from dspark.models.files.hub import locate_drafter
+from dspark.models.engines.shares import Share
 from dspark.models.files.weight_digests import file_digest
-from dspark.models.shares import Share
 from dspark.targets.outline import TargetOutline
 from dspark_proto import Compatibility, Dtype
 

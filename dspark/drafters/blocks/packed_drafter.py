@@ -16,18 +16,18 @@ import numpy as np
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
 from dspark.drafters.blocks.shapes import check_drafter
+from dspark.models.engines.packed import network as packed_network
+from dspark.models.engines.packed.assembly import Names
+from dspark.models.engines.packed.cache import PackedCache
+from dspark.models.engines.packed.network import PackedNetwork
+from dspark.models.engines.packed.weights import Buffer
+from dspark.models.engines.shares import Share
 from dspark.models.files.stored_tensor import StoredTensor, as_floats
-from dspark.models.packed import network as packed_network
-from dspark.models.packed import step_library
-from dspark.models.packed.assembly import Names
-from dspark.models.packed.cache import PackedCache
-from dspark.models.packed.network import PackedNetwork
-from dspark.models.packed.step_library import BLOCK, padded
-from dspark.models.packed.weights import Buffer
 from dspark.models.segments import Segment
 from dspark.models.shapes import EMBED
-from dspark.models.shares import Share
+from dspark.native import step_library
 from dspark.native.kernels import address_of
+from dspark.native.step_library import BLOCK, padded
 
 _MARKOV_IN, _MARKOV_OUT = "markov_head.markov_w1.weight", "markov_head.markov_w2.weight"
 _CONFIDENCE = ("confidence_head.proj.weight", "confidence_head.proj.bias")

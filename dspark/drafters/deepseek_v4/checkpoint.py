@@ -8,9 +8,9 @@ from pathlib import Path
 from dspark.drafters.blocks.stored_drafter import target_embedding, target_head
 from dspark.drafters.deepseek_v4 import config, tensors
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD, Entry
+from dspark.hub.model_files import ModelFiles
 from dspark.models.config import ModelConfigError, naming, read_json
 from dspark.models.files import safetensors_file
-from dspark.models.files.model_files import ModelFiles
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
 from dspark.models.files.weight_files import DRAFTER_PREFIX
 from dspark.targets.outline import TargetOutline

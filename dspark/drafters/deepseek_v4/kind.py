@@ -15,8 +15,8 @@ from dspark.drafters.blocks import loading as blocks
 from dspark.drafters.deepseek_v4.checkpoint import V4Checkpoint
 from dspark.drafters.deepseek_v4.config import V4Config
 from dspark.drafters.kind import Drafter, Loading
+from dspark.hub.model_files import described, find_files
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
-from dspark.models.files.model_files import described, find_files
 from dspark.models.files.weight_files import has_drafter
 from dspark.targets.identity import token_map_hash
 from dspark.targets.outline import TargetOutline, weights_identity
@@ -117,6 +117,6 @@ def _network(location: Path, target: TargetOutline, loading: Loading) -> tuple[V
     stored = checkpoint.with_embedding(target)
     whole = replace(checkpoint.config, block_size=loading.block_size or checkpoint.config.block_size)
     from dspark.drafters.deepseek_v4.network import V4Network
-    from dspark.models.on_torch.loading import DTYPES
+    from dspark.models.engines.on_torch.loading import DTYPES
 
     return V4Network(whole, stored, loading.device, DTYPES[loading.dtype], loading.group), whole

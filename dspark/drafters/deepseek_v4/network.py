@@ -25,8 +25,8 @@ from dspark.drafters.deepseek_v4.stage import Rotation, Stage, StreamMixer, norm
 from dspark.drafters.deepseek_v4.tensors import EMBEDDING, HEAD
 from dspark.drafters.deepseek_v4.weights import Weights
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.shares import Ranks, part_of
 from dspark.models.files.safetensors_file import RawTensor
-from dspark.models.shares import Ranks, part_of
 
 
 class V4Network(TorchBlockNetwork[Tensor]):

@@ -15,7 +15,7 @@ from torch.nn import functional as F
 from dspark.drafters.deepseek_v4.config import ROUNDED_RUN, V4Config
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES
 from dspark.drafters.deepseek_v4.weights import Weights
-from dspark.models.coded.experts_on_torch import Gating
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating
 
 _FP8_LARGEST, _FP8_MANTISSA_BITS, _FP8_LOWEST_POWER, _LEAST_PEAK = 448.0, 3, -9, 1e-4
 

@@ -10,13 +10,13 @@ from torch import Tensor
 
 from dspark.drafters.deepseek_v4.config import TILE
 from dspark.drafters.deepseek_v4.tensors import EXPERT_MATRICES, scale_of
-from dspark.models.coded import Experts, bf16_linear, fp8_linear
-from dspark.models.coded.experts import RoutedSum
-from dspark.models.coded.experts_on_torch import Gating, Stack, Together
-from dspark.models.coded.linear import Product
 from dspark.models.config import ModelConfigError
+from dspark.models.engines.on_torch.coded import Experts, bf16_linear, fp8_linear
+from dspark.models.engines.on_torch.coded.experts import RoutedSum
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
+from dspark.models.engines.on_torch.coded.linear import Product
+from dspark.models.engines.on_torch.linear import Linear
 from dspark.models.files.safetensors_file import FLOATS, RawTensor
-from dspark.models.on_torch.linear import Linear
 
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 

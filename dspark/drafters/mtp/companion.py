@@ -14,8 +14,8 @@ from pathlib import Path, PurePosixPath
 
 import numpy as np
 
+from dspark.hub import hub, hub_api, hub_cache
 from dspark.models.config import ModelConfigError
-from dspark.models.files import hub, hub_api, hub_cache
 from dspark.models.files.gguf_source import GgufFile
 from dspark.models.files.stored_tensor import as_floats
 from dspark.models.files.weight_files import GGUF_PART, gguf_files

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import Options
+from dspark.models.engines.packed import native_support
 from dspark.models.files.stored_tensor import StoredTensor
-from dspark.models.packed import native_support
 from dspark.models.segments import Logits, Segment
 from dspark.models.shapes import HEAD, mtp_shapes
 

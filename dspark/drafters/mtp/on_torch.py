@@ -10,16 +10,16 @@ from torch.nn import functional as F
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import Options
+from dspark.models.engines.on_torch.attention import Attention, lay_out
+from dspark.models.engines.on_torch.decoder_layer import DecoderLayer
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.layer_weights import EMBEDDING, LayerWeights
+from dspark.models.engines.on_torch.loading import DTYPES, as_tensor
+from dspark.models.engines.on_torch.placing import joined_weights
+from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
+from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.engines.on_torch.staging import Staging
 from dspark.models.files.stored_tensor import StoredTensor
-from dspark.models.on_torch.attention import Attention, lay_out
-from dspark.models.on_torch.decoder_layer import DecoderLayer
-from dspark.models.on_torch.kv_cache import KVCache
-from dspark.models.on_torch.layer_weights import EMBEDDING, LayerWeights
-from dspark.models.on_torch.loading import DTYPES, as_tensor
-from dspark.models.on_torch.placing import joined_weights
-from dspark.models.on_torch.ragged_attention import RaggedAttention
-from dspark.models.on_torch.rotation import RopeTable
-from dspark.models.on_torch.staging import Staging
 from dspark.models.segments import Logits, Segment
 from dspark.models.shapes import HEAD
 

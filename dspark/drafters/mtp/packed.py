@@ -9,16 +9,16 @@ import numpy as np
 
 from dspark.models.config import DecoderConfig
 from dspark.models.engines.engine import Options
+from dspark.models.engines.packed import quantize
+from dspark.models.engines.packed.assembly import Names
+from dspark.models.engines.packed.cache import PackedCache
+from dspark.models.engines.packed.network import PackedNetwork
+from dspark.models.engines.packed.weights import Buffer
 from dspark.models.files.stored_tensor import StoredTensor
-from dspark.models.packed import quantize
-from dspark.models.packed.assembly import Names
-from dspark.models.packed.cache import PackedCache
-from dspark.models.packed.network import PackedNetwork
-from dspark.models.packed.step_library import BLOCK, PANEL_COLUMNS, Matrix, Product, padded
-from dspark.models.packed.weights import Buffer
 from dspark.models.segments import Logits, Segment
 from dspark.models.shapes import HEAD
 from dspark.native.kernels import address_of
+from dspark.native.step_library import BLOCK, PANEL_COLUMNS, Matrix, Product, padded
 
 _EMBEDDING = "model.embed_tokens.weight"
 _NARROW = frozenset({"q", "k", "v", "attention_gate", "out", "gate", "up", "down", "head"})

@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from dspark.drafters.mtp import companion, mtp_tensors
+from dspark.hub.model_files import CONFIGS, ModelFiles
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, naming, read_json
 from dspark.models.files.gguf_container import gguf_paths
 from dspark.models.files.gguf_source import GgufFile
-from dspark.models.files.model_files import CONFIGS, ModelFiles
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.weight_digests import file_digest
 from dspark.models.files.weight_files import DRAFTER_PREFIX

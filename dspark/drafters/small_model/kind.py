@@ -19,13 +19,13 @@ from dspark.drafters.small_model.sharded import ShardedModel
 from dspark.drafters.translation.drafter import TranslatingDrafter
 from dspark.drafters.translation.view import Translator
 from dspark.drafters.translation.vocabulary import Vocabulary
+from dspark.hub.model_files import OnlyGgufError, described
 from dspark.models import families
 from dspark.models.config import DecoderConfig, ModelConfigError, TargetSizes
 from dspark.models.engines import register
 from dspark.models.engines.engine import ModelEngine, Options
-from dspark.models.files.model_files import OnlyGgufError, described
+from dspark.models.engines.shares import Share
 from dspark.models.files.target_source import TargetSource
-from dspark.models.shares import Share
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.targets import identity
 from dspark.targets.outline import TargetOutline
@@ -33,7 +33,7 @@ from dspark.targets.source import EMBEDDED, open_target
 from dspark_proto import Compatibility, Dtype
 
 if TYPE_CHECKING:
-    from dspark.models.on_torch.target import TorchTarget
+    from dspark.models.engines.on_torch.target import TorchTarget
 
 METHOD = "draft_model"
 MAX_DEPTH = 16

@@ -15,9 +15,9 @@ from dspark.drafters.kind import Chain, Shape
 from dspark.drafters.round_buffers import SHORTEST_SPAN, RoundBuffers, doublings, rounded_up
 from dspark.drafters.small_model import drafter as rules
 from dspark.drafters.small_model.contexts import ModelContexts
-from dspark.models.on_torch.attention import even_attention
-from dspark.models.on_torch.kv_cache import KVCache
-from dspark.models.on_torch.target import TorchTarget
+from dspark.models.engines.on_torch.attention import even_attention
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.target import TorchTarget
 
 LINE, END, LAST, ANCHOR, COLD, DEPTH, WORDS = range(7)
 """Words of a request's record. END: the anchor's position. LAST: the token before it, which no pass may have seen."""

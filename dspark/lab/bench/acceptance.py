@@ -28,9 +28,9 @@ from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint, DrafterNe
 from dspark.drafters.register import kind_of
 from dspark.errors import UserError
 from dspark.lab.bench.held_out import PROMPT_SETS
-from dspark.models.on_torch.decoder import TargetModel
-from dspark.models.on_torch.kv_cache import KVCache
-from dspark.models.on_torch.loading import load_embedding, load_target
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.loading import load_embedding, load_target
 from dspark.models.segments import Segment
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark.sampling.dense import dense_row

@@ -23,7 +23,8 @@ from dspark.lab import tiny_hybrid
 from dspark.lab.bench.random_blocks import RandomBlocks
 from dspark.lab.bench.random_models import MODELS, Model
 from dspark.lab.chaos.processes import left_on_signals
-from dspark.models.files.gguf_source import GgufFile, GgufTokenizer, embedded_gguf
+from dspark.models.files.gguf_source import GgufFile, embedded_gguf
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
 
 MIXES = {"Q4_K_M": gguf.LlamaFileType.MOSTLY_Q4_K_M, "Q8_0": gguf.LlamaFileType.MOSTLY_Q8_0}
 _INTO_THE_STREAM = ("attn_output", "ssm_out", "ffn_down")

@@ -12,8 +12,8 @@ from functools import partial
 from statistics import median
 
 from dspark.errors import UserError
-from dspark.models.packed.target import PackedTarget
-from dspark.models.packed.weights import best_instructions
+from dspark.models.engines.packed.target import PackedTarget
+from dspark.models.engines.packed.weights import best_instructions
 from dspark.models.segments import Segment, Target
 
 ROWS = (1, 2, 4, 6)

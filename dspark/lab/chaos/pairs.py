@@ -76,7 +76,7 @@ def _write_hybrid(directory: Path) -> Path:
 
 def embedded_pair(directory: Path, method: str = DSPARK) -> Pair:
     """Real weights; the second version has the same ones in another file. Raises UserError without a download."""
-    from dspark.models.files import hub
+    from dspark.hub import hub
     from dspark.startup.speculative import EMBEDDED_DRAFTER
 
     target, first = (

@@ -89,7 +89,7 @@ def _tiny() -> tuple[_Tiny, _Tiny]:
     from dspark.drafters.small_model.contexts import ModelContexts
     from dspark.drafters.small_model.drafter import ModelDrafter
     from dspark.lab.proof.tiny_pair import write_drafter, write_target
-    from dspark.models.on_torch.loading import load_embedding
+    from dspark.models.engines.on_torch.loading import load_embedding
     from dspark.targets.identity import tokenizer_hash
     from dspark.targets.loading import load_for_serving
     from dspark.targets.source import open_target

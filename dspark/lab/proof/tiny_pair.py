@@ -22,8 +22,8 @@ from dspark.drafters.blocks.shapes import drafter_shapes
 from dspark.lab import tiny_hybrid
 from dspark.lab.pair_tokenizer import pair_tokenizer
 from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_torch.loading import load_target, read_weights
 from dspark.models.families import from_hf
-from dspark.models.on_torch.loading import load_target, read_weights
 from dspark.models.segments import Segment
 from dspark.targets.source import open_target
 from dspark.training.export import write_checkpoint

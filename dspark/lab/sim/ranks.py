@@ -21,8 +21,8 @@ from dspark.lab.sim.process import Process
 from dspark.lab.sim.system import Packet, SimSocket, SimSystem
 from dspark.lab.sim.toy_target import ToyTarget
 from dspark.lab.sim.trace import Trace
+from dspark.models.engines.shares import Share
 from dspark.models.segments import Target
-from dspark.models.shares import Share
 from dspark.parallel.connection import MESSAGE, Connection
 from dspark.parallel.group import RankGroup
 from dspark.parallel.rendezvous import Meeting

@@ -19,9 +19,9 @@ from dspark.lab.sim.oracle import Committed
 from dspark.lab.sim.toy_models import TAP_LAYERS, TAP_WIDTH, ToyModels, tap_row
 from dspark.models.config import DecoderConfig
 from dspark.models.description import Description
+from dspark.models.engines.shares import Share
 from dspark.models.files.target_source import TargetSource
 from dspark.models.segments import ForwardResult, Segment
-from dspark.models.shares import Share
 from dspark.parallel.group import RankGroup
 from dspark.startup.speculative import ResolvedDrafter
 

@@ -9,13 +9,13 @@ from typing import Any
 from dspark.models import families
 from dspark.models.config import ModelConfigError, naming
 from dspark.models.engines.engine import ModelEngine, Options
+from dspark.models.engines.shares import Share, check_ranks
 from dspark.models.files.gguf_target import GgufSource
 from dspark.models.files.stored_tensor import check_format
 from dspark.models.files.target_source import TargetSource
 from dspark.models.files.zeroed import zeroed
 from dspark.models.segments import Target
 from dspark.models.shapes import target_shapes
-from dspark.models.shares import Share, check_ranks
 
 logger = logging.getLogger(__name__)
 

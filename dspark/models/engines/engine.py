@@ -12,10 +12,10 @@ from dspark.models.config import ModelConfigError
 
 if TYPE_CHECKING:
     from dspark.models.description import Description
+    from dspark.models.engines.device import Device
+    from dspark.models.engines.shares import Share
     from dspark.models.files.target_source import TargetSource
-    from dspark.models.llama_cpp.device import Device
     from dspark.models.segments import Target
-    from dspark.models.shares import Share
     from dspark.models.text.tokenizer import ChatTokenizer
 
 logger = logging.getLogger(__name__)

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 ENGINES = {
-    "packed": "dspark.models.engines.packed:PackedEngine",
-    "torch": "dspark.models.engines.on_torch:TorchEngine",
-    LLAMA: "dspark.models.engines.llama_cpp:LlamaCppEngine",
+    "packed": "dspark.models.engines.packed.engine:PackedEngine",
+    "torch": "dspark.models.engines.on_torch.engine:TorchEngine",
+    LLAMA: "dspark.models.engines.llama_cpp.engine:LlamaCppEngine",
 }
 """In the order in which they are asked."""
 
@@ -48,7 +48,7 @@ def choose(source: TargetSource, options: Options) -> ModelEngine:
 
 
 def _gpu_reason(source: TargetSource, options: Options) -> str | None:
-    from dspark.models.engines.offload import gpu_reason  # `--help` does without the readers of models
+    from dspark.models.engines.llama_cpp.offload import gpu_reason  # `--help` does without the readers of models
 
     try:
         return gpu_reason(source, options)
@@ -92,7 +92,7 @@ def candidates(options: Options, *, here: bool = True) -> list[str]:
         )
     names = [LLAMA] if options.needs_llama else list(ENGINES) if options.engine == AUTO else [options.engine]
     if here and names == [LLAMA]:
-        from dspark.models.engines import llama_install
+        from dspark.models.engines.llama_cpp import llama_install
 
         if reason := llama_install.obstacle():
             raise ModelConfigError(f"{_asked_by(options)}: {reason}")
@@ -112,7 +112,7 @@ def _offering_llama(source: TargetSource, options: Options) -> Iterator[None]:
     try:
         yield
     except ModelConfigError as error:
-        from dspark.models.engines import llama_install
+        from dspark.models.engines.llama_cpp import llama_install
 
         is_open = options.engine == AUTO and options.ranks == 1 and not options.needs_packed
         if is_open and source.path.suffix == ".gguf" and llama_install.is_missing():

@@ -1,1 +1,1 @@
-"""Where models come from and how their files are read: the hub, directories, safetensors and GGUF."""
+"""Reads the bytes of model files: directories and GGUFs."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib.util
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 
@@ -19,37 +19,12 @@ from dspark.models.files.gguf_container import GgufContainer
 from dspark.models.files.stored_tensor import StoredTensor
 from dspark.models.files.tensor_names import OUTSIDE_LAYERS, Part, gguf_parts
 from dspark.models.shapes import target_shapes
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
 
 # Metadata key (llama.cpp's spelling) -> the name that chat templates know.
 _NAMED_TOKENS = {"unknown": "unk_token", "padding": "pad_token", "seperator": "sep_token", "mask": "mask_token"}
 _SIZES = ("embedding_length", "block_count")
 _BLOCK = re.compile(r"blk\.(\d{1,9})\.")
-
-
-@dataclass(frozen=True, slots=True)
-class GgufTokenizer:
-    """Tokenizer metadata: vocabulary in id order, merges as "left right", token types, and the chat template.
-
-    other_eos_ids: further ends of a text or a turn. other_tokens: id by the name that chat templates know, `pad_token`
-    for example; bos and eos are apart. model: gpt2 and gemma4 have merges, llama (SentencePiece) has scores. add_bos:
-    None where the file does not say.
-    """
-
-    tokens: list[str]
-    merges: list[str]
-    token_types: list[int]
-    pre: str
-    chat_template: str
-    bos_id: int | None
-    eos_id: int
-    other_eos_ids: tuple[int, ...] = ()
-    other_tokens: dict[str, int] = field(default_factory=dict)
-    model: str = "gpt2"
-    scores: list[float] = field(default_factory=list)
-    add_bos: bool | None = None
-    add_eos: bool = False
-    add_space_prefix: bool = True
-    architecture: str = "llama"
 
 
 def embedded_gguf() -> Path:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 from gguf import TokenType
 from tokenizers import AddedToken, Tokenizer, models, normalizers, processors
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.gguf_source import GgufTokenizer
 from dspark.models.text.splits import split_of
 
 SPACE = "\u2581"
@@ -24,6 +25,32 @@ _USUAL_ENDS = TURN_ENDS | {
     "<eos>",
 }
 _HARMONY = frozenset({"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>", "<|return|>", "<|call|>"})
+
+
+@dataclass(frozen=True, slots=True)
+class GgufTokenizer:
+    """Tokenizer metadata: vocabulary in id order, merges as "left right", token types, and the chat template.
+
+    other_eos_ids: further ends of a text or a turn. other_tokens: id by the name that chat templates know, `pad_token`
+    for example; bos and eos are apart. model: gpt2 and gemma4 have merges, llama (SentencePiece) has scores. add_bos:
+    None where the file does not say.
+    """
+
+    tokens: list[str]
+    merges: list[str]
+    token_types: list[int]
+    pre: str
+    chat_template: str
+    bos_id: int | None
+    eos_id: int
+    other_eos_ids: tuple[int, ...] = ()
+    other_tokens: dict[str, int] = field(default_factory=dict)
+    model: str = "gpt2"
+    scores: list[float] = field(default_factory=list)
+    add_bos: bool | None = None
+    add_eos: bool = False
+    add_space_prefix: bool = True
+    architecture: str = "llama"
 
 
 def build(meta: GgufTokenizer) -> Tokenizer:

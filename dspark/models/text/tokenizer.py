@@ -16,10 +16,10 @@ from typing import Any
 from tokenizers import Tokenizer, models, pre_tokenizers
 
 from dspark.models.config import ModelConfigError
-from dspark.models.files.gguf_source import GgufTokenizer
 from dspark.models.text import gguf_vocabulary, tekken
 from dspark.models.text.chat_template import ChatTemplate, ChatTemplateError
 from dspark.models.text.control_text import ControlText, blank_covers, has_covers, marks_among
+from dspark.models.text.gguf_vocabulary import GgufTokenizer
 from dspark.models.text.tokenizer_files import chat_template, special_tokens, stored_tokenizer, tokenizer_config
 
 __all__ = ["ChatTemplateError", "ChatTokenizer", "from_directory", "from_gguf"]

@@ -1,7 +1,7 @@
 /* A whole pass of a decoder over packed weights: what Python describes, and what the parts share.
  *
  * Everything that Python fills in is made of pointers, 64-bit integers and doubles, so that the layout has no gaps:
- * dspark/models/packed/step_library.py repeats these structures field by field.
+ * dspark/native/step_library.py repeats these structures field by field.
  */
 #ifndef DSPARK_STEP_H
 #define DSPARK_STEP_H

@@ -11,8 +11,8 @@ from weakref import WeakValueDictionary
 from msgspec.msgpack import Decoder
 
 from dspark.models.config import DecoderConfig
+from dspark.models.engines.shares import Share
 from dspark.models.segments import ForwardResult, Logits, SavingTarget, Segment, Target
-from dspark.models.shares import Share
 from dspark.parallel.group import RankGroup
 from dspark.sampling.grammar import GrammarError
 from dspark.sampling.logit_edits import BlockStates

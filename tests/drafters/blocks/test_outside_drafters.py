@@ -23,8 +23,8 @@ from dspark.lab.fake_cuda import FakeCuda
 from dspark.lab.proof.tiny_pair import write_target
 from dspark.models.engines import register
 from dspark.models.engines.engine import Options
-from dspark.models.packed import step_library
-from dspark.models.shares import Share, check_ranks
+from dspark.models.engines.shares import Share, check_ranks
+from dspark.native import step_library
 from dspark.sampling.philox import Keys
 from dspark.startup.pair import find_pair
 from dspark.startup.speculative import SpeculativeConfig, resolve

@@ -19,8 +19,8 @@ from dspark.drafters.deepseek_v4 import kind as deepseek_v4
 from dspark.drafters.deepseek_v4.network import V4Network
 from dspark.drafters.kind import Chain, DraftPolicy
 from dspark.errors import UserError
+from dspark.hub.hub import locate_drafter
 from dspark.lab.fake_cuda import FakeCuda
-from dspark.models.files.hub import locate_drafter
 from dspark.models.files.weight_digests import END_BYTES
 from dspark.startup.drafter_choice import choose, needs_worker
 from dspark.startup.speculative import SpeculativeConfig, resolve
@@ -30,7 +30,7 @@ from dspark_proto import Lane
 from dspark_vllm.pair import find_pair
 from dspark_workers.server import WorkerSettings, build, find_drafter
 from tests.drafters.deepseek_v4.checkpoints import CODED, KNOWN, as_published, raw, write_model
-from tests.models.local_hub import COMMIT, Hub, hub  # noqa: F401
+from tests.hub.local_hub import COMMIT, Hub, hub  # noqa: F401
 
 FLASH = KNOWN | {
     "vocab_size": 129280,

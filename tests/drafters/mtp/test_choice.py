@@ -17,17 +17,17 @@ from dspark.drafters.mtp.stored import head_of, with_ends
 from dspark.drafters.register import kind_of
 from dspark.drafters.small_model import kind as draft_model
 from dspark.errors import UserError
+from dspark.hub import hollow_model, hub_api, partial_model
 from dspark.lab import tiny_hybrid
 from dspark.models.config import ModelConfigError
 from dspark.models.description import Description
-from dspark.models.files import hollow_model, hub_api, partial_model
 from dspark.startup import drafter_choice
 from dspark.startup.speculative import SpeculativeConfig, parse, resolve
 from dspark.targets.outline import SourceOutline, open_outline
 from dspark.targets.source import open_target
 from dspark_workers import server
+from tests.hub.local_hub import COMMIT, hub  # noqa: F401
 from tests.models.hybrid_files import write_gguf
-from tests.models.local_hub import COMMIT, hub  # noqa: F401
 
 WITHOUT_HEAD, HEAD_ALONE = (lambda name: "blk.4." not in name), (lambda name: "blk.4." in name or "blk." not in name)
 

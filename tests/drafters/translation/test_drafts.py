@@ -11,8 +11,8 @@ from dspark.drafters.small_model.contexts import ModelContexts
 from dspark.drafters.translation import drafter as translating
 from dspark.drafters.translation.drafter import TranslatingDrafter
 from dspark.lab.sim.toy_states import StrictStates
-from dspark.models.packed import step_library
 from dspark.models.segments import ForwardResult
+from dspark.native import step_library
 from dspark.sampling.philox import Keys
 from dspark_proto import Lane, MessageType
 from dspark_workers.ahead import Guesses

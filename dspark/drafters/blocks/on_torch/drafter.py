@@ -33,11 +33,11 @@ from dspark.drafters.blocks.on_torch.drafter_contexts import BlockAttention, Con
 from dspark.drafters.blocks.on_torch.drafter_layers import DraftLayer, Product
 from dspark.drafters.blocks.shapes import MARKOV_MIXERS, check_drafter
 from dspark.drafters.blocks.stored_drafter import StoredDrafter
-from dspark.models.on_torch.linear import Linear
-from dspark.models.on_torch.loading import as_tensor
-from dspark.models.on_torch.rotation import RopeTable
+from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.loading import as_tensor
+from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.engines.shares import Share
 from dspark.models.shapes import EMBED
-from dspark.models.shares import Share
 
 _SELECTOR = ("hidden_projection.weight", "predecessor_codebook", "successor_codebook")
 

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter_config import DrafterConfig
-from dspark.models.on_torch.split_keys import Runs, SplitKeys
+from dspark.models.engines.on_torch.split_keys import Runs, SplitKeys
 
 
 class BlockAttention(Protocol):

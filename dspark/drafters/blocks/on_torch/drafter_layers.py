@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from dspark.drafters.blocks.drafter_config import Convolution, DrafterConfig
-from dspark.models.on_torch.rotation import rotate
+from dspark.models.engines.on_torch.rotation import rotate
 
 Product = Callable[[Tensor], Tensor]
 Angles = tuple[Tensor, Tensor]

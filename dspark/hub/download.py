@@ -1,0 +1,146 @@
+"""Has the hub's client bring files into its cache: under one bar, and in a way that Ctrl-C stops at once."""
+
+from __future__ import annotations
+
+import errno
+import json
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from dspark.hub import cache_digests, download_process
+from dspark.hub.download_process import Job
+from dspark.hub.hub_api import HubError, HubFile, Listing, folder_of
+
+WITHOUT_PROCESS = 32 << 20
+"""So few bytes come sooner than a process starts. One file after the other is fetched in the caller's thread."""
+_ABANDONED_S, _STOP_S = 60, 5
+
+Progress = Callable[[str, int], None]
+"""Gets the name of a file, and its bytes that have come."""
+
+
+def fetch(listed: Listing, names: Sequence[str]) -> Path:
+    """Those of the files that the snapshot lacks or has damaged; returns it. Raises what `hub_api.diagnosis` reads."""
+    from huggingface_hub import constants
+
+    snapshot, folder = listed.snapshot, folder_of(listed.repository)
+
+    def damaged() -> list[str]:
+        return [name for name in names if cache_digests.is_damaged(snapshot / name)]
+
+    found = damaged()
+    # The client's own lock would let each of the ranks that start together replace a damaged file in turn.
+    with _locked(folder, "dspark-mending") if found else nullcontext():
+        found = found and damaged()
+        if files := listed.named([name for name in names if name in found or not (snapshot / name).is_file()]):
+            _clear_up(folder)
+            _check_room(folder, files)
+            job = Job(constants.ENDPOINT, str(folder.parent), listed.repository, listed.commit, files, found)
+            is_little = all(file.size for file in files) and sum(file.size for file in files) <= WITHOUT_PROCESS
+            with _bar(files) as show:
+                (_here if is_little else _in_a_process)(job, show)
+            _clear_up(folder)
+    return snapshot
+
+
+def _locked(folder: Path, name: str, timeout: float | None = None) -> AbstractContextManager[object]:
+    """By a blob's name, it is the lock that the client and llama.cpp hold while they write it."""
+    from huggingface_hub.utils import WeakFileLock  # type: ignore[attr-defined]
+
+    return WeakFileLock(_locks(folder) / f"{name}.lock", timeout=timeout)
+
+
+def _locks(folder: Path) -> Path:
+    """Makes it. The repository's own folder is left to the client, which makes none for a download that is refused."""
+    locks = folder.parent / ".locks" / folder.name
+    locks.mkdir(parents=True, exist_ok=True)
+    return locks
+
+
+def _clear_up(folder: Path) -> None:
+    """Partial files of downloads that were killed, and of earlier releases. Some file systems only pretend to lock."""
+    for file in (folder / "blobs").glob(download_process.PARTIAL):
+        with suppress(OSError), _locked(folder, file.name.partition(".")[0], timeout=0.01):
+            (folder / "snapshots").mkdir(exist_ok=True)  # without it, the client calls the repository corrupt
+            if time.time() - file.stat().st_mtime > _ABANDONED_S:
+                file.unlink()
+
+
+def _check_room(folder: Path, files: Sequence[HubFile]) -> None:
+    """The client only warns. What another process has begun takes its room already."""
+    blobs, needed = folder / "blobs", 0
+    for file in files:
+        with suppress(FileNotFoundError):  # it has just become whole
+            have = [one.stat().st_size for one in blobs.glob(f"{file.digest}*")] if file.digest else []
+            needed += max(0, file.size - max(have, default=0))
+    free = shutil.disk_usage(blobs if blobs.exists() else _locks(folder)).free
+    if needed > free:
+        raise OSError(errno.ENOSPC, f"{needed / 1e6:,.0f} MB are needed and {free / 1e6:,.0f} MB are free")
+
+
+@contextmanager
+def _bar(files: Sequence[HubFile]) -> Iterator[Progress]:
+    from rich import progress
+    from rich.console import Console
+
+    console, total, have = Console(stderr=True), sum(file.size for file in files), {}
+    counts = (progress.DownloadColumn(), progress.TransferSpeedColumn(), progress.TimeRemainingColumn())
+    # A mirror may tell no sizes. Then the bar only pulses.
+    columns = (progress.BarColumn(None), *(counts if total else [progress.TimeElapsedColumn()]))
+    bar = progress.Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
+    task = bar.add_task("", total=total or None)
+
+    def show(name: str, size: int) -> None:
+        have[name] = size
+        bar.update(task, completed=sum(have.values()))
+
+    try:
+        with bar:
+            yield show
+    except KeyboardInterrupt:
+        print("the download is stopped; the next start keeps the files that are whole", file=sys.stderr, flush=True)
+        raise
+
+
+def _here(job: Job, show: Progress) -> None:
+    for file in job.files:
+        download_process.bring(job, file, partial(show, file.name))
+
+
+def _in_a_process(job: Job, show: Progress) -> None:
+    """What else the process writes, such as the wait for a rate limit, is shown above the bar."""
+    command, failure = [sys.executable, "-P", "-m", download_process.__name__], None
+    child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    assert child.stdin is not None
+    assert child.stdout is not None
+    try:
+        with suppress(BrokenPipeError):  # it could not start, and has said why
+            child.stdin.write(json.dumps(job).encode() + b"\n")
+            child.stdin.flush()
+        for line in child.stdout:
+            match _message(line):
+                case ["have", name, size]:
+                    show(name, size)
+                case ["failed", cause, reason]:
+                    failure = HubError(cause, reason)
+                case _:
+                    print(line.decode(errors="replace").rstrip(), file=sys.stderr, flush=True)
+    finally:
+        with suppress(subprocess.TimeoutExpired):
+            child.communicate(timeout=_STOP_S)  # closes its input
+        child.kill()
+    if child.wait():
+        raise failure or HubError("other", f"its process ended with status {child.returncode}")
+
+
+def _message(line: bytes) -> Any:
+    with suppress(ValueError):
+        return json.loads(line)
+    return None

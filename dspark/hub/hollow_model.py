@@ -1,0 +1,94 @@
+"""A model of the hub with its headers and without its weights, so that engines can judge it before its download.
+
+Its files have their true sizes, with holes where the weights would be. So every reader takes them as they are.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from dspark.hub import hub_api
+from dspark.hub.hub_api import Listing, NoRangesError
+from dspark.models.files import safetensors_file
+from dspark.models.files.gguf_config import ROPE_TENSORS
+from dspark.models.files.gguf_container import places_in_header
+
+FIRST_BYTES = 1 << 18
+"""Enough for a header without a vocabulary. A GGUF does not say how long its header is, so each request takes more."""
+
+
+class _NoRoomError(Exception):
+    """For temporary files, or for files as long as these."""
+
+
+@contextmanager
+def hollow_model(
+    listed: Listing, weights: Sequence[str], whole: Sequence[Path] = (), within: Path | None = None
+) -> Iterator[Path | None]:
+    """A temporary directory; None where it cannot be had. whole: files to put beside the weights, from the snapshot.
+
+    Raises the client's errors.
+    """
+    files = listed.named(list(weights))
+    with ExitStack() as stack:
+        try:
+            with _on_disk():
+                folder = Path(stack.enter_context(TemporaryDirectory(prefix="dspark-", dir=within)))
+                for file in whole:
+                    shutil.copyfile(file, _place(folder, str(file.relative_to(listed.snapshot))))
+            for one in files:
+                (_gguf if one.name.endswith(".gguf") else _safetensors)(_Hollow(listed, one.name, folder))
+        except (NoRangesError, _NoRoomError):
+            yield None
+        else:
+            yield folder
+
+
+@contextmanager
+def _on_disk() -> Iterator[None]:
+    try:
+        yield
+    except OSError:
+        raise _NoRoomError from None
+
+
+def _place(folder: Path, name: str) -> Path:
+    (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    return folder / name
+
+
+class _Hollow:
+    """One file. `start` has its first bytes."""
+
+    def __init__(self, listed: Listing, name: str, folder: Path) -> None:
+        self._listed, self._name = listed, name
+        with _on_disk():
+            self.path = _place(folder, name)
+            self.path.touch()
+        self.start = self.fill(0, FIRST_BYTES)
+
+    def fill(self, start: int, count: int) -> bytes:
+        self.size, part = hub_api.part_of(self._listed.repository, self._listed.commit, self._name, start, count)
+        with _on_disk(), self.path.open("r+b") as file:
+            file.truncate(self.size)
+            file.seek(start)
+            file.write(part)
+        return part
+
+
+def _gguf(file: _Hollow) -> None:
+    known = len(file.start)
+    while (places := places_in_header(file.path, known)) is None:
+        known += len(file.fill(known, 3 * known))
+    for name in ROPE_TENSORS & places.keys():
+        file.fill(*places[name])
+
+
+def _safetensors(file: _Hollow) -> None:
+    known, end = len(file.start), min(safetensors_file.header_bytes(file.start), file.size)
+    if end > known:
+        file.fill(known, end - known)

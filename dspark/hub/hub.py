@@ -1,0 +1,319 @@
+"""Models by their name on the Hugging Face hub: `ORG/NAME`, or `ORG/NAME:Q8_0` for one GGUF file of a repository.
+
+Files go into the cache that other tools share, and the `HF_*` variables of its client hold. A model that is whole in
+the cache is used without a request, so it neither needs a network nor changes between two starts.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple, cast
+
+from dspark.drafters.blocks import drafter_config
+from dspark.hub import cache_digests, download, gguf_names, hub_api, hub_cache
+from dspark.hub.hollow_model import hollow_model
+from dspark.hub.hub_api import HubError, Listing
+from dspark.hub.hub_cache import absence, cached_snapshot
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.engines.register import check_config
+from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE, for_text, gguf_files, listed_weights, shards
+from dspark.process import shared_files
+
+NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*(?<!\.gguf)(:[\w.-]+)?")
+DESCRIPTIONS = [
+    "config.json",
+    "generation_config.json",
+    "tokenizer.json",
+    "tekken.json",
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "chat_template.jinja",
+    "chat_template.json",
+    "additional_chat_templates/default.jinja",
+    drafter_config.MASK_EMBEDDING,
+    PHRASES,
+    INDEX,
+]
+REMEMBERED_S = 24 * 3600
+
+Admit = Callable[[Path], None]
+"""Gets a `hollow_model` before the weights are downloaded, and raises ModelConfigError if they would be of no use."""
+
+
+class TooLargeError(ModelConfigError):
+    """file_bytes: a GGUF below this size may fit."""
+
+    def __init__(self, text: str, file_bytes: float) -> None:
+        super().__init__(text)
+        self.file_bytes = file_bytes
+
+
+class _Role(NamedTuple):
+    """option: how errors call it. needed: beside the weights, one file of each group.
+
+    check: raises for a config.json of no use.
+    """
+
+    option: str
+    needed: tuple[tuple[str, ...], ...]
+    check: Callable[[dict[str, Any]], object]
+
+
+_TARGET = _Role("--target", (("config.json",), ("tokenizer.json", "tekken.json")), check_config)
+_DRAFTER = _Role("the drafter", (("config.json",),), drafter_config.from_json)
+
+
+def locate_drafter(where: str | Path) -> Path:
+    """The directory of a drafter. `run/checkpoint` of a training that has not ended is no name on the hub."""
+    path = Path(where).expanduser()
+    return path if path.parent.is_dir() else locate(str(where), _DRAFTER)
+
+
+def locate(where: str, role: _Role = _TARGET, admit: Admit | None = None) -> Path:
+    """The file or directory that a model's name stands for; what exists on disk wins. Raises ModelConfigError."""
+    path = Path(where).expanduser()
+    if path.exists() or not NAME.fullmatch(where):
+        return path
+    repository, _, tag = where.partition(":")
+    if not tag and (folder := cached_snapshot(repository)) is not None:
+        mend(repository, folder, DESCRIPTIONS)
+    found = _cached(repository, tag, role)
+    if found is None:
+        with explained(repository, tag, role):
+            return _download(repository, tag, role, admit)
+    if found.suffix == ".gguf":
+        hub_cache.note_gguf(repository, tag, found)
+        return _mended_gguf(repository, found)
+    mend(repository, found, listed_weights(found))
+    if role is _TARGET:
+        _look_for(repository, found, "tokenizer_config.json")
+    return found
+
+
+def _mended_gguf(repository: str, file: Path) -> Path:
+    snapshot = hub_cache.snapshot_of(repository, file)
+    mend(repository, snapshot, gguf_files(str(file.relative_to(snapshot))))
+    return file
+
+
+def mend(repository: str, snapshot: Path, names: Sequence[str]) -> None:
+    """Fetch again those of a snapshot's files that are damaged. Raises ModelConfigError that names file and command."""
+    if not (damaged := [name for name in names if cache_digests.is_damaged(snapshot / name)]):
+        return
+    print(f"damaged in the cache: {', '.join(damaged)} of {repository}; fetching again", file=sys.stderr, flush=True)
+    for copy in filter(None, (cache_digests.set_aside(snapshot / name) for name in damaged)):
+        print(f"in case it was edited, the old file is kept as {copy}", file=sys.stderr, flush=True)
+    try:
+        download.fetch(hub_api.listing(repository, snapshot.name), damaged)
+    except Exception as error:  # as in `explained`
+        failure = hub_api.diagnosis(error)
+        reason = _disk_trouble(failure) or failure
+        raise ModelConfigError(
+            f"{snapshot / damaged[0]} is damaged, and cannot be fetched again ({reason}): "
+            f"once it can, start again, or run `hf download {repository} {' '.join(damaged)} --force-download`"
+        ) from None
+
+
+def _look_for(repository: str, snapshot: Path, name: str) -> None:
+    """A file that nearly every model has. Where the hub has none either, it is not asked again."""
+    if (snapshot / name).is_file() or absence(snapshot, name).exists():
+        return
+    with suppress(Exception):  # offline: the model starts, and says what it lacks
+        if name in (listed := hub_api.listing(repository, snapshot.name, patient=False)).files:
+            print(f"missing in the cache: {name} of {repository}; fetching it", file=sys.stderr, flush=True)
+            download.fetch(listed, [name])
+        else:
+            shared_files.put_bytes(absence(snapshot, name), b"")
+
+
+def indexed_weights(repository: str, snapshot: Path) -> list[str]:
+    """The weight files of a snapshot with an index. While it has none of them, only the hub knows if that is stale."""
+    names = listed_weights(snapshot)
+    if not any((snapshot / name).is_file() for name in names) and not absence(snapshot, SINGLE).exists():
+        with suppress(Exception):  # offline: the index counts
+            if SINGLE in (listed := hub_api.listing(repository, snapshot.name, patient=False)).files:
+                return _weights_in(listed)
+            shared_files.put_bytes(absence(snapshot, SINGLE), b"")
+    return names
+
+
+def is_cached(repository: str) -> bool:
+    """Whether `locate` finds the model without a download."""
+    return _cached(repository, "", _TARGET) is not None
+
+
+def _cached(repository: str, tag: str, role: _Role) -> Path | None:
+    folder = None if tag else cached_snapshot(repository)
+    # Weights are fetched last, so a download that was interrupted lacks some of them.
+    if folder is not None:
+        groups = (*role.needed, *((name,) for name in for_text(folder, listed_weights(folder))))
+        if all(any((folder / name).is_file() for name in group) for group in groups):
+            return folder
+    return hub_cache.cached_gguf(repository, tag) if tag or role is _TARGET else None
+
+
+def has_safetensors(listed: Listing) -> bool:
+    """Repositories of GGUFs often keep the config.json and the index of the model that they were made from."""
+    names = listed.files.keys()
+    return "config.json" in names and bool({SINGLE, INDEX} & names) and any(n.endswith(".safetensors") for n in names)
+
+
+def _download(repository: str, tag: str, role: _Role, admit: Admit | None) -> Path:
+    at_hand = hub_cache.any_cached_gguf(repository, tag) if role is _TARGET else None
+    try:
+        listed = hub_api.listing(repository, patient=at_hand is None)
+    except Exception as error:  # as in `explained`
+        if at_hand is None:
+            raise
+        reason = hub_api.diagnosis(error)
+        print(f"taking {at_hand.name} from the cache, since the hub fails ({reason})", file=sys.stderr, flush=True)
+        return _mended_gguf(repository, at_hand)
+    if tag or not has_safetensors(listed):
+        return _download_gguf(listed, tag, role, admit)
+    spare = "tekken.json" if "tokenizer.json" in listed.files else None
+    descriptions = [name for name in DESCRIPTIONS if name in listed.files and name != spare]
+    folder = download.fetch(listed, descriptions)
+    role.check(read_json(folder / "config.json"))
+    weights = for_text(folder, _weights_in(listed))
+    if admit:
+        _ask(admit, listed, weights, [folder / name for name in descriptions])
+    fetch_weights(listed, repository, weights)
+    hub_cache.refer_to(listed)
+    return folder
+
+
+def _download_gguf(listed: Listing, tag: str, role: _Role, admit: Admit | None) -> Path:
+    repository, name, main = listed.repository, _chosen_gguf(listed, tag, role), cached_snapshot(listed.repository)
+    if main and hub_cache.is_whole(main, name):  # it was fetched by another of its names
+        file = _mended_gguf(repository, main / name)
+    else:
+        try:
+            if admit:
+                _ask(admit, listed, gguf_files(name))
+        except TooLargeError as error:
+            raise ModelConfigError(f"{error}{_smaller_ggufs(listed, name, error.file_bytes)}") from None
+        fetch_weights(listed, f"{Path(name).name} of {repository}", gguf_files(name))
+        if main is None:  # moving it would hide what was fetched before, from other tools too
+            hub_cache.refer_to(listed)
+        file = listed.snapshot / name
+    hub_cache.note_gguf(repository, tag, file)
+    return file
+
+
+def _chosen_gguf(listed: Listing, tag: str, role: _Role) -> str:
+    start = f"{role.option} {listed.repository}: the repository has"
+    if not tag and role is not _TARGET:
+        raise ModelConfigError(f"{start} no config.json with safetensors weights")
+    if name := gguf_names.pick(list(listed.files), tag):
+        return name
+    if usual := gguf_names.pick(list(listed.files), ""):
+        example = f"{listed.repository}:{gguf_names.short_name(usual)}"
+        offered = ", ".join(map(gguf_names.short_name, gguf_names.models(list(listed.files))))
+        raise ModelConfigError(f"{start} no GGUF for :{tag}: name one as in {example}; it has {offered}")
+    lacking = "no GGUF file" if tag else "neither a config.json with safetensors weights nor a GGUF file"
+    raise ModelConfigError(f"{start} {lacking}")
+
+
+def _smaller_ggufs(listed: Listing, refused: str, most: float) -> str:
+    sizes = {name: _size(listed, gguf_files(name)) for name in gguf_names.models(list(listed.files)) if name != refused}
+    fitting = sorted((name for name in sizes if 0 < sizes[name] < most), key=lambda name: -sizes[name])
+    hints = ", ".join(f":{gguf_names.short_name(name)} ({sizes[name] / 1e9:,.1f} GB)" for name in fitting[:3])
+    return hints and f"; smaller files there are {hints}"
+
+
+def _ask(admit: Admit, listed: Listing, weights: Sequence[str], descriptions: Sequence[Path] = ()) -> None:
+    """Where the headers cannot be had alone, the model is judged after its download."""
+    with hollow_model(listed, weights, descriptions) as folder:
+        if folder is not None:
+            try:
+                admit(folder if descriptions else folder / weights[0])
+            except ModelConfigError as error:
+                error.args = (str(error).replace(str(folder), listed.repository),)
+                raise
+
+
+def _size(listed: Listing, names: Sequence[str]) -> int:
+    return sum(listed.files[name].size for name in names if name in listed.files)
+
+
+def fetch_weights(listed: Listing, what: str, names: Sequence[str]) -> None:
+    size = _size(listed, names)
+    print(f"downloading {what}" + (f" ({size / 1e6:,.0f} MB)" if size else ""), file=sys.stderr, flush=True)
+    download.fetch(listed, names)
+
+
+def _weights_in(listed: Listing) -> list[str]:
+    """The shards of the snapshot's index, unless the repository lacks some: an index often outlives its shards."""
+    names = shards(listed.snapshot) if INDEX in listed.files else []
+    is_stale = SINGLE in listed.files and not listed.files.keys() >= set(names)
+    return names if names and not is_stale else [SINGLE]
+
+
+def obstacle(repository: str, *, ask_again: bool) -> HubError | None:
+    """Why a model cannot be downloaded, by one small request.
+
+    A refusal, and the silence of a firewall, are remembered for a day, or until the hub's address or the token changes.
+    """
+    from huggingface_hub import constants, get_token
+
+    asker = hashlib.sha256(f"{constants.ENDPOINT} {get_token()} {repository}".encode()).hexdigest()[:16]
+    note = Path(constants.HF_ASSETS_CACHE, "dspark", "refusals", asker)
+    with suppress(OSError, ValueError):
+        if not ask_again and 0 <= (age := time.time() - note.stat().st_mtime) < REMEMBERED_S:
+            cause, _, reason = note.read_text("utf-8").partition("\n")
+            return HubError(cast(hub_api.Cause, cause), f"{reason}, {age / 3600:.0f} h ago")
+    try:
+        with suppress(hub_api.NoRangesError):
+            hub_api.part_of(repository, "main", "config.json", 0, 1)
+    except Exception as error:  # as in `explained`
+        failure = hub_api.diagnosis(error)
+        if failure.cause == "gated":
+            failure = HubError("gated", "it is gated")
+        if failure.cause in ("gated", "unknown name", "refused", "silence"):
+            with suppress(OSError):  # a cache may be read-only
+                shared_files.put_bytes(note, f"{failure.cause}\n{failure}".encode())
+        return failure
+    with suppress(OSError):
+        note.unlink()
+    return None
+
+
+@contextmanager
+def explained(repository: str, tag: str = "", role: _Role = _TARGET) -> Iterator[None]:
+    """The client's errors as one line with the next command."""
+    try:
+        yield
+    except ModelConfigError:
+        raise
+    except Exception as error:  # the client lets through those of its HTTP library, which changes with its releases
+        failure = hub_api.diagnosis(error)
+        if trouble := _disk_trouble(failure):
+            raise ModelConfigError(f"{role.option} {repository}: {trouble}") from None
+        only, result = (f" --include '*{tag}*'", "DIR/FILE.gguf") if tag else ("", "DIR")
+        by_cause = {
+            "gated": "it is gated: accept its terms on the hub, then run `hf auth login`",
+            "unknown name": "the hub has no such model: check the name; for a private one run `hf auth login`",
+            "limit": f"the hub still limits requests ({failure}): start again later; `hf auth login` raises the limit",
+        }
+        otherwise = (
+            f"the download failed ({failure}): where the hub can be reached, run "
+            f"`hf download {repository}{only} --local-dir DIR`, then give {role.option} {result}"
+        )
+        start = f"{role.option} {repository}: it is not on this disk ({Path(repository).absolute()}), and"
+        raise ModelConfigError(f"{start} {by_cause.get(failure.cause, otherwise)}") from None
+
+
+def _disk_trouble(failure: HubError) -> str | None:
+    """With the remedy, if the cache is at fault and not the network."""
+    from huggingface_hub import constants
+
+    return {
+        "full": f"the cache {constants.HF_HUB_CACHE} is full ({failure}): make room, or set HF_HUB_CACHE",
+        "read-only": f"the cache {constants.HF_HUB_CACHE} cannot be written ({failure}): set HF_HUB_CACHE to another",
+    }.get(failure.cause)

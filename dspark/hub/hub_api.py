@@ -1,0 +1,160 @@
+"""Questions to the hub: what a repository holds, and parts of a file. Its client adds the token, and waits out limits.
+
+The client is imported only where it is needed, since that takes most of a second.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+from urllib.parse import quote
+
+from dspark.hub import cache_digests
+
+TIMEOUT_S, RETRY_S = 30.0, 1.0
+_BUSY = (408, 429, 500, 502, 503, 504)
+
+Cause = Literal["gated", "unknown name", "refused", "limit", "silence", "full", "read-only", "other"]
+_OF_DISK: dict[int | None, Cause] = {
+    **dict.fromkeys((errno.ENOSPC, errno.EDQUOT), "full"),
+    **dict.fromkeys((errno.EROFS, errno.EACCES, errno.ENOTDIR), "read-only"),
+}
+
+
+class HubError(Exception):
+    """Why a request or a download failed, in a form that one process can tell another."""
+
+    def __init__(self, cause: Cause, reason: str) -> None:
+        super().__init__(reason)
+        self.cause = cause
+
+
+class NoRangesError(OSError):
+    """Some mirrors send whole files only."""
+
+
+class HubFile(NamedTuple):
+    """size: 0, and digest: empty, where a mirror does not tell them."""
+
+    name: str
+    size: int
+    digest: str
+
+
+class Listing(NamedTuple):
+    repository: str
+    commit: str
+    files: dict[str, HubFile]
+
+    @property
+    def snapshot(self) -> Path:
+        return folder_of(self.repository) / "snapshots" / self.commit
+
+    def named(self, names: list[str]) -> list[HubFile]:
+        """Raises FileNotFoundError."""
+        if lacking := [name for name in names if name not in self.files]:
+            raise FileNotFoundError(f"the repository has no {lacking[0]}")
+        return [self.files[name] for name in names]
+
+
+def folder_of(repository: str) -> Path:
+    from huggingface_hub import constants
+
+    return Path(constants.HF_HUB_CACHE) / f"models--{repository.replace('/', '--')}"
+
+
+@contextmanager
+def _reply(url: str, headers: dict[str, str], *, patient: bool) -> Iterator[Any]:
+    """A hub that cannot be reached is not tried again: without a network, a start must not wait."""
+    from huggingface_hub import utils
+
+    client: Any = utils  # it does not list what it exports
+    with client.http_stream_backoff(
+        "GET",
+        url,
+        headers=client.build_hf_headers() | headers,
+        follow_redirects=True,
+        timeout=TIMEOUT_S,
+        base_wait_time=RETRY_S,
+        retry_on_exceptions=(),
+        retry_on_status_codes=_BUSY if patient else (),
+    ) as reply:
+        client.hf_raise_for_status(reply)
+        yield reply
+
+
+def listing(repository: str, revision: str | None = None, *, patient: bool = True) -> Listing:
+    """patient: wait for a hub that is busy. The client's `model_info` does not, and fails on some mirrors."""
+    from huggingface_hub import constants
+
+    at = f"/revision/{quote(revision, safe='')}" if revision else ""
+    with _reply(f"{constants.ENDPOINT}/api/models/{repository}{at}?blobs=True", {}, patient=patient) as reply:
+        info = json.loads(reply.read())
+    if not info.get("sha") or info.get("siblings") is None:
+        raise OSError("the hub's listing lacks the commit or the files")
+    files = {one["rfilename"]: _file(one) for one in info["siblings"] if one.get("rfilename")}
+    # Names and commit become parts of paths.
+    safe = {name: file for name, file in files.items() if ".." not in Path(name).parts and name[0] != "/"}
+    return Listing(repository, Path(info["sha"]).name, safe)
+
+
+def _file(entry: dict[str, Any]) -> HubFile:
+    """A mirror may leave out any field."""
+    size = entry.get("size")
+    if lfs := entry.get("lfs"):
+        size, digest = lfs.get("size") or size, lfs.get("sha256")
+    else:
+        digest = entry.get("blobId") if (size or 0) <= cache_digests.LARGEST_IN_GIT else None
+    is_known = size and cache_digests.DIGEST.fullmatch(digest or "")
+    return HubFile(entry["rfilename"], size or 0, digest if is_known else "")
+
+
+def part_of(
+    repository: str, commit: str, name: str, start: int, count: int, *, patient: bool = True
+) -> tuple[int, bytes]:
+    """The size of a file, and at most `count` of its bytes. Raises NoRangesError and the client's errors."""
+    from huggingface_hub import hf_hub_url
+
+    headers = {"Range": f"bytes={start}-{start + count - 1}", "Accept-Encoding": "identity"}
+    with _reply(hf_hub_url(repository, name, revision=commit), headers, patient=patient) as reply:
+        size = reply.headers.get("Content-Range", "").rpartition("/")[2]
+        if not size.isdecimal():
+            raise NoRangesError("the server does not send parts of files")
+        part = reply.read()
+    if len(part) != min(count, int(size) - start):
+        raise OSError(f"the server sent {len(part)} bytes of {name} in place of {count}")
+    return int(size), part
+
+
+def diagnosis(error: BaseException) -> HubError:
+    """Of any error of the client, which lets through those of Xet and of its HTTP library."""
+    from huggingface_hub import errors
+
+    if isinstance(error, HubError):
+        return error
+    chain = [error]
+    while chain[-1].__cause__ is not None:
+        chain.append(chain[-1].__cause__)
+    for one in chain:
+        of_xet = re.search(r"\(os error (\d+)\)", str(one))
+        code = int(of_xet[1]) if of_xet else getattr(one, "errno", None)
+        cause = _OF_DISK.get(code)
+        # A firewall gives EACCES too, but without a file's name.
+        if code and cause and (code != errno.EACCES or getattr(one, "filename", None)):
+            return HubError(cause, getattr(one, "strerror", None) or os.strerror(code))
+    # This one says only that the file is not in the cache either.
+    told = chain[1] if isinstance(error, errors.LocalEntryNotFoundError) and len(chain) > 1 else error
+    lines = str(told).strip().splitlines() or [type(told).__name__]
+    reason = " ".join([lines[0], *(line for line in lines[1:] if line.startswith("Retry after"))])
+    if isinstance(told, errors.RepositoryNotFoundError):
+        return HubError("gated" if isinstance(told, errors.GatedRepoError) else "unknown name", reason)
+    if isinstance(told, errors.HfHubHTTPError):
+        by_status: dict[int, Cause] = {401: "refused", 403: "refused", 404: "refused", 429: "limit"}
+        return HubError(by_status.get(told.response.status_code, "other"), reason)
+    return HubError("silence" if any("Timeout" in type(one).__name__ for one in chain) else "other", reason)

@@ -1,0 +1,91 @@
+"""What the hub's cache holds, by its documented layout: importing the client's own look-up takes most of a second.
+
+Any edit of a repository is a new commit with a snapshot of its own, and `refs/main` names only one. So a note keeps the
+commit and the file that each tag of a GGUF has stood for.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from dspark.hub import gguf_names
+from dspark.hub.hub_api import Listing, folder_of
+from dspark.models.files.weight_files import gguf_files
+from dspark.process import shared_files
+
+
+def cached_snapshot(repository: str, revision: str | None = None) -> Path | None:
+    root = folder_of(repository)
+    commit = revision or "main"
+    with suppress(OSError, ValueError):  # a commit has no file in refs
+        commit = (root / "refs" / commit).read_text("ascii").strip()
+    folder = root / "snapshots" / commit
+    return folder if commit and folder.is_dir() else None  # other tools write `refs` in place
+
+
+def refer_to(listed: Listing, revision: str | None = None) -> None:
+    """Let the revision stand for the listing's commit. Raises OSError."""
+    if cached_snapshot(listed.repository, revision) != listed.snapshot:
+        shared_files.put_bytes(folder_of(listed.repository) / "refs" / (revision or "main"), listed.commit.encode())
+
+
+def snapshot_of(repository: str, file: Path) -> Path:
+    snapshots = folder_of(repository) / "snapshots"
+    return snapshots / file.relative_to(snapshots).parts[0]
+
+
+def repository_of(snapshot: Path) -> str | None:
+    """None for a directory that is not the cache's."""
+    repository = snapshot.parent.parent.name.removeprefix("models--").replace("--", "/", 1)
+    return repository if repository.count("/") == 1 and snapshot.parent == folder_of(repository) / "snapshots" else None
+
+
+def absence(snapshot: Path, name: str) -> Path:
+    """The client's mark that the hub has no such file."""
+    return snapshot.parent.parent / ".no_exist" / snapshot.name / name
+
+
+def cached_gguf(repository: str, tag: str) -> Path | None:
+    """That of `refs/main` comes first, so that `hf download` updates it. Without tag or note, the hub decides."""
+    main, (commit, name) = cached_snapshot(repository), _noted(repository, tag)
+    if not name and tag and main:
+        name = gguf_names.pick(sorted(_whole_ggufs(main)), tag, is_whole_list=False) or ""
+    snapshots = filter(None, (main, cached_snapshot(repository, commit) if commit else None))
+    return next((snapshot / name for snapshot in snapshots if name and is_whole(snapshot, name)), None)
+
+
+def any_cached_gguf(repository: str, tag: str) -> Path | None:
+    """The best of all snapshots, whoever has fetched them; of several with one name, the last that came."""
+    snapshots = (folder_of(repository) / "snapshots").glob("*")
+    found = [(name, snapshot / name) for snapshot in snapshots for name in _whole_ggufs(snapshot)]
+    files = dict(sorted(found, key=lambda one: one[1].lstat().st_mtime))
+    return files.get(gguf_names.pick(sorted(files), tag) or "")
+
+
+def note_gguf(repository: str, tag: str, file: Path) -> None:
+    snapshot = snapshot_of(repository, file)
+    if _noted(repository, tag) != (choice := (snapshot.name, str(file.relative_to(snapshot)))):
+        with suppress(OSError):  # a cache may be read-only
+            shared_files.put_bytes(_note(repository, tag), "/".join(choice).encode())
+
+
+def _note(repository: str, tag: str) -> Path:
+    return folder_of(repository) / "dspark-chosen" / f"tag-{tag.lower()}"
+
+
+def _noted(repository: str, tag: str) -> tuple[str, str]:
+    """Commit and name; empty without a note."""
+    with suppress(OSError, ValueError):
+        commit, _, name = _note(repository, tag).read_text("utf-8").partition("/")
+        return commit, name
+    return "", ""
+
+
+def _whole_ggufs(snapshot: Path) -> list[str]:
+    names = (str(file.relative_to(snapshot)) for file in snapshot.rglob("*.gguf"))
+    return [name for name in names if is_whole(snapshot, name)]
+
+
+def is_whole(snapshot: Path, name: str) -> bool:
+    return all((snapshot / part).is_file() for part in gguf_files(name))

@@ -1,0 +1,214 @@
+"""A model's files, in a directory or on the hub. Of the hub's, only those are downloaded that somebody reads."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from dspark.hub import download, gguf_names, hub, hub_api, hub_cache
+from dspark.hub.partial_model import PartialModel
+from dspark.models.config import ModelConfigError, read_json
+from dspark.models.files import safetensors_file
+from dspark.models.files.weight_digests import END_BYTES, ends_digest, file_digest
+from dspark.models.files.weight_files import DRAFTER_PREFIX, INDEX, SINGLE, is_single_in_cache, listed_weights
+from dspark.process import shared_files
+
+logger = logging.getLogger(__name__)
+
+CONFIGS = ("config.json", "params.json")
+VOCABULARIES = ("tokenizer.json", "tekken.json", "tokenizer.model*", "*.model", "*.tiktoken", "vocab.json", "vocab.txt")
+_WEIGHTS = ("*.safetensors", "pytorch_model*.bin", "*.pt", "*.pth")
+
+
+class OnlyGgufError(ModelConfigError):
+    """A name on the hub stands for a GGUF, though it has no tag."""
+
+
+@dataclass
+class ModelFiles:
+    """With a `repository`, `directory` is its snapshot in the cache, which is named after the commit.
+
+    parts: where `directory` is such a model's. Then only `holding` gives files whose tensors can be read.
+    """
+
+    directory: Path
+    repository: str | None = None
+    parts: PartialModel | None = None
+
+    def first_of(self, patterns: Sequence[str]) -> Path:
+        """Raises ModelConfigError."""
+        found = _matching(self.directory, patterns)
+        if not found:
+            raise ModelConfigError(f"{self.directory} has none of {', '.join(patterns)}: fetch the model's file")
+        return found[0]
+
+    def weights(self) -> list[str]:
+        """Names of the weight files, whether they are on this disk or not."""
+        if (self.directory / INDEX).is_file():
+            repository = self.repository
+            return hub.indexed_weights(repository, self.directory) if repository else listed_weights(self.directory)
+        if is_single_in_cache(self.directory):
+            return [SINGLE]
+        if self.repository is None:
+            self.first_of(_WEIGHTS)
+        here = [file.name for file in _matching(self.directory, _WEIGHTS)]
+        try:
+            return here if self.repository is None else self._weights_on_hub(self.repository)
+        except ModelConfigError:  # offline: without an index, nothing says whether the snapshot lacks a file
+            if here:
+                return here
+            raise
+
+    def _weights_on_hub(self, repository: str) -> list[str]:
+        with hub.explained(repository):
+            listed = hub_api.listing(repository, self.directory.name)
+        return next(filter(None, (_on_top(listed, [kind]) for kind in (SINGLE, *_WEIGHTS))), [SINGLE])
+
+    def tensors(self) -> dict[str, str]:
+        """The file of each tensor. Only safetensors are read."""
+        files = [name for name in self.weights() if name.endswith(".safetensors")]
+        if (self.directory / INDEX).is_file() and files != [SINGLE]:
+            return dict(read_json(self.directory / INDEX)["weight_map"])
+        return {tensor: name for name in files for tensor in safetensors_file.names(self.path(name))}
+
+    def path(self, name: str) -> Path:
+        """The file, downloaded if need be. Raises ModelConfigError."""
+        file = self.directory / name
+        if self.repository is not None:
+            hub.mend(self.repository, self.directory, [name])
+        if file.is_file():
+            return file
+        if self.repository is None:
+            raise ModelConfigError(
+                f"{file} is missing: fetch it, or give a worker what `dspark outline` makes of the whole model"
+            )
+        logger.info("downloading %s of %s", name, self.repository)
+        with hub.explained(self.repository):
+            return download.fetch(hub_api.listing(self.repository, self.directory.name), [name]) / name
+
+    def fetch(self, names: Sequence[str]) -> list[Path]:
+        """`path` of several weight files. What they weigh is said before the first is downloaded."""
+        missing = [name for name in names if not (self.directory / name).is_file()]
+        if missing and self.repository is not None:
+            commit, everything = self.directory.name, self.weights()
+            with hub.explained(self.repository):
+                listed = hub_api.listing(self.repository, commit)
+                sizes = {file.name: file.size for file in listed.files.values()}
+                wanted, total = (sum(sizes.get(name, 0) for name in part) for part in (missing, everything))
+                unit, label = (1e9, "GB") if wanted >= 1e9 else (1e6, "MB")
+                share = f"{wanted / unit:,.1f} of {total / unit:,.1f} {label}"
+                logger.info(
+                    "downloading %d of the %d weight files of %s (%s)",
+                    len(missing),
+                    len(everything),
+                    self.repository,
+                    share,
+                )
+                download.fetch(listed, missing)
+        return [self.path(name) for name in names]
+
+    def holding(self, tensors: Collection[str]) -> list[Path]:
+        """The files of these tensors, as far as they are needed for them."""
+        wanted = frozenset(tensors)
+        files = self.fetch(sorted({file for tensor, file in self.tensors().items() if tensor in wanted}))
+        if self.parts is not None:
+            self.parts.fetch(files, wanted.__contains__)
+        return files
+
+    def drafter_weights(self) -> list[str]:
+        """Names of the files with the tensors of a drafter, in a model that brings one."""
+        return sorted({file for tensor, file in self.tensors().items() if tensor.startswith(DRAFTER_PREFIX)})
+
+    def digest(self, whole: bool, only: Sequence[str] | None = None) -> str:
+        """`file_digest` of the weights, or of some of their files.
+
+        That of shards on the hub is remembered, so the next start needs no network.
+        """
+        everything = self.weights()
+        names = everything if only is None else only
+        here = all((self.directory / name).is_file() for name in names)
+        if whole or here or self.repository is None or len(everything) == 1:
+            return file_digest(self.fetch(names) if whole else [self.path(name) for name in names], whole)
+        from huggingface_hub import constants
+
+        part = "" if only is None else "-" + hashlib.sha256("/".join(only).encode()).hexdigest()[:16]
+        note = Path(constants.HF_ASSETS_CACHE, "dspark", "identities", self.directory.name + part)
+        if note.is_file() and (known := note.read_text()):
+            return known
+        with hub.explained(self.repository):
+            digest = ends_digest(self._ends(self.repository, name) for name in names)
+        with suppress(OSError):  # a cache may be read-only
+            shared_files.put_bytes(note, digest.encode())
+        return digest
+
+    def _ends(self, repository: str, name: str) -> tuple[int, bytes, bytes]:
+        """Size, beginning and end of a file on the hub, by two range requests."""
+        size, first = hub_api.part_of(repository, self.directory.name, name, 0, END_BYTES)
+        _, last = hub_api.part_of(repository, self.directory.name, name, max(0, size - END_BYTES), END_BYTES)
+        return size, first, last
+
+
+def _on_top(listed: hub_api.Listing, patterns: Sequence[str]) -> list[str]:
+    return sorted(name for name in listed.files if "/" not in name and any(map(Path(name).match, patterns)))
+
+
+def _matching(directory: Path, patterns: Sequence[str]) -> list[Path]:
+    """The files of the first pattern that has any."""
+    return next(filter(None, (sorted(directory.glob(pattern)) for pattern in patterns)), [])
+
+
+def find_files(where: str, revision: str | None = None) -> ModelFiles | None:
+    """Of a directory or of ORG/NAME; None for anything else, such as a GGUF. Raises ModelConfigError."""
+    path = Path(where).expanduser()
+    folder, repository = (_snapshot(where, revision), where) if _is_untagged(where) else (path, None)
+    return ModelFiles(folder, repository) if folder and _matching(folder, CONFIGS) else None
+
+
+def _is_untagged(where: str) -> bool:
+    return not Path(where).expanduser().exists() and bool(hub.NAME.fullmatch(where)) and ":" not in where
+
+
+def described(where: str, revision: str | None = None) -> dict[str, Any]:
+    """The config.json of a directory or of ORG/NAME, without a request if the cache has it. Raises ModelConfigError."""
+    folder = Path(where).expanduser()
+    cached = None if folder.exists() else hub_cache.cached_snapshot(where, revision)
+    if cached is not None and (cached / "config.json").is_file():
+        folder = cached
+    # `run/checkpoint` of a training that has not ended is no name on the hub.
+    elif not folder.parent.is_dir() and _is_untagged(where):
+        if (snapshot := _snapshot(where, revision)) is None:
+            raise OnlyGgufError(f"{where} has GGUF files only")
+        folder = snapshot if _matching(snapshot, CONFIGS) else folder
+    return read_json(folder / "config.json")
+
+
+def _snapshot(repository: str, revision: str | None) -> Path | None:
+    """The cached snapshot with all files but the weights, or None for a GGUF. No request is made if they are there."""
+    folder = hub_cache.cached_snapshot(repository, revision)
+    if folder:
+        hub.mend(repository, folder, hub.DESCRIPTIONS)
+    if hub_cache.cached_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
+        return None
+    if folder and all(_matching(folder, kind) for kind in (CONFIGS, VOCABULARIES, (INDEX, *_WEIGHTS))):
+        return folder
+    with hub.explained(repository):
+        try:
+            listed = hub_api.listing(repository, revision)
+        except Exception:  # offline: what the cache has must do
+            if hub_cache.any_cached_gguf(repository, "") and not (folder and _matching(folder, _WEIGHTS)):
+                return None
+            if folder and _matching(folder, CONFIGS):
+                return folder
+            raise
+        if gguf_names.models(list(listed.files)) and not (hub.has_safetensors(listed) or _on_top(listed, _WEIGHTS)):
+            return None
+        # With the chat template too: `hub.locate` takes a snapshot for complete once its weights are there.
+        wanted = {*hub.DESCRIPTIONS, *_on_top(listed, [*CONFIGS, *VOCABULARIES])} & listed.files.keys()
+        if download.fetch(listed, sorted(wanted)).is_dir():
+            hub_cache.refer_to(listed, revision)
+        return listed.snapshot

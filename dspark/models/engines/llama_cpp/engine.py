@@ -1,0 +1,133 @@
+"""The engine `llama.cpp`: any GGUF that it knows, on CPUs and on every GPU that it has a back end for."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+
+from dspark.models.config import REPLAYED_ROWS, ModelConfigError
+from dspark.models.description import Description
+from dspark.models.engines.decoders import DecoderEngine
+from dspark.models.engines.device import Device
+from dspark.models.engines.engine import AUTO, PACKED, ModelEngine, Options, OutOfScopeError
+from dspark.models.engines.llama_cpp import library, probe
+from dspark.models.engines.llama_cpp.setup import Setup
+from dspark.models.engines.llama_cpp.target import LlamaCppTarget
+from dspark.models.engines.llama_cpp.tokenizer import LlamaCppTokenizer
+from dspark.models.engines.shares import Share
+from dspark.models.files.gguf_container import gguf_paths
+from dspark.models.files.gguf_target import GgufSource
+from dspark.models.files.target_source import TargetSource
+from dspark.models.files.weight_digests import file_digest
+from dspark.models.segments import FINAL_NORM
+from dspark.models.text.tokenizer import ChatTokenizer
+from dspark.native import step_library
+from dspark.process import host_memory, huge_pages
+
+logger = logging.getLogger(__name__)
+
+NORMED = frozenset({"qwen35", "qwen35moe", "qwen3next", "gemma4", "deepseek2", "glm4moe", "nemotron_h"})
+"""The architectures whose state for an MTP head is the one behind the last norm. Others give none, or that before."""
+FEWEST_SNAPSHOTS, MOST_SNAPSHOTS, SNAPSHOT_BYTES = 3, 16, 256 << 20
+"""Each draft of a round takes a further recurrent state in every slot. Beyond the fewest they get so much memory."""
+NEAR_TIES = (
+    "llama.cpp's logits depend on the batch, so drafts and other requests can change greedy text where two tokens "
+    "nearly tie; sampling stays exact for the logits that it computes"
+)
+
+
+class LlamaCppEngine(ModelEngine):
+    dtype = PACKED
+
+    def __init__(self, source: TargetSource, options: Options) -> None:
+        super().__init__(source, options)
+        gguf, self._parts = _gguf(source)
+        file, sizes = gguf.file.container, gguf.file.sizes()
+        facts = probe.facts_of(self._parts[0], file_digest(self._parts), Setup.of(options))
+        architecture, template = file.required("general.architecture"), file.optional("tokenizer.chat_template", "")
+        self.gpus, self._snapshots = _gpus(options), _snapshots(facts, options)
+        self.kernels = "; ".join([library.version(), library.instructions(), *(gpu.description for gpu in self.gpus)])
+        state_bytes = facts.state_bytes + facts.window * facts.position_bytes
+        # Each cache has a sequence for moving rows, and a verifier's planner times passes in a cache of one slot.
+        spares = 3 if options.role == "verifier" else 1
+        self.description = Description(
+            sizes.hidden_size,
+            sizes.vocab_size,
+            sizes.layers,
+            sizes.tied_embeddings,
+            sizes.gemma,
+            max_context=facts.max_context,
+            even_passes=not file.optional(f"{architecture}.expert_count", 0),
+            position_bytes=facts.position_bytes,
+            slot_bytes=(2 + self._snapshots) * state_bytes if facts.recurrent else 0,
+            spare_bytes=spares * (1 + self._snapshots) * facts.state_bytes,
+            eos_ids=tuple(token for spelling, token in facts.ends.items() if spelling and spelling in template),
+            tap_layers=(*range(facts.tapped), *[FINAL_NORM] * (architecture in NORMED)),
+            rollback=self._snapshots or REPLAYED_ROWS if facts.recurrent else None,
+            replays=facts.recurrent and not self._snapshots,
+            copies_prefixes=facts.moves_rows,
+            saves_prefixes=facts.moves_rows,
+            saves_states=facts.recurrent and facts.moves_rows,
+            cuts_anywhere=True,  # see NEAR_TIES
+        )
+
+    @staticmethod
+    def check_machine() -> None:
+        if reason := library.obstacle():
+            raise OutOfScopeError(reason)
+
+    @staticmethod
+    def check_options(options: Options) -> None:
+        if options.engine == AUTO:
+            DecoderEngine.check_options(options)
+        if options.quantization != "none":
+            raise OutOfScopeError(
+                f"--quantization {options.quantization}: llama.cpp runs a file as it is: take a quantised GGUF instead"
+            )
+        Setup.of(options)
+
+    @staticmethod
+    def tokenizer(source: TargetSource) -> ChatTokenizer:
+        LlamaCppEngine.check_machine()
+        gguf, parts = _gguf(source)
+        gguf.file.container.required("tokenizer.ggml.model")
+        probe.check_vocabulary(parts[0], file_digest(parts))
+        return LlamaCppTokenizer(library.Vocabulary(parts[0]))
+
+    def weight_bytes(self) -> float:
+        return sum(part.stat().st_size for part in self._parts)
+
+    def _load(self, positions: int | None, share: Share | None) -> LlamaCppTarget:
+        setup = Setup.of(self.options, step_library.threads())
+        on = self.gpus if setup.gpu_layers else ()
+        # A pass on the CPU is quicker without page walks. But only a mapped file can give way when memory is short.
+        is_read = not on and huge_pages.are_offered() and self.weight_bytes() <= host_memory.free_bytes() / 2
+        model = library.Model(self._parts[0], setup, on, in_huge_pages=is_read)
+        if self.options.role == "verifier":
+            logger.info(NEAR_TIES)
+        return LlamaCppTarget(model, self.description, self._snapshots)
+
+
+def _gguf(source: TargetSource) -> tuple[GgufSource, list[Path]]:
+    if not isinstance(source, GgufSource):
+        raise OutOfScopeError("it reads only GGUF files")
+    return source, gguf_paths(source.path)
+
+
+def _gpus(options: Options) -> list[Device]:
+    """`--device cuda:N` names one; ROCm's build has the same numbers."""
+    found, (kind, _, number) = library.gpus() if options.n_gpu_layers != 0 else [], options.device.partition(":")
+    if number:
+        found = [gpu for gpu in found if gpu.name in (f"CUDA{number}", f"ROCm{number}")]
+    if kind != "cpu" and options.n_gpu_layers != 0 and not found:
+        raise ModelConfigError(
+            f"--device {options.device}: this build of llama.cpp finds no such GPU: use --device cpu"
+        )
+    return found
+
+
+def _snapshots(facts: probe.Facts, options: Options) -> int:
+    """They reach back only within one pass, while a draft model takes back several. Nor do they hold a window."""
+    if not facts.has_snapshots or facts.window or options.role == "draft model":
+        return 0
+    return max(FEWEST_SNAPSHOTS, min(SNAPSHOT_BYTES // facts.state_bytes, MOST_SNAPSHOTS))

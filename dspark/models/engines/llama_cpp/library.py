@@ -1,0 +1,421 @@
+"""All calls into llama.cpp, through one release of its binding. Importing this module loads neither.
+
+Structures are passed by value and change between releases, so that another one would fail silently.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import importlib.util
+import os
+import re
+import weakref
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from ctypes import POINTER, c_bool, c_char_p, c_int, c_int32, c_size_t, c_uint8, c_uint32, c_void_p
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.errors import DeviceFailedError
+from dspark.models.config import ModelConfigError
+from dspark.models.engines.device import Device
+from dspark.models.engines.llama_cpp import messages
+from dspark.models.engines.llama_cpp.setup import CACHE_TYPES, FLASH_ATTENTION, MOST_DEVICES, Setup
+from dspark.models.segments import FINAL_NORM
+from dspark.process import huge_pages
+
+PINNED = "0.3.38"
+SWITCH = "DSPARK_LLAMA_CPP"
+MOST_SEQUENCES = 256
+UNKNOWN, UNUSED, CONTROL, USER_DEFINED, STRIPS_LEFT, STRIPS_RIGHT = 1, 2, 8, 16, 128, 256
+"""Attributes of a token."""
+_KINDS = ("cpu", "gpu", "igpu", "accel", "meta")
+_CACHE_FULL, _NO_MEMORY = 1, -2
+
+
+def obstacle() -> str | None:
+    """Why the library cannot be used, as far as that shows without loading it."""
+    if os.environ.get(SWITCH) == "0":
+        return f"{SWITCH}=0 switches llama.cpp off"
+    spec = importlib.util.find_spec("llama_cpp")
+    if spec is None or spec.origin is None:
+        return "llama-cpp-python is not installed"
+    stated = re.search(r'__version__ = "(.*)"', Path(spec.origin).read_text("utf-8"))
+    if (release := stated[1] if stated else "of no release") != PINNED:
+        return f"llama-cpp-python {release} is installed, and dspark works only with {PINNED}"
+    return None
+
+
+@cache
+def _api() -> Any:
+    """The binding. It is loaded late, because OpenMP reads its environment then. Raises ModelConfigError."""
+    if reason := obstacle():
+        raise ModelConfigError(reason)
+    try:
+        from llama_cpp import llama_cpp as api
+    except (ImportError, OSError, RuntimeError, AttributeError) as error:
+        raise ModelConfigError(f"llama-cpp-python does not load ({error}): install it again") from None
+    api.dspark_callbacks = api.llama_log_callback(messages.relay), ctypes.CFUNCTYPE(None, c_char_p)(messages.aborted)
+    api.llama_log_set(api.dspark_callbacks[0], None)
+    # Its static destructors outlive the interpreter. Made first, this runs after all models have been freed.
+    weakref.finalize(api, api.llama_log_set, api.llama_log_callback(), None)
+    ctypes.CFUNCTYPE(c_void_p, c_void_p)(("ggml_set_abort_callback", api._lib))(api.dspark_callbacks[1])
+    if not faulthandler.is_enabled():  # a crash would else leave no word of where it happened
+        with suppress(OSError, ValueError, RuntimeError, AttributeError):
+            faulthandler.enable()
+    with messages.deferred_interrupt():
+        api.llama_backend_init()
+    return api
+
+
+def _unbound(name: str, result: Any, *arguments: Any) -> Any:
+    """A function that the binding leaves out."""
+    return ctypes.CFUNCTYPE(result, *arguments)((name, _api()._lib))
+
+
+@cache
+def _quick(name: str) -> Any:
+    """A short call. It keeps the interpreter lock, which a round could wait milliseconds to get back."""
+    bound = getattr(_api(), name)
+    return ctypes.PYFUNCTYPE(bound.restype, *bound.argtypes)((name, _api()._lib))
+
+
+def version() -> str:
+    """Of the binding and of the library in it. Raises ModelConfigError."""
+    return f"llama-cpp-python {PINNED}, llama.cpp {_api().llama_version().decode()}"
+
+
+def instructions() -> str:
+    """The features of the processor that its kernels use."""
+    features = _api().llama_print_system_info().decode().rpartition("CPU :")[2]
+    return " ".join(re.findall(r"(\w+) = [1-9]", features)).lower()
+
+
+def devices() -> list[Device]:
+    """All that this build can compute on. Raises ModelConfigError."""
+    found = []
+    for index in range(_unbound("ggml_backend_dev_count", c_size_t)()):
+        handle, free, total = _unbound("ggml_backend_dev_get", c_void_p, c_size_t)(index), c_size_t(), c_size_t()
+        _unbound("ggml_backend_dev_memory", None, c_void_p, POINTER(c_size_t), POINTER(c_size_t))(handle, free, total)
+        kind = _KINDS[_unbound("ggml_backend_dev_type", c_int, c_void_p)(handle)]
+        name, description = (_text(f"ggml_backend_dev_{what}", handle) for what in ("name", "description"))
+        found.append(
+            Device(name, description, kind, free.value, total.value, _text("ggml_backend_reg_name", _backend(handle)))
+        )
+    return found
+
+
+def gpus() -> list[Device]:
+    """Those that take layers. As in llama.cpp, integrated ones do only where there is no other."""
+    found = devices()
+    return [one for one in found if one.kind == "gpu"] or [one for one in found if one.kind == "igpu"]
+
+
+def _text(function: str, handle: int) -> str:
+    text: bytes = _unbound(function, c_char_p, c_void_p)(handle)
+    return text.decode(errors="replace").strip()
+
+
+def _backend(device: int) -> int:
+    return int(_unbound("ggml_backend_dev_backend_reg", c_void_p, c_void_p)(device))
+
+
+def _load(path: Path, *, in_huge_pages: bool = False, **fields: Any) -> Any:
+    params, before = _api().llama_model_default_params(), huge_pages.large_allocations() if in_huge_pages else None
+
+    def goes_on(*_: object) -> bool:
+        """It is called before each tensor is read: at first, the weights' memory is there and still untouched."""
+        nonlocal before
+        if before is not None:
+            huge_pages.prefer(huge_pages.large_allocations() - before)
+            before = None
+        return not interrupted.is_set()
+
+    for name, value in {**fields, "progress_callback": _api().llama_progress_callback(goes_on)}.items():
+        setattr(params, name, value)
+    with messages.deferred_interrupt() as interrupted, messages.listening() as heard:
+        if not (model := _api().llama_model_load_from_file(bytes(path), params)):
+            reason = heard.reason().rpartition("error loading model: ")[2]
+            raise ModelConfigError(f"llama.cpp cannot load {path} ({reason})")
+    return model
+
+
+class _TeamParams(ctypes.Structure):
+    """ggml_threadpool_params."""
+
+    _fields_ = (
+        ("cpumask", c_bool * 512),
+        ("n_threads", c_int),
+        ("prio", c_int),
+        ("poll", c_uint32),
+        ("strict_cpu", c_bool),
+        ("paused", c_bool),
+    )
+
+
+def _team(owner: object, threads: int) -> int:
+    """Threads that last as long as their owner. Between passes they sleep: a worker may need their cores."""
+    cpu = _backend(_unbound("ggml_backend_dev_by_type", c_void_p, c_int)(_KINDS.index("cpu")))
+    address = _unbound("ggml_backend_reg_get_proc_address", c_void_p, c_void_p, c_char_p)
+    make = ctypes.CFUNCTYPE(c_void_p, POINTER(_TeamParams))(address(cpu, b"ggml_threadpool_new"))
+    team = int(make(_TeamParams(n_threads=threads, poll=0)))
+    weakref.finalize(owner, ctypes.CFUNCTYPE(None, c_void_p)(address(cpu, b"ggml_threadpool_free")), team)
+    return team
+
+
+class Model:
+    """A GGUF's weights. on: the GPUs that may take layers. hollow: check names and shapes, and read no weights.
+
+    path: of a split file, the first part. in_huge_pages: read it, and map nothing. Raises ModelConfigError.
+    """
+
+    def __init__(
+        self, path: Path, setup: Setup, on: Sequence[Device] = (), *, hollow: bool = False, in_huge_pages: bool = False
+    ) -> None:
+        api, by_name = _api(), _unbound("ggml_backend_dev_by_name", c_void_p, c_char_p)
+        self.setup, self.on_gpu = setup, bool(on)
+        # The library keeps these pointers. Each list ends with a null.
+        handles = (c_void_p * (len(on) + 1))(*(by_name(device.name.encode()) for device in on))
+        shares = (ctypes.c_float * MOST_DEVICES)(*setup.tensor_split)
+        layers = "|".join(map(str, range(min(setup.cpu_experts, 1024))))
+        experts = ctypes.create_string_buffer(rf"blk\.({layers})\.ffn_(up|down|gate|gate_up)_(ch|)exps".encode())
+        overrides = (c_void_p * 4)(ctypes.addressof(experts), _unbound("ggml_backend_cpu_buffer_type", c_void_p)())
+        self._kept = handles, shares, experts, overrides
+        self.handle = _load(
+            path,
+            devices=ctypes.addressof(handles),
+            n_gpu_layers=setup.gpu_layers if on else 0,
+            tensor_split=shares,
+            tensor_buft_overrides=ctypes.addressof(overrides) if on and layers else None,
+            no_alloc=hollow,
+            load_mode=api.LLAMA_LOAD_MODE_NONE if hollow or in_huge_pages else api.LLAMA_LOAD_MODE_AUTO,
+            in_huge_pages=in_huge_pages,
+        )
+        weakref.finalize(self, api.llama_model_free, self.handle)
+        self.team = _team(self, setup.threads)
+        self.vocab_size: int = api.llama_vocab_n_tokens(api.llama_model_get_vocab(self.handle))
+        self.hidden_size: int = api.llama_model_n_embd(self.handle)
+        self.layers: int = api.llama_model_n_layer(self.handle)
+        self.max_context: int = api.llama_model_n_ctx_train(self.handle)
+        self.window: int = api.llama_model_n_swa(self.handle)
+        self.recurrent: bool = api.llama_model_is_recurrent(self.handle) or api.llama_model_is_hybrid(self.handle)
+        self.continues_text = not (
+            api.llama_model_has_encoder(self.handle) or api.llama_model_is_diffusion(self.handle)
+        )
+
+    def ends(self) -> list[tuple[int, str]]:
+        """See `Vocabulary.ends`."""
+        return _ends(_api().llama_model_get_vocab(self.handle))
+
+
+class Rows(NamedTuple):
+    """Tokens of one sequence from position `start` on. outputs: those of them to give logits of, ascending."""
+
+    sequence: int
+    start: int
+    tokens: Sequence[int]
+    outputs: Sequence[int] = ()
+
+
+class Context:
+    """One cache of `cells` positions for all sequences. Not thread-safe. Raises ModelConfigError.
+
+    rows, outputs: the most in one `run`. snapshots: states of a recurrent model to keep for taking drafts back.
+    pinned: llama.cpp overwrites positions that have left a sliding window, although a rollback or a prefix needs them,
+    unless two sequences share them: so each sequence gets a twin.
+    """
+
+    def __init__(
+        self,
+        model: Model,
+        sequences: int,
+        cells: int,
+        *,
+        rows: int,
+        outputs: int,
+        snapshots: int = 0,
+        pinned: bool = False,
+    ) -> None:
+        api, setup = _api(), model.setup
+        self._model, self._offsets = model, (0, sequences) if pinned else (0,)
+        params = api.llama_context_default_params()
+        params.n_seq_max = sequences * len(self._offsets)
+        self.rows, self.outputs = max(rows, params.n_seq_max), max(min(outputs, rows), params.n_seq_max)
+        params.n_ctx, params.n_batch, params.n_outputs_max = max(cells, self.rows), self.rows, self.outputs
+        params.n_threads = params.n_threads_batch = setup.threads
+        params.type_k, params.type_v = CACHE_TYPES[setup.key_type], CACHE_TYPES[setup.value_type]
+        params.flash_attn_type, params.n_rs_seq = FLASH_ATTENTION[setup.flash_attention], snapshots
+        params.kv_unified = params.swa_full = params.no_perf = True
+        with messages.deferred_interrupt(), messages.listening() as self.heard:
+            self._handle = api.llama_init_from_model(model.handle, params)
+            if not self._handle:
+                raise ModelConfigError(self.heard.reason().rpartition("the context: ")[2])
+        self._memory, self._batch = api.llama_get_memory(self._handle), api.llama_batch_ext_init(self._handle)
+        weakref.finalize(self, _free_context, self._handle, self._batch, model)
+        _unbound("llama_attach_threadpool", None, c_void_p, c_void_p, c_void_p)(self._handle, model.team, model.team)
+        self.snapshots: int = api.llama_n_rs_seq(self._handle)
+        self.is_causal = bool(self._memory and api.llama_get_causal_attn(self._handle))
+        self._taps: tuple[int, ...] = ()
+
+    def tap(self, layers: Iterable[int]) -> None:
+        """Passes give these taps from now on. One that the architecture lacks aborts the process."""
+        if (wanted := tuple(layers)) != self._taps:
+            for layer in set(wanted) ^ set(self._taps):
+                if layer == FINAL_NORM:
+                    _api().llama_set_embeddings_nextn(self._handle, layer in wanted, False)
+                else:  # a layer's output is the next one's input
+                    _api().llama_set_embeddings_layer_inp(self._handle, layer + 1, layer in wanted)
+            self._taps = wanted
+
+    def run(self, parts: Sequence[Rows]) -> None:
+        """One pass. Raises ValueError before it begins, and else MemoryError or DeviceFailedError."""
+        batch, position = self._batch, c_int32()
+        add, place = _quick("llama_batch_ext_add_token"), _quick("llama_batch_ext_set_pos")
+        twin, output = _quick("llama_batch_ext_add_seq"), _quick("llama_batch_ext_set_output_logits")
+        _quick("llama_batch_ext_clear")(batch)
+        first, offset = 0, self._offsets[-1]
+        for sequence, start, tokens, outputs in parts:
+            for position.value, token in enumerate(tokens, start):
+                if (row := add(batch, sequence, token)) < 0:
+                    raise ValueError(f"llama.cpp takes no token {token} as row {first + position.value - start}")
+                if offset:
+                    twin(batch, row, sequence + offset)
+                place(batch, row, position)
+            for row in outputs:
+                output(batch, first + row, True)
+            first += len(tokens)
+        with messages.listening() as heard:
+            status = _api().llama_process(self._handle, _api().LLAMA_PROCESS_TYPE_DECODE, batch)
+            if status in (_CACHE_FULL, _NO_MEMORY):
+                what = "'s cache is full" if status == _CACHE_FULL else " is out of memory"
+                raise MemoryError(f"llama.cpp{what}: {heard.reason()}")
+            if status:
+                raise DeviceFailedError(f"a pass of llama.cpp has failed with status {status} ({heard.reason()})")
+        if self._model.on_gpu:
+            _api().llama_synchronize(self._handle)
+
+    def logits(self, outputs: int) -> NDArray[np.float32]:
+        """Of the last pass, in the library's memory."""
+        if not outputs:
+            return np.empty((0, self._model.vocab_size), np.float32)
+        return np.asarray(_Borrowed(self, _quick("llama_get_logits")(self._handle), (outputs, self._model.vocab_size)))
+
+    def tapped(self, layer: int, rows: int) -> NDArray[np.float32]:
+        """Of all rows of the last pass, in the library's memory."""
+        if layer == FINAL_NORM:
+            pointer = _quick("llama_get_embeddings_nextn")(self._handle)
+        else:
+            pointer = _quick("llama_get_embeddings_layer_inp")(self._handle, layer + 1)
+        return np.asarray(_Borrowed(self, pointer, (rows, self._model.hidden_size)))
+
+    def cut(self, sequence: int, length: int = 0) -> bool:
+        """Keep the first positions. False, with nothing changed, where a recurrent state cannot go back so far."""
+        remove = _quick("llama_memory_seq_rm")
+        return all(remove(self._memory, sequence + offset, length, -1) for offset in self._offsets)
+
+    def share(self, source: int, sequence: int, start: int, end: int) -> None:
+        """These positions become the sequence's too, without a copy. So does a recurrent state, wherever it stands."""
+        for offset in self._offsets:
+            _quick("llama_memory_seq_cp")(self._memory, source, sequence + offset, start, end)
+
+    def save(self, sequence: int, *, state_only: bool = False) -> NDArray[np.uint8]:
+        """Its positions within their windows, and its recurrent state. Raises MemoryError."""
+        size = _quick("llama_state_seq_get_size_ext")(self._handle, sequence, state_only)
+        saved = np.empty(size, np.uint8)
+        self._move(_api().llama_state_seq_get_data_ext, saved, sequence, state_only)
+        return saved
+
+    def restore(self, saved: NDArray[np.uint8], sequence: int, *, state_only: bool = False) -> None:
+        """In place of what the sequence has. Raises MemoryError."""
+        self._move(_api().llama_state_seq_set_data_ext, saved, sequence, state_only)
+
+    def _move(self, call: Any, data: NDArray[np.uint8], sequence: int, state_only: bool) -> None:
+        with messages.listening() as heard:
+            if not call(self._handle, data.ctypes.data_as(POINTER(c_uint8)), len(data), sequence, state_only):
+                raise MemoryError(f"llama.cpp cannot move the cache of a text: {heard.reason()}")
+
+
+def _free_context(handle: Any, batch: Any, _: Model) -> None:
+    """The last argument keeps the weights until now."""
+    _api().llama_batch_ext_free(batch)
+    _api().llama_free(handle)
+
+
+class _Borrowed:
+    """Floats of a context for numpy. An array of them keeps the context alive."""
+
+    def __init__(self, owner: Context, pointer: Any, shape: tuple[int, int]) -> None:
+        self._owner, address = owner, ctypes.addressof(pointer.contents)
+        self.__array_interface__ = {"version": 3, "typestr": "<f4", "data": (address, False), "shape": shape}
+
+
+class Vocabulary:
+    """A GGUF's tokenizer, without the weights. Safe to share between threads. Raises ModelConfigError.
+
+    named: ids by the names that chat templates know. before, after: the ids that it puts around a text.
+    """
+
+    def __init__(self, path: Path) -> None:
+        api = _api()
+        model = _load(path, vocab_only=True, devices=ctypes.addressof(_NO_DEVICES))
+        weakref.finalize(self, api.llama_model_free, model)
+        vocab = self._handle = api.llama_model_get_vocab(model)
+        if api.llama_vocab_type(vocab) == api.LLAMA_VOCAB_TYPE_NONE:
+            raise ModelConfigError(f"{path} has no tokenizer: convert the model again, with its vocabulary")
+        self.size: int = api.llama_vocab_n_tokens(vocab)
+        self.template = (api.llama_model_chat_template(model, None) or b"").decode(errors="replace")
+        ids = {f"{name}_token": getattr(api, f"llama_vocab_{name}")(vocab) for name in ("bos", "eos", "pad", "sep")}
+        self.named: dict[str, int] = {name: token for name, token in ids.items() if token >= 0}
+        self.before = [ids["bos_token"]] if api.llama_vocab_get_add_bos(vocab) and "bos_token" in self.named else []
+        self.after = [ids["eos_token"]] if api.llama_vocab_get_add_eos(vocab) and "eos_token" in self.named else []
+
+    def attributes(self) -> list[int]:
+        of = _quick("llama_vocab_get_attr")
+        return [of(self._handle, token) for token in range(self.size)]
+
+    def spelling(self, token: int) -> str:
+        return _spelling(self._handle, token)
+
+    def pieces(self) -> list[bytes]:
+        """The bytes of each token; of a control token, its spelling."""
+        piece, out, found = _quick("llama_token_to_piece"), ctypes.create_string_buffer(16), []
+        for token in range(self.size):
+            while (count := piece(self._handle, token, out, len(out), 0, True)) < 0:
+                out = ctypes.create_string_buffer(-count)
+            found.append(ctypes.string_at(out, count))
+        return found
+
+    def ends(self) -> list[tuple[int, str]]:
+        """The tokens that llama.cpp ends an answer at, and their spellings; not those that part files in infill."""
+        return _ends(self._handle)
+
+    def cut(self, text: str, *, control_tokens: bool = False) -> list[int]:
+        """Ids of a text. User-defined tokens count as such in any case."""
+        data = text.encode()
+        out = (c_int32 * (1 << (len(data) + 8).bit_length()))()
+        while (count := _api().llama_tokenize(self._handle, data, len(data), out, len(out), False, control_tokens)) < 0:
+            out = (c_int32 * (2 * len(out)))()
+        return list(out[:count])
+
+
+_NO_DEVICES = (c_void_p * 1)()
+
+
+def _spelling(vocab: Any, token: int) -> str:
+    text: bytes = _quick("llama_vocab_get_text")(vocab, token)
+    return text.decode(errors="replace")
+
+
+def _ends(vocab: Any) -> list[tuple[int, str]]:
+    api, is_end = _api(), _quick("llama_vocab_is_eog")
+    if api.llama_vocab_type(vocab) == api.LLAMA_VOCAB_TYPE_NONE:
+        return []
+    infill = {getattr(api, f"llama_vocab_fim_{name}")(vocab) for name in ("pad", "rep", "sep")}
+    infill -= {api.llama_vocab_eos(vocab), api.llama_vocab_eot(vocab)}
+    tokens = range(api.llama_vocab_n_tokens(vocab))
+    return [(token, _spelling(vocab, token)) for token in tokens if is_end(vocab, token) and token not in infill]

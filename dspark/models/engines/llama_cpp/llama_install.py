@@ -1,0 +1,138 @@
+"""Which build of llama.cpp suits this machine, how to install it, and which one is there. Nothing here loads it."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import platform
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from dspark.models.engines.llama_cpp import library
+
+GUIDE = "docs/guides/mac-or-pc.md"
+DRM = Path("/sys/class/drm")
+DXG = Path("/dev/dxg")
+"""The GPU under WSL 2. It names no maker, and Vulkan normally has only a software device there."""
+_AMD, _INTEL, _NVIDIA = "0x1002", "0x8086", "0x10de"
+_GPU_LIBRARIES = ("metal", "cuda", "hip", "vulkan", "sycl", "musa", "opencl", "cann")
+_GPU_SWITCH = re.compile(rf"-D\s*GGML_({'|'.join(_GPU_LIBRARIES)})(:BOOL)?=\S*", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Backend:
+    """switch: CMake's. compiler: of its kernels, which `toolkit` brings; `home` is its usual place off the PATH."""
+
+    name: str
+    switch: str = ""
+    compiler: str = ""
+    toolkit: str = ""
+    home: str = ""
+
+    def program(self) -> str | None:
+        return shutil.which(self.compiler) or shutil.which(self.compiler, path=self.home)
+
+    def can_build(self) -> bool:
+        return not self.compiler or bool(self.program())
+
+
+CPU = Backend("the CPU")
+METAL = Backend("Metal", "GGML_METAL")
+CUDA = Backend("CUDA", "GGML_CUDA", "nvcc", "the CUDA toolkit", "/usr/local/cuda/bin")
+ROCM = Backend("ROCm", "GGML_HIP", "hipconfig", "ROCm", "/opt/rocm/bin")
+VULKAN = Backend("Vulkan", "GGML_VULKAN", "glslc", "the Vulkan SDK")
+
+
+def backend_here() -> Backend:
+    """The maker's own where its toolkit is installed, else Vulkan, which drives every card."""
+    if platform.system() == "Darwin":
+        return METAL if platform.machine() == "arm64" else CPU
+    if DXG.exists():
+        return CUDA if _has_nvidia() else next((one for one in (ROCM, CUDA) if one.can_build()), CPU)
+    if _has_nvidia():
+        return VULKAN if VULKAN.can_build() and not CUDA.can_build() else CUDA
+    makers = set()
+    for vendor in DRM.glob("renderD*/device/vendor"):
+        with suppress(OSError):
+            makers.add(vendor.read_text().strip())
+    if _AMD in makers and ROCM.can_build():
+        return ROCM
+    return VULKAN if makers & {_AMD, _INTEL, _NVIDIA} else CPU
+
+
+def second_choice(backend: Backend) -> Backend | None:
+    """For the same GPU, after the build for its maker's toolkit has failed."""
+    return VULKAN if backend in (CUDA, ROCM) and VULKAN.can_build() and not DXG.exists() else None
+
+
+def _has_nvidia() -> bool:
+    program = shutil.which("nvidia-smi")
+    return program is not None and subprocess.run([program, "-L"], capture_output=True).returncode == 0
+
+
+def is_missing() -> bool:
+    """Whether an installation would help: it is neither there in its release, nor switched off."""
+    return library.obstacle() is not None and os.environ.get(library.SWITCH) != "0"
+
+
+def obstacle() -> str | None:
+    """Why it cannot be used, with the remedy."""
+    return f"{library.obstacle()}: {advice()}" if is_missing() else library.obstacle()
+
+
+def built_for_gpus() -> bool:
+    """Told from the names of its libraries: to load them would cost every start on a CPU a second."""
+    if library.obstacle() or (spec := importlib.util.find_spec("llama_cpp")) is None or spec.origin is None:
+        return False
+    folder = Path(os.environ.get("LLAMA_CPP_LIB_PATH") or Path(spec.origin).with_name("lib"))
+    return any(any(folder.glob(f"*ggml-{name}.*")) for name in _GPU_LIBRARIES)
+
+
+def recipe(backend: Backend, *, is_fallback: bool = False) -> tuple[dict[str, str], list[str]]:
+    """Variables and command. pip's cache would hand out a build for another back end; images are not served.
+
+    The user's CMAKE_ARGS come last, and so win. A fallback goes without their GPUs, which may be what has failed.
+    pip would end with an error about the package of the embedded model, whose dependencies are left out on purpose.
+    """
+    arguments = [f"-D{backend.switch}=ON"] * bool(backend.switch) + ["-DLLAVA_BUILD=OFF"]
+    given = os.environ.get("CMAKE_ARGS", "")
+    if is_fallback:
+        given = _GPU_SWITCH.sub("", given)
+        arguments += [f"-D{METAL.switch}=OFF"] * (platform.system() == "Darwin")  # it is on by default there
+    variables: dict[str, str] = {}
+    if backend is CUDA and not shutil.which(CUDA.compiler) and CUDA.can_build():
+        variables["CUDACXX"] = f"{CUDA.home}/{CUDA.compiler}"
+    if backend is ROCM:
+        variables |= _hip_variables()
+    variables = {name: os.environ.get(name, value) for name, value in variables.items()}
+    variables = {"CMAKE_ARGS": " ".join([*arguments, given.strip()]).strip()} | variables
+    again = ["--force-reinstall", "--no-deps"] * bool(importlib.util.find_spec("llama_cpp"))
+    pip = [sys.executable, "-P", "-m", "pip", "install", "--no-cache-dir", "--no-warn-conflicts"]
+    return variables, [*pip, *again, f"llama-cpp-python=={library.PINNED}"]
+
+
+def _hip_variables() -> dict[str, str]:
+    """As llama.cpp's docs/build.md has them. Without them CMake finds ROCm's compiler only through the PATH."""
+    if (program := ROCM.program()) is None:
+        return {}
+    folder, root = (
+        subprocess.run([program, flag], capture_output=True, text=True).stdout.strip() for flag in ("-l", "-R")
+    )
+    return {"HIPCXX": f"{folder}/clang", "HIP_PATH": root} if root and Path(f"{folder}/clang").is_file() else {}
+
+
+def command(backend: Backend, *, is_fallback: bool = False) -> str:
+    variables, words = recipe(backend, is_fallback=is_fallback)
+    return " ".join([*(f"{name}={shlex.quote(value)}" for name, value in variables.items()), shlex.join(words)])
+
+
+def advice() -> str:
+    backend = backend_here()
+    first = "" if backend.can_build() else f"install {backend.toolkit} ({GUIDE}), then "
+    return f"{first}build it for {backend.name} with `{command(backend)}`"

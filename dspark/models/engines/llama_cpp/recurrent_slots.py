@@ -1,0 +1,199 @@
+"""The slots of a model with a recurrent state, which llama.cpp can take back little or not at all.
+
+Where the architecture has snapshots, the state goes back within the last pass for nothing. Otherwise it is copied
+before the rows that may be taken back, and the tokens that stay are replayed from there. A slot keeps its tokens, so
+every position can be reached, at worst from the beginning of the text.
+
+A pass of several sequences moves states between llama.cpp's cells, also those of sequences that sit out, and leaves the
+snapshots where they are: going back would then load another text's state. A pass of one sequence moves nothing. So a
+slot that needs snapshots runs alone, and gives them up for a copy before any pass of several.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dspark.models.engines.llama_cpp.library import Context
+from dspark.models.engines.llama_cpp.passes import Passes, Stretch
+from dspark.models.engines.llama_cpp.slots import Saved, Slots
+from dspark.models.segments import Segment
+
+
+class State(NamedTuple):
+    """A copy of the state behind so many tokens. Nobody changes it."""
+
+    position: int
+    data: NDArray[np.uint8]
+
+
+class SavedText(NamedTuple):
+    tokens: list[int]
+    rows: Saved
+
+
+@dataclass(slots=True)
+class _Text:
+    """has_state: it stands behind the slot's rows, which may be fewer than its tokens. copy: an earlier state.
+
+    floor: the lowest position that it may go back to by snapshots; None unless they are known to be its own.
+    """
+
+    tokens: list[int] = field(default_factory=list)
+    has_state: bool = True
+    copy: State | None = None
+    floor: int | None = None
+
+
+class RecurrentSlots(Slots):
+    """rollback: of the `Description`."""
+
+    def __init__(self, context: Context, slots: int, length: int, rollback: int) -> None:
+        super().__init__(context, slots, length)
+        self._rollback, self._texts = rollback, [_Text() for _ in range(slots)]
+        self._no_state = context.save(self._spare, state_only=True)
+
+    def forward(self, segments: Sequence[Segment], passes: Passes) -> None:
+        """Rows that stay in any case get a pass before the others only where the state is kept between the two."""
+        early, late, alone, copies, row = [], [], [], [], 0
+        for segment in segments:
+            self._check(segment.slot, segment.start, len(self._texts[segment.slot].tokens))
+        for segment in segments:
+            slot, text = segment.slot, self._texts[segment.slot]
+            held = self._go_back(slot, segment.start)
+            text.tokens[segment.start :], text.floor = segment.tokens, None
+            if text.copy and text.copy.position > segment.start:
+                text.copy = None
+            whole = Stretch(slot, held, text.tokens[held:], row, segment.start - held)
+            split, is_copied = self._split(segment, held)
+            early += [whole.part(0, split - held)] if split > held else []
+            last, lowest = whole.part(split - held, len(whole.tokens)), self._lowest(segment)
+            floor = max(lowest, split + 1)
+            if self.context.snapshots and not is_copied and segment.start <= lowest and floor < len(text.tokens):
+                alone.append((last, floor))
+            else:
+                late.append(last)
+            copies += [slot] * (is_copied and not (text.copy and text.copy.position == split))
+            row += len(segment.tokens)
+        self._run(passes, early)
+        for slot in copies:
+            self._texts[slot].copy = self._state(slot)
+        self._run(passes, late)
+        for stretch, floor in alone:
+            self._run(passes, [stretch])
+            self._texts[stretch.slot].floor = floor
+
+    def clear(self, slot: int) -> None:
+        super().clear(slot)
+        self._texts[slot] = _Text()
+
+    def copy(self, source: int, slot: int, count: int) -> None:
+        self._fill(source, count)
+        if slot != source:
+            super().copy(source, slot, count)
+            self._texts[slot] = _Text(self._texts[source].tokens[:count], has_state=False)
+
+    def save_text(self, slot: int, count: int) -> SavedText:
+        self._fill(slot, count)
+        return SavedText(self._texts[slot].tokens[:count], self.save(slot, count))
+
+    def restore_text(self, saved: SavedText, slot: int, count: int) -> None:
+        self.clear(slot)
+        self.restore(saved.rows, slot, count)
+        self._texts[slot] = _Text(saved.tokens[:count], has_state=False)
+
+    def save_state(self, slot: int, position: int) -> State:
+        if (copy := self._texts[slot].copy) and copy.position == position:
+            return copy
+        self._reach(slot, position)
+        return self._state(slot)
+
+    def restore_state(self, state: State, slot: int) -> None:
+        self._fill(slot, state.position)
+        self._put(state, slot)
+        text = self._texts[slot]
+        text.tokens, text.copy = text.tokens[: state.position], state
+
+    def _lowest(self, segment: Segment) -> int:
+        """The lowest position at which the slot's next segment is expected."""
+        # Without a promise the first row is taken to stay: a copy for each token would cost more than a rare replay.
+        firm = segment.start + 1 if segment.firm is None else segment.firm
+        return max(firm, segment.start + len(segment.tokens) - self._rollback)
+
+    def _split(self, segment: Segment, held: int) -> tuple[int, bool]:
+        """Where the segment's last pass begins, and whether the state is copied there. held: where it stands now."""
+        start, end, lowest = segment.start, segment.start + len(segment.tokens), self._lowest(segment)
+        if lowest >= end:
+            return held, False
+        if self.context.snapshots:
+            if end - held <= self.context.snapshots + 1 and lowest >= start:
+                return held, False
+            if start < lowest <= start + 1:  # an anchor and its drafts, behind a replay
+                return start, False
+        if lowest < start:  # an earlier pass has made the copy
+            return held, False
+        return (start if lowest <= start + 1 else lowest), True
+
+    def _go_back(self, slot: int, position: int) -> int:
+        """Put the state at the position, or as near before it as can be done without a pass. Returns where."""
+        text, rows = self._texts[slot], self._rows[slot]
+        if text.has_state and position and (rows <= position or self._use_snapshot(slot, position)):
+            self._rows[slot] = min(rows, position)
+        elif text.copy and 0 < text.copy.position <= min(position, rows):
+            self._put(text.copy, slot)
+        else:
+            self._cut(slot, 0)
+            text.has_state, text.floor = True, None
+        return self._rows[slot]
+
+    def _use_snapshot(self, slot: int, position: int) -> bool:
+        """It works once for a pass. llama.cpp is not asked unless the snapshots are the slot's: it does not know."""
+        floor, self._texts[slot].floor = self._texts[slot].floor, None
+        return floor is not None and self.context.cut(slot, position)
+
+    def _give_up_snapshots(self) -> None:
+        """Each slot that has some goes back as far as it may have to, and keeps a copy of that state."""
+        for slot, text in enumerate(self._texts):
+            if (floor := text.floor) is not None and self._use_snapshot(slot, floor):
+                self._rows[slot] = floor
+                text.copy = self._state(slot)
+
+    def _put(self, state: State, slot: int) -> None:
+        self._texts[slot].has_state, self._texts[slot].floor = False, None
+        self.context.restore(state.data, slot, state_only=True)
+        self.context.cut(slot, state.position)
+        self._rows[slot], self._texts[slot].has_state = state.position, True
+
+    def _state(self, slot: int) -> State:
+        return State(self._rows[slot], self.context.save(slot, state_only=True))
+
+    def _fill(self, slot: int, count: int) -> None:
+        """Going back may have cost rows that the caller still counts on."""
+        if self._rows[slot] < count:
+            self._reach(slot, count)
+
+    def _reach(self, slot: int, position: int) -> None:
+        tokens = self._texts[slot].tokens
+        self._check(slot, position, len(tokens))
+        held = self._go_back(slot, position)
+        self._run(Passes(self.context), [Stretch(slot, held, tokens[held:position], 0, position - held)])
+
+    def _run(self, passes: Passes, stretches: Sequence[Stretch]) -> None:
+        stretches = [stretch for stretch in stretches if len(stretch.tokens)]
+        if len(stretches) > 1:
+            self._give_up_snapshots()
+        for stretch in stretches:  # so it stays if the pass fails
+            self._texts[stretch.slot].has_state, self._texts[stretch.slot].floor = False, None
+        passes.run(stretches)
+        for stretch in stretches:
+            self._rows[stretch.slot] += len(stretch.tokens)
+            self._texts[stretch.slot].has_state = True
+
+    def _share(self, source: int, sequence: int, start: int, end: int) -> None:
+        """The state comes with the rows, and while two sequences have it, neither can go back."""
+        super()._share(source, sequence, start, end)
+        self.context.restore(self._no_state, sequence, state_only=True)

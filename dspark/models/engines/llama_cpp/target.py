@@ -1,0 +1,106 @@
+"""A model in llama.cpp as a `Target`, a `SavingTarget` and, where it has a state, a `RecurrentTarget`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from dspark.models.config import ModelConfigError
+from dspark.models.description import Description
+from dspark.models.engines.llama_cpp import library
+from dspark.models.engines.llama_cpp.passes import Passes
+from dspark.models.engines.llama_cpp.recurrent_slots import RecurrentSlots, State
+from dspark.models.engines.llama_cpp.slots import Slots
+from dspark.models.segments import ForwardResult, Segment
+
+FEWEST_ROWS, MOST_ROWS = 32, 2048
+"""Of one pass. More become several passes."""
+MOST_OUTPUTS = 256
+"""Rows of logits in one pass: a GPU sets memory aside for them."""
+MOST_CELLS = 1 << 30
+_POSITION_HEADER, _PIECE_HEADER = 64, 1 << 14
+"""More than llama.cpp writes beside the numbers that it saves."""
+
+
+class LlamaCppTarget:
+    """Not thread-safe. Results are valid until the next pass. snapshots: see `library.Context`."""
+
+    def __init__(self, model: library.Model, description: Description, snapshots: int = 0) -> None:
+        self.description, self._model, self._snapshots = description, model, snapshots
+
+    def new_cache(self, slots: int, length: int) -> Slots:
+        """It takes all its memory at once. Raises ModelConfigError."""
+        model, rollback = self._model, self.description.rollback
+        window = 0 if model.recurrent else model.window  # the copy of a state has its window in it
+        if slots > (most := library.MOST_SEQUENCES // (2 if window else 1) - 1):
+            raise ModelConfigError(f"--slots {slots}: llama.cpp has at most {most} for this model")
+        try:
+            if slots * length > MOST_CELLS:
+                raise ModelConfigError("it has too many positions")
+            context = library.Context(
+                model,
+                slots + 1,
+                slots * length,
+                rows=max(FEWEST_ROWS, min(slots * length, MOST_ROWS)),
+                outputs=MOST_OUTPUTS,
+                snapshots=self._snapshots,
+                pinned=bool(window),
+            )
+        except ModelConfigError as error:
+            raise ModelConfigError(
+                f"llama.cpp cannot make a cache for {slots} requests of {length:,} tokens ({error}): "
+                "give fewer --slots, or a smaller --max-context"
+            ) from None
+        if rollback is None:
+            return Slots(context, slots, length, window)
+        return RecurrentSlots(context, slots, length, rollback)
+
+    def copy_rows(self, cache: Slots, source: int, slot: int, count: int) -> None:
+        cache.copy(source, slot, count)
+
+    def free_slot(self, cache: Slots, slot: int) -> None:
+        cache.clear(slot)
+
+    def saved_bytes(self, cache: Slots, count: int) -> int:
+        pieces = 1 + count // (self._model.window or cache.length)
+        return count * (self.description.position_bytes + _POSITION_HEADER) + pieces * _PIECE_HEADER
+
+    def save_rows(self, cache: Slots, slot: int, count: int) -> Any:
+        return cache.save_text(slot, count) if isinstance(cache, RecurrentSlots) else cache.save(slot, count)
+
+    def restore_rows(self, cache: Slots, saved: Any, slot: int, count: int) -> None:
+        (cache.restore_text if isinstance(cache, RecurrentSlots) else cache.restore)(saved, slot, count)
+
+    def save_state(self, cache: RecurrentSlots, slot: int, position: int) -> State:
+        return cache.save_state(slot, position)
+
+    def restore_state(self, cache: RecurrentSlots, state: State, slot: int) -> None:
+        cache.restore_state(state, slot)
+
+    def forward(
+        self,
+        cache: Slots,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> ForwardResult:
+        """See `segments.Target.forward`. What would abort the library raises ValueError, and changes nothing."""
+        own, rows = self.description, sum(len(segment.tokens) for segment in segments)
+        wanted = range(rows) if logit_rows is None else logit_rows
+        if missing := [layer for layer in tap_layers if layer not in own.tap_layers]:
+            raise ValueError(f"llama.cpp gives no taps of layers {missing} of this architecture")
+        if wanted and not 0 <= min(wanted) <= max(wanted) < rows:
+            raise ValueError(f"logits are asked for of rows up to {max(wanted)}, and there are {rows}")
+        if len({segment.slot for segment in segments}) < len(segments):
+            raise ValueError("a slot takes one segment a pass")
+        for segment in segments:
+            slot, tokens, end = segment.slot, segment.tokens, segment.start + len(segment.tokens)
+            if not 0 <= slot < cache.slots or end > cache.length:
+                raise ValueError(f"{cache.slots} slots of {cache.length} positions have no {end} in slot {slot}")
+            if len(tokens) and not 0 <= min(tokens) <= max(tokens) < own.vocab_size:
+                raise ValueError(f"a token of slot {slot} is none of the model's {own.vocab_size}")
+        cache.context.tap(tap_layers)
+        passes = Passes(cache.context, rows, wanted, tap_layers, own.hidden_size)
+        cache.forward(segments, passes)
+        return passes.result()

@@ -1,0 +1,117 @@
+"""How the rows of a pass attend on a GPU: in few calls, which split the keys where the card can and else use masks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.models.engines.on_torch.batched_attention import BatchedAttention, blocks_of
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
+from dspark.models.engines.on_torch.split_keys import Runs
+from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.segments import Segment
+
+
+class Attention(Protocol):
+    """Stores the new keys and values, then attends. q [rows, heads, hd] -> [rows, heads * hd].
+
+    new: each [rows, kv_heads, hd]; None where the layer reads what an earlier one has stored.
+    sinks [heads] in fp32: for each head one more score in the softmax.
+    """
+
+    def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor: ...
+
+
+class SplitAttention:
+    """An `Attention` on `SplitKeys`."""
+
+    def __init__(self, cache: KVCache, runs: Runs) -> None:
+        self._cache, self._runs = cache, runs
+
+    def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
+        cache, runs = self._cache, self._runs
+        cache.store(layer, runs.slots, runs.latest, new)
+        held = cache.keys[layer], cache.values[layer]
+        return cache.split_keys(q, *held, runs, window=cache.kinds[layer].window, sinks=sinks)
+
+
+class _Blockwise:
+    """Each part attends for its own rows."""
+
+    def __init__(self, parts: Sequence[tuple[slice, Attention]]) -> None:
+        self._parts = parts
+
+    def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
+        outputs = [part(layer, q[rows], new and (new[0][rows], new[1][rows]), sinks) for rows, part in self._parts]
+        return outputs[0] if len(outputs) == 1 else torch.cat(outputs)
+
+
+def even_attention(cache: KVCache, slots: Tensor, positions: Tensor, span: int) -> Attention:
+    """For slots [requests] and positions [requests, rows of each] that only the device knows: a graph can hold it.
+
+    span: above every position. Requests that only fill a static size share a slot that no other has.
+    """
+    runs, (requests, width) = Runs.even(slots, positions, span), positions.shape
+    if not cache.split_keys.unused_because:
+        return SplitAttention(cache, runs)
+    # Gathering slots reads, writes and reads their rows again: from a third of them on, all are read in place.
+    among = slots if 3 * requests < cache.slots else None
+    columns = torch.arange(width, device=slots.device).repeat(requests)
+    return BatchedAttention(cache, runs.slots, runs.latest, span, columns=columns, width=width, among=among)
+
+
+class LaidOut(NamedTuple):
+    """A pass whose rows come block by block. places, wanted: where the caller's rows are, and those with logits.
+
+    more: the caller's own tables, on the device.
+    """
+
+    ids: Tensor
+    positions: Tensor
+    attention: Attention
+    places: Tensor
+    wanted: Tensor
+    more: Sequence[Tensor]
+
+
+def lay_out(
+    cache: KVCache,
+    segments: Sequence[Segment],
+    logit_rows: Sequence[int] | None,
+    staging: Staging,
+    more: Sequence[np.ndarray] = (),
+) -> LaidOut:
+    """With one upload."""
+    for segment in (segment for segment in segments if segment.slot in cache.spoiled):
+        cache.clear(segment.slot, slice(segment.start, None))
+        cache.spoiled.remove(segment.slot)
+    splits = not cache.split_keys.unused_because
+    blocks = blocks_of(segments, padded=not splits)
+    firsts = np.cumsum([0, *(len(segment.tokens) for segment in segments)])
+    order = np.concatenate([np.arange(firsts[n], firsts[n + 1]) for block in blocks for n in block.segments])
+    table = np.array([(t, s.slot, s.start + i, i) for s in segments for i, t in enumerate(s.tokens)])[order].T
+    back = order.argsort()
+    borders = [np.cumsum([0, *(len(segments[n].tokens) for n in block.segments)]) for block in blocks]
+    (ids, slots, positions, columns), places, wanted, *rest = staging.upload(
+        table, back, back if logit_rows is None else back[list(logit_rows)], *borders, *more
+    )
+    parts: list[tuple[slice, Attention]] = []
+    rows = slice(0)
+    for block, on_host, on_device in zip(blocks, borders, rest[: len(borders)], strict=True):
+        rows = slice(rows.stop, rows.stop + int(on_host[-1]))
+        own = slots[rows], positions[rows]
+        if splits:
+            parts.append((rows, SplitAttention(cache, Runs(*own, on_device, block.width, block.span))))
+        elif len(block.segments) == 1:  # nothing to lay out, and a single row needs no mask
+            parts.append((rows, RaggedAttention(cache, [segments[block.segments[0]]])))
+        else:
+            padded = BatchedAttention(
+                cache, *own, block.span, columns=columns[rows], width=block.width, among=block.among
+            )
+            parts.append((rows, padded))
+    return LaidOut(ids, positions, _Blockwise(parts), places, wanted, rest[len(borders) :])

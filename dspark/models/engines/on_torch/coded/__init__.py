@@ -1,0 +1,11 @@
+"""Products with matrices that stay in the codes of their checkpoint: FP8 in tiles, FP4 in blocks, and bf16.
+
+Matrices come as numpy arrays of their stored bytes, [out, bytes of a row]. They may be mapped from a file, and may be
+slices of rows or of columns that begin at the border of a scale.
+"""
+
+from dspark.models.engines.on_torch.coded.experts import Experts
+from dspark.models.engines.on_torch.coded.formats import decode_fp4, decode_fp8
+from dspark.models.engines.on_torch.coded.linear import bf16_linear, fp8_linear
+
+__all__ = ["Experts", "bf16_linear", "decode_fp4", "decode_fp8", "fp8_linear"]

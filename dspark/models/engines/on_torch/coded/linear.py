@@ -1,0 +1,64 @@
+"""`y = x @ weight.T` for a matrix in FP8 or bf16.
+
+On a CPU the matrix stays where it is, in its stored size. A GPU gets it in the dtype of the activations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.models.engines.on_torch.coded import on_cpu
+from dspark.models.engines.on_torch.coded.formats import (
+    FP8_TILE,
+    as_bytes,
+    as_tensor,
+    check_fp8,
+    decode_bf16,
+    decode_fp8,
+)
+
+Product = Callable[[Tensor], Tensor]
+"""From x [..., in] to [..., out], in the same dtype."""
+
+_PIECE = 1 << 22
+"""Weights that are decoded at a time, so that no whole matrix ever lies in the host's memory as floats."""
+
+
+def fp8_linear(weight: np.ndarray, scale: np.ndarray, device: torch.device | str, dtype: torch.dtype) -> Product:
+    """weight: codes [out, in]; scale: [out / 128, in / 128], rounded up."""
+    weight, scale = as_bytes(weight), as_bytes(scale)
+    check_fp8(weight, scale)
+    if torch.device(device).type == "cpu" and on_cpu.takes(weight.shape[1]):
+        return on_cpu.Product(weight, scale)
+
+    def decoded(rows: slice) -> Tensor:
+        tiles = slice(rows.start // FP8_TILE, rows.stop // FP8_TILE)
+        return decode_fp8(as_tensor(weight[rows]), as_tensor(scale[tiles]))
+
+    return _on_torch(decoded, weight.shape[0], weight.shape[1], device, dtype)
+
+
+def bf16_linear(bits: np.ndarray, device: torch.device | str, dtype: torch.dtype) -> Product:
+    """bits: [out, in] of 16 bits, or the same as bytes, [out, 2 * in]."""
+    bits = as_bytes(bits)
+    if torch.device(device).type == "cpu" and on_cpu.takes(bits.shape[1] // 2):
+        return on_cpu.Product(bits, None)
+    return _on_torch(lambda rows: decode_bf16(bits[rows]), bits.shape[0], bits.shape[1] // 2, device, dtype)
+
+
+def _on_torch(
+    decoded: Callable[[slice], Tensor], outputs: int, inputs: int, device: torch.device | str, dtype: torch.dtype
+) -> Product:
+    step = max(1, _PIECE // inputs // FP8_TILE) * FP8_TILE
+    pieces = [slice(start, start + step) for start in range(0, outputs, step)]
+    if torch.device(device).type == "cpu":
+        return lambda x: torch.cat([F.linear(x, decoded(rows).to(dtype)) for rows in pieces], -1)
+    weight = torch.empty((outputs, inputs), dtype=dtype, device=device)
+    for rows in pieces:
+        weight[rows].copy_(decoded(rows).to(dtype))
+    return lambda x: F.linear(x, weight)

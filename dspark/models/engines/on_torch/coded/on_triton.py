@@ -1,0 +1,124 @@
+"""A GPU's experts, straight from their FP4 codes or floats, in two Triton kernels.
+
+A *choice* is a place in `chosen`. Choices are sorted by expert, and a program computes some outputs of one expert for
+all of its choices; that of an expert without any ends at once. So the grids depend on the matrices alone.
+"""
+
+from __future__ import annotations
+
+import math
+
+import torch
+import triton
+import triton.language as tl
+from torch import Tensor
+
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stacked
+
+CHOICES = 16
+"""Of one expert, at a time: the fewest that tensor cores take. Further ones find its codes in the cache."""
+OPTIONS = {"enable_fp_fusion": True}
+"""Triton warns where this is left to a default that changes."""
+
+
+@triton.jit
+def _tile(matrix, rows, step, ROW: tl.constexpr, STEP: tl.constexpr):
+    return matrix + rows[:, None] * ROW + tl.arange(0, STEP)[None, :] + step * STEP
+
+
+@triton.jit
+def _product(codes, scales, bias, outputs, rows, present, INPUTS: tl.constexpr, STEP: tl.constexpr):
+    """[outputs, rows] in fp32, with a `Stack`. outputs: numbers of its matrices' rows; rows: addresses of inputs."""
+    count: tl.constexpr = outputs.shape[0]
+    total = tl.zeros((count, rows.shape[0]), tl.float32)
+    for step in range(INPUTS // STEP):
+        x = tl.load(rows[None, :] + step * STEP + tl.arange(0, STEP)[:, None], present[None, :], 0.0)
+        if scales is None:
+            weights = tl.load(_tile(codes, outputs, step, INPUTS, STEP))
+        else:
+            both = tl.load(_tile(codes, outputs, step, INPUTS // 2, STEP // 2)).to(tl.uint16)
+            code = tl.interleave(both, both >> 4)
+            # As in `decode_fp4`: a half of 2^-14 times the value.
+            values = ((code & 7) << 9 | (code & 8) << 12).to(tl.float16, bitcast=True).to(tl.float32)
+            exponents = tl.load(_tile(scales, outputs, step, INPUTS // 32, STEP // 32)).to(tl.int32)
+            powers = (exponents << 23).to(tl.float32, bitcast=True) * 16384.0
+            weights = tl.reshape(tl.reshape(values, (count, STEP // 32, 32)) * powers[:, :, None], (count, STEP))
+        total = tl.dot(weights.to(x.dtype), x, total, input_precision="ieee")
+    if bias is not None:
+        total += tl.load(bias + outputs).to(tl.float32)[:, None]
+    return total
+
+
+@triton.jit(do_not_specialize=["k"])  # one compilation, at load, serves every call
+def expand(
+    x, between, choices, bounds, gate_codes, gate_scales, gate_bias, up_codes, up_scales, up_bias,
+    limit, slope, cubic, offset, k,
+    INPUTS: tl.constexpr, OUTPUTS: tl.constexpr, STEP: tl.constexpr, BAND: tl.constexpr, CHOICES: tl.constexpr,
+):  # fmt: skip
+    """between [choices in sorted order, inner] = the `Gating` of their experts at x."""
+    expert, band = tl.program_id(1), tl.program_id(0) * BAND + tl.arange(0, BAND)
+    outputs = expert.to(tl.int64) * OUTPUTS + band
+    start, end = tl.load(bounds + expert), tl.load(bounds + expert + 1)
+    while start < end:
+        at = start + tl.arange(0, CHOICES)
+        rows = x + tl.load(choices + at, at < end, 0) // k * INPUTS
+        gate = tl.minimum(_product(gate_codes, gate_scales, gate_bias, outputs, rows, at < end, INPUTS, STEP), limit)
+        up = tl.clamp(_product(up_codes, up_scales, up_bias, outputs, rows, at < end, INPUTS, STEP), -limit, limit)
+        gated = gate * tl.sigmoid(gate * (slope + cubic * gate * gate)) * (up + offset)
+        tl.store(between + at[None, :] * OUTPUTS + band[:, None], gated, (at < end)[None, :])
+        start += CHOICES
+
+
+@triton.jit
+def contract(
+    between, parts, choices, bounds, codes, scales, bias, weights,
+    INPUTS: tl.constexpr, OUTPUTS: tl.constexpr, STEP: tl.constexpr, BAND: tl.constexpr, CHOICES: tl.constexpr,
+):  # fmt: skip
+    """parts [choices in their own order, d] = the weighted results of their experts."""
+    expert, band = tl.program_id(1), tl.program_id(0) * BAND + tl.arange(0, BAND)
+    outputs = expert.to(tl.int64) * OUTPUTS + band
+    start, end = tl.load(bounds + expert), tl.load(bounds + expert + 1)
+    while start < end:
+        at = start + tl.arange(0, CHOICES)
+        choice = tl.load(choices + at, at < end, 0)
+        result = _product(codes, scales, bias, outputs, between + at * INPUTS, at < end, INPUTS, STEP)
+        result *= tl.load(weights + choice).to(tl.float32)[None, :]
+        tl.store(parts + choice[None, :] * OUTPUTS + band[:, None], result, (at < end)[None, :])
+        start += CHOICES
+
+
+def sizes(inputs: int, outputs: int) -> dict[str, int]:
+    """The constants of a kernel for matrices of this shape: its tiles divide them, so weights need no masks."""
+    tiles = {"STEP": math.gcd(inputs, 128), "BAND": math.gcd(outputs, 64), "CHOICES": CHOICES}
+    return {"INPUTS": inputs, "OUTPUTS": outputs, **tiles}
+
+
+# As a function of torch's, so that what records or counts torch's calls sees the kernels too.
+@torch.overrides.wrap_torch_function(lambda x, *others: (x,))
+def _parts(x: Tensor, weights: Tensor, choices: Tensor, bounds: Tensor, matrices: Stacked, gating: Gating) -> Tensor:
+    gate, up, down = matrices
+    (count, inner, _), (rows, k), width = gate[0].shape, weights.shape, x.shape[1]
+    between = x.new_empty((rows * k, inner))
+    parts = x.new_zeros((rows, k, width), dtype=torch.float32)
+    first, second = sizes(width, inner) | OPTIONS, sizes(inner, width) | OPTIONS
+    with torch.cuda.device(x.device):  # Triton launches on the current one
+        expand[inner // first["BAND"], count](x, between, choices, bounds, *gate, *up, *map(float, gating), k, **first)
+        contract[width // second["BAND"], count](between, parts, choices, bounds, *down, weights, **second)
+    return parts
+
+
+class ExpertSum:
+    """What `Experts` computes. Parts are added by a sum of torch's and not by atomics, so results repeat."""
+
+    def __init__(self, matrices: Stacked, first: int, gating: Gating) -> None:
+        self._matrices, self._gating = matrices, gating
+        codes = matrices[0].weights
+        self._borders = torch.arange(first, first + len(codes) + 1, device=codes.device)
+
+    def __call__(self, x: Tensor, chosen: Tensor, weights: Tensor) -> Tensor:
+        experts, choices = chosen.flatten().sort(stable=True)
+        bounds = torch.searchsorted(experts, self._borders)
+        parts: Tensor = _parts(
+            x.contiguous(), weights.float().contiguous(), choices, bounds, self._matrices, self._gating
+        )
+        return parts.sum(1)

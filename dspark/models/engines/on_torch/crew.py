@@ -1,0 +1,23 @@
+"""Lends torch's threads to compiled code that runs between torch's operators: see `crew` in step.h."""
+
+from __future__ import annotations
+
+import ctypes
+from functools import cache
+
+import torch
+
+from dspark.native import step_library
+
+
+def torchs_crew() -> step_library.Crew:
+    return step_library.Crew(_openmp(), torch.get_num_threads())
+
+
+@cache
+def _openmp() -> int | None:
+    """The address of the function that starts torch's threads; GNU's, LLVM's and Intel's OpenMP all have it."""
+    try:
+        return ctypes.cast(ctypes.CDLL(torch._C.__file__).GOMP_parallel, ctypes.c_void_p).value
+    except (OSError, AttributeError):
+        return None

@@ -1,0 +1,181 @@
+"""The target network: one decoder for every family, on torch. Its blocks are in `decoder_layer`.
+
+A forward pass takes *segments*: for each request the slot that owns its KV rows, the position of its first new token
+and the new tokens (a prefill chunk, one decode token, or anchor + drafts to verify). All segments share the matrix
+products. On a CPU attention runs per segment, so a request's arithmetic does not depend on who else is in the batch
+beyond the product's own blocking; on a GPU segments attend together (`attention`). Taps (outputs of chosen
+layers, which the drafter conditions on) are captured in the same pass.
+
+KV rows past the committed length of a slot are garbage by contract: the next pass over those positions rewrites them
+before any query can see them (causal masks stop at the segment's own rows). That is the whole rollback, but
+for recurrent layers (`recurrent_cache`).
+
+Layer indices of taps are zero-based indices of the layer whose *output* is tapped (the native DSpark convention).
+The tap `FINAL_NORM` comes behind all others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_torch.attention import Attention, lay_out
+from dspark.models.engines.on_torch.decoder_layer import DecoderLayer, LayerInputs
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.linear import Linear
+from dspark.models.engines.on_torch.placing import joined_weights
+from dspark.models.engines.on_torch.ragged_attention import RaggedAttention
+from dspark.models.engines.on_torch.recurrence import Recurrence
+from dspark.models.engines.on_torch.rotation import RopeTable
+from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.shares import Share
+from dspark.models.segments import FINAL_NORM, Segment
+
+
+@dataclass(frozen=True, slots=True)
+class NetworkResult:
+    """logits [rows, vocab] for the rows asked for; taps [all rows, taps * hidden] in bf16 or None; hidden [rows, d].
+
+    finite: on a GPU, whether all rows of the pass are. If not, the caller adds their slots to `KVCache.spoiled`.
+    """
+
+    logits: Tensor
+    taps: Tensor | None
+    hidden: Tensor
+    finite: Tensor | None = None
+
+
+class TargetModel:
+    """A loaded target. Not thread-safe: the engine thread owns it.
+
+    weights: those of `target_shapes`, in any float dtype or as `joined_weights` takes codes; as pairs they are placed
+    one by one, and need never be on the host together.
+    share: what part of a larger network config and weights are.
+    Raises ModelConfigError naming a tensor that is missing, has another shape, or has no place in this network.
+    """
+
+    def __init__(
+        self,
+        config: DecoderConfig,
+        weights: Mapping[str, Tensor] | Iterable[tuple[str, Tensor]],
+        *,
+        device: str = "cpu",
+        dtype: torch.dtype = torch.float32,
+        max_positions: int | None = None,
+        share: Share | None = None,
+    ) -> None:
+        self._share = share
+        self.config, self.device, self.dtype = config, torch.device(device), dtype
+        weights = joined_weights(
+            config, weights.items() if isinstance(weights, Mapping) else weights, self.device, dtype
+        )
+        self.staging = Staging(self.device, grows=True)
+        self._embedding_scale = torch.tensor(config.embedding_scale, dtype=dtype).item()  # rounded, as in training
+        self.embed = weights["model.embed_tokens.weight"]
+        own = LayerWeights(weights, "model.", config.rms_eps)
+        self._norm = own.norm("norm")
+        self._layer_inputs = LayerInputs(config, own) if config.layer_input_size else None
+        # Not a method of this model: a cycle would keep its weights on the device until the collector runs.
+        self._summed: Callable[[Tensor], Tensor] = lambda part: part if share is None else share.ranks.sum_tensor(part)
+        self._layers = [
+            DecoderLayer(config, i, LayerWeights(weights, f"model.layers.{i}.", config.rms_eps), self._summed)
+            for i in range(config.layers)
+        ]
+        self._lm_head = Linear(self.embed if config.tied_embeddings else weights["lm_head.weight"])
+        length = min(config.max_context, max_positions or config.max_context)
+        self._rope = RopeTable(
+            config.rotated_numbers, config.rope_theta, length, self.device, dtype, config.rope_scaling
+        )
+        theta, (_, size) = config.window_rope_theta, config.window_heads or (0, config.head_dim)
+        self._window_rope = RopeTable(size, theta, length, self.device, dtype) if theta else None
+
+    def new_cache(self, slots: int, length: int) -> KVCache:
+        return KVCache(self.config, slots, length, self.device, self.dtype)
+
+    @torch.inference_mode()
+    def forward(
+        self,
+        cache: KVCache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> NetworkResult:
+        """Run all segments in one pass.
+
+        logit_rows: indices into the concatenated rows whose logits are wanted, in that order; None is every row.
+        Raises ValueError where a segment starts at a position from which its slot's recurrent state cannot go on.
+        """
+        finite, recurrence = None, Recurrence(cache.recurrent, segments) if cache.recurrent else None
+        if self.device.type == "cpu":
+            ids = torch.tensor([t for s in segments for t in s.tokens])
+            positions = torch.tensor([s.start + i for s in segments for i in range(len(s.tokens))])
+            if recurrence:
+                recurrence.place([torch.from_numpy(table) for table in recurrence.tables])
+            x, taps = self.run_layers(ids, positions, RaggedAttention(cache, segments), tap_layers, recurrence)
+            if logit_rows is not None and list(logit_rows) != list(range(len(ids))):
+                x = x[torch.tensor(list(logit_rows), dtype=torch.int64)]
+        else:
+            x, taps, finite = self._run_in_blocks(cache, segments, tap_layers, logit_rows, recurrence)
+        logits, hidden = self.head(x)
+        if recurrence:
+            recurrence.finish()
+        return NetworkResult(logits, taps, hidden, finite)
+
+    def head(self, x: Tensor) -> tuple[Tensor, Tensor]:
+        """What follows `run_layers`: the logits of these rows, and the rows after the final norm."""
+        hidden, scale, cap = self._norm(x), self.config.logit_scale, self.config.logit_cap
+        logits = self._lm_head(hidden)
+        if scale != 1:
+            logits *= scale
+        return logits.div_(cap).tanh_().mul_(cap) if cap else logits, hidden
+
+    def _run_in_blocks(
+        self,
+        cache: KVCache,
+        segments: Sequence[Segment],
+        tap_layers: Sequence[int],
+        logit_rows: Sequence[int] | None,
+        recurrence: Recurrence | None,
+    ) -> tuple[Tensor, Tensor | None, Tensor]:
+        """The rows run in the order of their blocks, and come back in the caller's."""
+        laid = lay_out(cache, segments, logit_rows, self.staging, recurrence.tables if recurrence else ())
+        if recurrence:
+            recurrence.place(laid.more, laid.places)
+        x, taps = self.run_layers(laid.ids, laid.positions, laid.attention, tap_layers, recurrence)
+        return x[laid.wanted], None if taps is None else taps[laid.places], x.isfinite().all()
+
+    def run_layers(
+        self,
+        ids: Tensor,
+        positions: Tensor,
+        attention: Attention,
+        tap_layers: Sequence[int],
+        recurrence: Recurrence | None = None,
+    ) -> tuple[Tensor, Tensor | None]:
+        """Embedding and every block: the residual stream [rows, d] before the final norm, and the taps."""
+        angles = self._rope.at(positions)
+        window_angles = self._window_rope.at(positions) if self._window_rope else angles
+        x = self._embedded(ids)
+        if self._embedding_scale != 1:
+            x *= self._embedding_scale
+        taps, inputs = [], self._layer_inputs(ids, x) if self._layer_inputs else None
+        for index, layer in enumerate(self._layers):
+            own = None if inputs is None else inputs[:, index]
+            x = layer(x, window_angles if self.config.window(index) else angles, attention, own, recurrence)
+            if index in tap_layers:
+                taps.append(x.to(torch.bfloat16))
+        if FINAL_NORM in tap_layers:
+            taps.append(self._norm(x).to(torch.bfloat16))
+        return x, torch.cat(taps, dim=-1) if taps else None
+
+    def _embedded(self, ids: Tensor) -> Tensor:
+        if self._share is None or (held := self._share.embedded) is None:
+            return self.embed[ids]
+        nearest = ids.clamp(held.start, held.stop - 1)
+        return self._summed(self.embed[nearest - held.start].masked_fill_((nearest != ids)[:, None], 0))

@@ -1,0 +1,114 @@
+"""One block of torch's decoder: attention or the delta rule, then an MLP or experts, and what some families add."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_torch.activations import sigmoid
+from dspark.models.engines.on_torch.attention import Attention
+from dspark.models.engines.on_torch.delta_layer import DeltaLayer
+from dspark.models.engines.on_torch.feed_forward import Mixture, Mlp, activated
+from dspark.models.engines.on_torch.layer_weights import LayerWeights, Norm
+from dspark.models.engines.on_torch.recurrence import Recurrence
+from dspark.models.engines.on_torch.rotation import rotate
+
+
+class _SelfAttention:
+    def __init__(self, config: DecoderConfig, index: int, weights: LayerWeights) -> None:
+        self._index, self._sizes, self._heads = index, config.layer(index), config.heads
+        self._rotates, self._keeps = index not in config.unrotated_layers, self._sizes.kept_by == index
+        self._input_norm = weights.norm("input_layernorm")
+        self._qkv, self._out = weights.linear("self_attn.qkv_proj"), weights.linear("self_attn.o_proj")
+        self._q_norm = weights.norm("self_attn.q_norm") if config.qk_norm else None
+        self._k_norm = weights.norm("self_attn.k_norm")
+        self._v_norm = Norm(None, config.rms_eps) if config.value_norm else None
+        self._sinks = weights.take("self_attn.sinks").float() if config.sinks else None
+        self._gate = weights.linear("self_attn.gate_proj") if config.attention_gate else None
+
+    def __call__(self, x: Tensor, angles: tuple[Tensor, Tensor], attention: Attention) -> Tensor:
+        sizes, heads, normed = self._sizes, self._heads, self._input_norm(x)
+        qkv = torch.unflatten(self._qkv(normed), 1, (-1, sizes.head_dim))
+        qk = qkv[:, : heads + sizes.kv_heads]
+        if self._q_norm is not None:
+            q = self._q_norm(qk[:, :heads])
+            qk = torch.cat([q, self._k_norm(qk[:, heads:])], dim=1) if self._keeps else q
+        if self._rotates:
+            qk = rotate(qk, *angles)
+        if sizes.query_scale != 1:
+            qk[:, :heads] *= sizes.query_scale
+        new = None
+        if self._keeps:
+            v = qkv[:, -sizes.kv_heads :]  # the keys' product, where values have none
+            new = qk[:, heads:], v if self._v_norm is None else self._v_norm(v)
+        attended = attention(self._index, qk[:, :heads], new, self._sinks)
+        return self._out(attended if self._gate is None else attended * sigmoid(self._gate(normed)))
+
+
+class _OwnInput:
+    """What a layer adds of the input that the token has for it."""
+
+    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+        self._gate, self._up = weights.linear("per_layer_input_gate"), weights.linear("per_layer_projection")
+        self._norm, self._gelu = weights.norm("post_per_layer_input_norm"), config.gelu
+
+    def __call__(self, x: Tensor, own: Tensor) -> Tensor:
+        return self._norm(self._up(activated(self._gate(x), self._gelu) * own))
+
+
+class DecoderLayer:
+    """summed: adds up the ranks' parts of a product."""
+
+    def __init__(
+        self, config: DecoderConfig, index: int, weights: LayerWeights, summed: Callable[[Tensor], Tensor]
+    ) -> None:
+        self._summed, self._residual_scale = summed, config.residual_scale
+        net = config.delta_net if config.is_recurrent(index) else None
+        self._mixer = DeltaLayer(net, index, weights) if net else _SelfAttention(config, index, weights)
+        self._feed_forward = (Mlp if config.experts is None else Mixture)(config, weights)
+        self._output_norms = weights.norm("attention_output_norm"), weights.norm("mlp_output_norm")
+        self._own_input = _OwnInput(config, weights) if config.layer_input_size else None
+        self._scalar = weights.take("layer_scalar") if config.layer_scalars else None
+
+    def __call__(
+        self,
+        x: Tensor,
+        angles: tuple[Tensor, Tensor],
+        attention: Attention,
+        own: Tensor | None,
+        recurrence: Recurrence | None = None,
+    ) -> Tensor:
+        """The residual stream [rows, d] after this layer. own: its part of `LayerInputs`."""
+        if isinstance(self._mixer, DeltaLayer):
+            assert recurrence is not None, "the host plans a pass over recurrent layers: call `TargetModel.forward`"
+            mixed = self._mixer(x, recurrence)
+        else:
+            mixed = self._mixer(x, angles, attention)
+        x = self._added(x, mixed, self._output_norms[0])
+        x = self._added(x, self._feed_forward(x), self._output_norms[1])
+        if self._own_input is not None and own is not None:
+            x = x + self._own_input(x, own)
+        return x if self._scalar is None else x * self._scalar
+
+    def _added(self, x: Tensor, part: Tensor, norm: Callable[[Tensor], Tensor]) -> Tensor:
+        # Not `add(alpha=)`, whose last bit on a CPU depends on where in the batch a number lies.
+        change = norm(self._summed(part))
+        return x + (change if self._residual_scale == 1 else change * self._residual_scale)
+
+
+class LayerInputs:
+    """[rows, layers, layer_input_size]: a table's row for the token, mixed with a product of its embedding."""
+
+    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+        self._table, self._shape = weights.take("embed_tokens_per_layer"), (config.layers, config.layer_input_size)
+        self._projection = weights.linear("per_layer_model_projection")
+        self._norm = weights.norm("per_layer_projection_norm")
+
+    def __call__(self, ids: Tensor, embedded: Tensor) -> Tensor:
+        projected = torch.unflatten(self._projection(embedded) * embedded.shape[1] ** -0.5, 1, self._shape)
+        looked_up = self._table[ids].view_as(projected) * math.sqrt(self._shape[1])
+        return (self._norm(projected) + looked_up) * math.sqrt(0.5)

@@ -1,0 +1,52 @@
+"""The logits of a pass that stay on its device: see `segments.DeviceLogits`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.segments import DeviceLogits, Head, Logits
+
+
+class TorchLogits(DeviceLogits):
+    """small, large: staging for heads and for whole rows. That of the pass holds its taps until the next one."""
+
+    def __init__(self, logits: Tensor, peaks: Logits, best: list[int], small: Staging, large: Staging) -> None:
+        self._logits, self._small, self._large = logits, small, large
+        self.vocab, self.peaks, self.best = logits.shape[1], peaks, best
+        self._fetched: dict[int, tuple[Logits, int]] = {}
+
+    @torch.inference_mode()
+    def whole(self, rows: Sequence[int]) -> Logits:
+        if missing := [row for row in rows if row not in self._fetched]:
+            found = self._logits[self._large.upload(np.array(missing))[0]].float()
+            # The staging buffer holds the first rows that were asked for; later ones are rare, and get new memory.
+            arrays = found.cpu().numpy() if self._fetched else self._large.download(found)[0]
+            self._fetched.update((row, (arrays, place)) for place, row in enumerate(missing))
+        if not rows:
+            return np.empty((0, self.vocab), np.float32)
+        places = [self._fetched[row] for row in rows]
+        arrays, first = places[0]
+        if all(own is arrays and place == first + i for i, (own, place) in enumerate(places)):
+            return arrays[first : first + len(rows)]
+        return np.stack([own[place] for own, place in places])
+
+    @torch.inference_mode()
+    def heads(self, rows: Sequence[int], count: int) -> list[Head]:
+        found = self._logits[self._small.upload(np.array(rows))[0]].float()
+        values, ids = found.topk(min(count, self.vocab))
+        masses = found.sub_(values[:, :1]).exp_().sum(-1)
+        arrays = (array.copy() for array in self._small.download(ids, values, masses))
+        return [Head(*parts) for parts in zip(*arrays, strict=True)]
+
+    @torch.inference_mode()
+    def standings(self, rows: Sequence[int], tokens: Sequence[int]) -> list[tuple[float, int]]:
+        chosen, ids = self._small.upload(np.array(rows), np.array(tokens))
+        found = self._logits[chosen]
+        own = found.gather(1, ids[:, None])
+        values, above = self._small.download(own[:, 0].float(), (found > own).sum(-1))
+        return list(zip(values.tolist(), above.tolist(), strict=True))

@@ -1,0 +1,64 @@
+"""The engine `torch`: the reference, and what runs on GPUs.
+
+torch is imported only where it computes: it takes seconds and 200 MB of every process.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+
+from dspark.models.config import ModelConfigError
+from dspark.models.description import Description
+from dspark.models.engines.decoders import DecoderEngine
+from dspark.models.engines.engine import AUTO, Options
+from dspark.models.engines.on_torch.fp4_experts import stays_coded
+from dspark.models.engines.packed.weights import best_instructions
+from dspark.models.engines.shares import Share
+from dspark.models.files.stored_tensor import stored_bytes
+from dspark.models.files.target_source import TargetSource
+from dspark.models.segments import Target
+from dspark.models.shapes import target_shapes
+from dspark.native import step_library
+
+logger = logging.getLogger(__name__)
+
+
+class TorchEngine(DecoderEngine):
+    def __init__(self, source: TargetSource, options: Options) -> None:
+        super().__init__(source, options)
+        self.dtype = "fp32" if options.packed else options.dtype
+        self._number_bytes = 4 if self.dtype == "fp32" else 2
+        self.description = Description.of_decoder(source.config, self._number_bytes, compiled=False)
+        own_products = (options.device, self.dtype) == ("cpu", "fp32") and step_library.library() is not None
+        self.kernels = best_instructions() if own_products else "torch"
+
+    @staticmethod
+    def check_options(options: Options) -> None:
+        """Where nobody has named it, it stands in for packed weights that cannot be had."""
+        DecoderEngine.check_options(options)
+        if options.needs_packed or (options.packed and options.engine != AUTO):
+            option = options.needs_packed or f"--dtype {options.dtype}"
+            raise ModelConfigError(
+                f"{option} needs packed weights, which torch does not run: leave it out, or give --engine packed"
+            )
+
+    def weight_bytes(self) -> float:
+        shapes = target_shapes(self.source.config)
+        coded = {name: stored_bytes(t.kind, t.shape) for name, t in self.source.stored() if stays_coded(name, t)}
+        return sum(coded.get(name) or self._number_bytes * math.prod(shape) for name, shape in shapes.items())
+
+    def _load(self, positions: int | None, share: Share | None) -> Target:
+        from dspark.models.engines.on_torch.target import TorchTarget
+
+        if self.options.packed:
+            logger.warning("packed weights cannot be used: torch computes in fp32, more slowly and in 4 bytes a weight")
+        return TorchTarget.load(
+            self.source,
+            device=self.options.device,
+            dtype=self.dtype,
+            max_positions=positions,
+            threads=self.options.threads,
+            share=share,
+            keep_logits=self.options.role == "verifier",
+        )

@@ -1,0 +1,87 @@
+"""The second half of a decoder's block, from the residual stream to what is added to it: an MLP, or experts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig, Experts
+from dspark.models.engines.on_torch import activations
+from dspark.models.engines.on_torch.coded.experts import RoutedSum, on_gpu
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, OneByOne, Stack
+from dspark.models.engines.on_torch.coded.formats import decode_fp4
+from dspark.models.engines.on_torch.layer_weights import LayerWeights
+from dspark.models.engines.on_torch.linear import Linear
+
+_GELU = Gating(slope=activations.GELU_SLOPE, cubic=activations.GELU_CUBIC)
+
+
+def activated(gate: Tensor, gelu: bool) -> Tensor:
+    return activations.gelu(gate) if gelu else activations.silu(gate)
+
+
+class Mlp:
+    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+        self.norm, self._gelu = weights.norm("post_attention_layernorm"), config.gelu
+        self._gate_up, self._down = weights.linear("mlp.gate_up_proj"), weights.linear("mlp.down_proj")
+
+    def __call__(self, x: Tensor) -> Tensor:
+        return self.of_normed(self.norm(x))
+
+    def of_normed(self, h: Tensor) -> Tensor:
+        gate, up = self._gate_up(h).chunk(2, dim=-1)
+        return self._down(activated(gate, self._gelu) * up)
+
+
+class Mixture:
+    """See `config.Experts`. On a GPU the host learns nothing of the routing, so a CUDA graph can hold the call."""
+
+    def __init__(self, config: DecoderConfig, weights: LayerWeights) -> None:
+        assert config.experts is not None
+        self._experts = experts = config.experts
+        self._shared = Mlp(config, weights) if config.intermediate_size else None
+        self._norm = self._shared.norm if self._shared else weights.norm("post_attention_layernorm")
+        self._shared_gate = Linear(weights.take("mlp.shared_gate")[None]) if experts.shared_gate else None
+        self._router = weights.linear("mlp.router")
+        self._router_norm, self._input_norm = weights.norm("router_norm"), weights.norm("experts_input_norm")
+        self._output_norm, self._shared_norm = weights.norm("experts_output_norm"), weights.norm("shared_output_norm")
+        self._scales = weights.take("mlp.expert_scales") if experts.own_norms else None
+        self._sum = _routed_sum(experts, config.gelu, weights)
+
+    def __call__(self, x: Tensor) -> Tensor:
+        h = routed = scored = self._norm(x)
+        if self._experts.own_norms:
+            routed, scored = self._input_norm(x), self._router_norm(x) * x.shape[1] ** -0.5
+        total = self._output_norm(self._sum(routed, *self._route(scored)).to(x.dtype))
+        if self._shared is None:
+            return total
+        shared = self._shared_norm(self._shared.of_normed(h))
+        if self._shared_gate is not None:
+            shared = shared * activations.sigmoid(self._shared_gate(h))
+        return total + shared
+
+    def _route(self, h: Tensor) -> tuple[Tensor, Tensor]:
+        """The experts [rows, active] of each row, and their weights in fp32."""
+        scores = self._router(h).float()
+        best, chosen = scores.topk(self._experts.active)
+        shares = scores.softmax(1).gather(1, chosen) if self._experts.softmax_of_all else best.softmax(1)
+        return chosen, shares if self._scales is None else shares * self._scales[chosen]
+
+
+def _routed_sum(experts: Experts, gelu: bool, weights: LayerWeights) -> RoutedSum:
+    gating = Gating(experts.limit, slope=1.702, offset=1.0) if experts.limit else _GELU if gelu else Gating()
+    stacks = [weights.stack(f"mlp.experts.{part}_proj", experts.count) for part in ("gate", "up", "down")]
+    if weights.device.type != "cpu":
+        return on_gpu(stacks, 0, gating, weights.dtype)
+    products = [[_product(stack, number) for number in range(experts.count)] for stack in stacks]
+    return OneByOne(lambda matrix, number, x: products[matrix][number](x), range(experts.count), gating)
+
+
+def _product(stack: Stack, number: int) -> Callable[[Tensor], Tensor]:
+    """For a CPU, where `Linear` gives a row the same bits in any batch."""
+    matrix, scales, bias = (None if part is None else part[number] for part in stack)
+    assert matrix is not None
+    if scales is None:
+        return Linear(matrix, bias)
+    return lambda x: Linear(decode_fp4(matrix, scales).to(x.dtype), bias)(x)

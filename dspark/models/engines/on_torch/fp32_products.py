@@ -1,0 +1,62 @@
+"""The compiled pass's product, for networks on torch in fp32: a few rows take little longer than one.
+
+It reads every weight once, and sums each output in one order whatever the number of rows: a request's row is the same
+bits alone, beside others, and as part of a verify block.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dspark.models.engines.on_torch.crew import torchs_crew
+from dspark.models.engines.packed.weights import Buffer, Panels
+from dspark.models.files.stored_tensor import from_floats
+from dspark.native import step_library
+
+_FEW_PRODUCTS = 1 << 16
+"""Fewer multiplications than this are not worth waking other threads."""
+
+
+class _OfThread(threading.local):
+    def __init__(self) -> None:
+        self.scratch = Buffer(np.uint8)
+
+
+_own = _OfThread()
+
+
+def works() -> bool:
+    """Whether this machine has the compiled library."""
+    return step_library.library() is not None
+
+
+class PanelWeight:
+    """``y = x @ weight.T`` for FP32 CPU tensors, x [..., in]; owns a copy of weight [out, in] in panels."""
+
+    def __init__(self, weight: Tensor) -> None:
+        assert weight.dtype is torch.float32
+        self.out_features, self.in_features = weight.shape
+        self._panels = Panels({"weight": from_floats(np.ascontiguousarray(weight.detach().numpy()))})
+        self._matrix = self._panels.matrix("weight")
+        self._panels.forget_file()
+
+    def __call__(self, x: Tensor) -> Tensor:
+        if x.dtype is not torch.float32 or x.shape[-1] != self.in_features:
+            raise ValueError(f"x is {x.dtype} {list(x.shape)}, wanted float32 [..., {self.in_features}]")
+        x, rows, width = x.contiguous(), x.numel() // self.in_features, step_library.padded(self.out_features)
+        y = x.new_empty((*x.shape[:-1], width))
+        crew = torchs_crew()
+        if x.numel() * width <= _FEW_PRODUCTS:
+            crew.threads = 1
+        work = step_library.Product(
+            self._matrix, x.data_ptr(), None, y.data_ptr(), rows=rows, crew=ctypes.pointer(crew)
+        )
+        _own.scratch.lend(work, len(_own.scratch.array))
+        while needed := self._panels.native.dspark_step_product(self._panels.code, work, crew.threads):
+            _own.scratch.lend(work, needed)
+        return y if width == self.out_features else y[..., : self.out_features].contiguous()

@@ -1,0 +1,100 @@
+"""The keys and values of torch's decoder."""
+
+from __future__ import annotations
+
+import itertools
+from collections import defaultdict
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_torch.recurrent_cache import RecurrentCache
+from dspark.models.engines.on_torch.split_keys import SplitKeys
+from dspark.process.host_memory import own_mapping
+
+
+class Kind(NamedTuple):
+    """Layers of one kind share their masks. group: query heads of each KV head."""
+
+    window: int
+    group: int
+
+
+class SavedRows(NamedTuple):
+    """The first positions of a slot, in the host's memory."""
+
+    held: list[Tensor]
+    spoiled: bool
+
+
+class KVCache:
+    """Keys and values of every slot, allocated once: for each layer [slots, kv_heads, length, head_dim].
+
+    A layer that reuses the keys and values of another has that layer's memory, and a recurrent layer has none.
+    recurrent: what those keep instead. A slot that gets the rows of another text loses it.
+    spoiled: slots that may hold NaN, which no mask hides. Their next pass on a GPU clears their garbage rows first.
+    """
+
+    def __init__(
+        self, config: DecoderConfig, slots: int, length: int, device: torch.device, dtype: torch.dtype
+    ) -> None:
+        # The last bit of a CPU's attention depends on alignment, so there every slot begins at a cache line.
+        padding = -length % 8 if device.type == "cpu" else 0
+        layers, alike = [config.layer(index) for index in range(config.layers)], defaultdict(list)
+        for index in sorted({layer.kept_by for layer in layers if layer.kv_heads}):
+            alike[layers[index].kv_heads, layers[index].head_dim].append(index)
+        # One tensor for all layers of a shape, so that a prefix is copied in few launches.
+        self._held = [
+            torch.zeros(2 * len(indices), slots, kv_heads, length + padding, head_dim, device=device, dtype=dtype)
+            for (kv_heads, head_dim), indices in alike.items()
+        ]
+        pairs = (pair for rows in self._held for pair in torch.unflatten(rows, 0, (-1, 2)))
+        kept = dict(zip(itertools.chain(*alike.values()), pairs, strict=True))
+        nothing = self._held[0][:2, :, :0]
+        self.keys, self.values = ([kept.get(layer.kept_by, nothing)[part] for layer in layers] for part in range(2))
+        self.slots, self.length, self.heads, self.device, self.dtype = slots, length, config.heads, device, dtype
+        self.spoiled: set[int] = set()
+        self.kinds = [Kind(layer.window, config.heads // (layer.kv_heads or config.kv_heads)) for layer in layers]
+        self.split_keys = SplitKeys(config.heads, [pair[0] for pair in kept.values()])
+        self.recurrent = RecurrentCache(config.delta_net, slots, device) if config.delta_net else None
+
+    def store(self, layer: int, slots: Tensor, positions: Tensor, new: tuple[Tensor, Tensor] | None) -> None:
+        """new: as an `Attention` gets it."""
+        if new is not None:
+            self.keys[layer][slots, :, positions], self.values[layer][slots, :, positions] = new
+
+    def copy(self, source: int, slot: int, count: int) -> None:
+        if self.recurrent:
+            self.recurrent.forget(slot)
+        for rows in self._held:
+            rows[:, slot, :, :count] = rows[:, source, :, :count]
+        if source in self.spoiled:
+            self.spoiled.add(slot)
+
+    def saved_bytes(self, count: int) -> int:
+        return sum(rows[:, 0, :, :count].nbytes for rows in self._held)
+
+    def save(self, slot: int, count: int) -> SavedRows:
+        """Layer by layer, as `restore`: a GPU needs room for a dense copy of all that it transfers at once."""
+        held = []
+        for rows in self._held:
+            own = rows[:, slot, :, :count]
+            held.append(torch.frombuffer(own_mapping(own.nbytes), dtype=self.dtype).view(own.shape))
+            for index in range(len(own)):
+                held[-1][index].copy_(own[index])
+        return SavedRows(held, slot in self.spoiled)
+
+    def restore(self, source: SavedRows, slot: int, count: int) -> None:
+        if self.recurrent:
+            self.recurrent.forget(slot)
+        for rows, saved in zip(self._held, source.held, strict=True):
+            for index in range(len(rows)):
+                rows[index, slot, :, :count].copy_(saved[index, :, :count])
+        if source.spoiled:
+            self.spoiled.add(slot)
+
+    def clear(self, slots: int | slice, positions: slice) -> None:
+        for rows in self._held:
+            rows[:, slots, :, positions].zero_()

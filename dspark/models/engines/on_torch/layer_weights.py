@@ -1,0 +1,57 @@
+"""The placed weights of one layer, handed out as the operations that they are for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from torch import Tensor
+from torch.nn import functional as F
+
+from dspark.models.engines.on_torch.coded.experts_on_torch import Stack
+from dspark.models.engines.on_torch.linear import Linear
+
+EMBEDDING = "model.embed_tokens.weight"
+
+
+@dataclass(frozen=True, slots=True)
+class Norm:
+    """RMS norm of the last dimension."""
+
+    weight: Tensor | None
+    eps: float
+
+    def __call__(self, x: Tensor) -> Tensor:
+        return F.rms_norm(x, x.shape[-1:], self.weight, self.eps)
+
+
+class LayerWeights:
+    """Takes tensors whose names begin with `prefix` out of `placed`: one that is laid out anew is freed at once.
+
+    placed: as `joined_weights` gives them, which has checked that they are those of the config.
+    """
+
+    def __init__(self, placed: dict[str, Tensor], prefix: str, eps: float) -> None:
+        self._placed, self._prefix, self._eps = placed, prefix, eps
+        self.device, self.dtype = placed[EMBEDDING].device, placed[EMBEDDING].dtype
+
+    def take(self, name: str) -> Tensor:
+        return self._placed.pop(f"{self._prefix}{name}.weight")
+
+    def norm(self, name: str) -> Callable[[Tensor], Tensor]:
+        """One that the family does not have changes nothing."""
+        weight = self._optional(f"{name}.weight")
+        return (lambda x: x) if weight is None else Norm(weight, self._eps)
+
+    def linear(self, name: str) -> Linear:
+        return Linear(self.take(name), self._optional(f"{name}.bias"))
+
+    def stack(self, name: str, count: int) -> Stack:
+        """Of `count` experts."""
+        scales, bias = (self._optional(f"{name}.{part}") for part in ("scales", "bias"))
+        others = (None if rows is None else rows.view(count, -1, *rows.shape[1:]) for rows in (scales, bias))
+        matrices = self.take(name)
+        return Stack(matrices.reshape(count, -1, matrices.shape[1]), *others)
+
+    def _optional(self, name: str) -> Tensor | None:
+        return self._placed.pop(self._prefix + name, None)

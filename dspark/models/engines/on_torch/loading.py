@@ -1,0 +1,104 @@
+"""Models on torch's operators: the reference, and what runs on GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import numpy as np
+import torch
+from gguf import GGMLQuantizationType as Kind
+from torch import Tensor
+
+from dspark.models.config import ModelConfigError
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.fp4_experts import stays_coded
+from dspark.models.engines.on_torch.placing import prepare_device
+from dspark.models.engines.shares import Share
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.files.target_source import TargetSource
+from dspark.models.shapes import EMBED, HEAD, check_target
+
+DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "packed": torch.float32, "packed16": torch.float32}
+"""What torch computes in for a `--dtype`; where weights were to stay packed and cannot, in fp32."""
+EMBED_TENSOR = "model.embed_tokens.weight"
+_ROWS_AT_ONCE = 1024
+
+
+def as_tensor(stored: StoredTensor) -> Tensor:
+    """A copy: in bf16 where the file has that, else in fp32."""
+    if stored.kind == Kind.BF16:
+        return torch.from_numpy(stored.data.copy()).view(torch.bfloat16).reshape(stored.shape)
+    if len(stored.shape) != 2:
+        return torch.from_numpy(as_floats(stored)).reshape(stored.shape)
+    # In pieces: the library's temporaries are several times their result, and an embedding is gigabytes.
+    values = np.empty(stored.shape, np.float32)
+    for first in range(0, len(values), _ROWS_AT_ONCE):
+        rows = slice(first, first + _ROWS_AT_ONCE)
+        values[rows] = as_floats(stored.rows(rows))
+    return torch.from_numpy(values)
+
+
+def read_weights(
+    source: TargetSource, only: frozenset[str] | None = None, *, keep_codes: bool = False
+) -> Iterator[tuple[str, Tensor]]:
+    """`source.stored` as tensors, one at a time. Rows that a GGUF has in rotary pairs are put back into halves.
+
+    keep_codes: experts in MXFP4 come as `joined_weights` takes them.
+    """
+    if only is None:
+        check_target(source.config, dict(source.stored()))  # before rows are reordered or cut
+    for name, stored in source.stored(only):
+        if keep_codes and stays_coded(name, stored):
+            yield name, torch.from_numpy(stored.data.copy()).view(stored.shape[0], -1, 17)
+            continue
+        tensor = as_tensor(stored)
+        if stored.paired and name.endswith(("q_proj.weight", "k_proj.weight")):
+            pairs = tensor.view(-1, source.config.head_dim // 2, 2, tensor.shape[1])
+            tensor = pairs.transpose(1, 2).reshape(stored.shape)
+        yield name, tensor
+
+
+def load_tensors(
+    stored: Mapping[str, StoredTensor], device: str, dtype: torch.dtype, share: Share | None = None
+) -> dict[str, Tensor]:
+    """A drafter's weights, one at a time. A head that is tied to the embedding is placed once, unless ranks cut it."""
+    prepare_device(device)
+    tied = share is None and {EMBED, HEAD} <= stored.keys() and _same(stored[EMBED], stored[HEAD])
+    weights = {}
+    for name in (name for name in stored if not (tied and name == HEAD)):
+        tensor = share.tensor(name, as_tensor(stored[name])) if share else as_tensor(stored[name])
+        weights[name] = tensor.to(device=device, dtype=dtype)
+    return weights | {HEAD: weights[EMBED]} if tied else weights
+
+
+def _same(one: StoredTensor, other: StoredTensor) -> bool:
+    alike = (one.kind, one.data.shape) == (other.kind, other.data.shape)
+    return alike and all(map(np.array_equal, one.data, other.data))  # by rows: different matrices differ in the first
+
+
+def load_target(
+    source: TargetSource,
+    *,
+    device: str,
+    dtype: torch.dtype,
+    max_positions: int | None = None,
+    share: Share | None = None,
+) -> TargetModel:
+    """Read every weight and build the network. Takes seconds: call it off the event loop."""
+    config = share.sizes(source.config) if share else source.config
+    weights = _shares(source, share) if share else read_weights(source, keep_codes=True)
+    return TargetModel(config, weights, device=device, dtype=dtype, max_positions=max_positions, share=share)
+
+
+def _shares(source: TargetSource, share: Share) -> Iterator[tuple[str, Tensor]]:
+    """One tensor at a time: a rank need not have room for the whole target."""
+    for name, whole in read_weights(source):
+        yield name, share.tensor(name, whole)
+
+
+def load_embedding(source: TargetSource) -> Tensor:
+    """The target's input embedding alone [vocab, hidden], for a drafter that shares it."""
+    for name, tensor in read_weights(source, frozenset({EMBED_TENSOR})):
+        if name == EMBED_TENSOR:
+            return tensor
+    raise ModelConfigError(f"the target {source.name} has no tensor {EMBED_TENSOR}")

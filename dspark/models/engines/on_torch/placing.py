@@ -1,0 +1,62 @@
+"""Weights on their way to a device: one at a time, each straight to where it stays."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+from torch import Tensor
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.on_torch.fp4_experts import codes_and_scales
+from dspark.models.shapes import check_target, target_shapes
+
+_JOINED = {
+    "self_attn.qkv_proj": ("self_attn.q_proj", "self_attn.k_proj", "self_attn.v_proj"),
+    "mlp.gate_up_proj": ("mlp.gate_proj", "mlp.up_proj"),
+    "linear_attn.in_proj": tuple(f"linear_attn.in_proj_{part}" for part in ("qkv", "b", "a", "z")),
+}
+_IN_FP32 = tuple(f"linear_attn.{name}" for name in ("conv1d", "decay", "dt", "norm"))
+"""They are small, and a rounded decay would add up over a text."""
+
+
+def prepare_device(device: torch.device | str) -> None:
+    """Whoever attends on a device calls this first."""
+    if torch.device(device).type == "cuda":
+        # On Hopper and Blackwell torch prefers cuDNN, which builds a plan for each new shape, in some 0.4 s. Our keys
+        # have a new length in every round.
+        torch.backends.cuda.enable_cudnn_sdp(False)
+
+
+def joined_weights(
+    config: DecoderConfig, tensors: Iterable[tuple[str, Tensor]], device: torch.device, dtype: torch.dtype
+) -> dict[str, Tensor]:
+    """A target's weights, with those of q, k and v that a layer has as one `qkv_proj`, gate and up as one
+    `gate_up_proj`, and all inputs of a `DeltaNet` as one `in_proj`. A tensor of bytes [rows, blocks, 17] is MXFP4, and
+    becomes codes and `.scales` for `Stack`.
+
+    Parts are copied into the joined tensor as they come, so the device never holds more than the weights.
+    Raises ModelConfigError as `check_target` does.
+    """
+    prepare_device(device)
+    shapes, placed, seen = target_shapes(config), {}, {}
+    for name, tensor in tensors:
+        coded = tensor.dtype is torch.uint8
+        seen[name] = torch.empty((len(tensor), 32 * tensor.shape[1]) if coded else tensor.shape, device="meta")
+        if shapes.get(name) != seen[name].shape:  # a copy that is not needed, or what the check below refuses
+            continue
+        if coded:
+            parts = (torch.from_numpy(part).to(device) for part in codes_and_scales(tensor.numpy()))
+            placed[name], placed[name.replace(".weight", ".scales")] = parts
+            continue
+        own = ".".join(name.split(".")[-3:-1])
+        whole = next((whole for whole, joins in _JOINED.items() if own in joins), None)
+        if whole is None:
+            placed[name] = tensor.to(device=device, dtype=torch.float32 if own in _IN_FP32 else dtype)
+            continue
+        rows = [shapes.get(name.replace(own, part), (0,))[0] for part in _JOINED[whole]]
+        if (joined := name.replace(own, whole)) not in placed:
+            placed[joined] = torch.empty(sum(rows), *tensor.shape[1:], device=device, dtype=dtype)
+        torch.split(placed[joined], rows)[_JOINED[whole].index(own)].copy_(tensor.detach())
+    check_target(config, seen)
+    return placed

@@ -1,0 +1,78 @@
+"""Attention request by request, on torch's own kernels: what a CPU does."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from dspark.models.engines.on_torch.kv_cache import KVCache
+from dspark.models.engines.on_torch.masked import MASK_ALIGNMENT, attend_masked
+from dspark.models.segments import Segment
+
+STEPWISE_ROWS = 33
+"""The anchor and the most drafts that a round can have. On a CPU in fp32, up to so many rows attend one by one."""
+
+
+class RaggedAttention:
+    """Attention of segments of different lengths over their own slots.
+
+    A row that attends by itself makes the same call in a verify block as in a step of its own, and gets the same bits.
+    Those of torch's products also depend on how their inputs are aligned, so queries are copied out of the batch.
+    """
+
+    def __init__(self, cache: KVCache, segments: Sequence[Segment]) -> None:
+        self._cache = cache
+        self._segments = segments
+        self._masks = {kind: [self._mask(segment, *kind) for segment in segments] for kind in set(cache.kinds)}
+
+    def _mask(self, segment: Segment, window: int, group: int) -> Tensor | None:
+        """What `_attend_together` adds to the scores; None where the rows attend one by one."""
+        n, cache = len(segment.tokens), self._cache
+        slides = 0 < window < segment.start + n
+        may_verify = segment.start > 0 and n <= STEPWISE_ROWS
+        in_fp32_on_cpu = cache.device.type == "cpu" and cache.dtype is torch.float32
+        if (in_fp32_on_cpu and may_verify) or (n == 1 and not slides):
+            return None
+        end, device = segment.start + n, cache.device
+        padding = 0 if device.type == "cpu" else -end % MASK_ALIGNMENT
+        mask = torch.ones(n, end + padding, dtype=torch.bool, device=device).tril(segment.start)
+        mask = mask.triu(segment.start - window + 1) if slides else mask
+        added = torch.zeros_like(mask, dtype=cache.dtype).masked_fill_(~mask, -torch.inf)
+        return added.repeat(group, 1)[:, :end]
+
+    def __call__(self, layer: int, q: Tensor, new: tuple[Tensor, Tensor] | None, sinks: Tensor | None) -> Tensor:
+        outputs, row, kind = [], 0, self._cache.kinds[layer]
+        # Query heads of one kv head become rows: one product per kv head instead of repeated keys.
+        q = torch.unflatten(q, 1, (-1, kind.group))
+        for segment, mask in zip(self._segments, self._masks[kind], strict=True):
+            n, slot = len(segment.tokens), slice(segment.slot, segment.slot + 1)
+            rows, end = slice(row, row + n), segment.start + n
+            keys, values = self._cache.keys[layer][slot, :, :end], self._cache.values[layer][slot, :, :end]
+            if new is not None:
+                keys[0, :, segment.start :], values[0, :, segment.start :] = (t[rows].transpose(0, 1) for t in new)
+            if mask is None:
+                outputs += _attend_one_by_one(q[rows], keys, values, kind.window, sinks)
+            else:
+                outputs.append(_attend_together(q[rows], keys, values, mask, sinks))
+            row += n
+        return (outputs[0] if len(outputs) == 1 else torch.cat(outputs)).flatten(1)
+
+
+def _attend_one_by_one(q: Tensor, keys: Tensor, values: Tensor, window: int, sinks: Tensor | None) -> list[Tensor]:
+    """q [rows, kv_heads, group, hd] belongs to the last positions of keys and values [1, kv_heads, positions, hd]."""
+    outputs = []
+    for end, query in enumerate(torch.split(q, 1), keys.shape[2] - len(q) + 1):
+        count = min(window or end, end)
+        seen = keys.narrow(2, end - count, count), values.narrow(2, end - count, count)
+        outputs.append(attend_masked(query.clone() if query.device.type == "cpu" else query, *seen, None, sinks))
+    return outputs
+
+
+def _attend_together(q: Tensor, keys: Tensor, values: Tensor, mask: Tensor, sinks: Tensor | None) -> Tensor:
+    """Shapes as in `_attend_one_by_one`; the result has that of q."""
+    rows, kv_heads, group, head_dim = q.shape
+    q = q.permute(1, 2, 0, 3).contiguous().view(1, kv_heads, group * rows, head_dim)
+    out = attend_masked(q, keys, values, mask, sinks)
+    return out.reshape(kv_heads, group, rows, head_dim).permute(2, 0, 1, 3)

@@ -1,0 +1,109 @@
+"""Attention on a GPU whose keys are split among the card's multiprocessors, as in flash decoding.
+
+With a mask torch's kernel gives each KV head of a request one block, which walks the whole context while most of the
+card is idle. Ours (`split_kernels`) need Triton, and are tried on the card first.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from dspark.models.engines.on_torch.masked import attend_masked
+from dspark.models.engines.on_torch.triton_trial import objection
+
+_TRIAL_KEYS = 300
+"""Enough for two parts."""
+
+
+class Runs(NamedTuple):
+    """The rows of a call, request by request. Tensors are contiguous int64 on the device.
+
+    slots, latest: of each row, its slot and the last key that it sees, which rises by at most one from row to row.
+    bounds: the first row of each request, and the end of the last. width: no request has more rows. span: above every
+    key that is seen.
+    """
+
+    slots: Tensor
+    latest: Tensor
+    bounds: Tensor
+    width: int
+    span: int
+
+    @classmethod
+    def even(cls, slots: Tensor, latest: Tensor, span: int) -> Runs:
+        """slots [requests]; latest [requests, rows of each]."""
+        width = latest.shape[1]
+        bounds = torch.arange(0, latest.numel() + 1, width, device=latest.device)
+        return cls(slots.repeat_interleave(width), latest.flatten().contiguous(), bounds, width, span)
+
+
+class SplitKeys:
+    """For `heads` query heads over these caches, each [slots, kv_heads, length, head_dim] and contiguous.
+
+    unused_because: None, or why the caller must attend with masks instead.
+    """
+
+    def __init__(self, heads: int, caches: list[Tensor]) -> None:
+        self.unused_because: str | None = "this is no GPU"
+        if not caches[0].is_cuda:
+            return
+        self._no_sinks = caches[0].new_full((heads,), -torch.inf, dtype=torch.float32)
+        otherwise = "attention does not split the keys, so long contexts leave most of the card idle"
+        for like in {(keys.shape[1], keys.shape[3]): keys for keys in caches}.values():
+            trial = _Trial(heads, like)
+            self.unused_because = objection(trial.on_kernels, trial.with_masks, otherwise)
+            if self.unused_because:
+                return
+
+    def __call__(
+        self,
+        q: Tensor,
+        keys: Tensor,
+        values: Tensor,
+        runs: Runs,
+        *,
+        window: int = 0,
+        sinks: Tensor | None = None,
+        scale: float | None = None,
+    ) -> Tensor:
+        """q [rows, heads, hd] -> [rows, heads * hd]. The host waits for nothing, so a CUDA graph can hold the call."""
+        packed = q if q.stride()[1:] == (q.shape[2], 1) else q.contiguous()
+        return _attend(packed, keys, values, self._no_sinks if sinks is None else sinks, runs, window, scale)
+
+
+def _attend(
+    q: Tensor, keys: Tensor, values: Tensor, sinks: Tensor, runs: Runs, window: int, scale: float | None
+) -> Tensor:
+    from dspark.models.engines.on_torch import split_kernels
+
+    out: Tensor = split_kernels.attend(q, keys, values, sinks, runs, window, scale or q.shape[2] ** -0.5)
+    return out
+
+
+class _Trial:
+    """One request in calls of each size of tile, so that no later call compiles anything."""
+
+    def __init__(self, heads: int, like: Tensor) -> None:
+        _, kv_heads, _, head_dim = like.shape
+        self._group, random = heads // kv_heads, torch.Generator().manual_seed(0)
+        self._widths = sorted({max(1, queries // self._group) for queries in (16, 32, 64)})
+        shapes = (self._widths[-1], heads, head_dim), *2 * [(1, kv_heads, _TRIAL_KEYS, head_dim)]
+        self._q, self._keys, self._values = (torch.randn(shape, generator=random).to(like) for shape in shapes)
+        self._sinks = torch.linspace(0, 6, heads, device=like.device)
+        self._latest = torch.arange(_TRIAL_KEYS - len(self._q), _TRIAL_KEYS, device=like.device)
+
+    def on_kernels(self) -> Tensor:
+        calls = (Runs.even(self._latest.new_zeros(1), self._latest[None, :n], _TRIAL_KEYS) for n in self._widths)
+        held = self._keys, self._values, self._sinks
+        return torch.cat([_attend(self._q[: runs.width], *held, runs, 0, None) for runs in calls])
+
+    def with_masks(self) -> Tensor:
+        """Each row is a request of its own."""
+        q, hidden = self._q, torch.arange(_TRIAL_KEYS, device=self._q.device) > self._latest[:, None, None, None]
+        mask = q.new_zeros(hidden.shape).masked_fill_(hidden, -torch.inf)
+        held = (rows.expand(len(q), -1, -1, -1) for rows in (self._keys, self._values))
+        out = attend_masked(torch.unflatten(q, 1, (-1, self._group)), next(held), next(held), mask, self._sinks)
+        return torch.cat([out[:width].flatten(1) for width in self._widths])

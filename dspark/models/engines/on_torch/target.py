@@ -1,0 +1,108 @@
+"""torch's network as a `segments.RecurrentTarget`, on any device. On a GPU a pass takes one upload and one wait."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+import torch
+
+from dspark.models.description import Description
+from dspark.models.engines.on_torch.decoder import TargetModel
+from dspark.models.engines.on_torch.device_logits import TorchLogits
+from dspark.models.engines.on_torch.kv_cache import KVCache, SavedRows
+from dspark.models.engines.on_torch.loading import DTYPES, load_target
+from dspark.models.engines.on_torch.recurrent_cache import SavedState
+from dspark.models.engines.on_torch.staging import Staging
+from dspark.models.engines.shares import Share
+from dspark.models.files.target_source import TargetSource
+from dspark.models.segments import ForwardResult, Logits, Segment
+
+
+class TorchTarget:
+    """threads: OpenMP threads of the thread that runs the passes; None leaves torch's setting as it is.
+    keep_logits: on a GPU, a pass gives `DeviceLogits` instead of an array.
+    """
+
+    def __init__(self, network: TargetModel, threads: int | None = None, *, keep_logits: bool = False) -> None:
+        self.network, self.config, self._threads = network, network.config, threads
+        self.description = Description.of_decoder(network.config, network.dtype.itemsize, compiled=False)
+        self._keeps_logits = keep_logits and network.device.type != "cpu"
+        self._for_heads, self._for_rows = (Staging(network.device, grows=True) for _ in range(2))
+
+    @classmethod
+    def load(
+        cls,
+        source: TargetSource,
+        *,
+        device: str,
+        dtype: str,
+        max_positions: int | None,
+        threads: int | None,
+        share: Share | None = None,
+        keep_logits: bool = False,
+    ) -> TorchTarget:
+        if threads is not None:
+            # The loading thread must not start an OpenMP team. Beside a second team, that of the engine's thread counts
+            # as oversubscribed and sleeps between parallel regions: every pass then takes half as long again.
+            torch.set_num_threads(1)
+        network = load_target(source, device=device, dtype=DTYPES[dtype], max_positions=max_positions, share=share)
+        return cls(network, threads, keep_logits=keep_logits)
+
+    def new_cache(self, slots: int, length: int) -> KVCache:
+        return self.network.new_cache(slots, length)
+
+    @torch.inference_mode()
+    def copy_rows(self, cache: KVCache, source: int, slot: int, count: int) -> None:
+        cache.copy(source, slot, count)
+
+    def saved_bytes(self, cache: KVCache, count: int) -> int:
+        return cache.saved_bytes(count)
+
+    @torch.inference_mode()
+    def save_rows(self, cache: KVCache, slot: int, count: int) -> SavedRows:
+        return cache.save(slot, count)
+
+    @torch.inference_mode()
+    def restore_rows(self, cache: KVCache, saved: SavedRows, slot: int, count: int) -> None:
+        cache.restore(saved, slot, count)
+
+    @torch.inference_mode()
+    def save_state(self, cache: KVCache, slot: int, position: int) -> SavedState:
+        assert cache.recurrent is not None
+        return cache.recurrent.save(slot, position)
+
+    @torch.inference_mode()
+    def restore_state(self, cache: KVCache, state: SavedState, slot: int) -> None:
+        assert cache.recurrent is not None
+        cache.recurrent.restore(state, slot)
+
+    def free_slot(self, cache: KVCache, slot: int) -> None:
+        """torch's cache is allocated once, and stays."""
+        if cache.recurrent:
+            cache.recurrent.forget(slot)
+
+    @torch.inference_mode()
+    def forward(
+        self,
+        cache: KVCache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> ForwardResult:
+        """See `segments.Target.forward`."""
+        if self._threads is not None and torch.get_num_threads() != self._threads:
+            torch.set_num_threads(self._threads)
+        result = self.network.forward(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows)
+        rows = sum(len(segment.tokens) for segment in segments)
+        wanted = result.logits.max(-1) if self._keeps_logits else (result.logits.float(),)
+        taps = result.logits.new_empty(rows, 0, dtype=torch.bfloat16) if result.taps is None else result.taps
+        checks = () if result.finite is None else (result.finite,)
+        logits, *others = self.network.staging.download(wanted[0].float(), taps, *wanted[1:], *checks)
+        if checks and not others[-1]:
+            cache.spoiled.update(segment.slot for segment in segments)
+        if self._keeps_logits:
+            kept = TorchLogits(result.logits, logits, others[1].tolist(), self._for_heads, self._for_rows)
+            logits = cast(Logits, kept)
+        return ForwardResult(logits, others[0])

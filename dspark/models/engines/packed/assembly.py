@@ -1,0 +1,184 @@
+"""From a config and its tensors to the `network` of step.h: matrices are packed, and vectors kept in fp32."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from dspark.models import rotary
+from dspark.models.config import DecoderConfig, RopeScaling
+from dspark.models.engines.packed.weights import Panels, in_pairs
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.models.shapes import LAYER_EMBEDDING
+from dspark.native.step_library import DeltaSizes, Layer, Matrix, Network, padded
+
+_MLP = {"gate": "gate_proj", "up": "up_proj", "down": "down_proj"}
+_MATRICES = {
+    "q": "self_attn.q_proj",
+    "k": "self_attn.k_proj",
+    "v": "self_attn.v_proj",
+    "out": "self_attn.o_proj",
+    "attention_gate": "self_attn.gate_proj",
+    **{field: f"mlp.{name}" for field, name in _MLP.items()},
+    "own_input_gate": "per_layer_input_gate",
+    "own_input_out": "per_layer_projection",
+}
+_VECTORS = {
+    "input_norm": "input_layernorm",
+    "post_norm": "post_attention_layernorm",
+    "attention_output_norm": "attention_output_norm",
+    "mlp_output_norm": "mlp_output_norm",
+    "sinks": "self_attn.sinks",
+    "own_input_norm": "post_per_layer_input_norm",
+}
+_EXPERT_VECTORS = {
+    "input_norm": "experts_input_norm",
+    "scales": "mlp.expert_scales",
+    "output_norm": "experts_output_norm",
+    "shared_norm": "shared_output_norm",
+    "shared_gate": "mlp.shared_gate",
+}
+"""These three tables give a field of step.h its tensor within a layer. Where that is missing, the field stays empty."""
+JOIN = "model.join.weight"
+"""The first product of an MTP head, where the tensors are those of one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Names:
+    """How the tensors of a checkpoint are called. head: the embedding's name where both are one."""
+
+    layers: str
+    embedding: str
+    norm: str
+    head: str
+
+
+class Assembly:
+    """It owns the memory that the network points to. narrow: the matrices, by their fields or "head", whose activations
+    may have 8 bits.
+    """
+
+    def __init__(
+        self, config: DecoderConfig, stored: Mapping[str, StoredTensor], panels: Panels, narrow: frozenset[str]
+    ) -> None:
+        self._config, self._stored, self._panels, self._narrow = config, stored, panels, narrow
+        self._kept: list[object] = []
+
+    def forget_file(self) -> None:
+        self._stored = {}
+
+    def network(self, names: Names, positions: int) -> Network:
+        """With a head as long as its matrix."""
+        c = self._config
+        layers = (Layer * c.layers)()
+        self._kept.append(layers)
+        network = Network(layers=layers, norm=self.vector(names.norm), layer_count=c.layers, positions=positions)
+        angles = window_angles = self._rotations(c.rotary_dim or c.head_dim, c.rope_theta, c.rope_scaling, positions)
+        if c.window_rope_theta and c.windows:
+            head_dim = c.window_heads[1] if c.window_heads else c.head_dim
+            window_angles = self._rotations(head_dim, c.window_rope_theta, None, positions)
+        for index, layer in enumerate(layers):
+            self._fill_layer(layer, index, f"{names.layers}{index}.")
+            if index not in c.unrotated_layers:
+                layer.cosine, layer.sine, layer.rotated = window_angles if layer.window else angles
+            if (keeper := c.layer(index).kept_by) == index:
+                layer.heads_before, layer.numbers_before = network.kept_heads, network.kept_numbers
+                network.kept_heads += layer.kv_heads
+                network.kept_numbers += layer.kv_heads * layer.head_dim
+            else:
+                layer.heads_before, layer.numbers_before = layers[keeper].heads_before, layers[keeper].numbers_before
+        self._fill_ends(network, names)
+        for field in ("heads", "gelu", "embedding_scale", "residual_scale", "logit_scale", "logit_cap"):
+            setattr(network, field, getattr(c, field))
+        network.hidden, network.epsilon = c.hidden_size, c.rms_eps
+        if experts := c.experts:
+            network.expert_count, network.active_experts = experts.count, experts.active
+            network.softmax_of_all, network.expert_limit = experts.softmax_of_all, experts.limit
+        if net := c.delta_net:
+            heads = (net.key_heads, net.value_heads, net.key_dim, net.value_dim)
+            network.delta = DeltaSizes(len(net.layers), *heads, net.convolution, net.tiled)
+        return network
+
+    def vector(self, name: str, head_dim: int = 0) -> int:
+        """Address of a vector in fp32, which stays alive as long as this. head_dim: of rotary heads."""
+        tensor = self._stored[name]
+        value = as_floats(tensor).reshape(-1)
+        if head_dim and not tensor.paired:
+            value = in_pairs(value, head_dim, self._config.rotary_dim)
+        return self._keep(value)
+
+    def _keep(self, values: np.ndarray) -> int:
+        """Padded with zeros, because a bias is read by whole panels."""
+        kept = np.zeros(padded(values.size), np.float32)
+        kept[: values.size] = values.reshape(-1)
+        self._kept.append(kept)
+        return int(kept.ctypes.data)
+
+    def _fill_ends(self, network: Network, names: Names) -> None:
+        network.head = self._panels.matrix(names.head, narrow="head" in self._narrow)
+        network.vocabulary = network.head.outputs
+        network.embedding = network.head if names.head == names.embedding else self._panels.matrix(names.embedding)
+        if JOIN in self._stored:
+            network.join = self._panels.matrix(JOIN)
+            network.join_embedding_norm = self.vector("model.join_embedding_norm.weight")
+            network.join_hidden_norm = self.vector("model.join_hidden_norm.weight")
+        if self._config.layer_input_size:
+            network.own_inputs_embedding = self._panels.matrix(LAYER_EMBEDDING)
+            network.own_inputs_projection = self._panels.matrix("model.per_layer_model_projection.weight")
+            network.own_inputs_norm = self.vector("model.per_layer_projection_norm.weight")
+
+    def _fill_layer(self, layer: Layer, index: int, prefix: str) -> None:
+        c, sizes = self._config, self._config.layer(index)
+        for field in ("window", "kv_heads", "head_dim", "query_scale"):
+            setattr(layer, field, getattr(sizes, field))
+        self._fill_vectors(layer, prefix, _VECTORS)
+        self._fill_vectors(layer, prefix, {name: f"self_attn.{name}" for name in ("q_norm", "k_norm")}, sizes.head_dim)
+        layer.v_norm = self._keep(np.ones(sizes.head_dim)) if c.value_norm else None
+        layer.scalar = as_floats(self._stored[f"{prefix}layer_scalar.weight"]).item() if c.layer_scalars else 1
+        for field, name in _MATRICES.items():
+            if f"{prefix}{name}.weight" in self._stored:
+                heads = {"q": c.heads, "k": sizes.kv_heads}.get(field, 0)
+                setattr(layer, field, self._matrix(prefix + name, field, heads))
+        if c.delta_net and c.is_recurrent(index):
+            self._fill_delta_rule(layer, c.delta_net.layers.index(index), f"{prefix}linear_attn.")
+        if c.experts:
+            experts = layer.experts
+            experts.router_norm = experts.input_norm = layer.post_norm
+            self._fill_vectors(experts, prefix, _EXPERT_VECTORS)
+            if c.experts.own_norms:
+                weight = as_floats(self._stored[f"{prefix}router_norm.weight"])
+                experts.router_norm = self._keep(weight * c.hidden_size**-0.5)
+            experts.router = self._matrix(f"{prefix}mlp.router", "router")
+            for field, name in _MLP.items():
+                setattr(experts, field, self._matrix(f"{prefix}mlp.experts.{name}", field))
+
+    def _fill_delta_rule(self, layer: Layer, number: int, prefix: str) -> None:
+        delta = layer.delta
+        for field in ("qkv", "z", "b", "a"):
+            setattr(delta, field, self._matrix(f"{prefix}in_proj_{field}", field))
+        self._fill_vectors(delta, prefix, {name: name for name in ("decay", "dt", "norm")})
+        delta.convolution, delta.number = self._keep(as_floats(self._stored[f"{prefix}conv1d.weight"]).T), number
+        layer.out = self._matrix(f"{prefix}out_proj", "out")
+
+    def _fill_vectors(self, into: ctypes.Structure, prefix: str, names: Mapping[str, str], head_dim: int = 0) -> None:
+        for field, name in names.items():
+            if f"{prefix}{name}.weight" in self._stored:
+                setattr(into, field, self.vector(f"{prefix}{name}.weight", head_dim))
+
+    def _matrix(self, name: str, field: str, heads: int = 0) -> Matrix:
+        matrix = self._panels.matrix(f"{name}.weight", heads, field in self._narrow, self._config.rotary_dim)
+        if f"{name}.bias" in self._stored:
+            matrix.bias = self.vector(f"{name}.bias", heads and matrix.outputs // heads)
+        return matrix
+
+    def _rotations(self, width: int, theta: float, scaling: RopeScaling | None, positions: int) -> tuple[int, int, int]:
+        """A layer's `cosine`, `sine` and `rotated`. What fills the last block is turned by no angle."""
+        cosine, sine = (table.astype(np.float32) for table in rotary.tables(width, theta, positions, scaling))
+        filling = ((0, 0), (0, (padded(width) - width) // 2))
+        cosine, sine = np.pad(cosine, filling, constant_values=1), np.pad(sine, filling)
+        cosine, sine = np.repeat(cosine, 2, axis=1), np.stack([-sine, sine], axis=2)
+        self._kept += [cosine, sine]
+        return cosine.ctypes.data, sine.ctypes.data, padded(width)

@@ -1,0 +1,77 @@
+"""The engine `packed`: dspark's compiled pass on CPUs, from weights as their file has them or in fp32."""
+
+from __future__ import annotations
+
+from dspark.models.config import ModelConfigError
+from dspark.models.description import Description
+from dspark.models.engines.decoders import DecoderEngine
+from dspark.models.engines.engine import PACKED, Options
+from dspark.models.engines.packed import native_support, quantize
+from dspark.models.engines.packed.target import PackedTarget
+from dspark.models.engines.packed.weights import best_instructions, packed_bytes, packed_kind
+from dspark.models.engines.shares import Share, in_blocks
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.files.target_source import TargetSource
+from dspark.native import step_library
+
+
+class PackedEngine(DecoderEngine):
+    def __init__(self, source: TargetSource, options: Options) -> None:
+        super().__init__(source, options)
+        reason = native_support.obstacle(source.config)
+        if reason and options.needs_packed:
+            raise ModelConfigError(
+                f"{options.needs_packed}: this target cannot run from packed weights, because {reason}: "
+                "leave the option out"
+            )
+        if reason or not (options.packed or in_blocks(source.config, options.ranks)):
+            raise ModelConfigError(reason or f"the native pass needs {step_library.BLOCK} columns for each rank")
+        self._kv_bytes = (1 if options.kv_cache_dtype == "int8" else 2) if options.packed else 4
+        self.description = Description.of_decoder(source.config, self._kv_bytes, compiled=True)
+        self.dtype, self.kernels = options.dtype, best_instructions()
+
+    @staticmethod
+    def check_machine() -> None:
+        if step_library.library() is None:
+            raise ModelConfigError(
+                "packed weights need the compiled library: install again with a C compiler, and without DSPARK_NATIVE=0"
+            )
+
+    @staticmethod
+    def check_options(options: Options) -> None:
+        DecoderEngine.check_options(options)
+        if options.device != "cpu":
+            raise ModelConfigError(f"it runs on CPUs only: leave it out, or leave out --device {options.device}")
+        if options.dtype == "bf16":
+            raise ModelConfigError("it does not compute in bf16: leave it out, or leave out --dtype bf16")
+
+    def weight_bytes(self) -> float:
+        return sum(packed_bytes(packed_kind(tensor), tensor.shape) for tensor in self._tensors().values())
+
+    def _tensors(self) -> dict[str, StoredTensor]:
+        """Each marked with the format that it gets at load."""
+        stored = self.source.stored()
+        if self.options.packed:
+            return dict(quantize.quantized(stored, self._quantization()))
+        return dict(quantize.expanded(stored))
+
+    def _quantization(self) -> str:
+        """A draft model's floats become 8-bit codes: that halves a pass, and moves acceptance but no text."""
+        if self.options.role == "draft model" and all(quantize.in_floats(one) for _, one in self.source.stored()):
+            return "int8"
+        return self.options.quantization
+
+    def _load(self, positions: int | None, share: Share | None) -> PackedTarget:
+        options = self.options
+        model = PackedTarget(
+            self.source.config,
+            self._tensors(),
+            max_positions=positions,
+            narrow=options.dtype == PACKED,
+            threads=options.threads,
+            kv_bytes=self._kv_bytes,
+            share=share,
+        )
+        if options.role == "verifier":
+            step_library.lend_team(options.threads)
+        return model

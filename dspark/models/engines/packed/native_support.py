@@ -1,0 +1,67 @@
+"""Which targets the native pass computes.
+
+The list names what it implements, not what it lacks: a new field of `DecoderConfig` sends its models to torch until the
+pass knows it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.packed import network as packed_network
+
+_IMPLEMENTED = frozenset(
+    {
+        "vocab_size",
+        "hidden_size",
+        "layers",
+        "heads",
+        "kv_heads",
+        "head_dim",
+        "intermediate_size",
+        "rms_eps",
+        "max_context",
+        "tied_embeddings",
+        "rope_theta",
+        "rope_scaling",
+        "unrotated_layers",
+        "qk_norm",
+        "qkv_bias",
+        "windows",
+        "window_rope_theta",
+        "query_scale",
+        "embedding_scale",
+        "output_norms",
+        "gelu",
+        "unscaled_scores",
+        "experts",
+        "residual_scale",
+        "logit_scale",
+        "logit_cap",
+        "output_bias",
+        "sinks",
+        "window_heads",
+        "value_norm",
+        "values_from_keys",
+        "reusing_layers",
+        "reusing_mlp_factor",
+        "layer_input_size",
+        "layer_scalars",
+        "delta_net",
+        "attention_gate",
+        "rotary_dim",
+        "bos_id",
+        "eos_ids",
+    }
+)
+
+
+def obstacle(config: DecoderConfig) -> str | None:
+    """Why this target cannot run from packed weights; None where it can."""
+    if not packed_network.is_supported(config):
+        return "the native pass needs the compiled library and sizes that are multiples of 32"
+    used = {field.name for field in fields(config) if getattr(config, field.name) != field.default}
+    if lacking := sorted(used - _IMPLEMENTED):
+        return f"the native pass does not compute its {', '.join(lacking)}"
+    return None

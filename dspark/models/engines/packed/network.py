@@ -1,0 +1,203 @@
+"""A decoder whose weights stay packed, and the native passes over it: what a target and a drafter have in common.
+
+The weights keep the codes and scales of their file (see `dspark/native/step/panels.h`), activations are integers within
+blocks of 32, keys and values are floats, halves or bytes. A row's bits depend on its request alone.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from dspark.models.config import DecoderConfig
+from dspark.models.engines.packed.assembly import Assembly, Names
+from dspark.models.engines.packed.cache import PackedCache
+from dspark.models.engines.packed.weights import Buffer, Panels
+from dspark.models.engines.shares import Share
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.segments import ForwardResult, Segment
+from dspark.native import kernels, step_library
+from dspark.native.step_library import BLOCK, padded
+
+
+@dataclass(frozen=True, slots=True)
+class PassResult(ForwardResult):
+    """hidden: what the head read, [rows asked for, d]."""
+
+    hidden: np.ndarray
+
+
+def is_supported(config: DecoderConfig) -> bool:
+    """Whether the native passes have code for these sizes, and this machine has the library."""
+    head_dims = [config.layer(index).head_dim for index in range(config.layers)]
+    widths = [config.hidden_size, config.intermediate_size, config.layer_input_size, *head_dims]
+    widths += [config.experts.width] if config.experts else []
+    widths += [config.delta_net.key_dim, config.delta_net.value_dim] if config.delta_net else []
+    fits = max(head_dims) <= step_library.LARGEST_HEAD and not any(width % BLOCK for width in widths)
+    fits &= config.position_numbers > 0
+    return fits and step_library.library() is not None
+
+
+class PackedNetwork:
+    """The weights and the native calls. Not thread-safe: one thread owns it.
+
+    stored: tensors of the checkpoint. whole_block: new rows of a request see each other
+    in both directions. narrow: projections, and "head", whose activations may have 8 bits. instructions: one of
+    `step_library.usable_instructions()`. threads: by default `step_library.threads()`. share: what part of a larger
+    network config and tensors are.
+    """
+
+    def __init__(
+        self,
+        config: DecoderConfig,
+        stored: Mapping[str, StoredTensor],
+        names: Names,
+        *,
+        positions: int,
+        whole_block: bool = False,
+        narrow: frozenset[str] = frozenset(),
+        instructions: str | None = None,
+        threads: int | None = None,
+        share: Share | None = None,
+    ) -> None:
+        self.config, self.positions, self.threads = config, positions, threads or step_library.threads()
+        self.panels = Panels(stored, instructions)
+        self._assembly = Assembly(config, stored, self.panels, narrow)
+        self._numbers, self._places, self._scratch = Buffer(np.int32), Buffer(np.int64), Buffer(np.uint8)
+        self._taps, self._logits, self._hidden = Buffer(np.uint16), Buffer(np.float32), Buffer(np.float32)
+        self._work, self._share = step_library.Pass(), share
+        if share is not None:
+            ranks, self._bounds = share.ranks, np.array(share.bounds, np.int64)
+            fields = (
+                *ranks.native_gather(),
+                self._bounds.ctypes.data,
+                ranks.rank,
+                ranks.size,
+                share.embedded is not None,
+            )
+            self._work.group = ctypes.pointer(step_library.RankGroup(*fields))
+        self._network = self._assembly.network(names, positions)
+        self._network.whole_block = whole_block
+
+    def forget_file(self) -> None:
+        """All weights are packed: nothing of the file is needed any more."""
+        self._assembly.forget_file()
+        self.panels.forget_file()
+
+    def run(
+        self,
+        cache: PackedCache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+        best: bool = False,
+        before: np.ndarray | None = None,
+    ) -> PassResult:
+        """One pass over all segments; logits of `logit_rows`, or of every row. best: also find their argmaxes.
+
+        before: for an MTP head, the hidden state that goes with each token, fp32 [rows, d]. It may be the `hidden` of
+        the last pass.
+        """
+        work, tokens = self._work, [token for segment in segments for token in segment.tokens]
+        self._place(cache, [(s.slot, s.start, len(s.tokens)) for s in segments])
+        rows, hidden_size, vocabulary = len(tokens), self.config.hidden_size, self._network.vocabulary
+        if self._network.join.outputs:
+            if before is None or before.shape != (rows, hidden_size):
+                raise ValueError(f"an MTP head needs a hidden state of {hidden_size} for each of the {rows} rows")
+            before = np.ascontiguousarray(before, np.float32)
+            work.before = kernels.address_of(before)
+        wanted = range(rows) if logit_rows is None else logit_rows
+        if self._share is not None and (held := self._share.embedded) is not None:
+            tokens = [token - held.start if token in held else -1 for token in tokens]
+        elif min(tokens) < 0 or max(tokens) >= self.config.vocab_size:
+            raise ValueError("a token id is outside the vocabulary")
+        if wanted and not 0 <= min(wanted) <= max(wanted) < rows:
+            raise ValueError(f"logits are asked of a row outside the {rows} of the pass")
+        numbers = [*tokens, *wanted, *tap_layers]
+        count, given = len(wanted), len(numbers)
+        room = self._numbers.take(given + count)
+        room[:given] = numbers
+        width, first = padded(vocabulary), self._numbers.address
+        taps = self._taps.take(rows * len(tap_layers) * hidden_size).reshape(rows, -1)
+        logits = self._logits.take(count * width).reshape(count, width)
+        hidden = self._hidden.take(count * hidden_size).reshape(count, hidden_size)
+        work.tokens, work.logit_rows, work.tap_layers = first, first + 4 * rows, first + 4 * (rows + count)
+        work.taps, work.logits, work.hidden = self._taps.address, self._logits.address, self._hidden.address
+        work.tap_count, work.logit_count, work.best = len(tap_layers), count, first + 4 * given if best else None
+        if cache.states:
+            advances = cache.states.settling.plan(segments)
+            self._places.array[: 6 * len(segments)].reshape(-1, 6)[:, 4:] = advances
+        self._call(cache, None)
+        if cache.states:
+            cache.states.settling.passed(segments, advances)
+        if self._share is not None:
+            self._share.ranks.check()
+        return PassResult(logits[:, :vocabulary], taps, hidden, best=room[given:].tolist() if best else None)
+
+    def extend(
+        self,
+        cache: PackedCache,
+        places: Sequence[tuple[int, int, int]],
+        taps: np.ndarray,
+        fc: step_library.Matrix,
+        norm: int,
+    ) -> None:
+        """Keys and values of places (slot, start, count) from the target's taps [rows, taps * d], bf16 as uint16.
+
+        fc: taps to hidden rows. norm: address of their norm's weights.
+        """
+        self._place(cache, places)
+        if len(taps) != self._work.rows:
+            raise ValueError(f"{len(taps)} rows of taps for {self._work.rows} positions")
+        if taps.shape[1] * taps.itemsize != 2 * fc.inputs:
+            raise ValueError(f"a row of taps has {taps.shape[1]} values of {taps.dtype}, not {fc.inputs} of bf16")
+        taps = np.ascontiguousarray(taps)
+        self._call(cache, step_library.Tapped(fc, norm, kernels.address_of(taps)))
+
+    def read_weights(self) -> int:
+        """Read as many bytes of the panels as a pass of one row does, and compute nothing; returns how many."""
+        size = sum(outputs * matrix.column_bytes for matrix, outputs in self._of_a_row())
+        self.panels.native.dspark_step_read(self.panels.base, size, self.threads)
+        return size
+
+    def only_multiply(self, rows: int) -> int:
+        """Do as many products of bytes as a pass of so many rows does, and read nothing; returns how many."""
+        count = rows * sum(outputs * matrix.inputs for matrix, outputs in self._of_a_row())
+        self.panels.native.dspark_step_only_multiply(self.panels.code, count, self.threads)
+        return count
+
+    def vector(self, name: str) -> int:
+        """Address of a vector in fp32, which stays alive as long as this."""
+        return self._assembly.vector(name)
+
+    def _of_a_row(self) -> Iterator[tuple[step_library.Matrix, int]]:
+        """The matrices that a row is multiplied with, and how many outputs of each."""
+        network = self._network
+        whole = [network.head, network.own_inputs_projection, network.join]
+        for at in network.layers[: network.layer_count]:
+            whole += [at.q, at.k, at.v, at.out, at.gate, at.up, at.down, at.own_input_gate, at.own_input_out]
+            whole += [at.experts.router, at.attention_gate, at.delta.qkv, at.delta.z, at.delta.b, at.delta.a]
+            for matrix in (at.experts.gate, at.experts.up, at.experts.down) if network.expert_count else ():
+                yield matrix, matrix.outputs // network.expert_count * network.active_experts
+        yield from ((matrix, matrix.outputs) for matrix in whole)
+
+    def _place(self, cache: PackedCache, places: Sequence[tuple[int, int, int]]) -> None:
+        """Say where the rows go: (slot, start, count). Native code writes where it is told, so they must fit."""
+        room, rows = min(cache.length, self.positions), 0
+        fields: list[int] = []
+        for slot, start, count in places:
+            if not (0 <= slot < cache.slots and start >= 0 and count and start + count <= room):
+                raise ValueError(f"slot {slot}, positions {start} to {start + count} do not fit the cache")
+            fields += (slot, start, rows, count, 0, 0)
+            rows += count
+        self._places.take(len(fields))[:] = fields
+        self._work.segments, self._work.segment_count, self._work.rows = self._places.address, len(places), rows
+
+    def _call(self, cache: PackedCache, tapped: step_library.Tapped | None) -> None:
+        run, work = self.panels.native.dspark_step_pass, self._work
+        while needed := run(self.panels.code, self._network, cache.description, work, tapped, self.threads):
+            self._scratch.lend(work, needed)

@@ -1,0 +1,75 @@
+"""Fewer bits for a target that is stored in floats: each matrix is quantised when it is packed, norms stay.
+
+The formats are GGUF's own, so that the compiled pass reads them like those of a file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+import gguf
+import numpy as np
+from gguf import GGMLQuantizationType as Kind
+
+from dspark.models.config import ModelConfigError
+from dspark.models.files.stored_tensor import StoredTensor, as_floats
+from dspark.native import step_library
+
+NONE = "none"
+_LAYERS = {"int8": Kind.Q8_0, "int4": Kind.Q4_1}
+_OUTSIDE_LAYERS = Kind.Q8_0
+"""Of embedding and head, which lose the most by 4 bits."""
+_KEPT = tuple(f"{name}.weight" for name in ("mlp.router", "conv1d", "in_proj_a", "in_proj_b"))
+"""They are small. A rounded router would choose other experts, and the errors of the others add up in a state."""
+_FLOATS = frozenset({Kind.F32, Kind.F16, Kind.BF16})
+_AT_ONCE = 1 << 22
+
+
+def quantized(stored: Iterable[tuple[str, StoredTensor]], quantization: str) -> Iterator[tuple[str, StoredTensor]]:
+    """The same tensors, the matrices marked with their new format. quantization: 'none', 'int8' or 'int4'.
+
+    Raises ModelConfigError for matrices that are quantised already: doing it twice would lose twice.
+    """
+    for name, tensor in stored:
+        if len(tensor.shape) != 2 or quantization == NONE or name.endswith(_KEPT):
+            yield name, tensor
+            continue
+        if not in_floats(tensor):
+            raise ModelConfigError(
+                f"--quantization {quantization}: the target's file is quantised already ({Kind(tensor.kind).name}): "
+                "leave the option out, or give a --target in bf16, fp16 or fp32"
+            )
+        kind = _LAYERS[quantization] if name.startswith("model.layers.") else _OUTSIDE_LAYERS
+        yield name, replace(tensor, packed_kind=int(kind))
+
+
+def expanded(stored: Iterable[tuple[str, StoredTensor]]) -> Iterator[tuple[str, StoredTensor]]:
+    """The same tensors, the quantised ones marked to become fp32. Weights in floats of any width meet activations in
+    fp32, and widen without loss, so they stay.
+    """
+    for name, tensor in stored:
+        yield name, tensor if in_floats(tensor) else replace(tensor, packed_kind=int(Kind.F32))
+
+
+def in_floats(tensor: StoredTensor) -> bool:
+    """Whether it can be quantised."""
+    return tensor.kind in _FLOATS
+
+
+def rows_in(tensor: StoredTensor, kind: int) -> np.ndarray:
+    """The rows of a matrix in another format, as bytes."""
+    rows, inputs = tensor.shape
+    native = step_library.library()
+    if native and (tensor.kind, kind) == (Kind.BF16, Kind.Q8_0) and inputs % step_library.BLOCK == 0:
+        data = np.ascontiguousarray(tensor.data)
+        count = data.size // 2 // step_library.BLOCK
+        blocks, scales = np.empty((count, 2 + step_library.BLOCK), np.uint8), np.empty(count, np.float32)
+        addresses = (array.ctypes.data for array in (data, blocks, scales))
+        native.dspark_step_quantize(*addresses, count, step_library.threads())
+        blocks.view(np.float16)[:, 0] = scales
+        return blocks.reshape(rows, -1)
+    # Some at a time: a head in fp32 can be as large as all layers in 4 bits.
+    step = max(1, _AT_ONCE // inputs)
+    pieces = (tensor.rows(slice(first, first + step)) for first in range(0, rows, step))
+    return np.concatenate([gguf.quantize(as_floats(piece), Kind(kind)).view(np.uint8) for piece in pieces])

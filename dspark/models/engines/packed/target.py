@@ -1,0 +1,123 @@
+"""A target whose weights stay packed: one native call is a whole pass, from token ids to logits and taps.
+
+It takes the place of `TorchTarget` on CPUs, and needs no torch. Text with and without
+speculation, alone and in a batch, is the same: see `network.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import gguf
+import numpy as np
+
+from dspark.models.config import DecoderConfig, ModelConfigError
+from dspark.models.description import Description
+from dspark.models.engines.packed.assembly import Names
+from dspark.models.engines.packed.cache import PackedCache
+from dspark.models.engines.packed.native_support import obstacle
+from dspark.models.engines.packed.network import PackedNetwork, PassResult
+from dspark.models.engines.packed.states import SavedState
+from dspark.models.engines.packed.weights import packed_kind
+from dspark.models.engines.shares import Share
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.models.segments import Segment
+from dspark.models.shapes import check_target
+from dspark.native.step_library import PANEL_COLUMNS
+
+_PROJECTIONS = frozenset({"q", "k", "v", "out", "gate", "up", "down", "attention_gate", "qkv", "z"})
+
+
+def _narrow_products(head: StoredTensor) -> frozenset[str]:
+    """Those whose activations have 8 bits. The head's cause a third of what that costs the logits, which matters
+    only beside weights that are as fine as Q8_0."""
+    return _PROJECTIONS if packed_kind(head) == gguf.GGMLQuantizationType.Q8_0 else _PROJECTIONS | {"head"}
+
+
+class PackedTarget:
+    """A loaded target. Not thread-safe: the engine thread owns it. Results are valid until the next pass.
+
+    stored: tensors by their Hugging Face names. instructions: one of `step_library.usable_instructions()`. narrow:
+    activations of 8 bits beside quantised weights, which moves logits by some 3 percent (else by 0.1).
+    threads: of a pass; by default `step_library.threads()`. kv_bytes: `number_bytes` of its `PackedCache`.
+    share: the part that this rank keeps and computes; `config` and the logits are then those of the part.
+    """
+
+    def __init__(
+        self,
+        config: DecoderConfig,
+        stored: Mapping[str, StoredTensor],
+        *,
+        max_positions: int | None = None,
+        instructions: str | None = None,
+        narrow: bool = True,
+        threads: int | None = None,
+        kv_bytes: int = 2,
+        share: Share | None = None,
+    ) -> None:
+        if reason := obstacle(config):
+            raise ModelConfigError(reason)
+        check_target(config, stored)
+        if share is not None:
+            config, stored = share.sizes(config), share.packed(stored)
+        self.config, self._kv_bytes = config, kv_bytes
+        self.description = Description.of_decoder(config, kv_bytes, compiled=True)
+        embedding = "model.embed_tokens.weight"
+        head = embedding if config.tied_embeddings else "lm_head.weight"
+        self._network = PackedNetwork(
+            config,
+            stored,
+            Names("model.layers.", embedding, "model.norm.weight", head),
+            positions=min(config.max_context, max_positions or config.max_context),
+            narrow=_narrow_products(stored[head]) if narrow else frozenset(),
+            instructions=instructions,
+            threads=threads,
+            share=share,
+        )
+        self._network.forget_file()
+        self._columns = PANEL_COLUMNS[self._network.panels.code]
+
+    def new_cache(self, slots: int, length: int) -> PackedCache:
+        return PackedCache(self.config, slots, length, number_bytes=self._kv_bytes)
+
+    def copy_rows(self, cache: PackedCache, source: int, slot: int, count: int) -> None:
+        cache.copy_rows(source, slot, count, self._columns)
+
+    def saved_bytes(self, cache: PackedCache, count: int) -> int:
+        return cache.saved_bytes(count, self._columns)
+
+    def save_rows(self, cache: PackedCache, slot: int, count: int) -> list[np.ndarray]:
+        return cache.save_rows(slot, count, self._columns)
+
+    def restore_rows(self, cache: PackedCache, saved: list[np.ndarray], slot: int, count: int) -> None:
+        cache.restore_rows(saved, slot, count, self._columns)
+
+    def save_state(self, cache: PackedCache, slot: int, position: int) -> SavedState:
+        assert cache.states
+        return cache.states.save(slot, position)
+
+    def restore_state(self, cache: PackedCache, state: SavedState, slot: int) -> None:
+        assert cache.states
+        cache.states.restore(state, slot)
+
+    def free_slot(self, cache: PackedCache, slot: int) -> None:
+        cache.free_slot(slot)
+
+    def read_weights(self) -> int:
+        """See `PackedNetwork.read_weights`."""
+        return self._network.read_weights()
+
+    def only_multiply(self, rows: int) -> int:
+        """See `PackedNetwork.only_multiply`."""
+        return self._network.only_multiply(rows)
+
+    def forward(
+        self,
+        cache: PackedCache,
+        segments: Sequence[Segment],
+        *,
+        tap_layers: Sequence[int] = (),
+        logit_rows: Sequence[int] | None = None,
+    ) -> PassResult:
+        """See `segments.Target.forward`."""
+        return self._network.run(cache, segments, tap_layers=tap_layers, logit_rows=logit_rows, best=True)

@@ -1,0 +1,190 @@
+"""Weights in the order in which the compiled pass reads them, and as their file has them: no value changes.
+
+A `StoredTensor` is a matrix of a GGUF file or of a safetensors checkpoint, byte for byte. `Panels` puts them in groups
+of outputs (`dspark/native/step/panels.h`), which is about as quick as reading them, so nothing is kept on disk.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import mmap
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import cache
+
+import gguf
+import numpy as np
+
+from dspark.models.config import ModelConfigError
+from dspark.models.engines.packed.quantize import rows_in
+from dspark.models.files.mapped_pages import read_once
+from dspark.models.files.stored_tensor import StoredTensor
+from dspark.native import step_library
+from dspark.native.step_library import padded
+
+_HUGE_PAGE = 1 << 21
+_LINE = 64
+_PIECE = 1 << 23
+"""About so many bytes of a matrix are packed at a time. Only those are in memory twice."""
+
+
+def anonymous_memory(size: int, *, huge: bool = False) -> mmap.mmap:
+    """Zeros that take memory when they are written, in `huge` pages where the system has them: so they are private."""
+    memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if huge:
+        with suppress(AttributeError, OSError):
+            memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory
+
+
+def give_back(memory: mmap.mmap, start: int, size: int) -> None:
+    """The whole pages among these bytes return to the system."""
+    start, end = start + -start % mmap.PAGESIZE, start + size - (start + size) % mmap.PAGESIZE
+    if start < end:
+        memory.madvise(mmap.MADV_DONTNEED, start, end - start)
+
+
+def in_pairs(values: np.ndarray, head_dim: int, rotated: int = 0) -> np.ndarray:
+    """Rotary heads along the first axis, with the numbers that are rotated together as neighbours. rotated: so many
+    first numbers of a head, by default all."""
+    order = np.arange(len(values)).reshape(-1, head_dim)
+    half = (rotated or head_dim) // 2
+    order[:, : 2 * half] = order[:, :1] + np.arange(2 * half).reshape(2, half).T.reshape(-1)
+    return values[order.reshape(-1)]
+
+
+def address_of(memory: mmap.mmap) -> int:
+    return ctypes.addressof(ctypes.c_char.from_buffer(memory))
+
+
+class Buffer:
+    """Memory that native code reads or writes from call to call; it begins at a cache line, and grows when asked."""
+
+    def __init__(self, dtype: type) -> None:
+        self.array: np.ndarray = np.empty(0, dtype)
+        self.address = 0
+
+    def take(self, size: int) -> np.ndarray:
+        """The first `size` items. Read `address` after this."""
+        if size > len(self.array):
+            memory = anonymous_memory(size * self.array.itemsize)
+            self.array, self.address = np.frombuffer(memory, self.array.dtype), address_of(memory)
+        return self.array[:size]
+
+    def lend(self, work: step_library.Pass | step_library.Product, size: int) -> None:
+        """Become the scratch memory of `work`, with `size` bytes."""
+        self.take(size)
+        work.scratch, work.scratch_bytes = self.address, size
+
+
+class Panels:
+    """All matrices of a model in one piece of memory, in huge pages where the system has them.
+
+    instructions: one of `step_library.usable_instructions()`, by default the best; panels are as wide as its vectors.
+    """
+
+    def __init__(self, stored: Mapping[str, StoredTensor], instructions: str | None = None) -> None:
+        native = step_library.library()
+        assert native is not None
+        self.native, self._stored = native, dict(stored)
+        self.code = step_library.INSTRUCTIONS.index(instructions or best_instructions())
+        self._offsets: dict[str, int] = {}
+        size = 0
+        for name, tensor in stored.items():
+            if len(tensor.shape) != 2:
+                continue
+            matrix_bytes = native.dspark_step_matrix_bytes(packed_kind(tensor), *tensor.shape)
+            if not matrix_bytes and all(tensor.shape):
+                raise ModelConfigError(
+                    f"{name} is stored in GGUF format {tensor.kind}, which is not supported: use a Q8_0 or Q4_K_M file"
+                )
+            self._offsets[name] = size
+            size += matrix_bytes + -matrix_bytes % _LINE
+        self.size = size
+        self.memory = anonymous_memory(size + _HUGE_PAGE, huge=size >= _HUGE_PAGE)
+        self.base = address_of(self.memory)
+        self.base += -self.base % _HUGE_PAGE
+
+    def forget_file(self) -> None:
+        """Every matrix is packed: the file's own bytes are not needed any more."""
+        self._stored = {}
+
+    def matrix(self, name: str, heads: int = 0, narrow: bool = False, rotated: int = 0) -> step_library.Matrix:
+        """Pack one matrix. heads: rotary ones, which are put `in_pairs` where they are not. narrow: see `step.h`."""
+        tensor = self._stored[name]
+        (rows, inputs), kind = tensor.shape, packed_kind(tensor)
+        head = rows // heads if heads and not tensor.paired else 1
+        unit = math.lcm(head, step_library.BLOCK)  # whole heads and whole panels
+        step = unit * max(1, _PIECE // max(packed_bytes(one, (unit, inputs)) for one in (kind, tensor.kind)))
+        matrix = step_library.Matrix(narrow=narrow, inputs=inputs)
+        for first in range(0, rows or 1, step):
+            piece = tensor.rows(slice(first, first + step))
+            matrix.panels = self.base + self._offsets[name] + first * matrix.column_bytes
+            with read_once(piece.data):
+                data = piece.data if kind == piece.kind else rows_in(piece, kind)
+                if head > 1:
+                    data = in_pairs(data, head, rotated)
+                self._pack(matrix, kind, np.ascontiguousarray(data))
+        matrix.panels, matrix.outputs = self.base + self._offsets[name], rows
+        return matrix
+
+    def _pack(self, matrix: step_library.Matrix, kind: int, rows: np.ndarray) -> None:
+        matrix.outputs, threads = len(rows), step_library.threads()
+        self.native.dspark_step_pack(self.code, matrix, kind, rows.ctypes.data, rows.shape[1], _grid(kind), threads)
+
+    def product(self, weight: step_library.Matrix, x: np.ndarray, threads: int = 1) -> np.ndarray:
+        """x [rows, inputs] @ weight^T in fp32, as a pass computes it: for checks."""
+        x = np.ascontiguousarray(x, np.float32)
+        out, scratch = np.empty((len(x), padded(weight.outputs)), np.float32), Buffer(np.uint8)
+        work = step_library.Product(weight, x.ctypes.data, None, out.ctypes.data, rows=len(x))
+        while needed := self.native.dspark_step_product(self.code, work, threads):
+            scratch.lend(work, needed)
+        return out[:, : weight.outputs]
+
+
+@cache
+def _grid(kind: int) -> bytes | None:
+    """The points that the blocks of an IQ format name, as `unpack.h` reads them: by the rank of each magnitude."""
+    reader = getattr(gguf.quants, gguf.GGMLQuantizationType(kind).name, None)
+    if reader is None or reader.grid_hex is None:
+        return None
+    reader.init_grid()
+    return bytes(np.searchsorted(reader.grid_map, reader.grid).astype(np.uint8).tobytes())
+
+
+def packed_bytes(kind: int, shape: tuple[int, ...]) -> int:
+    """The memory that a tensor in one of GGUF's formats takes once it is loaded. shape: the inputs come last.
+
+    Vectors are kept in fp32, and without the compiled library everything is.
+    """
+    native, floats = step_library.library(), 4 * math.prod(shape)
+    if native is None or len(shape) < 2:
+        return floats
+    return int(native.dspark_step_matrix_bytes(kind, math.prod(shape[:-1]), shape[-1])) or floats
+
+
+def packed_kind(tensor: StoredTensor) -> int:
+    return tensor.kind if tensor.packed_kind is None else tensor.packed_kind
+
+
+@cache
+def best_instructions() -> str:
+    """The best set of instructions whose products agree with the plain ones on this processor."""
+    plain, *others = step_library.usable_instructions()
+    wanted = _known_products(plain)
+    return next((name for name in reversed(others) if np.allclose(_known_products(name), wanted, atol=0.1)), plain)
+
+
+def _known_products(instructions: str) -> np.ndarray:
+    """Some products in each kind of arithmetic. The activations are small whole numbers beside one of 127, which every
+    form holds exactly, so narrow products equal wide ones."""
+    values = np.sin(np.arange(32 * 64, dtype=np.float32)).reshape(32, 64)
+    x = np.arange(5 * 64).reshape(5, 64) * 37 % 31 - 15
+    x[:, ::32], x[:, 1::32] = 127, -1
+    products = []
+    for kind in (gguf.GGMLQuantizationType[name] for name in ("Q4_0", "Q8_0", "BF16")):
+        tensor = StoredTensor(int(kind), gguf.quantize(values, kind).view(np.uint8), values.shape)
+        panels = Panels({"known": tensor}, instructions)
+        products += [panels.product(panels.matrix("known", narrow=narrow), x) for narrow in (False, True)]
+    return np.stack(products)

@@ -1,0 +1,287 @@
+"""Downloads by the real client, in the caller's thread and in a process; the hub is the one on loopback."""
+
+import hashlib
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
+
+import huggingface_hub
+import psutil
+import pytest
+from filelock import FileLock, Timeout
+from rich.progress import Progress
+
+from dspark.hub import cache_digests, download, hub_api
+from dspark.hub.hub import locate
+from dspark.models.config import ModelConfigError
+from dspark.models.files.weight_files import INDEX, SINGLE
+from dspark.targets.outline import open_outline
+from tests.hub.local_hub import Hub, digest_of
+
+SHARDS = {"1.safetensors": b"1" * 1000, "2.safetensors": b"2" * (3 << 20)}
+PATIENCE_S = 120
+LIMITED = 429, {"RateLimit": '"resolvers";r=0;t=200', "RateLimit-Policy": '"fixed window";"resolvers";q=9;w=300'}
+
+
+@pytest.fixture
+def sharded(hub, monkeypatch):
+    del hub.files[SINGLE]
+    hub.files |= SHARDS | {INDEX: json.dumps({"weight_map": dict(zip("ab", SHARDS, strict=True))}).encode()}
+    monkeypatch.setattr(download, "WITHOUT_PROCESS", 1 << 20)
+    return hub
+
+
+@pytest.fixture
+def waits(monkeypatch):
+    waited = []
+    for module in ("huggingface_hub.utils._http", "huggingface_hub.file_download", download.download_process.__name__):
+        monkeypatch.setattr(f"{module}.time", SimpleNamespace(sleep=waited.append))
+    return waited
+
+
+@pytest.fixture
+def shown(monkeypatch):
+    """The bytes that the bar has shown."""
+    counts = []
+    monkeypatch.setattr(Progress, "update", lambda *_, completed: counts.append(completed))
+    return counts
+
+
+def partial_files(hub):
+    return list(hub.cache.rglob("*.incomplete"))
+
+
+def is_sound(hub):
+    return not hub.cache.exists() or not huggingface_hub.scan_cache_dir(hub.cache).warnings
+
+
+def until(condition):
+    end = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < end
+        time.sleep(0.01)
+
+
+@pytest.mark.system
+def test_shards_come_at_once_under_one_bar_and_a_wait_is_shown(sharded, shown, capsys):
+    together, busy = threading.Barrier(2, timeout=PATIENCE_S), [(429, {"Retry-After": 0})]
+
+    def send(request, name, content):
+        if name in SHARDS:
+            together.wait()
+        request.wfile.write(content)
+
+    sharded.send = send
+    sharded.answer = lambda request: (
+        busy.pop() if busy and request.name in SHARDS and request.command == "GET" else None
+    )
+    folder = locate("org/Tiny")
+    assert {name: (folder / name).read_bytes() for name in SHARDS} == SHARDS
+    assert (shown[-1], any(1 << 20 <= count < 3 << 20 for count in shown)) == (sum(map(len, SHARDS.values())), True)
+    assert "Rate limited" in capsys.readouterr().err
+
+
+@pytest.mark.system
+def test_the_failure_of_the_process_is_explained_and_keeps_what_is_whole(sharded):
+    gated = 403, {"X-Error-Code": "GatedRepo"}
+    sharded.answer = lambda request: gated if request.name == "2.safetensors" else None
+    with pytest.raises(ModelConfigError, match="it is gated: accept"):
+        locate("org/Tiny")
+    assert [file.name for file in sharded.cache.rglob("*.safetensors")] == ["1.safetensors"]
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("stop", ["Ctrl-C", pytest.param("kill", marks=pytest.mark.slow)])
+def test_a_download_ends_with_its_parent_and_keeps_whole_files(sharded, stop, monkeypatch):
+    released = threading.Event()
+
+    def send(request, name, content):
+        request.wfile.write(content[: 2 << 20])
+        if name == "2.safetensors":
+            released.wait(PATIENCE_S)
+
+    usual, sharded.send = sharded.send, send
+    program = (
+        "import signal; from dspark.models.files import download, hub_api; download.WITHOUT_PROCESS = 0;"
+        "signal.signal(signal.SIGINT, signal.default_int_handler);"
+        f"download.fetch(hub_api.listing('org/Tiny'), {list(SHARDS)})"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stderr=subprocess.PIPE, start_new_session=True) as parent:
+        try:
+            until(lambda: any(sharded.cache.rglob("1.safetensors")))
+            until(lambda: any(file.stat().st_size for file in partial_files(sharded)))
+            (child,) = psutil.Process(parent.pid).children()
+            os.killpg(parent.pid, signal.SIGINT) if stop == "Ctrl-C" else parent.kill()
+            said = parent.communicate(timeout=PATIENCE_S)[1].decode()
+            until(lambda: not psutil.pid_exists(child.pid) or child.status() == psutil.STATUS_ZOMBIE)
+        finally:
+            parent.kill()
+            released.set()
+    assert (partial_files(sharded), "the download is stopped" in said) == ([], stop == "Ctrl-C")
+    sharded.send, sharded.downloads = usual, []
+    monkeypatch.setattr(download, "WITHOUT_PROCESS", 1 << 30)
+    download.fetch(hub_api.listing("org/Tiny"), list(SHARDS))
+    assert sharded.downloads == ["2.safetensors"]
+
+
+class XetHub(Hub):
+    """Has the second shard in Xet's store only: in one block, of chunks that are not compressed."""
+
+    CONTENT, HASH, CHUNK = SHARDS["2.safetensors"], "ab" * 32, 1 << 16
+
+    def file(self, headers):
+        if self.name == "2.safetensors":
+            headers |= {"X-Xet-Hash": self.HASH, "X-Xet-Refresh-Route": f"{self.server.endpoint}/xet/token"}
+        return super().file(headers)
+
+    def do_GET(self):
+        if not self.path.startswith("/xet/"):
+            return super().do_GET()
+        self.server.asked.append(self.path)
+        head, chunks = (b"\0" + self.CHUNK.to_bytes(3, "little")) * 2, len(self.CONTENT) // self.CHUNK
+        block, span = (head + self.CONTENT[: self.CHUNK]) * chunks, {"start": 0, "end": chunks}
+        place = {"range": span, "url": f"{self.server.endpoint}/xet/block"}
+        plan = {
+            "offset_into_first_range": 0,
+            "terms": [{"hash": self.HASH, "unpacked_length": len(self.CONTENT), "range": span}],
+            "fetch_info": {self.HASH: [place | {"url_range": {"start": 0, "end": len(block) - 1}}]},
+        }
+        bodies = {"/xet/token": b"{}", "/xet/block": block, f"/xet/v1/reconstructions/{self.HASH}": json.dumps(plan)}
+        body = bodies.get(self.path, b"")
+        self.send_response(200 if body else 404)
+        token = {"Cas-Url": f"{self.server.endpoint}/xet", "Access-Token": "none", "Token-Expiration": 1 << 32}
+        for name, value in token.items():
+            self.send_header(f"X-Xet-{name}", str(value))
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        return self.wfile.write(body if isinstance(body, bytes) else body.encode())
+
+
+@pytest.mark.system
+def test_xet_brings_what_it_stores(sharded, shown, monkeypatch):
+    pytest.importorskip("hf_xet")
+    sharded.RequestHandlerClass = XetHub
+    monkeypatch.delenv("HF_HUB_DISABLE_XET", raising=False)
+    assert (locate("org/Tiny") / "2.safetensors").read_bytes() == XetHub.CONTENT
+    assert ("/xet/block" in sharded.asked, "2.safetensors" in sharded.downloads) == (True, False)
+    assert shown.count(sum(map(len, SHARDS.values()))) + shown.count(len(XetHub.CONTENT)) > 1, "Xet's progress is lost"
+
+
+@pytest.mark.parametrize("path", ["/api/", SINGLE])
+def test_a_rate_limit_is_waited_out(hub, waits, path):
+    hub.answer = lambda request: LIMITED if path in request.path and sum(waits) < 200 else None
+    assert (locate("org/Tiny") / SINGLE).is_file()
+
+
+def test_a_limit_that_lasts_is_named_with_its_wait(hub, waits):
+    hub.answer = lambda request: LIMITED
+    with pytest.raises(ModelConfigError, match=r"still limits requests .*Retry after 200 seconds.*start again later"):
+        locate("org/Tiny")
+
+
+@pytest.mark.parametrize("path", ["/api/", SINGLE])
+def test_a_busy_server_is_asked_again(hub, waits, path):
+    busy = [(503, {})] * 2
+    hub.answer = lambda request: busy.pop() if busy and path in request.path and request.command == "GET" else None
+    assert ((locate("org/Tiny") / SINGLE).is_file(), busy) == (True, [])
+
+
+def test_a_cut_connection_goes_on_where_it_was(hub, waits, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.DOWNLOAD_CHUNK_SIZE", 1 << 12)
+    hub.send = lambda request, name, content: request.wfile.write(content[: len(hub.files[SINGLE]) // 2 + 5000])
+    assert ((locate("org/Tiny") / SINGLE).read_bytes(), hub.downloads.count(SINGLE)) == (hub.files[SINGLE], 2)
+
+
+def test_the_lock_is_the_one_that_other_tools_take(hub):
+    lock = hub.cache / ".locks" / "models--org--Tiny" / f"{digest_of(hub.files[SINGLE])}.lock"
+    held = []
+
+    def send(request, name, content):
+        try:
+            with FileLock(lock, timeout=0):
+                pass
+        except Timeout:
+            held.append(name)
+        request.wfile.write(content)
+
+    hub.send = send
+    locate("org/Tiny")
+    assert held == [SINGLE]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_ranks_that_start_together_download_a_file_once(hub, is_damaged):
+    if is_damaged:
+        (locate("org/Tiny") / SINGLE).write_bytes(b"cut")
+    hub.downloads.clear()
+    listed, together = hub_api.listing("org/Tiny"), threading.Barrier(3, timeout=PATIENCE_S)
+    with ThreadPoolExecutor(3) as ranks:
+        (folder,) = set(ranks.map(lambda _: (together.wait(), download.fetch(listed, [SINGLE]))[1], range(3)))
+    assert (hub.downloads, (folder / SINGLE).read_bytes()) == ([SINGLE], hub.files[SINGLE])
+
+
+@pytest.mark.parametrize("opened", [locate, open_outline])
+def test_a_gated_model_leaves_the_cache_sound(hub, opened):
+    hub.answer = lambda request: (401, {"X-Error-Code": "GatedRepo"}) if request.name else None
+    with pytest.raises(ModelConfigError, match="it is gated"):
+        opened("org/Tiny")
+    assert (is_sound(hub), partial_files(hub)) == (True, [])
+
+
+def test_partial_files_that_nobody_writes_are_deleted(hub):
+    blobs = hub_api.folder_of("org/Tiny") / "blobs"
+    blobs.mkdir(parents=True)
+    for name in ("a.dspark.incomplete", "b.12345678.incomplete", "locked.12345678.incomplete", "c.incomplete"):
+        (blobs / name).touch()
+        os.utime(blobs / name, (1, 1))
+    with FileLock(hub.cache / ".locks" / blobs.parent.name / "locked.lock"):
+        locate("org/Tiny")
+    assert sorted(file.name for file in partial_files(hub)) == ["c.incomplete", "locked.12345678.incomplete"]
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_wrong_bytes_do_not_stay_in_the_cache(hub, monkeypatch, has_links):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_SYMLINKS", not has_links)
+    usual = hub.send
+    hub.send = lambda request, name, content: usual(request, name, bytes(len(content)) if name == SINGLE else content)
+    with pytest.raises(ModelConfigError, match="wrong digest"):
+        locate("org/Tiny")
+    hub.send = usual
+    assert is_sound(hub)
+    file = locate("org/Tiny") / SINGLE
+    assert (file.is_symlink(), file.read_bytes()) == (has_links, hub.files[SINGLE])
+
+
+def test_a_damaged_file_of_another_commit_is_not_taken_over(hub):
+    (locate("org/Tiny") / SINGLE).write_bytes(b"cut")
+    hub.commit = "d" * 40
+    assert (download.fetch(hub_api.listing("org/Tiny"), [SINGLE]) / SINGLE).read_bytes() == hub.files[SINGLE]
+
+
+def test_a_mirror_may_name_a_large_file_by_its_pointer(hub, monkeypatch):
+    monkeypatch.setattr(cache_digests, "LARGEST_IN_GIT", 100_000)
+    monkeypatch.setattr("tests.hub.local_hub.digest_of", lambda _: hashlib.sha1(b"a pointer").hexdigest())
+    file = download.fetch(hub_api.listing("org/Tiny"), [SINGLE]) / SINGLE
+    assert (file.read_bytes(), cache_digests.is_damaged(file)) == (hub.files[SINGLE], False)
+
+
+@pytest.mark.parametrize("size", [0, 5])
+def test_the_bar_counts_bytes_only_where_the_hub_tells_sizes(monkeypatch, capsys, size):
+    monkeypatch.setenv("TTY_COMPATIBLE", "1")
+    monkeypatch.setenv("FORCE_COLOR", "1")
+    monkeypatch.setenv("TERM", "xterm")
+    with download._bar([hub_api.HubFile(SINGLE, size, "")]):
+        pass
+    bar = capsys.readouterr().err
+    assert ("bytes" in bar, "0:00:" in bar) == (bool(size), not size)
+
+
+def test_a_full_disk_under_xet_is_not_blamed_on_the_network():
+    failure = hub_api.diagnosis(RuntimeError("I/O error: No space left on device (os error 28)"))
+    assert (failure.cause, str(failure)) == ("full", "No space left on device")

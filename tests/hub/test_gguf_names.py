@@ -1,0 +1,126 @@
+"""Which GGUF of a repository a name stands for, on the hub and in the cache."""
+
+import os
+import shutil
+
+import huggingface_hub
+import pytest
+
+from dspark.app import model_doctor
+from dspark.drafters.register import kind_of
+from dspark.drafters.small_model import kind as draft_model
+from dspark.hub.gguf_names import pick
+from dspark.hub.hub import locate, locate_drafter
+from dspark.models.config import ModelConfigError
+from dspark.models.files.weight_files import INDEX, SINGLE
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
+from tests.models.gguf_files import write_gguf
+
+BESIDE = ["dflash-m-Q8_0.gguf", "dspark-m-Q8_0.gguf", "eagle3-m-Q8_0.gguf", "mmproj-Q8_0.gguf", "mtp-m-Q8_0.gguf"]
+PARTS = ["Q8_0/m-Q8_0-00001-of-00002.gguf", "Q8_0/m-Q8_0-00002-of-00002.gguf"]
+
+
+@pytest.mark.parametrize(
+    ("names", "tag", "picked"),
+    [
+        ([*BESIDE, "m-Q8_0.gguf"], "Q8_0", "m-Q8_0.gguf"),
+        ([*BESIDE, "m-Q8_0.gguf"], "m-Q8_0", "m-Q8_0.gguf"),
+        ([*BESIDE, "m-Q8_0.gguf"], "dspark-m-Q8_0.gguf", "dspark-m-Q8_0.gguf"),
+        ([*BESIDE, "m-BF16.gguf"], "Q8_0", None),
+        (["m-BF16.gguf", "m-Q8_0.gguf", "m-q4_k_m.gguf"], "", "m-q4_k_m.gguf"),
+        (["m-BF16.gguf", "m-Q8_0.gguf"], "", "m-Q8_0.gguf"),
+        (["README.md", "imatrix.gguf", "m-BF16.gguf", "m-Q6_K.gguf"], "", "m-BF16.gguf"),
+        (["m-bf16.gguf", "m.f16.gguf"], "F16", "m.f16.gguf"),
+        (["m-Q4_K_M.gguf"], "Q4_K", None),
+        (["m-Q4_K_M-imat.gguf"], "Q4_K_M", "m-Q4_K_M-imat.gguf"),
+        (["m-Q4_K_M-imat.gguf", "m-Q4_K_M.gguf"], "m-Q4_K_M", "m-Q4_K_M.gguf"),
+        ([*reversed(PARTS), "n-Q8_0.gguf"], "Q8_0", PARTS[0]),
+        (PARTS, "m-Q8_0-00002-of-00002.gguf", PARTS[0]),
+        (["m_q8_0.gguf"], "Q8_0", "m_q8_0.gguf"),
+        (["m-imatrix-Q8_0.gguf", "mmproj-Q8_0.gguf"], "Q8_0", "m-imatrix-Q8_0.gguf"),
+        (["mmproj-Q8_0.gguf"], "", None),
+    ],
+)
+def test_the_file_is_the_one_that_llama_cpp_picks(names, tag, picked):
+    assert pick(names, tag) == picked
+
+
+def test_a_tag_that_fits_no_file_is_answered_with_the_usual_one(hub):
+    hub.files = dict.fromkeys(["m-BF16.gguf", *PARTS, *BESIDE], b"")
+    with pytest.raises(ModelConfigError, match=r"no GGUF for :Q2_K: .* as in org/Tiny:m-Q8_0; it has m-BF16, m-Q8_0$"):
+        locate("org/Tiny:Q2_K")
+
+
+def test_all_parts_of_a_split_gguf_are_downloaded(hub):
+    hub.files = {PARTS[0]: b"1", PARTS[1]: b"2", "m-f16.gguf": b"b"}
+    first = locate("org/Tiny:Q8_0")
+    (first.parent.parent / PARTS[1]).unlink()  # an interrupted download
+    assert [file.read_bytes() for file in sorted(locate("org/Tiny:Q8_0").parent.iterdir())] == [b"1", b"2"]
+    hub.asked.clear()
+    assert (locate("org/Tiny:m-Q8_0"), hub.asked) == (first, [])
+
+
+def test_without_a_tag_every_role_takes_the_same_gguf(hub, tmp_path):
+    """Such repositories often keep the config.json and the index of the model that they were made from."""
+    write_gguf(tmp_path / "m.gguf")
+    del hub.files[SINGLE]
+    hub.files |= {INDEX: b"{}", "m-Q8_0.gguf": b"other", "m-Q4_K_M.gguf": (tmp_path / "m.gguf").read_bytes()}
+    locate("org/Tiny:Q8_0")
+    assert kind_of("org/Tiny") is draft_model
+    with pytest.raises(ModelConfigError, match=r"no config\.json with safetensors weights"):
+        locate_drafter("org/Tiny")
+    identity = open_outline("org/Tiny").identity()
+    hub.asked.clear()
+    assert identity == open_target(str(tmp_path / "m.gguf")).identity() == open_target("org/Tiny").identity()
+    assert (open_outline("org/Tiny").identity(), kind_of("org/Tiny"), hub.asked) == (identity, draft_model, [])
+
+
+@pytest.mark.parametrize("first", ["org/Tiny:Q4_K_M", "org/Tiny"])
+def test_a_later_commit_neither_hides_nor_replaces_a_cached_model(hub, first):
+    hub.files |= {"m-Q4_K_M.gguf": b"old", "m-Q8_0.gguf": b"8"}
+    path = locate(first)
+    hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"uploaded again"
+    second = locate("org/Tiny:Q8_0")
+    hub.asked.clear()
+    assert (locate(first), locate("org/Tiny:Q8_0"), hub.asked) == (path, second, [])
+    assert second.name in model_doctor.examine("org/Tiny:Q8_0").facts
+
+
+def test_only_a_download_of_that_file_by_another_tool_updates_it(hub):
+    hub.files = {"m-Q4_K_M.gguf": b"old", "m-Q8_0.gguf": b"8"}
+    huggingface_hub.hf_hub_download("org/Tiny", "m-Q4_K_M.gguf")
+    locate("org/Tiny:Q4_K_M")
+    hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"new"
+    huggingface_hub.hf_hub_download("org/Tiny", "m-Q8_0.gguf")
+    assert locate("org/Tiny:Q4_K_M").read_bytes() == b"old"
+    huggingface_hub.hf_hub_download("org/Tiny", "m-Q4_K_M.gguf")
+    assert locate("org/Tiny:Q4_K_M").read_bytes() == b"new"
+
+
+@pytest.mark.parametrize("name", ["org/Tiny:Q4_K_M", "org/Tiny"])
+def test_without_the_hub_any_snapshot_will_do(hub, name, capsys):
+    hub.files = {"m-Q4_K_M.gguf": b"oldest", "m-Q8_0.gguf": b"8"}
+    os.utime(huggingface_hub.hf_hub_download("org/Tiny", "m-Q4_K_M.gguf"), (1, 1), follow_symlinks=False)
+    for commit, file in (("d", "m-Q4_K_M.gguf"), ("e", "m-Q8_0.gguf")):
+        hub.commit, hub.files["m-Q4_K_M.gguf"] = commit * 40, commit.encode()
+        huggingface_hub.hf_hub_download("org/Tiny", file)
+    hub.status = (503, "")
+    assert (locate(name).read_bytes(), "taking m-Q4_K_M.gguf from the cache" in capsys.readouterr().err) == (b"d", True)
+    shutil.rmtree(hub.cache)
+    hub.status = (403, "")
+    with pytest.raises(ModelConfigError, match="hf download"):
+        locate(name)
+
+
+def test_a_drafter_in_the_cache_is_not_taken_for_its_model(hub):
+    hub.files = {"dflash-m-Q8_0.gguf": b"drafter", "m-Q8_0.gguf": b"model"}
+    huggingface_hub.hf_hub_download("org/Tiny", "dflash-m-Q8_0.gguf")
+    assert locate("org/Tiny:Q8_0").read_bytes() == b"model"
+
+
+def test_another_name_of_a_cached_file_does_not_fetch_its_new_upload(hub):
+    hub.files = {"m-Q4_K_M.gguf": b"old"}
+    path = locate("org/Tiny:Q4_K_M")
+    hub.commit, hub.files["m-Q4_K_M.gguf"] = "d" * 40, b"new"
+    assert [locate("org/Tiny"), locate("org/Tiny")] == [path, path]

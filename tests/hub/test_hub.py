@@ -1,0 +1,206 @@
+"""Targets by their hub name: the real client and its cache, against a hub on loopback."""
+
+import hashlib
+import json
+
+import pytest
+
+from dspark.hub import cache_digests, hub_api
+from dspark.hub.hub import locate, locate_drafter
+from dspark.hub.hub_cache import cached_snapshot
+from dspark.lab import tiny_hybrid
+from dspark.lab.proof.tiny_pair import hf_config, write_target
+from dspark.models.config import ModelConfigError
+from dspark.models.files import safetensors_file
+from dspark.models.files.weight_files import INDEX, PHRASES, SINGLE
+from dspark.targets.generation_config import generation_config
+from dspark.targets.outline import open_outline
+from dspark.targets.source import open_target
+from tests.hub.local_hub import COMMIT
+
+INDEX_OF_TWO = json.dumps({"weight_map": {"a": "1.safetensors", "b": "2.safetensors"}}).encode()
+
+
+def test_a_model_is_downloaded_once(hub, tmp_path, capsys):
+    hub.files |= {"consolidated.safetensors": b"copy", "generation_config.json": b'{"top_k": 7}'}
+    source = open_target("org/Tiny")
+    assert (source.name, source.identity()) == ("org/Tiny", open_target(str(tmp_path / "original")).identity())
+    assert "downloading org/Tiny (1 MB)" in capsys.readouterr().err
+    hub.asked.clear()
+    assert open_target("org/Tiny").tokenizer().has_chat_template
+    assert generation_config("auto", "org/Tiny") == {"top_k": 7}
+    assert hub.asked == []
+
+
+def test_a_drafter_is_downloaded_once(hub, tiny_pair, tmp_path, monkeypatch):
+    hub.files = {file.name: file.read_bytes() for file in tiny_pair.drafter.iterdir()}
+    assert (locate_drafter("org/Tiny") / "model.safetensors").read_bytes() == hub.files["model.safetensors"]
+    hub.asked.clear()
+    monkeypatch.chdir(tmp_path)
+    assert locate_drafter("org/Tiny").is_dir()
+    assert not locate_drafter("original/checkpoint").exists()
+    assert hub.asked == []
+
+
+def test_a_drafters_phrases_come_with_it(hub, tiny_pair):
+    hub.files = {file.name: file.read_bytes() for file in tiny_pair.drafter.iterdir()} | {PHRASES: b"packed"}
+    assert (locate_drafter("org/Tiny") / PHRASES).read_bytes() == b"packed"
+
+
+def test_an_interrupted_download_goes_on(hub):
+    del hub.files["model.safetensors"]
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1", "2.safetensors": b"2"}
+    source = open_target("org/Tiny")
+    (source.path / "2.safetensors").unlink()
+    with pytest.raises(ModelConfigError, match=r"2\.safetensors is missing"):
+        source.identity()
+    assert (open_target("org/Tiny").path / "2.safetensors").read_bytes() == b"2"
+
+
+def test_an_unknown_family_is_refused_before_its_weights_come(hub):
+    hub.files["config.json"] = json.dumps(hf_config("MixtralForCausalLM")).encode()
+    with pytest.raises(ModelConfigError, match=r"^architectures"):
+        open_target("org/Tiny")
+    assert not any("safetensors" in path for path in hub.asked)
+
+
+@pytest.mark.parametrize(
+    ("status", "remedy"),
+    [((404, "RepoNotFound"), "check the name"), ((403, "GatedRepo"), "accept"), ((403, ""), "hf download org/Tiny ")],
+)
+def test_a_refusal_is_one_line_with_the_next_command(hub, status, remedy):
+    hub.status = status
+    with pytest.raises(ModelConfigError, match=f"^--target org/Tiny: .*{remedy}.*$"):
+        open_target("org/Tiny")
+
+
+def test_paths_never_go_to_the_hub(hub, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write_target(tmp_path / "org" / "Tiny")
+    assert open_target("org/Tiny").name == "tiny"
+    for missing in ("./model", "models/missing.gguf", "a/b/c"):
+        with pytest.raises(ModelConfigError, match="neither"):
+            open_target(missing)
+    assert hub.asked == []
+
+
+@pytest.mark.parametrize("opened", [open_target, open_outline])
+def test_an_index_that_outlived_its_shards_is_not_obeyed(hub, tmp_path, opened):
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1"}
+    assert opened("org/Tiny").identity() == open_target(str(tmp_path / "original")).identity()
+
+
+def test_the_hub_is_asked_once_whether_an_index_is_stale(hub):
+    del hub.files[SINGLE]
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1", "2.safetensors": b"2"}
+    open_outline("org/Tiny").files.weights()
+    hub.asked.clear()
+    assert (open_outline("org/Tiny").files.weights(), hub.asked) == (["1.safetensors", "2.safetensors"], [])
+
+
+def test_a_repository_with_both_layouts_gives_the_shards(hub):
+    """As in earlier releases, whose identity of the target must match."""
+    hub.files |= {INDEX: INDEX_OF_TWO, "1.safetensors": b"1", "2.safetensors": b"2"}
+    assert sorted(file.name for file in open_target("org/Tiny").path.glob("*.safetensors")) == [
+        "1.safetensors",
+        "2.safetensors",
+    ]
+
+
+def test_weights_that_another_tool_has_put_into_the_snapshot_do_not_count(hub):
+    source = open_target("org/Tiny")
+    identity = source.identity()
+    (source.path / "consolidated.safetensors").write_bytes(b"a copy in another layout")
+    assert open_target("org/Tiny").identity() == open_outline(str(source.path)).identity() == identity
+
+
+@pytest.mark.parametrize("places", [[], {"a": 1}, {"a": ["x"]}, {"a": "x" * 300}], ids=lambda places: str(places)[:12])
+def test_an_index_without_names_of_files_is_refused(hub, places):
+    hub.files = {"config.json": hub.files["config.json"], "1.safetensors": b"1"}
+    hub.files[INDEX] = json.dumps({"weight_map": places}).encode()
+    with pytest.raises(ModelConfigError, match=r"index\.json: weight_map does not name a file"):
+        open_target("org/Tiny")
+
+
+MIRRORS = {
+    "size only in lfs": lambda entry: entry.pop("size"),
+    "size of the pointer": lambda entry: entry.update(size=134),
+    "no size": lambda entry: (entry.pop("size"), entry["lfs"].update(size=None)),
+    "no digest": lambda entry: entry["lfs"].update(sha256=None),
+    "lfs without a field": lambda entry: entry["lfs"].pop("pointerSize"),
+    "name only": lambda entry: [entry.pop(field) for field in ("size", "lfs", "blobId")],
+}
+
+
+@pytest.mark.parametrize("mirror", MIRRORS)
+def test_a_mirror_may_leave_out_any_field_of_a_file(hub, mirror):
+    weights = hub.files[SINGLE]
+
+    def edit(info):
+        entry = next(entry for entry in info["siblings"] if entry["rfilename"] == SINGLE)
+        entry["lfs"] = {"size": len(weights), "sha256": hashlib.sha256(weights).hexdigest(), "pointerSize": 134}
+        MIRRORS[mirror](entry)
+
+    hub.edit_listing = edit
+    assert (open_target("org/Tiny").path / SINGLE).read_bytes() == weights
+
+
+@pytest.mark.parametrize("field", ["sha", "siblings"])
+def test_a_listing_without_commit_or_files_is_named_as_the_cause(hub, field):
+    hub.edit_listing = lambda info: info.pop(field)
+    with pytest.raises(ModelConfigError, match=r"listing lacks the commit or the files.*hf download"):
+        open_target("org/Tiny")
+
+
+def test_an_empty_reference_names_no_snapshot(hub):
+    snapshot = open_target("org/Tiny").path
+    (hub_api.folder_of("org/Tiny") / "refs" / "main").write_text("")
+    assert cached_snapshot("org/Tiny") is None
+    assert open_target("org/Tiny").path == snapshot
+
+
+def test_a_rank_that_has_opened_reference_or_note_reads_them_whole(hub):
+    blob = cache_digests.blob_of(open_target("org/Tiny").path / SINGLE)
+    reference, note = blob.parent.parent / "refs" / "main", blob.parent.parent / "dspark-checked" / blob.name
+    reference.write_text("an older commit")
+    before = reference.read_text(), note.read_text()
+    with reference.open() as opened_reference, note.open() as opened_note:
+        open_target("org/Tiny")
+        cache_digests.remember(blob, False)
+        assert (opened_reference.read(), opened_note.read()) == before
+    assert (reference.read_text(), note.read_text()) == (COMMIT, "damaged")
+    assert list(reference.parent.iterdir()) == [reference]
+
+
+def test_a_slower_rank_does_not_overwrite_the_copy_of_an_edited_file(hub):
+    file = open_target("org/Tiny").path / "config.json"
+    file.write_bytes(b"{ an edit with a slip")
+    copy = cache_digests.set_aside(file)
+    open_target("org/Tiny")
+    cache_digests.set_aside(file)
+    assert copy.read_bytes() == b"{ an edit with a slip"
+
+
+@pytest.mark.parametrize("has_both", [True, False])
+def test_mistrals_vocabulary_is_fetched_where_there_is_no_other(hub, has_both):
+    hub.files["tekken.json"] = hub.files["tokenizer.json"] if has_both else hub.files.pop("tokenizer.json")
+    assert (locate("org/Tiny") / "tekken.json").is_file() != has_both
+    hub.asked.clear()
+    assert (locate("org/Tiny").name, hub.asked) == (COMMIT, [])
+
+
+def test_a_shard_with_only_a_vision_tower_is_not_downloaded_and_still_counts_for_the_identity(hub, tmp_path):
+    whole = tiny_hybrid.write(tmp_path / "whole")
+    tensors = safetensors_file.raw(whole / SINGLE)
+    places = {name: "2.safetensors" if "visual" in name else "1.safetensors" for name in tensors}
+    for file in set(places.values()):
+        safetensors_file.write(whole / file, {name: tensors[name] for name in tensors if places[name] == file})
+    (whole / SINGLE).unlink()
+    (whole / INDEX).write_text(json.dumps({"weight_map": places}))
+    hub.files = {file.name: file.read_bytes() for file in whole.iterdir()}
+    snapshot = open_target("org/Tiny").path
+    assert [name for name in hub.downloads if name.endswith(".safetensors")] == ["1.safetensors"]
+    hub.asked.clear()
+    sources = [open_target(str(where)) for where in ("org/Tiny", snapshot, whole)]
+    assert len({(source.identity(), len(list(source.stored()))) for source in sources}) == 1
+    assert hub.asked == []

@@ -1,0 +1,272 @@
+"""llama.cpp behind `Target`: whatever is done to a slot, its logits are those of its text in a fresh cache."""
+
+import random
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from dspark.lab.tiny_gguf import ARCHITECTURES, HIDDEN, KV_HEADS, LAYERS, VOCAB, WINDOW, write_gguf
+from dspark.models.config import ModelConfigError
+from dspark.models.engines import register
+from dspark.models.engines.engine import Options
+from dspark.models.engines.llama_cpp import library, target
+from dspark.models.segments import FINAL_NORM, Segment
+from dspark.targets.source import open_target
+from dspark_spark.engine.pacing.step_times import forward_timer
+from tests.llama_cpp_models import write_qwen
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
+EXACT = Options(threads=1, n_gpu_layers=0, cache_type_k="f32", cache_type_v="f32", flash_attn="off")
+ROUNDING = 0.03
+"""Gemma's activation is a table of halves. A stale or missing position moves logits by tenths."""
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    return {name: write_gguf(tmp_path_factory.mktemp(name) / "model.gguf", name) for name in ARCHITECTURES}
+
+
+def load(file, **changes):
+    return register.choose(open_target(file), replace(EXACT, **changes)).load()
+
+
+class Checked:
+    """A cache whose every pass is compared with its texts from the beginning. computed: rows that the library ran."""
+
+    def __init__(self, model, slots, length=160):
+        self.model, self.cache, self._fresh = model, model.new_cache(slots, length), model.new_cache(1, length)
+        self.texts, self.computed, self.passes = [[] for _ in range(slots)], 0, 0
+        self._taps, run = model.description.tap_layers[:2], self.cache.context.run
+
+        def counted(parts):
+            self.computed += sum(len(part.tokens) for part in parts)
+            self.passes += 1
+            run(parts)
+
+        self.cache.context.run = counted
+
+    def forward(self, *segments, rows=None):
+        found, logits, taps = self.model.forward(self.cache, segments, tap_layers=self._taps, logit_rows=rows), [], []
+        for segment in segments:
+            text = self.texts[segment.slot] = [*self.texts[segment.slot][: segment.start], *segment.tokens]
+            whole = self.model.forward(self._fresh, [Segment(0, 0, text, len(text))], tap_layers=self._taps)
+            logits.append(whole.logits[segment.start :].copy())
+            taps.append(whole.taps[segment.start :])
+        np.testing.assert_allclose(
+            found.logits, np.vstack(logits)[slice(None) if rows is None else rows], atol=ROUNDING
+        )
+        np.testing.assert_allclose(floats(found.taps), floats(np.vstack(taps)), atol=ROUNDING, rtol=0.03)
+
+
+def floats(taps):
+    return (taps.astype(np.uint32) << 16).view(np.float32)
+
+
+def tokens(dice, count):
+    return dice.choices(range(VOCAB), k=count)
+
+
+def test_descriptions(files):
+    gemma, lfm, mamba = (load(files[name]).description for name in ARCHITECTURES)
+    layer_bytes = 2 * KV_HEADS * HIDDEN // 2 * 4
+    assert [one.position_bytes for one in (gemma, lfm, mamba)] == [LAYERS * layer_bytes, 2 * layer_bytes, 0]
+    assert [tuple(one.tap_layers) for one in (gemma, lfm, mamba)] == [(), (0, 1, 2), ()]
+    assert [(one.rollback, one.replays, one.saves_states) for one in (gemma, lfm, mamba)] == [
+        (None, False, False),
+        (16, False, True),
+        (24, True, True),
+    ]
+    assert (gemma.slot_bytes, gemma.cuts_anywhere, gemma.max_context, gemma.eos_ids) == (0, True, 4096, (VOCAB - 3,))
+    state = 4 * LAYERS * 2 * HIDDEN * (3 + 16)
+    assert 2 * state <= mamba.slot_bytes < 2.1 * state
+    assert load(files["lfm2"], role="draft model").description.replays
+
+
+@pytest.mark.parametrize(("name", "role"), [*((name, None) for name in ARCHITECTURES), ("lfm2", "draft model")])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, 3, 4))])
+def test_any_calls_that_the_description_allows(files, name, role, seed):
+    model, dice = load(files[name], role=role), random.Random(seed)
+    own, checked, lowest, kept = model.description, Checked(model, 3), [0] * 3, []
+    cache, texts = checked.cache, checked.texts
+    for _ in range(40):
+        segments = []
+        for slot in dice.sample(range(3), dice.randint(1, 3)):
+            start = dice.choice([len(texts[slot]), dice.randint(lowest[slot], len(texts[slot]))])
+            start, count = 0 if start > 120 else start, dice.choice([1, 1, 2, 5, 30])
+            firm = dice.choice([None, start + count, dice.randint(max(start - 4, 0), start + count)])
+            segments.append(Segment(slot, start, tokens(dice, count), firm))
+            promised = max(lowest[slot] if start else 0, start if firm is None else firm)
+            lowest[slot] = 0 if own.rollback is None else max(promised, start + count - own.rollback)
+        rows = sum(len(segment.tokens) for segment in segments)
+        checked.forward(*segments, rows=dice.choice([None, [], dice.choices(range(rows), k=3)]))
+        source, slot = dice.sample(range(3), 2)
+        count = dice.randint(lowest[source], len(texts[source]))
+        if count and dice.random() < 0.4:
+            state = model.save_state(cache, source, count) if own.saves_states else None
+            rows = dice.randint(count, len(texts[source]))
+            kept.append((texts[source][:count], model.save_rows(cache, source, rows), state))
+            if dice.random() < 0.5:
+                text, saved, state = dice.choice(kept)
+                model.restore_rows(cache, saved, slot, len(text))
+            else:
+                text = kept[-1][0]
+                model.copy_rows(cache, source, slot, count)
+            if own.saves_states:
+                model.restore_state(cache, state, slot)
+            texts[slot], lowest[slot] = text, len(text) if own.saves_states else 0
+
+
+@pytest.mark.parametrize("others", [5, 1])
+def test_a_slot_that_sits_out_keeps_its_own_snapshots(files, others):
+    checked, dice = Checked(load(files["lfm2"]), 3), random.Random(9)
+    checked.forward(*(Segment(slot, 0, tokens(dice, 30), 30) for slot in range(3)))
+    checked.forward(*(Segment(slot, 30, tokens(dice, 5)) for slot in range(3)))
+    checked.forward(*(Segment(slot, 35, tokens(dice, others)) for slot in (0, 2)))
+    before = checked.computed
+    checked.forward(Segment(1, 32, tokens(dice, 2)))
+    assert checked.computed - before == 2 + (others == 1)
+
+
+def test_requests_without_drafts_share_a_pass(files):
+    checked, dice = Checked(load(files["lfm2"]), 3), random.Random(10)
+    checked.forward(*(Segment(slot, 0, tokens(dice, count)) for slot, count in enumerate((1, 4, 1))))
+    assert checked.passes == 2
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("name", ["lfm2", pytest.param("qwen", marks=pytest.mark.slow)])
+def test_rounds_of_any_slots_are_taken_back_without_a_long_replay(files, tmp_path, name, seed):
+    model, dice = load(files.get(name) or write_qwen(tmp_path)), random.Random(seed)
+    checked, firm = Checked(model, 5), [20] * 5
+    checked.forward(*(Segment(slot, 0, tokens(dice, 20), 20) for slot in range(5)))
+    for _ in range(16):
+        segments, before = [], checked.computed
+        for slot in dice.sample(range(5), dice.randint(1, 4)):
+            start = dice.randint(firm[slot], len(checked.texts[slot]))
+            if dice.random() < 0.2:  # as when a request has ended
+                state = model.save_state(checked.cache, slot, start)
+                model.restore_state(checked.cache, state, slot)
+            segments.append(Segment(slot, start, tokens(dice, dice.choice([1, 1, 3, 5, 5])), start + 1))
+            firm[slot] = start + 1
+        checked.forward(*segments)
+        assert checked.computed - before <= sum(len(segment.tokens) + 4 for segment in segments)
+
+
+def test_other_texts_do_not_overwrite_what_has_left_a_window(files):
+    checked, dice = Checked(load(files["gemma2"]), 2), random.Random(2)
+    checked.forward(Segment(1, 0, tokens(dice, 3)), Segment(0, 0, tokens(dice, 10 * WINDOW)))
+    checked.forward(Segment(1, 0, tokens(dice, 10 * WINDOW)))
+    checked.forward(Segment(0, 2 * WINDOW, tokens(dice, 2)))
+
+
+@pytest.mark.parametrize(("name", "replayed", "passes"), [("gemma2", 0, 5), ("lfm2", 0, 5), ("mamba", 2 + 3 + 1, 7)])
+def test_a_rejection_replays_no_more_than_the_accepted_rows(files, name, replayed, passes):
+    checked, dice = Checked(load(files[name]), 1), random.Random(3)
+    checked.forward(Segment(0, 0, tokens(dice, 50), 50))
+    for start, count in ((50, 5), (52, 5), (55, 5), (56, 1)):
+        checked.forward(Segment(0, start, tokens(dice, count)))
+    assert (checked.computed, checked.passes) == (66 + replayed, passes)
+
+
+@pytest.mark.parametrize("name", ["lfm2", "mamba"])
+def test_a_draft_model_takes_back_its_passes_without_a_further_one(files, name):
+    checked, dice = Checked(load(files[name], role="draft model"), 1), random.Random(4)
+    checked.forward(Segment(0, 0, tokens(dice, 50), 50))
+    for start in (50, 51, 52):
+        checked.forward(Segment(0, start, tokens(dice, 1), 50))
+    checked.forward(Segment(0, 52, tokens(dice, 1), 53))
+    assert (checked.computed, checked.passes) == (54 + 2, 5)
+
+
+@pytest.mark.parametrize("name", ARCHITECTURES)
+def test_a_prefix_is_not_computed_again_and_takes_what_is_stated(files, name):
+    model, dice = load(files[name]), random.Random(5)
+    checked, own = Checked(model, 3), model.description
+    cache, texts = checked.cache, checked.texts
+    checked.forward(Segment(0, 0, tokens(dice, 100), 96))
+    state = model.save_state(cache, 0, 96) if own.saves_states else None
+    saved = model.save_rows(cache, 0, 100)
+    model.copy_rows(cache, 0, 1, 96)
+    model.restore_rows(cache, saved, 2, 96)
+    texts[1] = texts[2] = texts[0]
+    if own.saves_states:
+        assert state.data.nbytes <= own.slot_bytes
+        for slot in range(3):
+            model.restore_state(cache, state, slot)
+    checked.forward(*(Segment(slot, 96, tokens(dice, 1)) for slot in range(3)))
+    assert checked.computed == 103
+    size = sum(piece.nbytes for piece in (saved.rows if own.saves_states else saved))
+    assert 100 * own.position_bytes <= size <= model.saved_bytes(cache, 100)
+
+
+@pytest.mark.parametrize("name", ARCHITECTURES)
+def test_a_batch_beyond_the_librarys_limits_takes_several_passes(files, name, monkeypatch):
+    model, dice = load(files[name]), random.Random(6)
+    with monkeypatch.context() as patch:
+        patch.setattr(target, "MOST_ROWS", 40)
+        patch.setattr(target, "MOST_OUTPUTS", 16)
+        checked = Checked(model, 3)
+    checked._fresh = model.new_cache(1, 160)
+    checked.forward(Segment(0, 0, tokens(dice, 100), 100), Segment(1, 0, tokens(dice, 9)), rows=[108, 3, 99, 100])
+    checked.forward(Segment(2, 0, tokens(dice, 50), 50), Segment(1, 4, tokens(dice, 12)))
+    assert checked.passes > 6
+
+
+@pytest.mark.parametrize("name", ["gemma2", "lfm2"])
+def test_a_full_cache_is_named_and_the_next_pass_is_right(files, name):
+    checked, dice = Checked(load(files[name]), 2, 128), random.Random(7)
+    checked.forward(Segment(0, 0, tokens(dice, 100), 100))
+    checked.cache.context.run([library.Rows(2, 0, tokens(dice, 150))])
+    with pytest.raises(MemoryError, match="cache is full"):
+        checked.forward(Segment(0, 100, tokens(dice, 3)), Segment(1, 0, tokens(dice, 100), 100))
+    checked.forward(Segment(0, 100, tokens(dice, 3)))
+
+
+def test_what_would_abort_the_library_is_refused(files):
+    model = load(files["gemma2"])
+    cache, good = model.new_cache(2, 16), Segment(0, 0, [1, 2])
+    for segments, more, said in (
+        ([Segment(0, 0, [1] * 17)], {}, "16 positions have no 17"),
+        ([Segment(2, 0, [1])], {}, "in slot 2"),
+        ([Segment(0, 1, [1])], {}, "holds 0 positions"),
+        ([Segment(0, 0, [VOCAB])], {}, "none of the model's"),
+        ([good, good], {}, "one segment"),
+        ([good], {"tap_layers": [1]}, "no taps of layers"),
+        ([good], {"logit_rows": [2]}, "there are 2"),
+    ):
+        with pytest.raises(ValueError, match=said):
+            model.forward(cache, segments, **more)
+    with pytest.raises(ModelConfigError, match=r"--slots 128: llama\.cpp has at most 127"):
+        model.new_cache(128, 16)
+    with pytest.raises(ModelConfigError, match=r"cannot make a cache .* smaller --max-context"):
+        model.new_cache(100, 1 << 30)
+
+
+def test_a_qwen_gives_the_logits_and_the_final_norm_of_the_packed_engine(tmp_path):
+    file, text, found = write_qwen(tmp_path), tokens(random.Random(8), 40), []
+    for options in (EXACT, Options("packed", dtype="fp32", threads=1)):
+        model = register.choose(open_target(file), options).load(64)
+        cache, taps = model.new_cache(1, 64), {"tap_layers": (1, FINAL_NORM)}
+        model.forward(cache, [Segment(0, 0, text, 40)], logit_rows=[])
+        model.forward(cache, [Segment(0, 40, [1, 2, 3, 4])], logit_rows=[])
+        result = model.forward(cache, [Segment(0, 42, [5, 6, 7])], logit_rows=[2], **taps)
+        found.append((result.logits.copy(), floats(result.taps)))
+    for its, ours in zip(*found, strict=True):
+        np.testing.assert_allclose(its, ours, atol=1e-3, rtol=0.01)
+
+
+def test_the_planner_times_a_replay_with_its_round(files):
+    for name, wanted in (("mamba", [1, 6, 3]), ("lfm2", [1, 6])):
+        model, rows = load(files[name]), []
+        model.forward = lambda _, segments, logit_rows, rows=rows: rows.append(len(segments[0].tokens))
+        seconds = forward_timer(model, [1, 2, 3])
+        assert min(seconds(1), seconds(6)) > 0
+        assert rows == wanted
+
+
+def test_logits_are_not_copied(files):
+    model = load(files["gemma2"])
+    cache = model.new_cache(1, 16)
+    logits = model.forward(cache, [Segment(0, 0, [1, 2, 3])], logit_rows=[0, 2]).logits
+    assert np.shares_memory(logits, cache.context.logits(2))

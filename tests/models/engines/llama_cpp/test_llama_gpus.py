@@ -1,0 +1,251 @@
+"""The choice of llama.cpp for a GPU, and the plan of its memory. The library is real, and the GPUs are made up."""
+
+import re
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from dspark.app import binding, doctor, llama_options, roles
+from dspark.app.settings import Drafting, Link, Machine, WorkerHttp
+from dspark.errors import UserError
+from dspark.lab.tiny_gguf import HEADS, LAYERS, write_gguf
+from dspark.models.config import ModelConfigError
+from dspark.models.engines import register
+from dspark.models.engines.device import Device
+from dspark.models.engines.engine import AUTO_LAYERS, Options
+from dspark.models.engines.llama_cpp import library, llama_install, offload
+from dspark.startup import context_length, memory_plan
+from dspark.targets.source import open_target
+from dspark_workers import server
+
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("with_llama_cpp")]
+GIB = 1 << 30
+
+
+@pytest.fixture
+def plug_in(monkeypatch):
+    """Passes stay on the CPU."""
+
+    def plug(backend, *free, kind="gpu"):
+        gpus = [Device(f"{backend}{n}", "a card", kind, one, one, backend) for n, one in enumerate(free)]
+        monkeypatch.setattr(library, "gpus", lambda: gpus)
+        monkeypatch.setattr(llama_install, "built_for_gpus", lambda: True)
+
+    load = library.Model.__init__
+    monkeypatch.setattr(library.Model, "__init__", lambda self, path, setup, on=(), **k: load(self, path, setup, **k))
+    return plug
+
+
+@pytest.fixture(scope="module")
+def tiny(tmp_path_factory):
+    return write_gguf(tmp_path_factory.mktemp("gpus") / "tiny.gguf")
+
+
+@pytest.fixture(scope="module")
+def embedded():
+    return open_target("embedded")
+
+
+@pytest.mark.parametrize(
+    ("backend", "options", "chosen", "why"),
+    [
+        (None, {}, "packed", ""),
+        ("Vulkan", {}, "llama.cpp", "no other engine can use the GPU Vulkan0 (a card)"),
+        ("CUDA", {}, "llama.cpp", "no other engine can use the GPU CUDA0 (a card) without --device cuda"),
+        ("MTL", {"n_gpu_layers": 0}, "packed", ""),
+        ("MTL", {"engine": "packed"}, "packed", ""),
+        ("MTL", {"quantization": "int8"}, "packed", ""),
+        (None, {"cache_type_k": "q8_0"}, "llama.cpp", "--cache-type-k q8_0 needs it"),
+    ],
+)
+def test_it_is_chosen_where_only_it_can_use_the_gpu(plug_in, embedded, backend, options, chosen, why):
+    plug_in(backend, *[8 * GIB] * bool(backend))
+    engine = register.choose(embedded, Options(**{"n_gpu_layers": AUTO_LAYERS} | options))
+    assert (engine.name, engine.passed_over) == (chosen, why)
+
+
+@pytest.mark.parametrize(
+    ("device", "floats", "quantised"), [(None, True, True), ("cpu", False, False), ("cuda", False, True)]
+)
+def test_beside_cuda_only_a_given_device_keeps_a_file_from_it(plug_in, tiny, embedded, device, floats, quantised):
+    plug_in("CUDA", 8 * GIB)
+    options = binding.fill(Options, llama_options.of_server(Machine(device=device or "cpu"), device is not None))
+    assert [bool(offload.gpu_reason(one, options)) for one in (open_target(tiny), embedded)] == [floats, quantised]
+
+
+def test_a_directory_drafts_beside_it_and_is_no_target_for_its_options(sibling_pair):
+    source = open_target(str(sibling_pair.drafter))
+    assert register.choose(source, Options("llama.cpp", tensor_split="1,1", role="draft model")).name != "llama.cpp"
+    with pytest.raises(UserError, match=r"^--n-gpu-layers 9 needs the engine llama\.cpp: it reads only GGUF"):
+        register.choose(source, Options(n_gpu_layers=9))
+
+
+@pytest.mark.parametrize("engine", ["auto", "llama.cpp"])
+def test_a_directory_drafts_without_its_options(sibling_pair, caplog, engine):
+    source = replace(open_target(str(sibling_pair.drafter)), name=engine)
+    options = Options(
+        engine, n_gpu_layers=99, n_cpu_moe=1, cache_type_k="q8_0", cache_type_v="q8_0", role="draft model"
+    )
+    assert {register.choose(source, options).options.needs_llama for _ in range(2)} == {None}
+    assert caplog.text.count("--n-gpu-layers 99") == 1
+
+
+@pytest.mark.parametrize("role", ["verifier", "draft model"])
+def test_the_plan_counts_every_state_that_is_allocated(plug_in, tmp_path, role):
+    plug_in("Vulkan", 8 * GIB)
+    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf", "lfm2")), Options(role=role))
+    model, whole = engine.load(), offload.parts(engine)[-1]
+    caches = [model.new_cache(1, 16) for _ in range(1 + (role == "verifier"))]  # the second is the planner's
+    lines = [line for cache in caches for _, line in cache.context.heard if " rs_seq" in line]
+    states = sum(int(re.search(r"(\d+) cells", line)[1]) for line in lines) * (1 + caches[0].context.snapshots)
+    state_bytes = engine.description.slot_bytes / (2 + caches[0].context.snapshots)
+    assert whole.bytes_with(engine, 1, 0) - whole.weight_bytes == (states + 1) * state_bytes  # and the slot's copy
+    if role == "verifier":
+        cache_bytes = (states + 1) * state_bytes + 4096 * engine.description.position_bytes
+        memory = engine.weight_bytes() + 4 * cache_bytes
+        assert [context_length.of_target(engine, memory - less, slots=1).tokens for less in (0, 8)] == [4096, 2048]
+
+
+def test_layers_count_from_the_head_down_and_experts_may_stay(plug_in, embedded, monkeypatch):
+    plug_in("Vulkan", 8 * GIB)
+    engine = register.choose(embedded, Options("llama.cpp"))
+    tensors = embedded.file.container.tensors
+    size = {part: sum(int(t.n_bytes) for name, t in tensors.items() if part in name) for part in (".29.", ".0.ffn_up")}
+    none, head, one, *_, whole = offload.parts(engine)
+    assert (none.weight_bytes, head.cache, whole.cache) == (0, 0, 1)
+    assert (one.weight_bytes - head.weight_bytes, one.cache) == (size[".29."], 1 / 30)
+    assert whole.weight_bytes == sum(int(tensor.n_bytes) for tensor in tensors.values())  # its embedding is its head
+    monkeypatch.setattr(
+        embedded.file.container, "tensors", {n.replace("_up.", "_up_exps."): t for n, t in tensors.items()}
+    )
+    engine.options = replace(engine.options, n_cpu_moe=1)
+    assert offload.parts(engine)[-1].weight_bytes == whole.weight_bytes - size[".0.ffn_up"]
+
+
+def planned(tiny, capsys, **options):
+    """The context, the layers of target and draft model, and the line before loading."""
+    machine = Machine(tiny, dtype="packed", slots=2, n_gpu_layers_draft=AUTO_LAYERS, **options)
+    pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
+    machine = memory_plan.with_context(machine, pair, workers=1)
+    roles.announce_loading(machine, pair.engine)
+    return machine.max_context, pair.engine.options.n_gpu_layers, machine.n_gpu_layers_draft, capsys.readouterr().out
+
+
+def test_auto_takes_the_layers_that_fit_and_the_context_takes_the_rest(plug_in, tiny, capsys):
+    plug_in("Vulkan", GIB)
+    engine = register.choose(open_target(tiny), Options())
+    need = [part.bytes_with(engine, 2, context_length.LEAST) for part in offload.parts(engine)]
+    every = LAYERS + 1
+    for free, wanted in [
+        (need[-1] + need[3], (2048, 3, every)),
+        (need[-1] + need[3] - 1, (2048, 2, every)),
+        (2 * need[-1], (2048, every, every)),
+        (4 * need[-1], (4096, every, every)),
+        (-1, (4096, 0, 0)),
+    ]:
+        plug_in("Vulkan", int(offload.MARGIN + free + offload.MARGIN * (free > 0)))  # one for each process
+        *found, said = planned(tiny, capsys, n_gpu_layers=AUTO_LAYERS)
+        assert tuple(found) == wanted
+        assert f"{wanted[1]} of {every} layers on Vulkan0" in said
+    assert planned(tiny, capsys, n_gpu_layers=99, max_context=100)[:3] == (100, 99, 0)
+
+
+def test_the_blocks_of_an_mtp_head_count_as_layers_and_take_nothing(plug_in, tmp_path):
+    def with_head(writer, tensors):
+        writer.add_uint32("gemma2.nextn_predict_layers", 1)
+
+    plug_in("Vulkan", 8 * GIB)
+    engine = register.choose(open_target(write_gguf(tmp_path / "tiny.gguf")), Options())
+    plain = offload.parts(engine)
+    engine.source = open_target(write_gguf(tmp_path / "head.gguf", change=with_head))
+    engine.description = replace(engine.description, layers=engine.source.file.sizes().layers)
+    _, head, with_mtp, *_, whole = offload.parts(engine)
+    assert (with_mtp.weight_bytes, with_mtp.cache) == (head.weight_bytes, 0)
+    assert (whole.weight_bytes, whole.cache) == (plain[-2].weight_bytes, 1)
+    offload.fit(engine, 1, 16)
+    assert engine.options.n_gpu_layers == LAYERS + 1
+    assert offload.whereabouts(engine) == f"{LAYERS + 1} of {LAYERS + 1} layers on Vulkan0"
+
+
+def test_without_flash_attention_the_scores_of_a_pass_count(plug_in, tiny):
+    plug_in("Vulkan", 8 * GIB)
+    usual, without = (register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off"))
+    whole = offload.parts(usual)[-1]
+    assert whole.bytes_with(without, 2, 4096) - whole.bytes_with(usual, 2, 4096) == 2 * 4096 * 512 * HEADS * 4
+    plug_in("Vulkan", int(offload.MARGIN + whole.bytes_with(without, 2, 4095)))
+    engines = [register.choose(open_target(tiny), Options(flash_attn=mode)) for mode in ("auto", "off")]
+    assert [context_length.of_offloaded(engine, GIB, slots=2).tokens for engine in engines] == [4096, 2048]
+    memory = 4 * whole.bytes_with(usual, 2, 4096)
+    assert [context_length.of_target(engine, memory, slots=2).tokens for engine in engines] == [4096, 2048]
+
+
+@pytest.mark.parametrize(
+    ("kind", "layers", "caches"), [("gpu", 0, 1), ("gpu", 3, 0.5), ("gpu", 99, 0), ("igpu", 99, 1)]
+)
+@pytest.mark.parametrize("workers", [0, 1])
+def test_a_cache_that_the_host_cannot_hold_is_refused(plug_in, tiny, monkeypatch, kind, layers, caches, workers):
+    plug_in("Vulkan", 8 * GIB, kind=kind)
+    machine = Machine(tiny, dtype="packed", slots=8, max_context=4096, n_gpu_layers=layers, n_gpu_layers_draft=0)
+    pair = roles.open_pair(machine, f'{{"model": "{tiny}"}}')
+    needed = (caches + workers) * 8 * 4096 * pair.engine.description.position_bytes
+    monkeypatch.setattr(context_length, "free_memory", lambda device: needed + 2 * pair.engine.weight_bytes())
+    assert memory_plan.with_context(machine, pair, workers=workers).max_context == 4096
+    if needed:
+        monkeypatch.setattr(context_length, "free_memory", lambda device: needed)
+        with pytest.raises(UserError, match=r"8 requests of 4,096 tokens .* GiB .*fewer --slots, .*--max-context"):
+            memory_plan.with_context(machine, pair, workers=workers)
+
+
+def test_a_worker_refuses_such_a_cache_and_other_engines_do_not(tiny, monkeypatch):
+    monkeypatch.setattr(context_length, "free_memory", lambda device: 1 << 20)
+    machine = Machine(tiny, dtype="packed", max_context=4096)
+    settings = roles.worker_settings(machine, Drafting(), Link(), WorkerHttp(), Path(tiny), "ipc://unused", None)
+    with pytest.raises(UserError, match="fewer --slots"):
+        server.build(settings)
+    machine = Machine("embedded", dtype="packed", max_context=4096)
+    assert memory_plan.with_context(machine, roles.open_pair(machine, '{"method": "ngram"}')).max_context == 4096
+
+
+def test_a_build_that_does_not_load_leaves_the_file_to_other_engines(plug_in, embedded, monkeypatch, caplog):
+    def gpus():
+        raise ModelConfigError("llama-cpp-python does not load (libcudart.so.12)")
+
+    plug_in("CUDA")
+    monkeypatch.setattr(library, "gpus", gpus)
+    assert {register.choose(embedded, Options(n_gpu_layers=AUTO_LAYERS)).name for _ in range(2)} == {"packed"}
+    assert caplog.text.count("libcudart.so.12") == 1
+    with pytest.raises(UserError, match="libcudart"):
+        register.choose(embedded, Options("llama.cpp"))
+
+
+def test_a_recurrent_target_on_a_gpu_gets_memory_for_its_states(plug_in, tmp_path):
+    plug_in("Vulkan", 8 * GIB)
+    machine = Machine(write_gguf(tmp_path / "tiny.gguf", "lfm2"), dtype="packed")
+    assert memory_plan.with_context(machine, roles.open_pair(machine, "{}")).prefix_cache_gib > 0
+
+
+def test_under_a_split_the_first_full_gpu_ends_the_room(plug_in, tiny):
+    plug_in("CUDA", offload.MARGIN + 300, offload.MARGIN + 600)
+    rooms = [offload.room(register.choose(open_target(tiny), Options(tensor_split=s))) for s in ("", "3,1", "0,1", "1")]
+    assert rooms == [900, 400, 600, 300]
+
+
+@pytest.mark.parametrize(("kind", "tokens"), [("gpu", 4096), ("igpu", 2048)])
+def test_the_cache_of_an_integrated_gpu_takes_the_hosts_memory(plug_in, tiny, kind, tokens):
+    plug_in("Vulkan", 8 * GIB, kind=kind)
+    assert context_length.of_offloaded(register.choose(open_target(tiny), Options()), 1 << 20, slots=2).tokens == tokens
+
+
+@pytest.mark.parametrize("fault", [1, pytest.param(1.3, marks=pytest.mark.slow)])
+def test_doctor_lists_the_devices_and_checks_one_against_the_cpu(plug_in, monkeypatch, fault):
+    plug_in("Vulkan", 8 * GIB)
+    right = library.Context.logits
+    monkeypatch.setattr(
+        library.Context, "logits", lambda self, n: right(self, n) * (fault if self._model.setup.gpu_layers else 1)
+    )
+    doctor._check_llama(report := doctor.Report(), 0)
+    assert library.PINNED in report.llama_cpp["release"]
+    assert "GiB free" in report.llama_cpp["CPU"]
+    assert ["FAILED" in seen for name, seen in report.llama_cpp.items() if "Vulkan0" in name] == [fault != 1] * 3
+    assert report.usable == (fault == 1)

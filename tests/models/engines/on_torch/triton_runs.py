@@ -1,0 +1,155 @@
+"""Triton decides at its import whether it interprets or compiles, so each run is a process of this module."""
+
+import itertools
+import logging
+import sys
+import tempfile
+from pathlib import Path
+
+import torch
+
+from dspark.drafters.blocks.on_torch.drafter_contexts import ContextMemory, SlotAttention
+from dspark.lab import device_check
+from dspark.lab.fake_cuda import FakeCuda
+from dspark.lab.proof import tiny_pair
+from dspark.models.engines.on_torch import split_kernels
+from dspark.models.engines.on_torch.coded import Experts, on_triton
+from dspark.models.engines.on_torch.coded.experts_on_torch import Gating, Stack, Together
+from dspark.models.families import from_hf
+from tests.models.engines.on_torch import coded_cases as cases
+
+CARDS = 89, 90, 121
+
+
+def teach_bf16():
+    """The interpreter's `dot` takes the bits of bf16 for integers."""
+    import triton.language as tl
+    from triton.runtime.interpreter import InterpreterBuilder
+
+    dot = InterpreterBuilder.create_dot
+
+    def widening_dot(builder, a, b, *others):
+        a, b = (builder.cast_impl(x, tl.float32) if x.dtype.scalar == tl.bfloat16 else x for x in (a, b))
+        return dot(builder, a, b, *others)
+
+    InterpreterBuilder.create_dot = widening_dot
+
+
+def interpret():
+    """The kernels of `Experts` and `SplitKeys` on the stand-in. 40 rows give an expert several tiles of choices."""
+    teach_bf16()
+    for width, inner, first, dtype, tolerance in (256, 128, 0, torch.float32, 5e-6), (96, 64, 2, torch.bfloat16, 1e-2):
+        held, launches = cases.experts(4, width, inner)[first:], set()
+        with FakeCuda() as gpu:
+            experts = Experts(held, first, cases.LIMIT, "cuda", dtype)
+            assert isinstance(experts._sum, on_triton.ExpertSum)
+            for rows, count in (1, 4), (40, 5):
+                x, chosen, weights = cases.routed(rows, width, count, 3)
+                given = x.to("cuda", dtype), chosen.cuda(), weights.cuda()
+                gpu.reset()
+                found = experts(*given)
+                assert gpu.counts.blocking == 0
+                launches.add(gpu.counts.launches)
+                assert (
+                    cases.distance(found.cpu(), cases.expected(held, first, x.to(dtype), chosen, weights)) < tolerance
+                )
+            assert max((chosen == first + number).sum() for number in range(len(held))) > on_triton.CHOICES
+        assert len(launches) == 1
+    with FakeCuda():
+        stacks = [Stack(cases.normal(3 + n, 32, 32)[n:].cuda() / 4, None, cases.normal(3, 32).cuda()) for n in range(3)]
+        gating, routed = Gating(1.5, 1.7, 0.1, 1.0), [tensor.cuda() for tensor in cases.routed(4, 32, 3, 2)]
+        found, wanted = (kind(stacks, 0, gating)(*routed).cpu() for kind in (on_triton.ExpertSum, Together))
+        assert cases.distance(found, wanted) < 1e-6
+        apart, masked_because = device_check.attention_apart("cuda", torch.float32, 2, 1, 40, 600, True)
+    assert masked_because is None
+    assert apart < 1e-5
+    assert split_kernels.division(8, 8192, 32, 64) == (32, 256)  # Qwen3-8B verifies one request in 8 * 32 programs
+
+
+def interpret_blocks():
+    """A drafter's blocks: over a whole context, causal, and over a ring."""
+    target = from_hf(tiny_pair.hf_config(num_attention_heads=1, num_key_value_heads=1))
+    config, found = tiny_pair.drafter_config(target, layers=3, block_size=2, windows=(0, 0, 8), causal=(1,)), []
+    with FakeCuda():
+        for device in "cpu", "cuda":
+            memory = ContextMemory(config, 3, 32, torch.zeros(1, device=device))
+            for n, rows in enumerate((*memory.keys, *memory.values)):
+                rows.copy_(cases.normal(n + 1, *rows.shape)[0])
+            attention = SlotAttention(memory, *torch.tensor([[2, 0], [20, 3]], device=device), 20)
+            given = cases.normal(3, 2, config.block_rows, 1, 16).to(device)
+            found.append(torch.stack([attention(layer, *given) for layer in range(3)]).cpu())
+    assert memory.split_keys.unused_because is None
+    assert cases.distance(*found) < 1e-6
+
+
+class Refusing(logging.Handler):
+    def emit(self, record):
+        assert "plain torch" not in record.getMessage(), record.getMessage()
+
+
+def check():
+    """What `dspark doctor --device cuda` checks of our kernels, with as few heads and layers as will do."""
+    teach_bf16()
+    logging.getLogger("dspark").addHandler(Refusing())
+    with tempfile.TemporaryDirectory() as name, FakeCuda():
+        print(device_check.attention("cuda"))
+        heads, folder = {"num_attention_heads": 1, "num_key_value_heads": 1}, Path(name)
+        one_layer = tiny_pair.write_target(folder / "model", num_hidden_layers=1, **heads)
+        print(device_check.rounds(one_layer, one_layer, "cuda"))
+        print(device_check.experts("cuda"))
+    interpret_blocks()
+
+
+def compile_kernel(kernel, types, other, constants, options, cards):
+    """Prints each card whose blocks it fits. other: the type of the arguments that `types` does not name."""
+    import triton
+    from triton.backends.compiler import GPUTarget
+
+    signature = {name: "constexpr" if name in constants else types.get(name, other) for name in kernel.arg_names}
+    aligned = {(i,): [["tt.divisibility", 16]] for i, kind in enumerate(signature.values()) if kind[0] == "*"}
+    source = triton.compiler.ASTSource(kernel, signature, constants, aligned)
+    for card in cards:
+        compiled = triton.compile(source, GPUTarget("cuda", card, 32), options)
+        assert compiled.asm["cubin"]
+        assert "mma" in compiled.asm["ptx"] or "*bf16" not in (types.get("x"), types.get("q"))
+        # What a block may have on sm_89 and sm_121.
+        assert compiled.metadata.shared <= (227 if card == 90 else 99) << 10, (constants, compiled.metadata.shared)
+        print(f"{kernel.__name__} sm_{card}")
+
+
+def compile_attention(head_dim, number, width, cards):
+    fixed = split_kernels.sizes(8, 4, head_dim, 2 if number == "*bf16" else 4, width)
+    types = dict.fromkeys(("sums", "peaks", "masses", "sinks"), "*fp32") | {"scale": "fp32"}
+    types |= dict.fromkeys(("slots", "latest", "bounds"), "*i64")
+    first = types | dict.fromkeys(("q", "keys", "values"), number)
+    compile_kernel(split_kernels.attend_to_parts, first, "i32", fixed, split_kernels.OPTIONS, cards)
+    merging = split_kernels.merge_sizes(head_dim, fixed["WIDE"])
+    compile_kernel(split_kernels.merge_parts, types | {"out": number}, "i32", merging, split_kernels.OPTIONS, cards[:1])
+
+
+def compile_experts(width, inner, number, cards, **stack):
+    types = {"x": number, "between": number, "parts": "*fp32", "weights": "*fp32", "k": "i32"}
+    types |= {"choices": "*i64", "bounds": "*i64"} | dict.fromkeys(Gating._fields, "fp32")
+    for kernel, shape in (on_triton.expand, (width, inner)), (on_triton.contract, (inner, width)):
+        parts = {name: kind for name in kernel.arg_names for part, kind in stack.items() if name.endswith(part)}
+        absent = {name: None for name, kind in parts.items() if kind is None}
+        compile_kernel(kernel, types | parts, None, on_triton.sizes(*shape) | absent, on_triton.OPTIONS, cards)
+
+
+def compile_for_cards():
+    """At the sizes of DeepSeek-V4-Flash's experts and of Qwen3-8B's attention, in bf16."""
+    compile_experts(4096, 2048, "*bf16", CARDS, codes="*u8", scales="*u8", bias=None)
+    compile_attention(128, "*bf16", 1, CARDS[:1])
+
+
+def compile_largest_tiles():
+    for head_dim, number in itertools.product((64, 128, 256, 512), ("*bf16", "*fp32")):
+        compile_attention(head_dim, number, 512, CARDS)
+    compile_experts(2880, 2880, "*bf16", CARDS, codes="*u8", scales="*u8", bias="*bf16")  # gpt-oss
+    for number in "*bf16", "*fp32":
+        compile_experts(2048, 768, number, CARDS, codes=number, scales=None, bias=None)  # Qwen3-30B-A3B
+
+
+if __name__ == "__main__":
+    runs = {"interpret": interpret, "check": check, "compile": compile_for_cards, "compile-all": compile_largest_tiles}
+    runs[sys.argv[1]]()
