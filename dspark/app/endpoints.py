@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from dspark_proto.transports import TlsFiles
     from dspark_spark.build import Spark
-    from dspark_spark.http.defaults import SamplingDefaults
+    from dspark_spark.requests.defaults import SamplingDefaults
 
 
 LINK_WAIT_S = 10.0
@@ -58,7 +58,7 @@ def open_endpoint(http: Http) -> Endpoint:
 
 def typed_defaults(override: str) -> dict[str, object]:
     """The fields of --override-generation-config. Raises UserError."""
-    from dspark_spark.http import defaults
+    from dspark_spark.requests import defaults
 
     option = "--override-generation-config"
     try:
@@ -75,7 +75,7 @@ def typed_defaults(override: str) -> dict[str, object]:
 def read_sampling_defaults(target: str, generation_config: str, override: str) -> SamplingDefaults:
     """What requests get that leave sampling parameters out. Raises UserError for a wrong file or value."""
     from dspark.targets.generation_config import generation_config as recommended
-    from dspark_spark.http import defaults
+    from dspark_spark.requests import defaults
 
     typed, config = typed_defaults(override), recommended(generation_config, target)
     return defaults.read_defaults({**config, **typed}, f"--generation-config {generation_config}")

@@ -6,7 +6,7 @@ import pytest
 
 from dspark.app import endpoints, roles
 from dspark.app.settings import Decoding, Http, Machine
-from dspark_spark.http.defaults import SamplingDefaults
+from dspark_spark.requests.defaults import SamplingDefaults
 
 
 @pytest.mark.parametrize("has_template", [True, False])

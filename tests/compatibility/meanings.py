@@ -15,8 +15,8 @@ from typer.testing import CliRunner
 
 from dspark.app.cli import app
 from dspark.app.launcher import cluster_file
-from dspark_spark.http import schema
 from dspark_spark.http.responses.request import ResponseRequest
+from dspark_spark.requests import schema
 
 CHAT = [{"role": "user", "content": "hello"}]
 BODIES = {

@@ -8,7 +8,7 @@ import dspark_proto.transports
 from dspark.drafters.blocks.on_torch.drafter import DrafterCheckpoint
 from dspark.targets.identity import tokenizer_hash
 from dspark.targets.source import open_target
-from dspark_spark.http import schema
+from dspark_spark.requests import schema
 from tests.drafts import compatibility
 
 TRAINING = {

@@ -10,8 +10,8 @@ from dspark.errors import GroupBrokenError
 from dspark.parallel.heartbeats import STOPPED
 from dspark.targets.loading import load_for_serving
 from dspark.targets.source import open_target
-from dspark_spark.http.thinking import Phase, Place, Thinking, ThinkingTokens
-from dspark_spark.http.thought_budget import thought_budget
+from dspark_spark.chat.thinking import Phase, Place, Thinking, ThinkingTokens
+from dspark_spark.chat.thought_budget import thought_budget
 from dspark_spark.ranks import group_target, judging
 from dspark_spark.ranks.rank import Rank
 from tests.parallel.hard_requests import ODD_THEN_EVEN, PENALTIES

@@ -11,7 +11,7 @@ from dspark.sampling.grammar import GrammarError, GrammarSpec
 from dspark.sampling.guidance import GrammarCompiler
 from dspark.sampling.schemas.source import Schema, schema_text
 from dspark.sampling.schemas.xml_values import parameter_kinds
-from dspark_spark.http.tools.arguments import GemmaReader, XmlReader
+from dspark_spark.chat.tools.arguments import GemmaReader, XmlReader
 
 END, QUOTE = 256, 257
 WORDS = [b"\n</parameter>\n", b"\n</parameter", b"null", b"True", b"12", b'<|"|', b">\n"]

@@ -175,7 +175,8 @@ def _check_arithmetic(raw: Mapping[str, Any], stages: int) -> None:
         )
     if not stages:
         raise ModelConfigError(
-            f"config.json has {V4_DRAFTER_MARK}, and the checkpoint has no tensor mtp.*: this copy of the model was made without "
+            f"config.json has {V4_DRAFTER_MARK}, and the checkpoint has no tensor mtp.*: "
+            "this copy of the model was made without "
             "its drafter, so name the original as the drafter"
         )
     fields = {**raw, **(raw.get("quantization_config") or {})}

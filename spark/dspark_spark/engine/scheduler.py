@@ -13,8 +13,8 @@ from collections.abc import Callable
 from itertools import count
 from typing import TypeAlias
 
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
 from dspark_spark.engine.events import Sink
-from dspark_spark.engine.prefix_cache import PrefixCache
 from dspark_spark.engine.sequence import Sequence
 
 Entry: TypeAlias = tuple[Sequence, Sink]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dspark_spark.http.app import build_app
 from dspark_spark.http.server import EndpointServer, make_server, serve
 from dspark_spark.http.settings import EndpointSettings, fingerprint
-from dspark_spark.http.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ChatTokenizer
 
 __all__ = [
     "ChatTokenizer",

@@ -6,8 +6,8 @@ Purpose: the checks that every generating route makes before it spends time on t
 from __future__ import annotations
 
 from dspark_spark.engine.api import AsyncEngine
-from dspark_spark.http.errors import ApiError, clip, unavailable
 from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.requests.errors import ApiError, clip, unavailable
 
 
 def model_names(engine: AsyncEngine, settings: EndpointSettings) -> tuple[str, ...]:

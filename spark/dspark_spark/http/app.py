@@ -16,10 +16,19 @@ from starlette.routing import Route
 
 from dspark.process.api_keys import KeyFile, key_digests
 from dspark.process.origins import origin_pattern
+from dspark_spark.chat.thinkers import find_thinking
+from dspark_spark.chat.tools.dialect import find_dialect
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.completions import CompletionRoutes
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
-from dspark_spark.http.errors import (
+from dspark_spark.http.infill.marks import find_gap_marks
+from dspark_spark.http.limits import RequestLimits
+from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
+from dspark_spark.http.openapi import ApiDocs
+from dspark_spark.http.service import ServiceRoutes
+from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.errors import (
     ApiError,
     ClientGoneError,
     answer_api_error,
@@ -27,16 +36,7 @@ from dspark_spark.http.errors import (
     answer_http_exception,
     answer_too_deep,
 )
-from dspark_spark.http.infill.marks import find_gap_marks
-from dspark_spark.http.limits import RequestLimits
-from dspark_spark.http.middleware import ApiKeyGuard, HostGuard, RequestEnvelope
-from dspark_spark.http.openapi import ApiDocs
-from dspark_spark.http.service import ServiceRoutes
-from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.http.thinkers import find_thinking
-from dspark_spark.http.tokenizer import ChatTokenizer
-from dspark_spark.http.tools.dialect import find_dialect
-from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.tokenizer import ChatTokenizer
 
 
 def build_app(engine: AsyncEngine, tokenizer: ChatTokenizer, metrics: Metrics, settings: EndpointSettings) -> Starlette:

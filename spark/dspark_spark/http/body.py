@@ -14,9 +14,9 @@ from typing import TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 from starlette.requests import Request
 
-from dspark_spark.http.errors import ApiError, bad_request, clip
 from dspark_spark.http.refusals import Neutral, without_refusals
 from dspark_spark.http.unpacking import json_object, path_of, too_large, unpacked, without_media
+from dspark_spark.requests.errors import ApiError, bad_request, clip
 
 IGNORED_HEADER = "x-dspark-ignored-params"
 WITH_MEDIA = 8

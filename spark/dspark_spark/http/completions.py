@@ -15,17 +15,22 @@ from dataclasses import dataclass, field, replace
 from starlette.requests import Request
 from starlette.responses import Response
 
+from dspark_spark.chat.conversation import Conversation, chat_conversation
+from dspark_spark.chat.harmony import HarmonyTokens, message_grammar
+from dspark_spark.chat.reading import Reading
+from dspark_spark.chat.thinking import ANSWER, MarkTokens, Thinking, ThinkingTokens
+from dspark_spark.chat.thought_budget import EFFORT_TOKENS, thought_budget
+from dspark_spark.chat.tools.dialect import ToolDialect
+from dspark_spark.chat.tools.grammar import call_grammar, parameter_kinds
+from dspark_spark.chat.tools.offer import ToolOffer
 from dspark_spark.engine.api import AsyncEngine, Grammar, SamplingParams
 from dspark_spark.http import refusals
 from dspark_spark.http.admission import checked_model, require_engine
 from dspark_spark.http.anthropic.reply import MessageReply, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.body import ignored_headers, read_model
-from dspark_spark.http.conversation import Conversation, chat_conversation
 from dspark_spark.http.disconnect import until_disconnect
-from dspark_spark.http.errors import ApiError, ContextOverflowError, bad_request, json_response
 from dspark_spark.http.generation import Generation
-from dspark_spark.http.harmony import HarmonyTokens, message_grammar
 from dspark_spark.http.infill.marks import NO_MARKS, GapMarks, gap_room
 from dspark_spark.http.infill.reply import InfillReply
 from dspark_spark.http.infill.request import InfillRequest
@@ -33,23 +38,18 @@ from dspark_spark.http.infill.suffix import gap_prompts
 from dspark_spark.http.logprobs import LogprobShapes
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.prediction import with_prediction
-from dspark_spark.http.prompts import Ids, completion_prompts
-from dspark_spark.http.reading import Reading
 from dspark_spark.http.reply import ChatReply, ReplyHead, TextReply
 from dspark_spark.http.responses.reply import ResponseReply
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.http.sampling_parameters import capped_headers, engine_requests, sampling_params
-from dspark_spark.http.schema import ChatRequest, CompletionRequest, GenerationFields
 from dspark_spark.http.settings import EndpointSettings
 from dspark_spark.http.stream import EventStream, Reply, failed_stream, frames
-from dspark_spark.http.structured import Constraint, constraint_of
-from dspark_spark.http.thinking import ANSWER, MarkTokens, Thinking, ThinkingTokens
-from dspark_spark.http.thought_budget import EFFORT_TOKENS, thought_budget
-from dspark_spark.http.tokenizer import ChatTokenizer
-from dspark_spark.http.tools.dialect import ToolDialect
-from dspark_spark.http.tools.grammar import call_grammar, parameter_kinds
-from dspark_spark.http.tools.offer import ToolOffer
 from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.errors import ApiError, ContextOverflowError, bad_request, json_response
+from dspark_spark.requests.prompts import Ids, completion_prompts
+from dspark_spark.requests.sampling_parameters import capped_headers, engine_requests, sampling_params
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest, GenerationFields
+from dspark_spark.requests.structured import Constraint, constraint_of
+from dspark_spark.requests.tokenizer import ChatTokenizer
 
 COMPLETION_DEFAULT_TOKENS = 16
 """OpenAI's default budget of /v1/completions."""

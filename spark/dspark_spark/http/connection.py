@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-from dspark_spark.http.errors import ApiError, bad_request, unavailable
+from dspark_spark.requests.errors import ApiError, bad_request, unavailable
 
 logger = logging.getLogger(__name__)
 

@@ -12,7 +12,7 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from dspark_spark.http.errors import ApiError, clip
+from dspark_spark.requests.errors import ApiError, clip
 
 _PREFLIGHT = {"access-control-allow-methods": "GET, POST", "access-control-max-age": "600"}
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from starlette.types import Receive
 
-from dspark_spark.http.errors import ClientGoneError
+from dspark_spark.requests.errors import ClientGoneError
 
 Result = TypeVar("Result")
 

@@ -12,12 +12,12 @@ import logging
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
+from dspark_spark.chat.thinking import Thinking, ThoughtCount
 from dspark_spark.engine.api import AsyncEngine, Delta, EngineBusyError, GenerateRequest, SpeculationStats, TokenLogprob
-from dspark_spark.http.errors import ApiError, bad_request, engine_error, unavailable
 from dspark_spark.http.meter import RequestMeter
-from dspark_spark.http.thinking import Thinking, ThoughtCount
 from dspark_spark.monitoring.finish_reasons import FINISH_ABORT, FINISH_ERROR
 from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.errors import ApiError, bad_request, engine_error, unavailable
 
 logger = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from collections.abc import Callable
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from dspark_spark.http.errors import ApiError, unavailable
 from dspark_spark.http.middleware import access_record
 from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.requests.errors import ApiError, unavailable
 
 _MINUTE_S = 60.0
 

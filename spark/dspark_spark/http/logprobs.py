@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from dspark_spark.engine.api import TokenLogprob
 from dspark_spark.http.chunks import PromptLogprobs, RankedLogprob, TextLogprobs, TokenEntry, TopEntry
-from dspark_spark.http.tokenizer import ChatTokenizer
+from dspark_spark.requests.tokenizer import ChatTokenizer
 
 
 class TextOffsets:

@@ -23,7 +23,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from dspark.process import logs
 from dspark.process.api_keys import KeyFile, digest
-from dspark_spark.http.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
+from dspark_spark.requests.errors import ANTHROPIC_PATH, ApiError, answer_any, clip
 
 logger = logging.getLogger("dspark_spark.http.access")
 

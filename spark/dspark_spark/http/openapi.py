@@ -15,17 +15,18 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
 from starlette.routing import Route
 
-from dspark_spark.http import chunks, refusals, schema, service
+from dspark_spark.http import chunks, refusals, service
 from dspark_spark.http.anthropic.reply import MessageObject, TokenCount
 from dspark_spark.http.anthropic.request import CountRequest, MessageRequest
 from dspark_spark.http.docs_page import docs_page
-from dspark_spark.http.errors import ANTHROPIC_PATH, ErrorBody, MessagesErrorBody, json_response
 from dspark_spark.http.infill.reply import Infill
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.middleware import OPEN_PATHS
 from dspark_spark.http.responses.objects import ResponseObject
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.settings import EndpointSettings
+from dspark_spark.requests import schema
+from dspark_spark.requests.errors import ANTHROPIC_PATH, ErrorBody, MessagesErrorBody, json_response
 
 _JSON = "application/json"
 _SCHEMAS = "#/components/schemas/"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from dspark_spark.chat.messages import plain_message
 from dspark_spark.engine.api import GenerateRequest
-from dspark_spark.http.errors import OVERFLOW, bad_request
-from dspark_spark.http.messages import plain_message
-from dspark_spark.http.prompts import text_prompt
-from dspark_spark.http.schema import Prediction
-from dspark_spark.http.tokenizer import ChatTokenizer
+from dspark_spark.requests.errors import OVERFLOW, bad_request
+from dspark_spark.requests.prompts import text_prompt
+from dspark_spark.requests.schema import Prediction
+from dspark_spark.requests.tokenizer import ChatTokenizer
 
 _PATH = "prediction.content"
 

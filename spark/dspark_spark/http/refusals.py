@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dspark_spark.http.errors import unsupported_parameter
+from dspark_spark.requests.errors import unsupported_parameter
 
 Neutral = tuple[object, ...]
 

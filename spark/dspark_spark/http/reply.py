@@ -13,20 +13,20 @@ from dataclasses import dataclass
 
 from msgspec import UNSET, UnsetType
 
+from dspark_spark.chat.messages import custom_input
+from dspark_spark.chat.reading import AnswerParser, Reading
+from dspark_spark.chat.thinking import Phase
+from dspark_spark.chat.tools.parser import Call, CallPiece
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
 from dspark_spark.http import chunks
 from dspark_spark.http.chunks import Answer, Choice
-from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.logprobs import LogprobShapes, PlacedLogprobs, TextOffsets
-from dspark_spark.http.messages import custom_input
-from dspark_spark.http.reading import AnswerParser, Reading
-from dspark_spark.http.schema import ChatRequest, ChoiceFields, CompletionRequest
 from dspark_spark.http.stream import DONE, event
-from dspark_spark.http.thinking import Phase
-from dspark_spark.http.tokenizer import spelled
-from dspark_spark.http.tools.parser import Call, CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
+from dspark_spark.requests.errors import ApiError
+from dspark_spark.requests.schema import ChatRequest, ChoiceFields, CompletionRequest
+from dspark_spark.requests.tokenizer import spelled
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,17 +14,17 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from dspark_spark.chat.conversation import chat_conversation
+from dspark_spark.chat.tools.dialect import ToolDialect
 from dspark_spark.engine.api import AsyncEngine
 from dspark_spark.http.admission import checked_model, model_names, require_engine
 from dspark_spark.http.body import ignored_headers, read_model
-from dspark_spark.http.conversation import chat_conversation
-from dspark_spark.http.errors import ApiError, bad_request, json_response
-from dspark_spark.http.prompts import Ids, check_ids, text_prompt
-from dspark_spark.http.schema import DetokenizeRequest, TokenizeRequest
 from dspark_spark.http.settings import EndpointSettings
-from dspark_spark.http.tokenizer import ChatTokenizer, spelled
-from dspark_spark.http.tools.dialect import ToolDialect
 from dspark_spark.monitoring.metrics import CONTENT_TYPE, Metrics
+from dspark_spark.requests.errors import ApiError, bad_request, json_response
+from dspark_spark.requests.prompts import Ids, check_ids, text_prompt
+from dspark_spark.requests.schema import DetokenizeRequest, TokenizeRequest
+from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 
 class ModelCard(msgspec.Struct, kw_only=True):

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from dspark_spark.http.defaults import SamplingDefaults
+from dspark_spark.requests.defaults import SamplingDefaults
 
 
 @dataclass(frozen=True, slots=True)

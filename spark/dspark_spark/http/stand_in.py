@@ -10,8 +10,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from dspark.process.origins import origin_pattern
 from dspark_spark.http.cross_origin import OriginHeaders, Preflights
-from dspark_spark.http.errors import json_response, unavailable
 from dspark_spark.http.server import make_server
+from dspark_spark.requests.errors import json_response, unavailable
 
 
 class StandIn:

@@ -17,8 +17,8 @@ from starlette.types import Receive, Scope, Send
 
 from dspark_spark.engine.api import Delta
 from dspark_spark.http.disconnect import until_disconnect
-from dspark_spark.http.errors import ApiError, ClientGoneError
 from dspark_spark.http.generation import Arrival, ChoiceState, Generation
+from dspark_spark.requests.errors import ApiError, ClientGoneError
 
 logger = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ import zlib
 
 import msgspec
 
-from dspark_spark.http.errors import ApiError, bad_request, clip
+from dspark_spark.requests.errors import ApiError, bad_request, clip
 
 _CODINGS = "gzip, deflate"
 _GZIP_OR_ZLIB = 32 + zlib.MAX_WBITS

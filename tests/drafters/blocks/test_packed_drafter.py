@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from dspark.drafters.blocks import packed_drafter as packed_drafter
+from dspark.drafters.blocks import packed_drafter
 from dspark.drafters.blocks.on_torch.drafter import DrafterNetwork
 from dspark.drafters.blocks.packed_drafter import PackedDrafter
 from dspark.lab.proof.tiny_pair import drafter_config, drafter_weights, hf_config, target_weights

@@ -50,7 +50,7 @@ from dspark.sampling.dyadic import MASS, Row
 from dspark.sampling.philox import Domain, Keys
 from dspark.sampling.tickets import TOTAL
 from dspark.sampling.verify import Draws, Kind, Verdict, sample_target_only
-from dspark_spark.engine.prefix_cache import PrefixCache
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
 
 
 def silent(text: str) -> None:

@@ -3,8 +3,8 @@
 import pytest
 
 from dspark.startup.speculative import CopySettings
-from dspark_spark.http.thinking import Phase, Place, Thinking, ThinkingTokens
-from dspark_spark.http.thought_budget import thought_budget
+from dspark_spark.chat.thinking import Phase, Place, Thinking, ThinkingTokens
+from dspark_spark.chat.thought_budget import thought_budget
 from tests.rig import build_rig
 
 pytestmark = pytest.mark.on_packed

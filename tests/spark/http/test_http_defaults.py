@@ -14,7 +14,7 @@ from dspark.app import endpoints
 from dspark.errors import UserError
 from dspark.targets.generation_config import generation_config
 from dspark_spark.http import EndpointSettings
-from dspark_spark.http.defaults import SamplingDefaults, read_defaults
+from dspark_spark.requests.defaults import SamplingDefaults, read_defaults
 
 MODEL = {
     "bos_token_id": 1,

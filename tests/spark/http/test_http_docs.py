@@ -9,8 +9,8 @@ from dspark_spark.http.anthropic.request import MessageRequest
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.refusals import CHAT, COMPLETION, INFILL, MESSAGES, RESPONSE
 from dspark_spark.http.responses.request import ResponseRequest
-from dspark_spark.http.schema import ChatRequest, CompletionRequest
 from dspark_spark.monitoring.metrics import Metrics
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest
 
 
 def page(name):

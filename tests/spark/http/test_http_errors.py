@@ -11,8 +11,9 @@ import pytest
 from pydantic import BaseModel
 
 from dspark_spark.engine.api import Delta, EngineBusyError
-from dspark_spark.http import EndpointSettings, schema
-from dspark_spark.http.schema import ChatRequest, CompletionRequest, DetokenizeRequest, Message, TokenizeRequest
+from dspark_spark.http import EndpointSettings
+from dspark_spark.requests import schema
+from dspark_spark.requests.schema import ChatRequest, CompletionRequest, DetokenizeRequest, Message, TokenizeRequest
 
 CHAT, TEXT = "/v1/chat/completions", "/v1/completions"
 USER = [{"role": "user", "content": "hi"}]

@@ -7,7 +7,7 @@ import pytest
 from dspark.models.text.tokenizer import ChatTokenizer
 from dspark_spark.http import EndpointSettings
 from dspark_spark.http.infill.marks import find_gap_marks
-from dspark_spark.http.tokenizer import spelled
+from dspark_spark.requests.tokenizer import spelled
 from tests.models.conversations import tokenizer_with_control_tokens
 from tests.spark.http.answers import IGNORED
 from tests.spark.http.conftest import running_endpoint

@@ -7,16 +7,16 @@ from typing import Any
 
 from msgspec import UNSET, Struct, UnsetType, field
 
+from dspark_spark.chat.messages import arguments_of
+from dspark_spark.chat.reading import AnswerParser, Reading
 from dspark_spark.engine.api import Delta
 from dspark_spark.http.chunks import RequestMetrics, Speculation
-from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
-from dspark_spark.http.messages import arguments_of
-from dspark_spark.http.reading import AnswerParser, Reading
 from dspark_spark.http.reply import ReplyHead
 from dspark_spark.http.stream import event
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
+from dspark_spark.requests.errors import ApiError
 
 
 class TextBlock(Struct, tag="text"):

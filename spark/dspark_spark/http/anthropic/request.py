@@ -8,10 +8,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field
 
-from dspark_spark.http import schema
-from dspark_spark.http.conversation import Conversation
-from dspark_spark.http.errors import bad_request
-from dspark_spark.http.messages import (
+from dspark_spark.chat.conversation import Conversation
+from dspark_spark.chat.messages import (
     THOUGHT,
     PlainMessage,
     joined,
@@ -21,8 +19,10 @@ from dspark_spark.http.messages import (
     present,
     refused_part,
 )
-from dspark_spark.http.schema import StrictModel, optional
-from dspark_spark.http.tools.offer import Offered, Toolbox
+from dspark_spark.chat.tools.offer import Offered, Toolbox
+from dspark_spark.requests import schema
+from dspark_spark.requests.errors import bad_request
+from dspark_spark.requests.schema import StrictModel, optional
 
 MAX_TOOLS = 1024
 """The Messages API has no limit of 128, and its agents bring the tools of whole servers."""

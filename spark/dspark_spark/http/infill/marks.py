@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from dspark_spark.engine.api import SamplingParams
-from dspark_spark.http.prompts import Ids
-from dspark_spark.http.sampling_parameters import prompt_room
-from dspark_spark.http.schema import GenerationFields
-from dspark_spark.http.tokenizer import ChatTokenizer, spelled
+from dspark_spark.requests.prompts import Ids
+from dspark_spark.requests.sampling_parameters import prompt_room
+from dspark_spark.requests.schema import GenerationFields
+from dspark_spark.requests.tokenizer import ChatTokenizer, spelled
 
 NO_MARKS = "this model has no tokens to fill in the middle; serve one that has, such as Granite or Qwen2.5-Coder"
 

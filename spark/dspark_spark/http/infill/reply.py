@@ -8,11 +8,11 @@ from collections.abc import Sequence
 import msgspec
 
 from dspark_spark.engine.api import Delta
-from dspark_spark.http.errors import ApiError
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.infill.request import InfillRequest
 from dspark_spark.http.stream import event
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
+from dspark_spark.requests.errors import ApiError
 
 
 class Piece(msgspec.Struct, kw_only=True):

@@ -9,10 +9,10 @@ from typing import Annotated, Self
 from pydantic import Field
 
 from dspark_spark.engine.api import Dictation
-from dspark_spark.http import schema
 from dspark_spark.http.infill.marks import GapMarks
-from dspark_spark.http.prompts import Ids
-from dspark_spark.http.schema import StrictModel, optional
+from dspark_spark.requests import schema
+from dspark_spark.requests.prompts import Ids
+from dspark_spark.requests.schema import StrictModel, optional
 
 _MAX_FILES = _MAX_INDENT = 1024
 _MAX_FIELDS = 64

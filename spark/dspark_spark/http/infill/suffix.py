@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dspark_spark.engine.api import SamplingParams
-from dspark_spark.http.errors import ContextOverflowError, bad_request
 from dspark_spark.http.infill.marks import GapMarks, gap_room
-from dspark_spark.http.prompts import Ids, check_size
-from dspark_spark.http.schema import MAX_CHOICES, CompletionRequest
+from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.prompts import Ids, check_size
+from dspark_spark.requests.schema import MAX_CHOICES, CompletionRequest
 
 
 def gap_prompts(

@@ -9,12 +9,13 @@ from collections.abc import Sequence
 
 from msgspec import UNSET
 
+from dspark_spark.chat.messages import custom_input
+from dspark_spark.chat.reading import AnswerParser, Reading
+from dspark_spark.chat.thinking import Phase
+from dspark_spark.chat.tools.parser import CallPiece
 from dspark_spark.engine.api import Delta, SamplingParams, TokenLogprob
-from dspark_spark.http.errors import OVERFLOW, ApiError, ContextOverflowError
 from dspark_spark.http.generation import ChoiceState
 from dspark_spark.http.logprobs import PlacedLogprobs
-from dspark_spark.http.messages import custom_input
-from dspark_spark.http.reading import AnswerParser, Reading
 from dspark_spark.http.reply import ReplyHead
 from dspark_spark.http.responses.objects import (
     OutputCall,
@@ -29,10 +30,9 @@ from dspark_spark.http.responses.objects import (
 )
 from dspark_spark.http.responses.request import ResponseRequest
 from dspark_spark.http.stream import event
-from dspark_spark.http.thinking import Phase
-from dspark_spark.http.tools.parser import CallPiece
 from dspark_spark.http.usage import metrics_of, speculation_of, usage_of
 from dspark_spark.monitoring.finish_reasons import FINISH_LENGTH
+from dspark_spark.requests.errors import OVERFLOW, ApiError, ContextOverflowError
 
 
 class ResponseReply:

@@ -6,10 +6,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BeforeValidator, Field, model_validator
 
-from dspark_spark.http import schema
-from dspark_spark.http.conversation import Conversation, unheard
-from dspark_spark.http.errors import unsupported_parameter
-from dspark_spark.http.messages import (
+from dspark_spark.chat.conversation import Conversation, unheard
+from dspark_spark.chat.messages import (
     THOUGHT,
     PlainMessage,
     arguments_of,
@@ -20,8 +18,10 @@ from dspark_spark.http.messages import (
     plain_result,
     present,
 )
-from dspark_spark.http.schema import StrictModel, optional
-from dspark_spark.http.tools.offer import CUSTOM_INPUT, Toolbox, full_name
+from dspark_spark.chat.tools.offer import CUSTOM_INPUT, Toolbox, full_name
+from dspark_spark.requests import schema
+from dspark_spark.requests.errors import unsupported_parameter
+from dspark_spark.requests.schema import StrictModel, optional
 
 _LOGPROBS = "message.output_text.logprobs"
 _CALLS, _RESULTS = ("function_call", "custom_tool_call"), ("function_call_output", "custom_tool_call_output")

@@ -1,0 +1,197 @@
+"""Chat messages as templates want them: `role` and `content` are strings, the arguments of a call are an object."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Sequence
+from contextlib import suppress
+from itertools import groupby
+from typing import Any, TypeVar
+
+from pydantic_core import from_json
+
+from dspark_spark.chat.tools.offer import CUSTOM_INPUT
+from dspark_spark.requests.errors import ApiError, bad_request, clip, unsupported_parameter
+from dspark_spark.requests.schema import EarlierCall, Message
+
+PlainMessage = dict[str, Any]
+Value = TypeVar("Value")
+
+THOUGHT = "reasoning_content"
+"""The key under which templates look for the thought of an earlier answer."""
+
+_THOUGHT_PARTS = ("thinking", "reasoning", "redacted_thinking")
+_MEDIA = {"image": "images", "audio": "audio", "video": "video"}
+_TEXT_MODEL = "it takes no {}, because only the text model is served, also of a multimodal one: send text"
+_TEXT_KEYS = {
+    "text": "text",
+    "input_text": "text",
+    "output_text": "text",
+    "reasoning_text": "text",
+    "refusal": "refusal",
+}
+
+
+def plain_messages(messages: Sequence[Message], passed_over: list[str]) -> list[PlainMessage]:
+    """passed_over: as for `plain_result`. Raises ApiError 400 with the path of the offending field."""
+    return [_plain(message, f"messages[{index}]", passed_over) for index, message in enumerate(messages)]
+
+
+def _plain(message: Message, path: str, passed_over: list[str]) -> PlainMessage:
+    for name in ("function_call", "audio"):
+        if (message.model_extra or {}).get(name):
+            raise unsupported_parameter(f"{path}.{name}", remedy=_TEXT_MODEL.format(name) if name in _MEDIA else "")
+    if message.role == "tool":
+        call_id = present(message.tool_call_id, f"{path}.tool_call_id")
+        plain = plain_result(call_id, message.content, f"{path}.content", passed_over)
+    else:
+        plain = plain_message(message.role, message.content, f"{path}.content")
+    if message.tool_calls:
+        if message.role != "assistant":
+            raise bad_request(f"{path}.tool_calls: only assistant messages have calls", f"{path}.tool_calls")
+        plain["tool_calls"] = [_earlier(call, f"{path}.tool_calls[{i}]") for i, call in enumerate(message.tool_calls)]
+    # Clients send one thought back under each name that they know.
+    if thought := lines(dict.fromkeys([message.reasoning, message.reasoning_content, plain.get(THOUGHT)])):
+        plain[THOUGHT] = thought
+    return plain
+
+
+def joined(messages: Iterable[PlainMessage], roles: Container[str]) -> list[PlainMessage]:
+    """Neighbours that share one of these roles become one message, with all their texts, thoughts and calls."""
+    turns: list[PlainMessage] = []
+    for role, group in groupby(messages, lambda message: message["role"]):
+        run = list(group)
+        if role not in roles:
+            turns += run
+            continue
+        turn: PlainMessage = {"role": role, "content": lines(message["content"] for message in run)}
+        if calls := [call for message in run for call in message.get("tool_calls", ())]:
+            turn["tool_calls"] = calls
+        if thought := lines(message.get(THOUGHT) for message in run):
+            turn[THOUGHT] = thought
+        turns.append(turn)
+    return turns
+
+
+def lines(texts: Iterable[str | None]) -> str:
+    """Those that are not empty, each on a line of its own."""
+    return "\n".join(filter(None, texts))
+
+
+def _earlier(call: EarlierCall, path: str) -> dict[str, Any]:
+    if call.type == "custom":
+        custom = present(call.custom, f"{path}.custom", "an object with name and input")
+        return plain_call(call.id, custom.name, {CUSTOM_INPUT: custom.input or ""})
+    function = present(call.function, f"{path}.function", "an object with name and arguments")
+    return plain_call(call.id, function.name, arguments_of(function.arguments))
+
+
+def plain_message(role: str, content: object, path: str) -> PlainMessage:
+    """`developer` is OpenAI's newer name for `system`; chat templates know only the older one."""
+    if role == "assistant" and isinstance(content, list) and (thoughts := list(filter(_is_thought, content))):
+        texts = (part.get(key) for part in thoughts for key in ("thinking", "reasoning", "text"))
+        said = (_part_text(part, f"{path}[{i}]") for i, part in enumerate(content) if not _is_thought(part))
+        thought = "\n".join(text for text in texts if isinstance(text, str))
+        return {"role": role, "content": "\n".join(said)} | ({THOUGHT: thought} if thought else {})
+    said_nothing = role == "assistant" and content in (None, [])
+    return {"role": "system" if role == "developer" else role, "content": "" if said_nothing else _text(content, path)}
+
+
+def plain_result(call_id: str, content: object, path: str, passed_over: list[str]) -> PlainMessage:
+    """A part that is no text becomes a note, and its path joins `passed_over`.
+
+    No user chose what a tool returns, and the result comes back in every later turn: an error would end the work.
+    """
+    if isinstance(content, list):
+        content = "\n".join(_result_text(part, f"{path}[{index}]", passed_over) for index, part in enumerate(content))
+    return {"role": "tool", "content": "" if content is None else _text(content, path), "tool_call_id": call_id}
+
+
+def _result_text(part: object, path: str, passed_over: list[str]) -> str:
+    if not isinstance(part, dict) or not isinstance(kind := part.get("type"), str) or kind in _TEXT_KEYS:
+        return _part_text(part, path)
+    if kind in ("document", "search_result") and (text := _document_text(part)):
+        return text
+    passed_over.append(path)
+    if kind == "tool_reference" and isinstance(name := part.get("tool_name"), str):
+        return f"[The tool {clip(name)} can be called.]"
+    return left_out(kind)
+
+
+def _document_text(part: dict[str, Any]) -> str:
+    """Of a search result, or of a document that is sent as text, with its title. Empty for any other, such as a PDF."""
+    source = part.get("source")
+    body = part.get("content")
+    if isinstance(source, dict):
+        body = source.get("data") if source.get("type") == "text" else source.get("content")
+    texts = [one.get("text") for one in body if isinstance(one, dict)] if isinstance(body, list) else [body]
+    if not all(isinstance(text, str) for text in texts):
+        return ""
+    return lines(text for text in (part.get("title"), source, *texts) if isinstance(text, str))
+
+
+def left_out(kind: str) -> str:
+    """What the model reads in the place of a part of this type."""
+    return f"[A part of the type {clip(kind)} was left out, because you can read only text.]"
+
+
+def _is_thought(part: object) -> bool:
+    return isinstance(part, dict) and part.get("type") in _THOUGHT_PARTS
+
+
+def plain_call(call_id: str, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
+
+
+def arguments_of(text: str | None) -> dict[str, Any]:
+    """Never an error: what a model wrote comes back in every later turn.
+
+    Of a call that was cut off, as much as is there. Any other text that is no object is kept as a string.
+    """
+    with suppress(ValueError):
+        values = from_json((text or "").strip() or "{}", allow_inf_nan=False, allow_partial="trailing-strings")
+        if isinstance(values, dict):
+            return values
+    return {"arguments": text}
+
+
+def custom_input(arguments: str) -> str:
+    """The text in a call of a custom tool."""
+    return str(arguments_of(arguments).get(CUSTOM_INPUT, ""))
+
+
+def present(value: Value | None, path: str, allowed: str = "a string") -> Value:
+    """A field that only some kinds of message or tool need."""
+    if value is None:
+        raise bad_request(f"{path}: missing; give {allowed}", path, "missing_parameter")
+    return value
+
+
+def _text(content: object, path: str) -> str:
+    if isinstance(content, str):
+        return content
+    if isinstance(content, list) and content:
+        return "\n".join(_part_text(part, f"{path}[{index}]") for index, part in enumerate(content))
+    raise _wrong_content(path)
+
+
+def _part_text(part: object, path: str) -> str:
+    if not isinstance(part, dict):
+        raise _wrong_content(path)
+    key = _TEXT_KEYS.get(str(part.get("type")))
+    if key is None:
+        raise refused_part(str(part.get("type")), path)
+    text = part.get(key)
+    if not isinstance(text, str):
+        raise _wrong_content(f"{path}.{key}")
+    return text
+
+
+def refused_part(kind: str, path: str) -> ApiError:
+    """For a part that is no text. The APIs have many names for each medium, such as `image_url` and `input_image`."""
+    media = next((plural for word, plural in _MEDIA.items() if word in kind), None)
+    remedy = f"only text parts are supported, not {clip(kind)!r}" if media is None else _TEXT_MODEL.format(media)
+    return unsupported_parameter(f"{path}.type", remedy=remedy)
+
+
+def _wrong_content(path: str) -> ApiError:
+    return bad_request(f"{path}: give a string or a list of text parts", path)

@@ -1,0 +1,54 @@
+"""How many tokens a model may think, and the dictation that closes its thought there."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from dspark_spark.chat.thinking import ANSWER, MarkTokens, Position, Thinking
+from dspark_spark.engine.api import Dictation
+
+EFFORT_TOKENS = {"minimal": 256, "low": 1024, "medium": 4096, "high": 16384, "xhigh": -1, "max": -1}
+"""The budget of each degree of effort. As in a request, -1 sets no limit."""
+
+
+def thought_budget(thinking: Thinking | None, tokens: int | None, must_call: bool) -> Dictation | None:
+    """None where nothing will have to be closed. must_call: the answer cannot be words."""
+    if thinking is None or tokens is None or tokens < 0:
+        return None
+    return _Budget(thinking.tokens, thinking.start, tokens, must_call)
+
+
+@dataclass(frozen=True, slots=True)
+class _Budget:
+    """left: the tokens that all further thoughts may have, without their marks. due: the rest of what is dictated.
+
+    cut_short: the server has closed a thought, and the model has chosen no token since.
+    """
+
+    marks: MarkTokens
+    place: Position
+    left: int
+    must_call: bool
+    due: tuple[int, ...] = ()
+    cut_short: bool = False
+
+    def instead(self, token: int) -> int:
+        return (self._dictated(token) or (token,))[0]
+
+    def after(self, token: int) -> Dictation | None:
+        place = self.place.after(self.marks.piece(token))[0]
+        if place is ANSWER:
+            return None
+        if self.due:
+            return replace(self, place=place, due=self.due[1:])
+        if self.left:
+            return _Budget(self.marks, place, self.left - self.marks.is_thought(self.place), self.must_call)
+        return replace(self, place=place, due=self._dictated(token)[1:], cut_short=self.marks.is_thought(self.place))
+
+    def _dictated(self, token: int) -> tuple[int, ...]:
+        """What begins in place of the token that the model has chosen."""
+        if self.due or self.left:
+            return self.due
+        if self.marks.is_thought(self.place):
+            return self.marks.closing_mark(self.place, token)
+        return self.marks.to_answer(token, self.must_call) if self.cut_short else ()

@@ -1,0 +1,123 @@
+"""Reads the arguments of one call, in the model's notation, as the JSON text that clients get."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import NamedTuple, Protocol
+
+from dspark_spark.chat.marks import until_mark
+from dspark_spark.engine.api import GEMMA_QUOTE, GEMMA_WORD, xml_values
+
+
+class Step(NamedTuple):
+    """size: of the text that was read. is_frame: it is no value, so stop strings do not count in it."""
+
+    size: int
+    json: str
+    is_frame: bool = False
+
+
+class ArgumentReader(Protocol):
+    """The grammar has shaped the text, so nothing is checked or repaired."""
+
+    complete: bool
+
+    def read(self, text: str) -> Step | None:
+        """The beginning of the text that has not been read yet. None where more is needed to tell what it means."""
+        ...
+
+
+class JsonReader:
+    """Only finds where the object ends."""
+
+    def __init__(self) -> None:
+        self.complete = self._quoted = self._escaped = False
+        self._depth = 0
+
+    def read(self, text: str) -> Step:
+        for count, char in enumerate(text, 1):
+            if self._escaped:
+                self._escaped = False
+            elif char == '"':
+                self._quoted = not self._quoted
+            elif self._quoted:
+                self._escaped = char == "\\"
+            elif char in "{}":
+                self._depth += 1 if char == "{" else -1
+                if not self._depth:
+                    self.complete = True
+                    return Step(count, text[:count])
+        return Step(len(text), text)
+
+
+class GemmaReader:
+    """JSON but for its keys, which have no quotes, and its strings, which have no escapes."""
+
+    _WORD = re.compile(f"({GEMMA_WORD})([]}},:])")
+
+    def __init__(self) -> None:
+        self.complete = self._quoted = False
+        self._depth = 0
+
+    def read(self, text: str) -> Step | None:
+        if text.startswith(GEMMA_QUOTE):
+            self._quoted = not self._quoted
+            return Step(len(GEMMA_QUOTE), '"', is_frame=True)
+        if self._quoted:
+            return _of_string(until_mark(text, (GEMMA_QUOTE,))[0])
+        if (sign := text[0]) in "{}[],:":
+            self._depth += {"{": 1, "}": -1}.get(sign, 0)
+            self.complete = not self._depth
+            return Step(1, f"{sign} " if sign in ",:" else sign, is_frame=True)
+        if (found := self._WORD.match(text)) is None:
+            return None
+        word, is_key = found[1], found[2] == ":"
+        return Step(len(word), _string(word) if is_key else xml_values.PYTHON_WORDS.get(word, word), is_key)
+
+
+class XmlReader:
+    """A value is passed on as it comes where its kind is certain, and else once it is whole."""
+
+    def __init__(self, parameters: xml_values.ParameterKinds) -> None:
+        self.complete = False
+        self._parameters, self._opening = parameters, "{"
+        self._kinds: frozenset[str] | None = None
+        self._flowing: str | None = None
+
+    def read(self, text: str) -> Step | None:
+        if self._kinds is None:
+            return self._tag(text)
+        value, end, _ = until_mark(text, (xml_values.VALUE_END,))
+        if end and not value and self._flowing:
+            closing, self._kinds, self._flowing = '"' if self._flowing == "string" else "", None, None
+            return Step(len(end), closing, is_frame=True)
+        if self._flowing:
+            return _of_string(value) if self._flowing == "string" else Step(len(value), value) if value else None
+        if value and xml_values.is_string(value[0], self._kinds):
+            self._flowing = "string"
+            return Step(0, '"')
+        if end or (value[:1] in ("[", "{") and self._kinds != xml_values.ALL_KINDS):
+            self._flowing = "json"
+            return Step(len(value), xml_values.as_json(value, self._kinds) if end else value)
+        return None
+
+    def _tag(self, text: str) -> Step | None:
+        opening = self._opening
+        if text.startswith(xml_values.ARGUMENTS_END):
+            self.complete = True
+            return Step(len(xml_values.ARGUMENTS_END), "{}" if opening == "{" else "}", is_frame=True)
+        key, end, _ = text.partition(xml_values.KEY_END)
+        if not end:
+            return None
+        name = key.removeprefix(xml_values.KEY_START)
+        self._kinds, self._opening = self._parameters.of(name), ", "
+        return Step(len(key + end), f"{opening}{_string(name)}: ", is_frame=True)
+
+
+def _string(text: str) -> str:
+    return json.dumps(text, ensure_ascii=False)
+
+
+def _of_string(part: str) -> Step | None:
+    return Step(len(part), _string(part)[1:-1]) if part else None

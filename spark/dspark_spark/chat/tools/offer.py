@@ -1,0 +1,114 @@
+"""The tools of one request, and what `tool_choice` lets the model do with them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from dspark_spark.requests.errors import bad_request, clip
+from dspark_spark.requests.schema import NAME, CustomTool, Function
+
+CUSTOM_INPUT = "input"
+"""To the model a custom tool is a function with this one parameter, a string."""
+
+
+@dataclass(frozen=True, slots=True)
+class Offered:
+    """A tool as the model sees it.
+
+    name: with its namespace before it. path, schema_field: where the request has it, and its parameters.
+    """
+
+    name: str
+    description: str = ""
+    parameters: dict[str, Any] | None = None
+    strict: bool = False
+    path: str = ""
+    schema_field: str = "parameters"
+    namespace: str | None = None
+    custom: bool = False
+
+    @property
+    def own_name(self) -> str:
+        """As the client knows it."""
+        return self.name if self.namespace is None else self.name[len(self.namespace) + 1 :]
+
+
+@dataclass(frozen=True, slots=True)
+class ToolOffer:
+    """shown: what the prompt lists. allowed: what may be called."""
+
+    shown: Sequence[Offered]
+    allowed: Sequence[Offered]
+    required: bool
+    parallel: bool | None
+
+
+def full_name(namespace: str | None, name: str) -> str:
+    return name if namespace is None else f"{namespace}.{name}"
+
+
+@dataclass(slots=True)
+class Toolbox:
+    """Collects a request's tools. passed_over: the paths of what the model is not offered, or not held to."""
+
+    tools: list[Offered] = field(default_factory=list)
+    passed_over: list[str] = field(default_factory=list)
+
+    def add_function(self, path: str, function: Function, namespace: str | None = None) -> None:
+        tool = Offered(function.name, function.description or "", function.parameters, bool(function.strict), path)
+        self._add(tool, namespace)
+
+    def add_custom(self, path: str, custom: CustomTool, namespace: str | None = None) -> None:
+        """Its text stands in a JSON string, where a regular expression can be enforced and a Lark grammar cannot."""
+        text: dict[str, Any] = {"type": "string"}
+        given = custom.format or {}
+        grammar = inner if isinstance(inner := given.get("grammar"), dict) else given
+        if isinstance(definition := grammar.get("definition"), str):
+            if grammar.get("syntax") == "regex":
+                text["pattern"] = f"^(?:{definition})$"
+            else:
+                text["description"] = f"A text of this grammar:\n{definition}"
+                self.passed_over.append(f"{path}.format")
+        schema = {"type": "object", "properties": {CUSTOM_INPUT: text}, "required": [CUSTOM_INPUT]}
+        self._add(Offered(custom.name, custom.description or "", schema, False, path, "format", custom=True), namespace)
+
+    def _add(self, tool: Offered, namespace: str | None) -> None:
+        name = full_name(namespace, tool.name)
+        if not re.fullmatch(NAME, name):
+            raise bad_request(f"{tool.path}.name: with its namespace it is too long; shorten one", f"{tool.path}.name")
+        self.tools.append(replace(tool, name=name, namespace=namespace))
+
+    def update(self, later: Toolbox) -> None:
+        """Takes the tools that a conversation brings on its way. Of several with one name, the last holds."""
+        new = {tool.name: tool for tool in later.tools}
+        self.tools = [new.pop(tool.name, tool) for tool in self.tools] + list(new.values())
+        self.passed_over += later.passed_over
+
+    def offer(self, mode: str, names: Sequence[str | None] | None, parallel: bool | None) -> ToolOffer | None:
+        """None where nothing may be called. Raises ApiError 400.
+
+        mode: "auto", "none", "required", or "function" or "custom" for one call. names: of the tools or namespaces that
+        may be called; None for all.
+        """
+        known: set[str | None] = set()
+        for tool in self.tools:
+            if tool.name in known:
+                raise bad_request(f"{tool.path}.name: {tool.name!r} is there twice; rename one", f"{tool.path}.name")
+            known.add(tool.name)
+        known |= {tool.namespace for tool in self.tools}
+        for name in names or ():
+            if name is None or name not in known:
+                given = "" if name is None else f", not {clip(name)!r}"
+                raise bad_request(f"tool_choice: name one of the functions in tools{given}", "tool_choice")
+        allowed = [
+            tool for tool in self.tools if names is None or tool.name in names or (tool.namespace or "") in names
+        ]
+        if mode in ("function", "custom"):
+            return ToolOffer(self.tools, allowed, required=True, parallel=False)
+        if mode == "required" and not allowed:
+            message = 'tool_choice: a required call needs functions; give some in tools, or send "none" or "auto"'
+            raise bad_request(message, "tool_choice")
+        return ToolOffer(self.tools, allowed, mode == "required", parallel) if allowed and mode != "none" else None

@@ -1,0 +1,142 @@
+"""The prefix cache of a target with a recurrent state: a hit ends only where a text has its state.
+
+A state is as large as the rows of a thousand tokens or more, so copies are few. A prompt gets *marks*, where later
+prompts are likely to part from it, and the state is copied as the prompt passes them. The state behind an answer stays
+in its slot, and is copied only if the text loses that slot.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from typing import Any, cast
+
+from dspark.models.segments import RecurrentTarget, Target
+from dspark_spark.drafting.tap_store import BLOCK
+from dspark_spark.engine.cache.held_texts import State, Text
+from dspark_spark.engine.cache.prefix_cache import PrefixCache
+from dspark_spark.engine.cache.state_marks import THOUGHT_END, StateMarks
+from dspark_spark.engine.draft_contexts import DraftContexts
+from dspark_spark.engine.sequence import Sequence
+from dspark_spark.engine.text import EngineTokenizer
+
+
+class StateCache(PrefixCache):
+    """contexts: of a drafter."""
+
+    def __init__(
+        self,
+        model: Target,
+        slots: int,
+        length: int,
+        *,
+        tokenizer: EngineTokenizer,
+        contexts: DraftContexts | None,
+        **others: Any,
+    ) -> None:
+        super().__init__(model, slots, length, **others)
+        ends = frozenset(tokenizer.eos_ids), tokenizer.encode(THOUGHT_END)
+        self._marks = StateMarks(*ends, self._chunk, self._least, self._cuts_anywhere, self._saved.holds_states)
+        self._contexts = contexts
+        self._hit: State | None = None  # within `take`
+
+    def take(self, sequence: Sequence, thrifty: bool) -> None:
+        super().take(sequence, thrifty)
+        text, state, self._hit = self._running[sequence.slot][1], self._hit, None
+        if state is None or not sequence.computed or not self._restore(state, sequence.slot):
+            state, sequence.computed = None, 0
+            self._texts.cut(text)
+        sequence.last_taps = state.taps if state else None
+        self._plan(sequence, text)
+
+    def computed(self, sequence: Sequence, new: int = 0) -> None:
+        self._marks.notice(sequence, new)
+        while sequence.marks and sequence.marks[0] <= sequence.computed:
+            mark = sequence.marks.pop(0)
+            if sequence.computed - mark <= (self._model.description.rollback or 0):  # forced tokens are not cut
+                self._hold_computed()
+                self._keep(sequence, mark)
+            self._marks.extend(sequence)
+
+    def release(self, sequence: Sequence, keep: bool) -> None:
+        slot, end = sequence.slot, sequence.computed
+        super().release(sequence, keep)
+        text, sequence.marks = self.free[slot], []
+        is_cached = end == text.count or (self._cuts_anywhere and text.count)
+        if keep and is_cached and end > text.last_state and not sequence.lost_state:
+            self._texts.give(text, State(end, slot, taps=sequence.last_taps), needed=True)
+
+    def _longest_hit(self, sequence: Sequence, text: Text, shared: dict[Text, int]) -> tuple[Text, int]:
+        """The text gets the states of its source, which may be gone before `_plan` has chosen among them."""
+        most = 0 if sequence.scores_prompt else len(sequence.tokens) - 1
+        found = [
+            (other, state)
+            for other, count in shared.items()
+            for at, state in other.states.items()
+            if at <= most and at < count + BLOCK and text.tokens[count:at] == other.tokens[count:at]
+        ]
+        if found and sequence.request.speculate and self._taps is not None:
+            tapped = self._taps.cached(sequence.tokens[: max(one.position for _, one in found)], text.salt)
+            found = [(other, state) for other, state in found if state.has_taps(tapped)]
+        source, self._hit = max(found, key=lambda one: (one[1].position, shared[one[0]])) if found else (Text(), None)
+        hit = self._hit.position if self._hit else 0
+        for state in [state for at, state in source.states.items() if at <= hit]:
+            self._texts.give(text, state, needed=False)
+        sequence.marks = self._marks.places(text, shared, hit)
+        return source, hit
+
+    def _in_common(self, text: Text, source: Text) -> int:
+        return min(text.shared(source), source.count)
+
+    def _will_hold(self, other: Sequence, text: Text, count: int) -> bool:
+        """It gets a further mark if none is near."""
+        marks = [mark for mark in other.marks if mark <= count]
+        nearest = max([0, *marks, *(at for at in text.states if at <= count)])
+        if self._saved.holds_states and count > other.computed and count - nearest >= max(1, self._least):
+            insort(other.marks, count)
+            return True
+        return bool(marks)
+
+    def _plan(self, sequence: Sequence, text: Text) -> None:
+        """Turn the wanted places into marks, and give up most of the states that serve none."""
+        hit, marks, needed = sequence.computed, set(), set()
+        for place in sequence.marks:
+            if (mark := place - place % self._grain) > hit:
+                marks.add(mark)
+            else:
+                needed.add(max((at for at in text.states if at <= place), default=0))
+        sequence.marks = sorted(marks)
+        self._marks.extend(sequence)
+        # For a client that rewrites its last message, and for whoever shares the beginning.
+        spare = {hit, min(text.states.keys() - needed, default=0)}
+        for at, state in list(text.states.items()):
+            if at in needed or at in spare:
+                self._texts.give(text, state, needed=at in needed)
+            else:
+                self._texts.take_away(text, state)
+        last = text.states.get(hit)
+        if last is not None and last.copy is None and not (hit in needed and self._saved.save_state(last)):
+            self._texts.lose(last)  # the next pass moves it on
+
+    def _restore(self, state: State, slot: int) -> bool:
+        """False without the memory to move it from another slot."""
+        if state.copy is None and state.slot == slot:
+            return True
+        copy = self._saved.copy_of(state) if state.copy is None else state.copy
+        if copy is not None:
+            cast(RecurrentTarget, self._model).restore_state(self.rows, copy, slot)
+        return copy is not None
+
+    def _keep(self, sequence: Sequence, position: int) -> None:
+        """All texts with the same rows get the state, so that it lasts as long as any of them."""
+        text = self._running[sequence.slot][1]
+        taps = self._contexts.last_taps(sequence, position) if self._contexts else None
+        sharing = [other for other, count in self._compare(text).items() if min(count, other.count) >= position]
+        known = (other.states[position] for other in sharing if position in other.states)
+        state = next((one for one in known if one.copy is not None), None) or State(position, sequence.slot, taps=taps)
+        self._texts.give(text, state, needed=position <= text.prompt_length)
+        if state.copy is None and not self._saved.save_state(state):
+            self._texts.lose(state)
+            return
+        for other in sharing:
+            if position not in other.states and other.count >= position:  # it may have had to make room
+                self._texts.give(other, state, needed=False)

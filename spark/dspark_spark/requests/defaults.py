@@ -1,0 +1,59 @@
+"""What a request gets for the sampling parameters that it leaves out."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+
+from pydantic import ValidationError
+
+from dspark.errors import UserError
+from dspark_spark.requests.schema import GenerationFields
+
+_OTHER_NAMES = {"max_new_tokens": "max_tokens"}
+"""Hugging Face's name of a parameter, and OpenAI's."""
+
+
+@dataclass(frozen=True, slots=True)
+class SamplingDefaults:
+    """Without an operator's or a model's word these are OpenAI's. `max_tokens` None: all the context that is left."""
+
+    temperature: float = 1.0
+    top_p: float = 1.0
+    top_k: int = 0
+    min_p: float = 0.0
+    repetition_penalty: float = 1.0
+    max_tokens: int | None = None
+
+    def changed(self) -> dict[str, float]:
+        """Those that are not OpenAI's, by name."""
+        return {
+            field.name: getattr(self, field.name)
+            for field in fields(self)
+            if getattr(self, field.name) != field.default
+        }
+
+
+NAMES = tuple(field.name for field in fields(SamplingDefaults))
+
+
+def read_defaults(config: Mapping[str, object], where: str) -> SamplingDefaults:
+    """The defaults that a generation config sets; it may hold much else, which is passed over, and null is no value.
+
+    Raises UserError, which begins with `where`, for a value that no request could have.
+    """
+    renamed = {_OTHER_NAMES.get(name, name): value for name, value in config.items() if value is not None}
+    known = {name: value for name, value in renamed.items() if name in NAMES}
+    try:
+        GenerationFields.model_validate(known)
+    except ValidationError as error:
+        problem = error.errors(include_url=False)[0]
+        raise UserError(f"{where}: {problem['loc'][0]} {problem['input']!r}: {problem['msg']}") from None
+    return SamplingDefaults(**known)  # type: ignore[arg-type]
+
+
+def check_names(config: Mapping[str, object], where: str) -> None:
+    """Raises UserError for a name that sets nothing, which in a typed config is a mistake."""
+    for name in config:
+        if _OTHER_NAMES.get(name, name) not in NAMES:
+            raise UserError(f"{where}: {name} sets no default here: use {', '.join(NAMES)}")

@@ -1,0 +1,86 @@
+"""From a validated request to prompt token ids.
+
+Purpose: the four shapes of `prompt` (text, texts, ids, lists of ids).
+Invariants: every prompt that comes out has at least one token and only ids below the vocabulary size.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+
+from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.schema import CompletionRequest
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+Ids = tuple[int, ...]
+
+
+def most_bytes(tokenizer: ChatTokenizer, max_context: int) -> int:
+    """The longest text that could fit the context."""
+    return max_context * tokenizer.max_token_bytes
+
+
+def text_end(text: str, size: int) -> str:
+    """The whole characters among the last `size` bytes."""
+    return text.encode()[-size:].decode("utf-8", "ignore") if size else ""
+
+
+def text_prompt(
+    tokenizer: ChatTokenizer, text: str, max_context: int, add_special: bool = True, path: str = "prompt"
+) -> Ids:
+    """Ids of a text in which control tokens count as such; none for an empty text."""
+    check_size(tokenizer, (text,), max_context, path)
+    return tuple(tokenizer.encode(text, add_special))
+
+
+def check_size(tokenizer: ChatTokenizer, texts: Iterable[str], max_context: int, path: str) -> None:
+    """Raises ApiError 400 for texts that no context could hold, however well they were encoded."""
+    size = sum(len(text.encode()) for text in texts)
+    if size > most_bytes(tokenizer, max_context):
+        raise ContextOverflowError(math.ceil(size / tokenizer.max_token_bytes), max_context, path, size)
+
+
+def completion_prompts(
+    tokenizer: ChatTokenizer, fields: CompletionRequest, max_prompts: int, max_context: int
+) -> list[Ids]:
+    """Ids of each prompt of a /v1/completions body. Raises ApiError 400 with the path of the offending
+    element."""
+    prompt: object = fields.prompt
+    if isinstance(prompt, str) or (isinstance(prompt, list) and _all_ints(prompt)):
+        return [_one_prompt(tokenizer, fields, prompt, max_context, "prompt")]
+    if not isinstance(prompt, list):
+        raise bad_request("prompt: give a string, a list of strings, a list of token ids or lists of them", "prompt")
+    if len(prompt) > max_prompts:
+        raise bad_request(f"prompt: {len(prompt)} prompts, at most {max_prompts} in one request", "prompt")
+    return [_one_prompt(tokenizer, fields, item, max_context, f"prompt[{index}]") for index, item in enumerate(prompt)]
+
+
+def check_ids(tokenizer: ChatTokenizer, ids: Sequence[int], path: str) -> Ids:
+    """The ids, if all are in the vocabulary."""
+    for index, token_id in enumerate(ids):
+        if not 0 <= token_id < tokenizer.vocab_size:
+            where = f"{path}[{index}]"
+            raise bad_request(
+                f"{where}: {token_id} is no token id; they go from 0 to {tokenizer.vocab_size - 1}", where
+            )
+    return tuple(ids)
+
+
+def _one_prompt(tokenizer: ChatTokenizer, fields: CompletionRequest, item: object, max_context: int, path: str) -> Ids:
+    if isinstance(item, str):
+        text = text_end(item, most_bytes(tokenizer, max_context)) if fields.truncate_prompt_tokens else item
+        return not_empty(text_prompt(tokenizer, text, max_context, fields.add_special_tokens is not False, path), path)
+    if isinstance(item, list) and item and _all_ints(item):
+        return check_ids(tokenizer, item, path)
+    raise bad_request(f"{path}: give a text or a non-empty list of token ids", path)
+
+
+def _all_ints(items: Sequence[object]) -> bool:
+    return all(type(item) is int for item in items)
+
+
+def not_empty(ids: Sequence[int], path: str) -> Ids:
+    if not ids:
+        raise bad_request(f"{path}: the prompt has no tokens; give at least one", path)
+    return tuple(ids)

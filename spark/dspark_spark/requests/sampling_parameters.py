@@ -1,0 +1,170 @@
+"""Sampling parameters of the choices of a request, with their token budgets fitted to the context.
+
+Purpose: defaults, and the rule for `max_tokens`: no more than the context that is left, and a header that
+says so where more was asked for.
+Invariants: prompt tokens + max_tokens <= context; min_tokens <= max_tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from dspark_spark.engine.api import GenerateRequest, SamplingParams
+from dspark_spark.engine.lanes import AUTO, choose_lane
+from dspark_spark.requests.defaults import SamplingDefaults
+from dspark_spark.requests.errors import ContextOverflowError, bad_request
+from dspark_spark.requests.logit_fields import bias_by_id, word_sequences
+from dspark_spark.requests.prompts import Ids, check_ids
+from dspark_spark.requests.schema import MAX_CHOICES, GenerationFields
+from dspark_spark.requests.tokenizer import ChatTokenizer
+
+CAPPED_HEADER = "x-dspark-max-tokens"
+MAX_LOGPROBS = 2**20
+
+Number = TypeVar("Number", int, float)
+
+_UNSIGNED = 2**64
+
+
+def sampling_params(
+    fields: GenerationFields, tokenizer: ChatTokenizer, defaults: SamplingDefaults, budget: int
+) -> SamplingParams:
+    """The engine's view of the request, the same for all its choices; `budget` is the route's default.
+
+    Raises ApiError 400 for an id outside the vocabulary or a word that has no tokens.
+    """
+    allowed = fields.allowed_token_ids
+    shown, made = fields.choice_counts()
+    special = tokenizer.special_texts if fields.skip_special_tokens is False else {}
+    params = SamplingParams(
+        temperature=_given(fields.temperature, defaults.temperature),
+        top_p=_given(fields.top_p, defaults.top_p),
+        top_k=max(_given(fields.top_k, defaults.top_k), 0),
+        min_p=_given(fields.min_p, defaults.min_p),
+        seed=_signed(fields.seed),
+        stop=tuple(fields.stops()),
+        stop_token_ids=check_ids(tokenizer, fields.stop_token_ids or (), "stop_token_ids"),
+        ignore_eos=bool(fields.ignore_eos),
+        logit_bias=bias_by_id(tokenizer, fields.logit_bias or {}),
+        presence_penalty=fields.presence_penalty or 0.0,
+        frequency_penalty=fields.frequency_penalty or 0.0,
+        repetition_penalty=_given(fields.repetition_penalty, defaults.repetition_penalty),
+        min_tokens=fields.min_tokens or 0,
+        bad_words=word_sequences(tokenizer, fields.bad_words or ()),
+        allowed_token_ids=None if allowed is None else check_ids(tokenizer, allowed, "allowed_token_ids"),
+        max_tokens=_given(fields.asked_tokens(), min(budget, defaults.max_tokens or budget)),
+        logprobs=(fields.top_count() or 0) if made > shown else fields.top_count(),
+        prompt_logprobs=fields.prompt_top_count(),
+        include_stop_str_in_output=bool(fields.include_stop_str_in_output),
+        shown_tokens={token: text.encode() for token, text in special.items()},
+    )
+    _require_a_first_token(params, tokenizer)
+    return params
+
+
+def _signed(seed: int | None) -> int | None:
+    """The 64 bits of a seed, which some clients draw without a sign."""
+    return seed if seed is None or seed < _UNSIGNED // 2 else seed - _UNSIGNED
+
+
+def _require_a_first_token(params: SamplingParams, tokenizer: ChatTokenizer) -> None:
+    """Bans that contradict each other at once; the engine finds those that do so later, after a stream has begun."""
+    if params.allowed_token_ids is None:
+        return
+    banned = {word[-1] for word in params.bad_words if len(word) == 1}
+    if params.min_tokens:
+        banned |= {*params.stop_token_ids, *(() if params.ignore_eos else tokenizer.eos_ids)}
+    if banned.issuperset(params.allowed_token_ids):
+        message = "allowed_token_ids: min_tokens and bad_words ban all of them; allow another token or lift a ban"
+        raise bad_request(message, "allowed_token_ids")
+
+
+def _checked_lane(fields: GenerationFields, temperature: float) -> str:
+    """The lane asked for. Raises ApiError where the temperature does not allow it."""
+    lane = fields.dspark_lane or AUTO
+    try:
+        choose_lane(lane, temperature)
+    except ValueError as error:
+        raise bad_request(str(error), "dspark_lane") from None
+    return lane
+
+
+def engine_requests(
+    fields: GenerationFields, prompts: Sequence[Ids], params: SamplingParams, max_context: int, name: str, key: str
+) -> list[GenerateRequest]:
+    """One request for each choice of each prompt. name: of the answer. key: the caller's. Raises ApiError 400."""
+    shown, made = fields.choice_counts()
+    if made > 1 and made * len(prompts) > MAX_CHOICES:
+        param = "best_of" if made > shown else "n"
+        raise bad_request(f"{param}: {made * len(prompts)} choices of all prompts, at most {MAX_CHOICES}", param)
+    lane = _checked_lane(fields, params.temperature)
+    # When one prompt's masks are costly, the drafts of all are cut. With one seed that could tell of their own draws.
+    entangled = lane == "ratio" and params.seed is not None and params.grammar is not None and len(prompts) > 1
+    kept = [_truncated(ids, fields, params, max_context) for ids in prompts]
+    requests = [
+        GenerateRequest(
+            request_id=f"{name}-{index * made + choice}",
+            prompt_ids=ids,
+            params=_fitted(params, max_context, len(ids)),
+            speculate=fields.dspark_speculate is not False and not entangled,
+            lane=lane,
+            choice=choice,
+            priority=fields.priority or 0,
+            # Keys share no cache: `cached_tokens` would tell one caller what another has asked.
+            cache_salt=key + (fields.cache_salt or ""),
+        )
+        for index, ids in enumerate(kept)
+        for choice in range(made)
+    ]
+    # All are kept until the answer is sent. Those of one choice are bounded by the context.
+    if len(requests) > 1 and (count := sum(map(_logprob_count, requests))) > MAX_LOGPROBS:
+        param = "prompt_logprobs" if params.logprobs is None else "logprobs"
+        message = f"{param}: up to {count} values, at most {MAX_LOGPROBS}; ask for fewer, or lower n or max_tokens"
+        raise bad_request(message, param)
+    return requests
+
+
+def _logprob_count(request: GenerateRequest) -> int:
+    params = request.params
+    scored = ((params.max_tokens, params.logprobs), (len(request.prompt_ids), params.prompt_logprobs))
+    return sum(tokens * (top + 1) for tokens, top in scored if top is not None)
+
+
+def prompt_room(params: SamplingParams, max_context: int, fixed: int = 0) -> int:
+    """How long a prompt that is cut to fit may be. fixed: how many of its tokens cannot be cut.
+
+    `max_tokens` is only a limit, which clients set as high as they may, so it must not crowd out the history.
+    """
+    reserve = min(params.max_tokens, max_context // 4, (max_context - fixed) // 2)
+    return max(1, max_context - max(1, reserve, params.min_tokens))
+
+
+def _truncated(ids: Ids, fields: GenerationFields, params: SamplingParams, max_context: int) -> Ids:
+    count = fields.truncate_prompt_tokens
+    if count == -1:
+        count = prompt_room(params, max_context)
+    return ids if count is None else ids[-count:]
+
+
+def capped_headers(fields: GenerationFields, requests: Sequence[GenerateRequest]) -> dict[str, str]:
+    """The response header with the budget that was given, where it is below what was asked for; the smallest of all
+    choices."""
+    asked, given = fields.asked_tokens(), min(request.params.max_tokens for request in requests)
+    return {CAPPED_HEADER: str(given)} if asked is not None and given < asked else {}
+
+
+def _given(value: Number | None, default: Number) -> Number:
+    return default if value is None else value
+
+
+def _fitted(params: SamplingParams, max_context: int, prompt_count: int) -> SamplingParams:
+    left = max_context - prompt_count
+    if left < 1:
+        raise ContextOverflowError(prompt_count, max_context)
+    budget = min(params.max_tokens, left)
+    if params.min_tokens > budget:
+        message = f"min_tokens: {params.min_tokens} is more than the {budget} tokens that may be generated"
+        raise bad_request(message, "min_tokens")
+    return replace(params, max_tokens=budget)

@@ -1,0 +1,463 @@
+"""The request bodies, as pydantic models.
+
+Purpose: types and ranges of every parameter that is honoured or accepted without effect.
+Invariants: strict types (no "0.5" for 0.5, no true for 1); null means "not given"; limits hold before any
+work is done; the description of each field says what it takes, and is what a client is told.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, NamedTuple
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, SkipValidation
+from pydantic_core import from_json
+
+from dspark_spark.requests.errors import bad_request
+
+NAME = r"[A-Za-z0-9_.:/-]{1,128}"
+"""A function's name; JSON writes these characters as they are."""
+MAX_STOPS = 16
+MAX_STOP_CHARS = 1024
+MAX_STOP_IDS = 256
+MAX_BIASES = 1024
+MAX_BAD_WORDS = 256
+MAX_MESSAGES = 4096
+MAX_TOOLS = 128
+MAX_CHOICES = 128
+MAX_TOP = 20
+MAX_IDS = 2**18  # as many as the largest vocabularies have, and more than any context
+
+_INT32_MAX = 2**31 - 1
+
+
+def _as_list(value: object) -> object:
+    return [value] if isinstance(value, str) else value
+
+
+def _whole(value: object) -> object:
+    """JSON has one kind of number: 16.0 is 16."""
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
+def _limit(value: object) -> object:
+    """-1 is how llama.cpp's clients ask for no limit."""
+    return _INT32_MAX if value == -1 else _whole(value)
+
+
+def _parsed(value: object) -> object:
+    return from_json(value, allow_inf_nan=False) if isinstance(value, str) else value
+
+
+def as_mode(value: object) -> object:
+    return {"type": value} if isinstance(value, str) else value
+
+
+_WHOLE = BeforeValidator(_whole)
+"""It stands behind the bounds, or the OpenAPI document would not have them."""
+
+TokenId = Annotated[int, Field(ge=0, le=_INT32_MAX), _WHOLE]
+_Positive = Annotated[int, Field(ge=1, le=_INT32_MAX)]
+_Count = Annotated[int, Field(ge=0, le=_INT32_MAX)]
+TokenBudget = Annotated[_Positive, BeforeValidator(_limit, json_schema_input_type=_Positive | Literal[-1])]
+_BudgetOrZero = Annotated[_Count, BeforeValidator(_limit, json_schema_input_type=_Count | Literal[-1])]
+StopString = Annotated[str, Field(min_length=1, max_length=MAX_STOP_CHARS)]
+Penalty = Annotated[float, Field(ge=-2, le=2)]
+Bias = Annotated[float, Field(ge=-100, le=100)]
+ModelName = Annotated[str, Field(max_length=256)]
+Switch = Annotated[bool | None, Field(description="true or false")]
+Text = Annotated[str | None, Field(description="a string")]
+TopCount = Annotated[
+    Annotated[int, Field(ge=0, le=MAX_TOP), _WHOLE] | None, Field(description=f"an integer from 0 to {MAX_TOP}")
+]
+ChoiceCount = Annotated[
+    Annotated[int, Field(ge=1, le=MAX_CHOICES), _WHOLE] | None, Field(description=f"an integer from 1 to {MAX_CHOICES}")
+]
+Variables = Annotated[dict[str, Any] | None, Field(description='an object, for example {"enable_thinking": false}')]
+# `messages.py` checks it: its errors name the part, where pydantic's would name every member of the union.
+Content = Annotated[
+    SkipValidation[str | list[dict[str, Any]] | None], Field(description="a string or a list of text parts")
+]
+Mode = Literal["auto", "none", "required"]
+Name = Annotated[str, Field(pattern=f"^{NAME}$")]
+NAMING = "a name of 1 to 128 letters, digits and _ . : / -"
+ToolType = Annotated[str, Field(description='"function" or "custom"; a tool of another type is passed over')]
+Effort = Annotated[
+    str | None, Field(description='a string; "none" switches thinking off, and a degree such as "low" limits it')
+]
+ThoughtTokens = Annotated[
+    Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None,
+    Field(description=f"how many tokens the thought may have, from 0 to {_INT32_MAX}, or -1 for no limit"),
+]
+Verbosity = Annotated[str | None, Field(description='a string; any but "medium" is passed over')]
+FormatType = Annotated[
+    Literal["text", "json_object", "json_schema"], Field(description='"text", "json_object" or "json_schema"')
+]
+Stops = Annotated[list[StopString], Field(max_length=MAX_STOPS)]
+_SchemaOrText = Annotated[dict[str, Any], BeforeValidator(_parsed, json_schema_input_type=dict[str, Any] | str)]
+_Regex = Annotated[str | None, Field(description="a regular expression")]
+_Grammar = Annotated[str | None, Field(description="a grammar in GBNF or Lark")]
+_Choices = Annotated[list[str] | None, Field(min_length=1, description="a list of one or more strings")]
+
+BUDGET = f"an integer from 1 to {_INT32_MAX}, or -1 for the rest of the context"
+TOOLS = f"a list of at most {MAX_TOOLS} functions"
+_SCHEMA = "a JSON schema"
+MODEL = "the model's name, a string of at most 256 characters"
+MESSAGES = f"a list of 1 to {MAX_MESSAGES} objects, each with a role and a content"
+
+
+def optional(allowed: str) -> Any:
+    """A field that may be left out; `allowed` is what a refusal tells the client to give."""
+    return Field(default=None, description=allowed)
+
+
+class AnswerFormat(NamedTuple):
+    """What the answer's text must be. path: of the schema, for errors."""
+
+    path: str
+    type: str
+    schema: dict[str, Any] | None
+    strict: bool = False
+
+
+class StrictModel(BaseModel):
+    """Strict types; unknown fields are kept apart."""
+
+    model_config = ConfigDict(strict=True, extra="allow", frozen=True, allow_inf_nan=False)
+
+
+class StreamOptions(StrictModel):
+    """`include_obfuscation` is accepted without effect."""
+
+    include_usage: Switch = None
+    include_obfuscation: Switch = None
+    continuous_usage_stats: Switch = None
+
+
+class Prediction(StrictModel):
+    """Text that much of the answer is expected to be. It changes the speed, and never the answer."""
+
+    type: Annotated[Literal["content"], Field(description='"content"')]
+    content: Content
+
+
+class NamedSchema(StrictModel):
+    """With `strict`, a schema that cannot be enforced whole is refused."""
+
+    json_schema: dict[str, Any] | None = Field(default=None, alias="schema", description=_SCHEMA)
+    name: Text = None
+    description: Text = None
+    strict: Switch = None
+
+
+class ResponseFormat(StrictModel):
+    """OpenAI's way to ask for JSON."""
+
+    type: FormatType
+    json_schema: NamedSchema | None = optional('an object such as {"name": "answer", "schema": {...}}')
+
+
+class Structure(StrictModel):
+    """vLLM's way to constrain the text: one of the first five fields."""
+
+    json_schema: _SchemaOrText | None = Field(default=None, alias="json", description=_SCHEMA)
+    json_object: Switch = None
+    regex: _Regex = None
+    choice: _Choices = None
+    grammar: _Grammar = None
+    whitespace_pattern: _Regex = None
+
+
+class GenerationFields(StrictModel):
+    """What all generating routes accept; docs/reference/http-parameters.md has the meaning of each field."""
+
+    model: ModelName | None = optional(MODEL)
+    temperature: Annotated[float, Field(ge=0, le=2)] | None = optional("a number from 0 to 2")
+    top_p: Annotated[float, Field(ge=0, le=1)] | None = optional("a number from 0 to 1")
+    top_k: Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None = optional(
+        f"an integer from -1 to {_INT32_MAX}; -1 and 0 switch it off"
+    )
+    seed: Annotated[int, Field(ge=-(2**63), lt=2**64), _WHOLE] | None = optional(
+        f"an integer from {-(2**63)} to {2**64 - 1}"
+    )
+    max_tokens: TokenBudget | None = optional(BUDGET)
+    max_completion_tokens: TokenBudget | None = optional(BUDGET)
+    stop: Annotated[Stops, BeforeValidator(_as_list, json_schema_input_type=StopString | Stops)] | None = optional(
+        f"a string of 1 to {MAX_STOP_CHARS} characters, or a list of at most {MAX_STOPS} of them"
+    )
+    stop_token_ids: Annotated[list[TokenId], Field(max_length=MAX_STOP_IDS)] | None = optional(
+        f"a list of at most {MAX_STOP_IDS} token ids"
+    )
+    ignore_eos: Switch = None
+    min_tokens: Annotated[int, Field(ge=0, le=_INT32_MAX), _WHOLE] | None = optional(
+        f"an integer from 0 to {_INT32_MAX}"
+    )
+    min_p: Annotated[float, Field(ge=0, le=1)] | None = optional("a number from 0 to 1")
+    logit_bias: Annotated[dict[str, Bias], Field(max_length=MAX_BIASES)] | None = optional(
+        f"an object of at most {MAX_BIASES} token ids in quotes, each with a number from -100 to 100"
+    )
+    presence_penalty: Penalty | None = optional("a number from -2 to 2")
+    frequency_penalty: Penalty | None = optional("a number from -2 to 2")
+    # Logits are divided by it, and must stay finite in FP32.
+    repetition_penalty: Annotated[float, Field(ge=1e-30)] | None = optional("a number above 0, at least 1e-30")
+    bad_words: Annotated[list[StopString], Field(max_length=MAX_BAD_WORDS)] | None = optional(
+        f"a list of at most {MAX_BAD_WORDS} strings of 1 to {MAX_STOP_CHARS} characters"
+    )
+    allowed_token_ids: Annotated[list[TokenId], Field(min_length=1, max_length=MAX_IDS)] | None = optional(
+        f"a list of 1 to {MAX_IDS} token ids"
+    )
+    thinking_token_budget: ThoughtTokens = None
+    stream: Switch = None
+    stream_options: StreamOptions | None = optional('an object, for example {"include_usage": true}')
+    response_format: ResponseFormat | None = optional('an object, for example {"type": "json_object"}')
+    structured_outputs: Structure | None = optional('an object, for example {"regex": "[0-9]+"}')
+    guided_json: _SchemaOrText | None = optional(_SCHEMA)
+    guided_regex: _Regex = None
+    guided_choice: _Choices = None
+    guided_grammar: _Grammar = None
+    guided_whitespace_pattern: _Regex = None
+    include_stop_str_in_output: Switch = None
+    skip_special_tokens: Switch = None
+    return_tokens_as_token_ids: Switch = None
+    truncate_prompt_tokens: Annotated[int, Field(ge=-1, le=_INT32_MAX), _WHOLE] | None = optional(
+        "how many of the prompt's last tokens to keep, or -1 for as many as fit"
+    )
+    priority: Annotated[int, Field(ge=-_INT32_MAX, le=_INT32_MAX), _WHOLE] | None = optional(
+        f"an integer from {-_INT32_MAX} to {_INT32_MAX}; lower runs first"
+    )
+    cache_salt: Annotated[str, Field(max_length=1024)] | None = optional("a string of at most 1024 characters")
+    dspark_speculate: Switch = None
+    dspark_lane: Literal["auto", "ratio", "match", "greedy"] | None = optional('"auto", "ratio", "match" or "greedy"')
+    # Accepted without effect.
+    user: object = None
+    metadata: object = None
+    store: object = None
+    service_tier: object = None
+    safety_identifier: object = None
+    prompt_cache_key: object = None
+
+    def check_together(self) -> None:
+        """Raises ApiError 400 for values that are each in range, and cannot be served."""
+        if self.stream_options is not None and not self.stream:
+            raise bad_request("stream_options: only allowed with stream=true", "stream_options")
+        if self.truncate_prompt_tokens == 0:
+            raise bad_request("truncate_prompt_tokens: keep 1 token or more, or send -1", "truncate_prompt_tokens")
+
+    def stops(self) -> Sequence[str]:
+        return self.stop or ()
+
+    def asked_tokens(self) -> int | None:
+        return self.max_completion_tokens or self.max_tokens
+
+    def thought_tokens(self) -> int | None:
+        return self.thinking_token_budget
+
+    def choice_counts(self) -> tuple[int, int]:
+        """For each prompt, how many choices are shown and how many are made."""
+        return 1, 1
+
+    def top_count(self) -> int | None:
+        """How many of the likeliest tokens are shown beside each generated one; None without logprobs."""
+        return None
+
+    def prompt_top_count(self) -> int | None:
+        """The same for the prompt's tokens."""
+        return None
+
+    def answer_format(self) -> AnswerFormat:
+        given = self.response_format or ResponseFormat(type="text")
+        path = "response_format.json_schema.schema" if given.type == "json_schema" else "response_format"
+        named = given.json_schema or NamedSchema()
+        return AnswerFormat(path, given.type, named.json_schema, bool(named.strict))
+
+
+class ChoiceFields(GenerationFields):
+    """What the two routes accept whose answers have `choices`."""
+
+    n: ChoiceCount = None
+    best_of: ChoiceCount = None
+    echo: Switch = None
+    prompt_logprobs: TopCount = None
+    return_token_ids: Switch = None
+    dspark_token_origins: Switch = None
+
+    def check_together(self) -> None:
+        super().check_together()
+        shown, made = self.choice_counts()
+        if made < shown:
+            raise bad_request(f"best_of: give at least n, which is {shown}", "best_of")
+        if made > shown and self.stream:
+            raise bad_request("best_of: the best choices are known only at the end; remove it or stream", "best_of")
+        if self.asked_tokens() == 0 and not self.echo and self.prompt_logprobs is None:
+            raise bad_request("max_tokens: give 1 or more; 0 needs echo or prompt_logprobs", "max_tokens")
+
+    def choice_counts(self) -> tuple[int, int]:
+        return self.n or 1, self.best_of or self.n or 1
+
+    def prompt_top_count(self) -> int | None:
+        return self.prompt_logprobs
+
+
+class FunctionName(StrictModel):
+    """Names a function."""
+
+    name: Annotated[Name, Field(description=NAMING)]
+
+
+class Function(FunctionName):
+    """A function that the model may call. With `strict`, a schema that cannot be enforced whole is refused."""
+
+    description: Text = None
+    parameters: dict[str, Any] | None = optional("the JSON schema of an object")
+    strict: Switch = None
+
+
+class CustomTool(FunctionName):
+    """A tool that takes one free text."""
+
+    description: Text = None
+    format: dict[str, Any] | None = optional('an object, for example {"type": "text"}')
+
+
+class Tool(StrictModel):
+    """One entry of `tools`."""
+
+    type: ToolType = "function"
+    function: Function | None = optional("an object with name, description and parameters")
+    custom: CustomTool | None = optional("an object with name, description and format")
+
+
+class ToolMode(StrictModel):
+    """Whether the model must call."""
+
+    type: Annotated[
+        Literal[Mode, "function", "custom", "allowed_tools"],
+        Field(
+            description='"auto", "none", "required", or an object of the type "function", "custom" or "allowed_tools"'
+        ),
+    ]
+
+
+class AllowedTools(StrictModel):
+    """The prompt lists all tools, and only these may be called."""
+
+    mode: Annotated[Literal["auto", "required"], Field(description='"auto" or "required"')]
+    tools: Annotated[list[Tool], Field(max_length=MAX_TOOLS, description=TOOLS)]
+
+
+class ToolChoice(ToolMode):
+    """With the type "function" or "custom", the one to call."""
+
+    function: FunctionName | None = optional('{"name": NAME}')
+    custom: FunctionName | None = optional('{"name": NAME}')
+    allowed_tools: AllowedTools | None = optional("an object with mode and tools")
+
+
+class CalledFunction(FunctionName):
+    """What was called."""
+
+    arguments: str | None = optional("a JSON object in a string")
+
+
+class CalledCustom(FunctionName):
+    """What a custom tool was given."""
+
+    input: Text = None
+
+
+class EarlierCall(StrictModel):
+    """A call in the history."""
+
+    id: Annotated[str, Field(description="a string")]
+    type: Annotated[Literal["function", "custom"], Field(description='"function" or "custom"')] = "function"
+    function: CalledFunction | None = optional("an object with name and arguments")
+    custom: CalledCustom | None = optional("an object with name and input")
+
+
+class Message(StrictModel):
+    """One message of a conversation."""
+
+    role: Annotated[
+        Literal["system", "developer", "user", "assistant", "tool"],
+        Field(description='"system", "developer", "user", "assistant" or "tool"'),
+    ]
+    content: Content = None
+    name: Text = None
+    tool_calls: list[EarlierCall] | None = optional("a list of calls, each with an id and a function")
+    tool_call_id: Text = None
+    reasoning: Text = None
+    reasoning_content: Text = None
+
+
+Messages = Annotated[list[Message], Field(min_length=1, max_length=MAX_MESSAGES, description=MESSAGES)]
+
+
+class TemplateFields(StrictModel):
+    """What shapes a conversation's prompt, besides its messages."""
+
+    tools: Annotated[list[Tool], Field(max_length=MAX_TOOLS)] | None = optional(TOOLS)
+    tool_choice: Annotated[ToolChoice, BeforeValidator(as_mode, json_schema_input_type=Mode | ToolChoice)] | None = (
+        optional('"auto", "none", "required" or {"type": "function", "function": {"name": NAME}}')
+    )
+    parallel_tool_calls: Switch = None
+    add_generation_prompt: Switch = None
+    continue_final_message: Switch = None
+    add_special_tokens: Switch = None
+    chat_template_kwargs: Variables = None
+    reasoning_effort: Effort = None
+    verbosity: Verbosity = None
+
+
+class ChatRequest(TemplateFields, ChoiceFields):
+    """Body of POST /v1/chat/completions."""
+
+    messages: Messages
+    include_reasoning: Switch = None
+    logprobs: Switch = None
+    top_logprobs: TopCount = None
+    prediction: Prediction | None = optional('an object such as {"type": "content", "content": "the expected text"}')
+
+    def check_together(self) -> None:
+        super().check_together()
+        if self.top_logprobs and not self.logprobs:
+            raise bad_request("top_logprobs: only allowed with logprobs=true", "top_logprobs")
+
+    def top_count(self) -> int | None:
+        return (self.top_logprobs or 0) if self.logprobs else None
+
+
+class CompletionRequest(ChoiceFields):
+    """Body of POST /v1/completions."""
+
+    # `prompts.py` checks it, and names the element that is wrong.
+    prompt: Annotated[
+        SkipValidation[str | list[int] | list[str | list[int]]],
+        Field(description="a string, a list of strings, or token ids"),
+    ]
+    max_tokens: _BudgetOrZero | None = optional(f"{BUDGET}, or 0 with echo")
+    suffix: Text = None
+    logprobs: TopCount = None
+    add_special_tokens: Switch = None
+
+    def top_count(self) -> int | None:
+        return self.logprobs
+
+    def prompt_top_count(self) -> int | None:
+        if self.echo and self.logprobs is not None:
+            return max(self.logprobs, self.prompt_logprobs or 0)
+        return self.prompt_logprobs
+
+
+class TokenizeRequest(TemplateFields):
+    """Body of POST /tokenize: either `prompt` or `messages`."""
+
+    model: ModelName | None = optional(MODEL)
+    prompt: Text = None
+    messages: Messages | None = optional(MESSAGES)
+
+
+class DetokenizeRequest(StrictModel):
+    """Body of POST /detokenize."""
+
+    model: ModelName | None = optional(MODEL)
+    tokens: Annotated[list[TokenId], Field(max_length=MAX_IDS, description=f"a list of at most {MAX_IDS} token ids")]

@@ -1,0 +1,66 @@
+"""The one constraint on a request's text, under whichever of its names it was asked for."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from dspark_spark.engine.api import AsyncEngine, CompiledGrammar, GrammarError, GrammarSpec, Schema, schema_text
+from dspark_spark.requests.errors import bad_request
+from dspark_spark.requests.schema import GenerationFields, Structure
+
+ANY_OBJECT: dict[str, Any] = {"type": "object"}
+
+
+@dataclass(frozen=True, slots=True)
+class Constraint:
+    """A grammar, and the parameter that it came from. schema: as the client gave it, where the text is JSON."""
+
+    param: str
+    spec: GrammarSpec
+    schema: dict[str, Any] | None = None
+
+    async def compile(self, engine: AsyncEngine) -> CompiledGrammar:
+        """Raises ApiError 400, for the schema that is at fault if one is."""
+        try:
+            return await engine.compile_grammar(self.spec)
+        except GrammarError as error:
+            param = next((one.name for one in self.spec.schemas if str(error).startswith(f"{one.name}: ")), self.param)
+            reason = str(error).removeprefix(f"{param}: ")
+            raise bad_request(f"{param}: cannot be enforced: {reason}", param, "invalid_grammar") from None
+
+
+def constraint_of(fields: GenerationFields) -> Constraint | None:
+    """Raises ApiError 400 where there are two."""
+    found = list(_constraints(fields))
+    if len(found) > 1:
+        raise bad_request(f"{found[1].param}: {found[0].param} is given too; keep one of them", found[1].param)
+    if fields.structured_outputs is not None and not found:
+        message = "structured_outputs: give one of json, json_object, regex, choice and grammar"
+        raise bad_request(message, "structured_outputs")
+    return found[0] if found else None
+
+
+def _constraints(fields: GenerationFields) -> Iterator[Constraint]:
+    own = fields.structured_outputs or Structure()
+    whitespace = own.whitespace_pattern or fields.guided_whitespace_pattern
+    param, kind, schema, strict = fields.answer_format()
+    if kind == "json_schema" and schema is None:
+        raise bad_request(f"{param}: missing; give a JSON schema", param, "missing_parameter")
+    given: list[tuple[str, Any, object]] = [
+        (param, "json_schema", {"json_schema": schema, "json_object": ANY_OBJECT}.get(kind)),
+        ("structured_outputs.json", "json_schema", own.json_schema),
+        ("structured_outputs.json_object", "json_schema", ANY_OBJECT if own.json_object else None),
+        ("guided_json", "json_schema", fields.guided_json),
+    ]
+    for name in ("regex", "choice", "grammar"):
+        given.append((f"structured_outputs.{name}", name, getattr(own, name)))
+        given.append((f"guided_{name}", name, getattr(fields, f"guided_{name}")))
+    for path, language, value in given:
+        if isinstance(value, dict):
+            named = Schema(path, schema_text(value), strict, whitespace=whitespace)
+            yield Constraint(path, GrammarSpec("lark", "start: schema_0", schemas=(named,)), value)
+        elif value is not None:
+            yield Constraint(path, GrammarSpec(language, value if isinstance(value, str) else json.dumps(value)))

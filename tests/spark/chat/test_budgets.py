@@ -1,0 +1,158 @@
+"""What each API's budget of thought dictates to the engine. `tests/spark/engine/test_dictation.py` has the drafts."""
+
+from functools import cache
+
+import pytest
+
+from dspark.sampling.guidance import GrammarCompiler
+from dspark_spark.chat.thinkers import find_thinking
+from dspark_spark.chat.thinking import Thinking
+from dspark_spark.chat.thought_budget import thought_budget
+from dspark_spark.http import EndpointSettings
+from dspark_spark.requests.tokenizer import spelled
+from tests.spark.chat import families
+from tests.spark.http.answers import CITY, IGNORED, USER, call
+from tests.spark.http.conftest import running_endpoint
+
+ASKED = {
+    "chat/completions": {"messages": USER},
+    "responses": {"input": "hi"},
+    "messages": {"messages": USER, "max_tokens": 99},
+}
+ANALYSIS = "<|channel|>analysis<|message|>"
+TOOLS = [{"function": {"name": "weather", "parameters": CITY}}]
+
+
+@pytest.fixture(scope="module")
+def shared_endpoint():
+    with running_endpoint(EndpointSettings(reasoning_parser="qwen3")) as endpoint:
+        yield endpoint
+
+
+@cache
+def family(name):
+    return families.tokenizer_of(families.TEMPLATES[name])
+
+
+def committed(state, chosen):
+    """The tokens of a text whose model chooses these, whatever it is given instead."""
+    tokens = []
+    for token in chosen:
+        tokens.append(token if state is None else state.instead(token))
+        state = state and state.after(tokens[-1])
+    return tokens
+
+
+def enabled(tokens):
+    return {"thinking": {"type": "enabled", "budget_tokens": tokens}}
+
+
+@pytest.mark.parametrize(
+    ("route", "fields", "tokens", "ignored"),
+    [
+        ("chat/completions", {}, None, None),
+        ("chat/completions", {"thinking_token_budget": 0}, 0, None),
+        ("chat/completions", {"reasoning_effort": "minimal"}, 256, None),
+        ("chat/completions", {"reasoning_effort": "max"}, None, None),
+        ("chat/completions", {"reasoning_effort": "lots"}, None, "reasoning_effort"),
+        ("chat/completions", {"reasoning_effort": "low", "thinking_token_budget": -1}, None, "reasoning_effort"),
+        ("responses", {"thinking_token_budget": 3}, 3, None),
+        ("responses", {"reasoning": {"effort": "low"}}, 1024, None),
+        ("messages", enabled(5), 5, None),
+        ("messages", enabled(5) | {"thinking_token_budget": 2}, 2, None),
+        ("messages", {"thinking": {"type": "adaptive"}, "output_config": {"effort": "minimal"}}, 256, None),
+    ],
+)
+def test_each_api_states_a_budget(endpoint, route, fields, tokens, ignored):
+    answer = endpoint.post(f"/v1/{route}", ASKED[route] | fields)
+    assert (answer.status_code, answer.headers.get(IGNORED)) == (200, ignored)
+    dictation = endpoint.engine.requests[-1].params.dictation
+    if tokens is None:
+        assert dictation is None
+    else:
+        text = bytes(committed(dictation, b"<think>" + b"a" * (tokens + 11)))
+        assert text == b"<think>" + b"a" * tokens + b"\n</think>aa"
+
+
+@pytest.mark.parametrize(
+    ("begun", "chosen", "text"),
+    [
+        (None, "no thought at all", "no thought at all"),
+        (None, "<think>a</think>bcdefgh", "<think>a</think>bcdefgh"),
+        (None, "<think>abc</think>d", "<think>abc</think>d"),
+        (None, "<think>a</.......", "<think>a</think>."),
+        ("<think>Not counted", "abc..........", "abc\n</think>."),
+    ],
+)
+def test_only_the_generated_thought_counts(endpoint, begun, chosen, text):
+    messages = [*USER, {"role": "assistant", "content": begun}] if begun else USER
+    endpoint.post("/v1/messages", ASKED["messages"] | {"messages": messages} | enabled(3))
+    assert bytes(committed(endpoint.engine.requests[-1].params.dictation, chosen.encode())).decode() == text
+
+
+@pytest.mark.parametrize("value", [-2, 1.5, "9", True])
+def test_a_wrong_budget_is_named(endpoint, value):
+    error = endpoint.post("/v1/messages", ASKED["messages"] | enabled(value)).json()["error"]
+    assert (error["param"], "-1 for no limit" in error["message"]) == ("thinking.budget_tokens", True)
+
+
+def test_a_model_that_does_not_think_names_the_budget_as_ignored():
+    with running_endpoint(EndpointSettings()) as endpoint:
+        assert endpoint.chat(thinking_token_budget=4).headers[IGNORED] == "thinking_token_budget"
+        assert endpoint.engine.requests[-1].params.dictation is None
+
+
+def test_a_required_call_follows_the_closed_thought(endpoint):
+    endpoint.engine.max_context = 2000
+    endpoint.chat(tools=TOOLS, tool_choice="required", thinking_token_budget=2)
+    params = endpoint.engine.requests[-1].params
+    grammar = params.grammar
+    for token in committed(params.dictation, f"<think>ab.........{call('weather')}".encode()):
+        grammar = grammar.after(token)
+    assert grammar.allowed()[endpoint.tokenizer.eos_ids[0]]
+
+
+def test_gemma_cannot_think_on_within_its_answer():
+    tokenizer, opening = family("gemma4"), "<|channel>thought\n"
+    marks = find_thinking(tokenizer, None)
+    state = thought_budget(Thinking(marks, marks.first_place((), None, False)), 2, False)
+    chosen = tokenizer.encode(f"{opening}12..4{opening}..6")
+    assert spelled(tokenizer, committed(state, chosen)).decode() == f"{opening}12\n<channel|>4{opening}\n<channel|>6"
+
+
+@pytest.fixture(scope="module")
+def gpt_oss():
+    tokenizer = family("harmony")
+    compiler = GrammarCompiler(tokenizer, tokenizer.vocab_size)
+    with running_endpoint(EndpointSettings(), tokenizer=tokenizer, compiler=compiler) as endpoint:
+        endpoint.engine.max_context, endpoint.engine.script = 2000, [tokenizer.eos_ids[:1]]
+        yield endpoint
+
+
+@pytest.mark.parametrize(
+    ("fields", "wanted", "channel"),
+    [
+        ({}, "final", "final"),
+        ({}, "analysis", "final"),
+        ({"tools": TOOLS}, "commentary", "commentary"),
+        ({"tools": TOOLS}, "analysis", "final"),
+        ({"tools": TOOLS, "tool_choice": "required"}, "analysis", "commentary"),
+    ],
+)
+def test_gpt_oss_chooses_any_next_channel_but_that_of_thoughts(gpt_oss, fields, wanted, channel):
+    gpt_oss.chat(thinking_token_budget=2, **fields)
+    params, ids = gpt_oss.engine.requests[-1].params, gpt_oss.tokenizer.encode
+    close, name = ids(f"{families.NEXT}<|channel|>"), ids(channel)
+    chosen = ids(f"{ANALYSIS}12") + ids("3") * len(close) + (ids(wanted) * 9)[: len(name)] + ids(" ")
+    tokens, grammar = committed(params.dictation, chosen), params.grammar
+    assert tokens == ids(f"{ANALYSIS}12") + close + name + ids(" ")
+    for token in tokens[:-1]:
+        grammar = grammar and grammar.after(token)
+
+
+def test_gpt_oss_is_told_its_effort_and_may_end_its_own_thought(gpt_oss):
+    gpt_oss.chat(reasoning_effort="low")
+    assert gpt_oss.engine.requests[-1].params.dictation is None
+    gpt_oss.chat(thinking_token_budget=2)
+    chosen = gpt_oss.tokenizer.encode(families.written("harmony", "1", "words"))
+    assert committed(gpt_oss.engine.requests[-1].params.dictation, chosen) == chosen

@@ -1,0 +1,326 @@
+"""Thoughts and calls of Granite 3, Mistral Small, Qwen3-Coder, Qwen3.5, Gemma 4 and gpt-oss, through the endpoint."""
+
+import json
+from contextlib import ExitStack
+from functools import cache
+
+import pytest
+
+from dspark.sampling.guidance import GrammarCompiler
+from dspark_spark.chat.tools.dialect import find_dialect
+from dspark_spark.engine.api import GrammarError, StandIn
+from dspark_spark.http import EndpointSettings
+from dspark_spark.requests.tokenizer import spelled
+from tests.spark.chat.families import NEXT, QUOTE, TEMPLATES, tokenizer_of, written
+from tests.spark.http.answers import IGNORED, USER
+from tests.spark.http.conftest import running_endpoint
+
+THINKERS = ("gemma4", "harmony", "qwen3.5")
+SCHEMA = {
+    "type": "object",
+    "properties": {
+        "text": {"type": "string"},
+        "code": {"$ref": "#/$defs/code"},
+        "count": {"type": "integer", "enum": [1, 12], "default": 1},
+        "force": {"type": "boolean"},
+        "edits": {"type": "array", "items": {"type": "object"}},
+        "note": {"type": ["string", "null"]},
+    },
+    "required": ["text"],
+    "$defs": {"code": {"type": "string"}},
+}
+VALUES = {
+    "text": ' é"}\\\n</param <|\n',
+    "code": "12",
+    "count": 12,
+    "force": True,
+    "edits": [{"a": [1.5, "}"]}],
+    "note": None,
+}
+SAY, SAY_NO = ("say", VALUES), ("say_no", {})
+FUNCTIONS = [{"name": "say", "parameters": SCHEMA}, {"name": "say_no"}]
+TOOLS = [{"type": "function", "function": function} for function in FUNCTIONS]
+THOUGHT = "é <tool_call> to=functions.say <|end"
+every_family = pytest.mark.parametrize("family", TEMPLATES)
+
+
+class Model:
+    """A scripted model behind the real endpoint."""
+
+    def __init__(self, endpoint):
+        self.endpoint, self.engine, self.tokenizer = endpoint, endpoint.engine, endpoint.tokenizer
+        self.engine.max_context = 9999
+
+    def says(self, text, width=3):
+        ids = self.tokenizer.encode(text) if isinstance(text, str) else text
+        self.engine.script = [tuple(ids[start : start + width]) for start in range(0, len(ids), width)]
+
+    def post(self, path, body):
+        """The answer, or the events of a stream."""
+        response = self.endpoint.post(path, body)
+        assert response.status_code == 200, response.text
+        if not body.get("stream"):
+            return response.json()
+        return [json.loads(line[6:]) for line in response.text.split("\n") if line.startswith("data: {")]
+
+    def ask(self, **fields):
+        return self.post("/v1/chat/completions", {"messages": USER} | fields)
+
+    def allows(self, text):
+        """Whether the grammar of the last request has this whole text."""
+        state = self.engine.requests[-1].params.grammar
+        try:
+            for token in self.tokenizer.encode(text) if isinstance(text, str) else text:
+                if isinstance(state := state.after(token), StandIn):
+                    return False
+        except GrammarError:
+            return False
+        return True
+
+    def letters(self, text):
+        return [token for letter in text for token in self.tokenizer.encode(letter)]
+
+    @property
+    def prompt(self):
+        return spelled(self.tokenizer, self.engine.requests[-1].prompt_ids).decode()
+
+
+@pytest.fixture(scope="module")
+def model_of():
+    vocabulary = tokenizer_of("")
+    compiler = GrammarCompiler(vocabulary, vocabulary.vocab_size)
+    with ExitStack() as stack:
+
+        @cache
+        def served(family):
+            running = running_endpoint(EndpointSettings(), None, tokenizer_of(TEMPLATES[family]), compiler)
+            return Model(stack.enter_context(running))
+
+        yield served
+
+
+def from_chat(model, stream, **fields):
+    answer = model.ask(stream=stream, **({"tools": TOOLS} | fields))
+    parts = [one["choices"][0]["delta"] for one in answer] if stream else [answer["choices"][0]["message"]]
+    calls = []
+    for function in (call["function"] for part in parts for call in part.get("tool_calls", ())):
+        calls += [[function["name"], ""]] if "name" in function else []
+        calls[-1][1] += function["arguments"]
+    thought, words = ("".join(part.get(key) or "" for part in parts) for key in ("reasoning", "content"))
+    return thought, words, [(name, json.loads(arguments)) for name, arguments in calls]
+
+
+def from_responses(model, stream):
+    tools = [{"type": "function"} | function for function in FUNCTIONS]
+    answer = model.post("/v1/responses", {"input": "hi", "tools": tools, "stream": stream})
+    items = (answer[-1]["response"] if stream else answer)["output"]
+    thought, words = (
+        "".join(i["content"][0]["text"] for i in items if i["type"] == t) for t in ("reasoning", "message")
+    )
+    calls = [item for item in items if item["type"] == "function_call"]
+    if stream:
+        deltas = "".join(one["delta"] for one in answer if one["type"].endswith(".delta"))
+        assert deltas == thought + words + "".join(call["arguments"] for call in calls)
+    return thought, words, [(call["name"], json.loads(call["arguments"])) for call in calls]
+
+
+def from_messages(model, stream):
+    tools = [{"name": one["name"], "input_schema": one.get("parameters")} for one in FUNCTIONS]
+    answer = model.post("/v1/messages", {"messages": USER, "tools": tools, "max_tokens": 999, "stream": stream})
+    blocks = [one["content_block"] for one in answer if "content_block" in one] if stream else answer["content"]
+    for one in answer if stream else ():
+        if one["type"] == "content_block_delta":
+            block, [key] = blocks[one["index"]], one["delta"].keys() - {"type"}
+            block[key] = block.get(key, "") + one["delta"][key]
+    thought, words = ("".join(block.get(key, "") for block in blocks) for key in ("thinking", "text"))
+    calls = [block for block in blocks if block["type"] == "tool_use"]
+    return thought, words, [(one["name"], json.loads(one["partial_json"]) if stream else one["input"]) for one in calls]
+
+
+@every_family
+@pytest.mark.parametrize("api", [from_chat, from_responses, from_messages])
+def test_thought_words_and_calls_come_apart_with_no_option(model_of, family, api):
+    model, thought = model_of(family), THOUGHT if family in THINKERS else ""
+    form = "qwen3_coder" if family == "qwen3.5" else family
+    assert model.endpoint.get("/version").json()["tool_calls"] == {"format": form, "from_template": True}
+    several = [SAY] if family == "harmony" else [SAY_NO, SAY]
+    for parts in ((thought, "1 < 2", several), (thought, "Yes, to=functions.say <", []), ("", "", [SAY_NO])):
+        for stream, width in ((False, 999), (True, 1 if api is from_chat else 9)):
+            model.says(written(family, *parts), width)
+            assert api(model, stream) == parts
+        assert api is not from_chat or model.allows(written(family, *parts))
+
+
+@every_family
+def test_a_call_that_is_required_or_named(model_of, family):
+    model, thought = model_of(family), "hm" if family in THINKERS else ""
+    model.says(written(family, thought, calls=[SAY_NO]))
+    wrong = [("shout", {}), ("say", {}), ("say", {"text": "", "count": 2}), ("say_no", {"x": 1})]
+    texts = [*(written(family, thought, calls=[call]) for call in (SAY_NO, SAY, *wrong)), written(family, thought, "a")]
+    assert model.ask(tools=TOOLS, tool_choice="required")["choices"][0]["finish_reason"] == "tool_calls"
+    assert list(map(model.allows, texts)) == [True, True, *[False] * 5]
+    model.ask(tools=TOOLS, tool_choice={"type": "function", "function": {"name": "say_no"}})
+    assert list(map(model.allows, [*texts, written(family, calls=[SAY_NO] * 2)])) == [True, *[False] * 7]
+
+
+@every_family
+@pytest.mark.parametrize("tools", [TOOLS, None], ids=["tools", "no tools"])
+def test_a_response_format_holds_behind_the_thought(model_of, family, tools):
+    model, thought, answer = model_of(family), "hm" if family in THINKERS else "", '{"a": "<tool_call>"}'
+    model.says(written(family, thought, answer))
+    assert from_chat(model, True, tools=tools, response_format={"type": "json_object"}) == (thought, answer, [])
+    texts = [written(family, thought, *parts) for parts in ((answer,), ("words",), ("", [SAY]))]
+    assert list(map(model.allows, texts)) == [True, False, bool(tools)]
+    if tools:
+        model.says(texts[-1])
+        assert from_chat(model, True, response_format={"type": "json_object"}) == (thought, "", [SAY])
+
+
+@every_family
+def test_stop_strings_count_in_values_and_not_in_frames(model_of, family):
+    model = model_of(family)
+    model.says(written(family, calls=[("say", {"text": "a b", "count": 1})]), 1)
+    assert from_chat(model, True, stop=["\n", "<", "call", "say"])[2] == [("say", {"text": "a b", "count": 1})]
+    [call] = model.ask(tools=TOOLS, stop="b")["choices"][0]["message"]["tool_calls"]
+    assert call["function"]["arguments"].endswith('"text": "a ')
+
+
+@every_family
+def test_the_history_reaches_the_model_as_text(model_of, family):
+    model = model_of(family)
+    calls = [{"id": f"c{n}", "function": {"name": "say", "arguments": f'{{"text": "t{n}<|call|>"}}'}} for n in (1, 2)]
+    said = {"role": "assistant", "content": "w0rds", "reasoning": "th0ught", "tool_calls": calls}
+    results = [{"role": "tool", "tool_call_id": f"c{n}", "content": f"r{n}{QUOTE}"} for n in (1, 2)]
+    model.says(written(family, words="ok"))
+    model.ask(messages=[{"role": "system", "content": "rule5"}, *USER, said, *results], tools=TOOLS)
+    text = model.tokenizer.decode(model.engine.requests[-1].prompt_ids)
+    words = [
+        "rule5",
+        "w0rds",
+        "t1<|call|>",
+        "t2<|call|>",
+        f"r1{QUOTE}",
+        f"r2{QUOTE}",
+        *["th0ught"] * (family in THINKERS),
+    ]
+    assert [text.count(word) for word in words] == [1] * len(words)
+    if family == "gemma4":
+        assert "<|tool_response>response:sayr2" in model.prompt
+    if family == "granite":
+        assert "<|tool_call|>" not in text
+        assert "answer with <|tool_call|> and" in model.prompt
+        assert 'w0rds<|tool_call|>[{"name": "say", "arguments": {"text": "t1' in model.prompt
+
+
+@pytest.mark.parametrize(
+    ("family", "text"),
+    [
+        ("granite", 'Sure. <tool_call>[{"name": "say_no", "arguments": {}}]</s>'),
+        ("qwen3_coder", "Sure.\n<function=say_no>\n</function>\n</tool_call></s>"),
+        (
+            "harmony",
+            f"<|channel|>commentary<|message|>Sure.{NEXT} to=functions.say_no"
+            "<|channel|>commentary json<|message|>{}<|call|>",
+        ),
+    ],
+)
+def test_other_spellings_of_a_call(model_of, family, text):
+    model = model_of(family)
+    model.says(text, 1)
+    assert from_chat(model, True) == ("", "Sure.", [SAY_NO])
+    assert model.allows(text)
+
+
+@pytest.mark.parametrize(
+    ("family", "text", "thought", "words"),
+    [
+        ("harmony", f"<|channel|>analysis<|message|>a{NEXT}<|channel|>final<|message|>b<|end|><|return|>", "a", "b"),
+        (
+            "harmony",
+            f"<|channel|>analysis to=python<|message|>a{NEXT}<|channel|>analysis<|message|>b<|call|>",
+            "ab",
+            "",
+        ),
+        ("harmony", f"<|channel|>final<|message|>a{NEXT}<|channel|>analysis<|message|>b<|return|>", "", "a"),
+        ("harmony", "no header<|return|>", "", "no header"),
+        ("harmony", "<|channel|>fin<|return|>", "", ""),
+        ("gemma4", "<|channel>thought\na<channel|>b<channel|>c<|channel>thought\nd<channel|>e<</s>", "a", "bce<"),
+        ("gemma4", "a<|channel>thought\nb</s>", "", "a"),
+    ],
+)
+def test_without_a_grammar_no_mark_reaches_the_client(model_of, family, text, thought, words):
+    model = model_of(family)
+    for width, stop in ((1, None), (1, "|"), (999, None)):
+        model.says(text, width)
+        assert from_chat(model, True, tools=None, stop=stop) == (thought, words, [])
+        assert model.engine.requests[-1].params.grammar is None
+
+
+def test_other_tags_around_a_function_are_not_qwens():
+    assert find_dialect(tokenizer_of(TEMPLATES["qwen3_coder"].replace("tool_call>", "own>"))).form.name == "hermes"
+
+
+def test_letters_cannot_end_a_message_of_harmony(model_of):
+    model = model_of("harmony")
+    ids, spelled_call = model.tokenizer.encode, written("harmony", "a", calls=[SAY_NO])
+    answer = [*ids("<|channel|>final<|message|>"), *model.letters(spelled_call), *ids("<|return|>")]
+    model.says(answer)
+    assert from_chat(model, True) == ("", spelled_call, [])
+    assert model.allows(answer)
+    thinking = ids("<|channel|>analysis<|message|>")
+    assert [model.allows(thinking + model.letters(text)) for text in ("<|end|><|start|", NEXT)] == [True, False]
+    assert not model.allows(thinking + ids("a<|return|>"))
+
+
+@pytest.mark.parametrize("family", ["gemma4", "harmony"])
+def test_a_thought_is_counted_and_has_no_logprobs(model_of, family):
+    model = model_of(family)
+    model.says(written(family, "abc", "de"))
+    answer, marked = model.ask(logprobs=True), written(family, "abc", "de").partition("abc")[0] + "abc"
+    count = len(model.tokenizer.encode(marked)) + {"gemma4": 1, "harmony": 2}[family]
+    assert answer["usage"]["completion_tokens_details"]["reasoning_tokens"] == count
+    assert [one["token"] for one in answer["choices"][0]["logprobs"]["content"]][:-1] == ["d", "e"]
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "degree"),
+    [
+        ("chat/completions", {}, "medium"),
+        ("chat/completions", {"reasoning_effort": "high"}, "high"),
+        ("responses", {"reasoning": {"effort": "none"}}, "low"),
+        ("messages", {"output_config": {"effort": "max"}, "thinking": {"type": "adaptive"}}, "high"),
+        ("messages", {"thinking": {"type": "disabled"}}, "low"),
+    ],
+)
+def test_gpt_oss_is_told_the_effort(model_of, path, fields, degree):
+    model, asked = model_of("harmony"), {"input" if path == "responses" else "messages": USER, "max_tokens": 9}
+    model.says(written("harmony", words="a"))
+    assert IGNORED not in model.endpoint.post(f"/v1/{path}", asked | fields).headers
+    assert model.prompt.startswith(f"Reasoning: {degree}")
+
+
+def test_a_message_of_harmony_is_continued(model_of):
+    model, begun = model_of("harmony"), {"messages": [*USER, {"role": "assistant", "content": "a"}]}
+    model.says("b<|return|>")
+    assert from_chat(model, True, continue_final_message=True, **begun) == ("", "b", [])
+    assert model.allows("b<|return|>")
+
+
+@pytest.mark.parametrize(
+    ("path", "kind", "named"),
+    [
+        ("chat/completions", "image_url", "images"),
+        ("chat/completions", "input_audio", "audio"),
+        ("chat/completions", "video_url", "video"),
+        ("responses", "input_image", "images"),
+        ("messages", "image", "images"),
+    ],
+)
+def test_media_are_refused_by_name(model_of, path, kind, named):
+    messages = [{"role": "user", "content": [{"type": "text", "text": "a"}, {"type": kind, "source": {}}]}]
+    body = {"input" if path == "responses" else "messages": messages, "max_tokens": 9}
+    response = model_of("gemma4").endpoint.post(f"/v1/{path}", body)
+    message = response.json()["error"]["message"]
+    assert response.status_code == 400
+    assert "[0].content[1].type" in message
+    assert f"no {named}, because only the text model is served" in message
